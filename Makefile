@@ -1,4 +1,4 @@
-# What one does with this project. `make` lists it.
+# Run `make` to list the targets.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -32,19 +32,19 @@ programs: # what the sample needs locally: the operator without the client of Ku
 	cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator $(FOR_BACKUPS) --no-default-features --config .cargo/up.toml
 
 .PHONY: build
-build: ## Build the programs, optimised
+build: ## Build release binaries
 	cargo build --release --locked --bins
 
 .PHONY: dist
-dist: ## Build the programs as they are shipped, in target/dist: node and proxy by the profile of a recorded load
+dist: ## Build the shipped binaries in target/dist, with profile-guided optimization
 	scripts/pgo --e2e
 
 .PHONY: package
-package: ## Make tarballs, a Debian package and the Helm chart, in target/package
+package: ## Build tarballs, a Debian package and the Helm chart in target/package
 	@scripts/package
 
 .PHONY: release
-release: ## Make all files of a release for amd64 and arm64, and push images and chart (REGISTRY=HOST[/PATH])
+release: ## Build a release for amd64 and arm64, and push the images and chart (REGISTRY=HOST[/PATH])
 	@scripts/release "$${REGISTRY-}"
 
 .PHONY: up
@@ -58,7 +58,7 @@ down: ## Stop the local cluster (PURGE=1: and delete its data)
 	@$(BIN)/kv-operator local down $(if $(PURGE),--purge)
 
 .PHONY: kind-up
-kind-up: ## Run operator and sample cluster on a kind cluster, made if needed
+kind-up: ## Run the operator and the sample cluster on kind, creating the kind cluster if needed
 	@e2e/kind/cluster up
 	KV_PROFILE=release e2e/kind/images
 	e2e/kind/deploy $(SAMPLE)
@@ -79,7 +79,7 @@ test: ## Run the short tests that need no Kubernetes: unit, property and process
 	scripts/test
 
 .PHONY: test-local
-test-local: test # as it was called
+test-local: test # former name
 
 .PHONY: deployed
 deployed: # the operator of this checkout on a kind cluster
@@ -88,7 +88,7 @@ deployed: # the operator of this checkout on a kind cluster
 	e2e/kind/deploy
 
 .PHONY: test-kind
-test-kind: deployed ## Run the short end-to-end tests on a kind cluster, made if needed
+test-kind: deployed ## Run the short end-to-end tests on kind, creating the kind cluster if needed
 	$(KIND_ENV)
 	scripts/nextest --profile kind
 
@@ -110,23 +110,31 @@ test-long: ## Run every test at its full size, also on a kind cluster
 
 .PHONY: test-release
 test-release: export KV_KIND_NAME = kvcluster-release
-test-release: ## Make a release into a registry on loopback, run it under qemu, and install it on a new kind cluster; needs root
+test-release: ## Push a trial release to a local registry, and test it under QEMU and on kind; needs root
 	trap 'e2e/kind/cluster down' EXIT
 	e2e/kind/cluster up
 	e2e/release/test
 
 .PHONY: test-all
-test-all: test-long # as it was called
+test-all: test-long # former name
 
 .PHONY: lint
-lint: lint-workspace lint-local ## Check format, clippy, dependencies and scripts
+lint: lint-workspace lint-local lint-cli ## Check formatting, clippy, dependencies, scripts and documentation
 
 .PHONY: lint-local
 lint-local: # the operator as `make up` builds it
 	cargo clippy --locked -p kv-operator --no-default-features -- -D warnings
 
+.PHONY: lint-docs
+lint-docs: ## Check the manual's links, and validate its manifests against the CRDs
+	scripts/docs-lint
+
+.PHONY: lint-cli
+lint-cli: # separate from lint-docs because it needs the binaries
+	scripts/cli-reference --check
+
 .PHONY: lint-workspace
-lint-workspace:
+lint-workspace: lint-docs
 	cargo fmt --all --check
 	cargo fmt --manifest-path node-image/fuzz/Cargo.toml --check
 	cargo tree --locked --quiet --manifest-path node-image/fuzz/Cargo.toml >/dev/null # its lock file is current
@@ -155,33 +163,33 @@ fuzz: ## Fuzz the node, with a nightly toolchain: each fuzzer for FUZZ_SECONDS (
 
 .PHONY: bench
 bench: BIN = $${CARGO_TARGET_DIR:-target}/dist
-bench: dist ## Measure a node and a shard beside Valkey and Redis, and write docs/performance.md (QUICK=1: in some minutes, print only)
+bench: dist ## Compare with Valkey and Redis, and write docs/reference/benchmarks.md (QUICK=1: short run, print only)
 	eval "$$(scripts/tools $(TOOLS) jq)"
 	KV_PEER=$$(scripts/peer)
 	KV_PEER_REDIS=$$(scripts/peer redis)
 	export KV_PEER KV_PEER_REDIS
-	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/performance.md)
+	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/reference/benchmarks.md)
 	$(if $(QUICK),,$(BIN)/kv-e2e bench cache)
 	$(if $(QUICK),,scripts/bench-proxy $(BIN))
 	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-tiering)
 
 .PHONY: bench-proxy
-bench-proxy: build ## Measure the proxy beside Envoy (KV_ENVOY) and predixy (KV_PREDIXY); the output is for docs/performance.md
+bench-proxy: build ## Compare the proxy with Envoy (KV_ENVOY) and predixy (KV_PREDIXY)
 	eval "$$(scripts/tools $(TOOLS) jq)"
 	scripts/bench-proxy $(BIN)
 
 .PHONY: bench-tls
-bench-tls: build ## Measure requests with TLS beside Debian's redis-server
+bench-tls: build ## Compare TLS throughput with Debian's redis-server
 	$(TOOLS_ENV)
 	scripts/bench-tls $(BIN)/kv-node
 
 .PHONY: bench-faults
-bench-faults: build ## Measure the faults of a local cluster; the output is for docs/performance.md
+bench-faults: build ## Measure write outages during failures in a local cluster
 	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench local
 
 .PHONY: bench-failovers
-bench-failovers: build ## Lose 500 masters of local clusters (COUNT=N), and print for how long writes were refused
+bench-failovers: build ## Measure write outages over 500 failovers (COUNT=N)
 	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench failovers --count $(or $(COUNT),500)
 
@@ -196,33 +204,33 @@ bench-detection: build ## With downAfter 500ms: time to replace a master, and fa
 	scripts/with-loss $(BIN)/kv-e2e bench detection --shards $(or $(SHARDS),20) --minutes $(or $(MINUTES),60)
 
 .PHONY: bench-sentinel
-bench-sentinel: build ## Measure failover beside that of Valkey with three sentinels
+bench-sentinel: build ## Compare failover times with Valkey under three Sentinels
 	$(TOOLS_ENV)
 	KV_PEER=$$(scripts/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench sentinel
 
 .PHONY: bench-backup
-bench-backup: build ## Measure backup and restore beside BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
+bench-backup: build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
 	eval "$$(scripts/tools $(TOOLS) curl)"
 	KV_PEER=$$(scripts/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench backup $(if $(MEGABYTES),--megabytes $(MEGABYTES))
 
 .PHONY: bench-active-active
-bench-active-active: build ## Measure SET and the memory of a string at an active-active site, beside an ordinary cluster
+bench-active-active: build ## Compare SET throughput and memory use of active-active and ordinary clusters
 	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench active-active
 
 .PHONY: bench-tiering
-bench-tiering: build ## Measure ten times more data than memory, beside Kvrocks (MEGABYTES=10000); needs root and micromamba
+bench-tiering: build ## Compare tiered storage with Kvrocks (MEGABYTES=10000); needs root and micromamba
 	KV_PEER=$$(scripts/peer)
 	export KV_PEER
 	kvrocks=$$(scripts/conda kvrocks=2.14.0)/kvrocks
 	$(BIN)/kv-e2e bench tiering --kvrocks "$$kvrocks" $(if $(MEGABYTES),--megabytes $(MEGABYTES))
 
 .PHONY: bench-kind
-bench-kind: build ## Measure the faults of a cluster on kind
+bench-kind: build ## Measure write outages during failures on kind
 	e2e/kind/cluster up
 	KV_PROFILE=release e2e/kind/images
 	e2e/kind/deploy
@@ -230,7 +238,7 @@ bench-kind: build ## Measure the faults of a cluster on kind
 	$(BIN)/kv-e2e bench kind
 
 .PHONY: bench-fleet
-bench-fleet: build ## Measure what an operator costs that has 500 clusters (COUNT=N); needs root and e2e/kind/build-node-image
+bench-fleet: build ## Measure the operator's resource use with 500 clusters (COUNT=N); needs root and e2e/kind/build-node-image
 	e2e/kind/fleet $(COUNT) </dev/null
 
 .PHONY: bench-dashboard
@@ -240,27 +248,31 @@ bench-dashboard: build ## Measure how soon the dashboard shows a new master, and
 	DASHBOARD=1 e2e/kind/fleet 1 1000 1 </dev/null
 
 .PHONY: screenshots
-screenshots: build ## Make docs/dashboard.png anew, and a picture of each view in target/screenshots; needs Node.js
+screenshots: build ## Regenerate docs/dashboard.png, and save every view in target/screenshots; needs Node.js
 	$(TOOLS_ENV)
 	e2e/browser/install --browser
 	KV_BIN_DIR=$(BIN) node e2e/browser/screenshots.js $${CARGO_TARGET_DIR:-target}/screenshots docs/dashboard.png
 
 .PHONY: crd
-crd: ## Generate crds/, the chart's CRD and docs/spec.md from the Rust types
+crd: ## Generate crds/, the chart's CRD and docs/reference/spec.md from the Rust types
 	cargo build --locked -p kv-operator
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd >crds/kvclusters.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --template >charts/kvcluster/templates/crd.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvbackups >crds/kvbackups.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvbackups --template >charts/kvcluster/templates/crd-kvbackups.yaml
-	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --reference >docs/spec.md
+	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --reference >docs/reference/spec.md
+
+.PHONY: cli
+cli: ## Generate docs/reference/cli.md from --help (KV_BIN_DIR=DIR: use existing binaries)
+	scripts/cli-reference
 
 .PHONY: directives
-directives: ## Generate docs/directives.md from the table of directives
-	cargo run --locked --quiet -p kv-core --example directives >docs/directives.md.new
-	mv docs/directives.md.new docs/directives.md
+directives: ## Generate docs/reference/directives.md from the table of directives
+	cargo run --locked --quiet -p kv-core --example directives >docs/reference/directives.md.new
+	mv docs/reference/directives.md.new docs/reference/directives.md
 
 .PHONY: commands
-commands: ## Generate docs/commands.md and the proxy's list of server commands from the command table
+commands: ## Generate docs/reference/commands.md and the proxy's list of server commands from the command table
 	UPDATE_COMMANDS=1 cargo test --locked --quiet -p kv-node --lib command::reference
 
 .PHONY: tools

@@ -1,4 +1,4 @@
-//! Builds the Lua machine that runs scripts: the sources of the crate `lua-src`, changed where `lua/changes.rs` says so.
+//! Builds the Lua VM from the sources in the `lua-src` crate, with the patches in `lua/changes.rs` applied.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +7,7 @@ use std::{env, error::Error, fs};
 #[path = "lua/changes.rs"]
 mod changes;
 
-/// The crate that has the sources, exactly as `Cargo.toml` names it.
+/// The dependency that provides the sources, exactly as written in `Cargo.toml`.
 const SOURCES: &str = "lua-src = \"=551.1.1\"";
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -26,8 +26,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     compile(&lua, &own.join("lua"))
 }
 
-/// Where cargo has the sources. A crate that is only a dependency does not say it to a build script, `cargo metadata` does: of a
-/// package that needs nothing else, which so is there without a network.
+/// Locates the Lua sources. Cargo does not give a build script the paths of its dependencies, so this runs
+/// `cargo metadata` on a stub package. The stub has no other dependencies, so it resolves offline.
 fn sources(out: &Path) -> Result<PathBuf, Box<dyn Error>> {
     let package = out.join("sources");
     fs::create_dir_all(&package)?;
@@ -44,7 +44,7 @@ fn sources(out: &Path) -> Result<PathBuf, Box<dyn Error>> {
     let paths = answer.split("\"manifest_path\":\"").skip(1).filter_map(|rest| rest.split('"').next());
     let found = paths.map(|path| Path::new(path).with_file_name("lua-5.1.5")).find(|path| path.is_dir());
     found.ok_or_else(|| {
-        format!("cargo metadata does not find {SOURCES}: {}", String::from_utf8_lossy(&asked.stderr)).into()
+        format!("cargo metadata did not find {SOURCES}: {}", String::from_utf8_lossy(&asked.stderr)).into()
     })
 }
 
@@ -57,7 +57,11 @@ fn copy_changed(from: &Path, to: &Path) -> Result<(), Box<dyn Error>> {
         for change in changes {
             if text.matches(change.from).count() != 1 {
                 let (file, text) = (change.file, change.from);
-                return Err(format!("lua-src has another {file} than node-image/lua/changes.rs expects: no, or not one, {text:?}").into());
+                return Err(format!(
+                    "{file} in lua-src does not match node-image/lua/changes.rs: expected exactly one \
+                     occurrence of {text:?}"
+                )
+                .into());
             }
             text = text.replace(change.from, change.to);
         }
@@ -69,14 +73,15 @@ fn copy_changed(from: &Path, to: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Compiles all files and `bridge.c` as one, so that calls between them can be inlined.
+/// Compiles the Lua sources and `bridge.c` as one translation unit, so that calls between them can be
+/// inlined.
 fn compile(lua: &Path, own: &Path) -> Result<(), Box<dyn Error>> {
     let mut files = Vec::new();
     for file in fs::read_dir(lua)? {
         files.push(file?.path());
     }
     files.retain(|path| path.extension().is_some_and(|extension| extension == "c"));
-    // The first file decides how the headers are read, and must be one of Lua's core.
+    // The first file determines how the headers are expanded, so it must belong to the Lua core.
     files.sort();
     files.push(own.join("bridge.c"));
     let includes: String = files.iter().map(|file| format!("#include \"{}\"\n", file.display())).collect();
@@ -86,7 +91,7 @@ fn compile(lua: &Path, own: &Path) -> Result<(), Box<dyn Error>> {
     if cfg!(debug_assertions) {
         build.define("LUA_USE_APICHECK", None);
     }
-    // Whatever refers to it comes later on the linker's line, so that all of it must be taken.
+    // The code that uses the library comes later on the linker command line, so link the whole archive.
     build.cargo_metadata(false).warnings(false).file(all).include(lua).include(own);
     build.flag_if_supported("-fno-semantic-interposition");
     build.define("LUA_USE_POSIX", None).define("_GNU_SOURCE", None).flag("-fwrapv").try_compile("kvlua")?;

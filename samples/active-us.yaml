@@ -1,5 +1,5 @@
-# The site us of two local clusters that both take writes; docs/active-active.md starts them. On Kubernetes, `address` is that of the other
-# site's Service NAME-external.
+# Site us of a local active-active pair. See docs/features/active-active.md.
+# On Kubernetes, set `address` to the other site's NAME-external Service.
 apiVersion: v1
 kind: Secret
 metadata:

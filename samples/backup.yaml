@@ -1,4 +1,4 @@
-# A cluster with backups in a folder, for `make up SAMPLE=samples/backup.yaml`. docs/backup.md has object stores, and how to restore.
+# Backups to a local directory. Run it with `make up SAMPLE=samples/backup.yaml`, and see docs/operating/backup.md.
 apiVersion: kvcluster.io/v1alpha1
 kind: KvCluster
 metadata:
@@ -13,7 +13,7 @@ spec:
   backup:
     store:
       url: file:///tmp/kvcluster-backups
-      # On Kubernetes the folder lies on this PersistentVolumeClaim, which you create.
+      # On Kubernetes, the directory is on this PVC, which you must create.
       claimName: backups
     schedule: {cron: "0 2 * * *", timeZone: UTC}
     retention: 336h

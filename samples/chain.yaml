@@ -1,4 +1,4 @@
-# One shard whose replicas form a chain: the master feeds one, that one the next.
+# One shard with chained replication. It has no volumes, so its data is kept only in memory.
 apiVersion: kvcluster.io/v1alpha1
 kind: KvCluster
 metadata:

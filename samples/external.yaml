@@ -1,4 +1,4 @@
-# Three shards that clients outside of Kubernetes reach at ports of the machines. See docs/external-access.md.
+# Three shards exposed through node ports. See docs/operating/networking.md.
 apiVersion: kvcluster.io/v1alpha1
 kind: KvCluster
 metadata:
@@ -6,6 +6,8 @@ metadata:
 spec:
   shards: 3
   replicasPerShard: 1
+  storage:
+    volume: {size: 1Gi}
   service:
     external:
       type: NodePort

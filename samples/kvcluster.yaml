@@ -9,5 +9,5 @@ spec:
   storage:
     volume:
       size: 1Gi
-      # The volumes go with the cluster. Retain, the default, keeps them.
+      # Deletes the volumes with the cluster. Retain, the default, keeps them.
       retention: Delete

@@ -1,4 +1,4 @@
-# A cache: in memory only, with a limit, and the least recently used keys evicted.
+# An in-memory cache with LRU eviction.
 apiVersion: kvcluster.io/v1alpha1
 kind: KvCluster
 metadata:

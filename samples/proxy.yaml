@@ -1,16 +1,16 @@
-# A cluster for clients that know no cluster: they connect to the Service shop-proxy as to one server. Replicas serve the reads.
+# Standalone clients connect to the shop-proxy Service, and replicas serve their reads. See docs/features/proxy.md.
 apiVersion: kvcluster.io/v1alpha1
 kind: KvCluster
 metadata:
   name: shop
 spec:
   shards: 2
-  # A shard of three nodes serves on while one is away, also without an operator.
+  # A three-node shard tolerates the loss of one node, even while the operator is down.
   replicasPerShard: 2
   storage:
     volume:
       size: 1Gi
-      # The volumes go with the cluster. Retain, the default, keeps them.
+      # Deletes the volumes with the cluster. Retain, the default, keeps them.
       retention: Delete
   proxy:
     replicas: 2

@@ -1,4 +1,5 @@
-# The site us of two local clusters; docs/sites.md starts them. On Kubernetes, `address` is that of the other site's Service NAME-external.
+# The standby of two local sites. See docs/features/standby.md.
+# On Kubernetes, set `address` to the other site's NAME-external Service.
 apiVersion: v1
 kind: Secret
 metadata:

@@ -1,4 +1,4 @@
-# More data than memory: values that are seldom used lie on the volume. docs/tiering.md says how to choose both sizes.
+# Tiered storage keeps rarely used values on disk. See docs/features/tiering.md for sizing.
 apiVersion: kvcluster.io/v1alpha1
 kind: KvCluster
 metadata:

@@ -1,4 +1,4 @@
-# A cluster with TLS, and a user for an application. docs/tls.md says how to make the Secret app-login, and how to connect.
+# TLS and an application user. Create the app-login Secret first, as shown in docs/operating/security.md.
 apiVersion: kvcluster.io/v1alpha1
 kind: KvCluster
 metadata:

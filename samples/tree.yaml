@@ -1,4 +1,4 @@
-# Two shards whose replicas form a tree: every node feeds two others at the most.
+# Two shards with cascading replication. Each node replicates to at most two others.
 apiVersion: kvcluster.io/v1alpha1
 kind: KvCluster
 metadata:

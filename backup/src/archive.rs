@@ -1,15 +1,16 @@
-//! The objects of one cluster, in the folder `NAME/UID` of a store.
+//! The archive of one cluster: its objects under the prefix `NAME/UID` in an object store.
 //!
 //! | object | contents |
 //! |---|---|
-//! | `backups/NAME.json` | a [`Manifest`], with the checksum of its other fields |
-//! | `stream/THOUSANDS/NUMBER` | a segment: the length of its [`Index`] in 8 bytes, lowest first; the index as JSON; its chunks |
-//! | `snapshots/SEGMENT-ID/PART` | a part of an RDB file |
-//! | `drill` | the outcome of the last drill, as JSON |
-//! | `probe` | shows whether the store obeys conditions |
+//! | `backups/NAME.json` | a [`Manifest`], with a checksum over its other fields |
+//! | `stream/THOUSANDS/NUMBER` | a segment: the length of its [`Index`] (8 bytes, little-endian), the index as JSON, then its chunks |
+//! | `snapshots/SEGMENT-ID/PART` | one part of an RDB snapshot |
+//! | `drill` | the result of the last drill, as JSON |
+//! | `probe` | used to test whether the store supports conditional writes |
 //!
-//! All but manifests and the probe are in an [envelope](crate::envelope). Segments are written in their order and only if they are new, so
-//! two programs that archive the same cluster cannot mix their streams.
+//! Everything except manifests and the probe is wrapped in an [envelope](crate::envelope). Segments are
+//! written in order and never overwritten, so two archivers of the same cluster cannot interleave their
+//! streams.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,13 +27,13 @@ use crate::envelope::CRC;
 use crate::error::{Error, Result};
 use crate::store::Store;
 
-/// How many segments a folder has. Listings stay short that way.
+/// Number of segments per directory. Keeps listings short.
 const IN_FOLDER: u64 = 1000;
 
-/// How many small objects are read at a time.
+/// Number of small objects to read concurrently.
 pub(crate) const READERS: usize = 16;
 
-/// How much the threads that compress snapshots yield to others, as by `nice`.
+/// The `nice` value of the threads that compress snapshots.
 const NICENESS: i32 = 10;
 
 const CHECKSUM: &str = "checksum";
@@ -44,7 +45,7 @@ pub(crate) struct Archive {
     pub cluster: String,
 }
 
-/// A segment that was read.
+/// A segment downloaded from the store.
 pub(crate) struct Segment {
     pub index: Index,
     content: Vec<u8>,
@@ -70,12 +71,13 @@ fn manifest_checksum(fields: &BTreeMap<String, Value>) -> Value {
     format!("{:016x}", crc_fast::checksum(CRC, &serde_json::to_vec(fields).unwrap_or_default())).into()
 }
 
-/// Does work on a thread that yields to marks, which hold the writes of clients, and to nodes on the same cores. A thread cannot get its
-/// priority back, so it is none of the pool.
+/// Runs `work` on a low-priority thread, so that it does not slow down marks (which pause client writes) or
+/// nodes on the same cores. Uses a dedicated thread instead of the pool because a thread cannot raise its
+/// priority again.
 fn with_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, || {
-            // On Linux this concerns only the calling thread. Where it is refused, the work is done all the same.
+            // On Linux this affects only the calling thread. If it fails, the work runs at normal priority.
             let _ = rustix::process::nice(NICENESS);
             work()
         });
@@ -121,7 +123,8 @@ impl Archive {
         self.store.put(&name, self.seal(object, vec![content]).await?, PutMode::Overwrite).await
     }
 
-    /// Fails unless the store takes objects, and refuses to create one that exists. Returns the store's time.
+    /// Checks that the store is writable and rejects the creation of an existing object. Returns the store's
+    /// current time.
     pub(crate) async fn probe(&self) -> Result<u64> {
         let (name, content) = (self.name("probe"), PutPayload::from_static(b"kv-backup\n"));
         self.store.put(&name, content.clone(), PutMode::Overwrite).await?;
@@ -132,7 +135,7 @@ impl Archive {
         }
     }
 
-    /// The stored form of a segment. Each try to store it must have the same bytes.
+    /// Encodes a segment for storage. Every retry of the upload must use the same bytes.
     pub(crate) async fn seal_segment(&self, index: &Index, chunks: Vec<Vec<u8>>) -> Result<PutPayload> {
         let json = serde_json::to_vec(index).unwrap_or_default();
         let head = [(json.len() as u64).to_le_bytes().to_vec(), json];
@@ -187,7 +190,7 @@ impl Archive {
         self.store.delete(&folder, &objects).await
     }
 
-    /// Deletes the segments before this one, and the snapshots that need them.
+    /// Deletes all segments before `segment`, and the snapshots that depend on them.
     pub(crate) async fn delete_before(&self, segment: u64) -> Result<()> {
         let is_below = |number: &str, limit: u64| number.parse().is_ok_and(|number: u64| number < limit);
         for folder in self.store.list(&self.name("snapshots")).await?.0 {
@@ -225,7 +228,7 @@ impl Archive {
         serde_json::from_slice(&json).map_err(|error| Error::damaged(&url, error))
     }
 
-    /// The backups, the oldest first, and the error of a manifest that cannot be read, if there is one.
+    /// Returns the backups, oldest first, along with an error if any manifest is unreadable.
     pub(crate) async fn manifests(&self) -> Result<(Vec<Manifest>, Option<Error>)> {
         let (_, objects) = self.store.list(&self.name("backups")).await?;
         let names: Vec<_> =

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line interface.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
@@ -19,7 +19,7 @@ use crate::restore::find::{self, Target};
 use crate::store::Store;
 use crate::time::shown;
 
-/// Archives a cluster in an object store, and restores it to any second.
+/// Backs up a cluster to an object store, with point-in-time recovery to any second.
 #[derive(Parser)]
 #[command(name = "kv-backup", version = kv_core::commit::version())]
 struct Arguments {
@@ -29,48 +29,49 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Archive or restore a cluster; the operator starts this.
+    /// Archive or restore a cluster (started by the operator).
     Run {
-        /// The settings, as JSON.
+        /// Path to the JSON configuration file.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// List the backups in a store, and the times that can be restored.
+    /// List the backups and recovery windows in an object store.
     List {
         #[command(flatten)]
         store: StoreOptions,
-        /// Only those of this cluster: NAME or NAME/UID.
+        /// List only the backups of this cluster: NAME or NAME/UID.
         #[arg(long)]
         cluster: Option<String>,
     },
-    /// Write a backup or a moment as RDB files, which Redis and Valkey load.
+    /// Export a backup or recovery point as RDB files that Redis and Valkey can load.
     Export(Export),
-    /// Become another program, which ends when the parent of this process does.
+    /// Execute another program, which is killed when the parent process exits.
     #[command(hide = true)]
     Child { program: OsString, arguments: Vec<OsString> },
 }
 
 #[derive(Args)]
 struct StoreOptions {
-    /// The store: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///FOLDER.
+    /// Object store URL: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY.
     #[arg(long)]
     url: String,
-    /// The URL of the service, if it is not that of the cloud.
+    /// Custom endpoint to use instead of the cloud provider's default.
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// The region of an S3 bucket.
     #[arg(long)]
     region: Option<String>,
-    /// The authorities that sign the certificate of the service.
+    /// CA bundle for verifying the endpoint's certificate.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// A folder with a file for each entry of the credentials' Secret, such as AWS_ACCESS_KEY_ID.
+    /// Directory with one file per entry of the credentials Secret, such as AWS_ACCESS_KEY_ID.
     #[arg(long, value_name = "FOLDER")]
     credentials_dir: Option<PathBuf>,
-    /// Use the identity of this pod instead.
+    /// Use the pod's workload identity instead of --credentials-dir.
     #[arg(long, conflicts_with = "credentials_dir")]
     workload_identity: bool,
-    /// A folder with the file `key`, and any older keys, if the backups are encrypted.
+    /// Directory with the encryption key (a file named `key`) and any older keys. Required for encrypted
+    /// backups.
     #[arg(long, value_name = "FOLDER")]
     keys_dir: Option<PathBuf>,
 }
@@ -79,25 +80,26 @@ struct StoreOptions {
 struct Export {
     #[command(flatten)]
     store: StoreOptions,
-    /// Whose backups: NAME or NAME/UID.
+    /// The cluster to export: NAME or NAME/UID.
     #[arg(long)]
     cluster: String,
-    /// The name of a backup. Without it and --time, the latest moment is written.
+    /// The backup to export. Without --backup or --time, the latest recovery point is exported.
     #[arg(long, value_name = "NAME", conflicts_with = "time")]
     backup: Option<String>,
-    /// A time in RFC 3339, such as 2026-12-26T09:00:00Z. The last moment until then is written.
+    /// Export the last recovery point at or before this RFC 3339 time, such as 2026-12-26T09:00:00Z.
     #[arg(long)]
     time: Option<Timestamp>,
-    /// Only keys that match this pattern; can be given several times.
+    /// Export only keys that match this pattern. Can be repeated.
     #[arg(long, value_name = "PATTERN")]
     keys: Vec<String>,
-    /// Divide the slots evenly among so many files: shard-0.rdb, and so on. One file is called dump.rdb.
+    /// Split the slots evenly across this many files, named shard-0.rdb and so on. A single file is named
+    /// dump.rdb.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     shards: u16,
-    /// Who loads the files. This matters only if fields of hashes expire.
+    /// The server that will load the files. Matters only if hash fields have TTLs.
     #[arg(long, value_enum, default_value_t = Server::Redis)]
     dialect: Server,
-    /// The folder for the files. No file is overwritten.
+    /// Output directory. Existing files are never overwritten.
     #[arg(long, value_name = "FOLDER", default_value = ".")]
     dir: PathBuf,
 }
@@ -111,7 +113,7 @@ enum Server {
 impl StoreOptions {
     fn open(self) -> Result<std::sync::Arc<Store>> {
         let Self { url, endpoint, region, ca_file, credentials_dir, workload_identity, keys_dir } = self;
-        // A store would create the folder, and these commands only read.
+        // Opening the store would create a missing directory, but these commands are read-only.
         if let Some(folder) = url::Url::parse(&url).ok().filter(|url| url.scheme() == "file")
             && let Ok(folder) = folder.to_file_path()
         {
@@ -132,7 +134,7 @@ impl StoreOptions {
 pub(crate) fn main() -> ExitCode {
     match run(Arguments::parse().command) {
         Ok(text) => {
-            // Nobody may read any more, as after `head`.
+            // The reader may have closed the pipe, as `head` does.
             let _ = std::io::stdout().write_all(text.as_bytes());
             ExitCode::SUCCESS
         }
@@ -143,14 +145,14 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// Returns what is to be printed.
+/// Runs the command and returns its output.
 fn run(command: Command) -> Result<String> {
     if let Command::Child { program, arguments } = &command {
         let bound = set_parent_process_death_signal(Some(Signal::KILL)).map_err(std::io::Error::from);
         let error = bound.err().unwrap_or_else(|| std::process::Command::new(program).args(arguments).exec());
         return Err(Error::file(Path::new(program))(error));
     }
-    // This fails only if there is a provider already.
+    // Fails only if a provider is already installed.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let runtime = tokio::runtime::Runtime::new()
         .map_err(|error| Error::Settings(format!("cannot start threads: {error}")))?;
@@ -220,10 +222,7 @@ async fn export(options: Export) -> Result<String> {
     let Export { store, cluster, backup, time, keys, shards, dialect, dir } = options;
     let name = |index: u16| if shards == 1 { "dump.rdb".to_owned() } else { format!("shard-{index}.rdb") };
     if let Some(path) = (0..shards).map(|index| dir.join(name(index))).find(|path| path.exists()) {
-        return Err(Error::Settings(format!(
-            "{} exists; move it away, or choose another --dir",
-            path.display()
-        )));
+        return Err(Error::Settings(format!("{} exists; move it or choose another --dir", path.display())));
     }
     let target = Target::new(backup, time.map(|time| u64::try_from(time.as_millisecond()).unwrap_or(0)));
     let found = find::find(&store.open()?, &cluster, &target).await?;

@@ -1,4 +1,4 @@
-//! What a command of a replication stream changes.
+//! Classifies the commands in a replication stream by what they modify.
 
 use kv_data::command::replicated::{Beside, beside_data};
 use kv_data::command::row::{self, Row};
@@ -7,9 +7,9 @@ use kv_data::command::{Args, DataHandler};
 pub(crate) enum Change {
     Nothing,
     Libraries,
-    /// The keys that its row finds, or any if that finds none.
+    /// Modifies the keys that its command table entry identifies. If there are none, it may modify any key.
     Keys(&'static Row<DataHandler>),
-    /// It is a command of a later release.
+    /// A command from a newer release.
     Unknown,
 }
 

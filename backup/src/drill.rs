@@ -1,7 +1,8 @@
-//! Drills: the latest moment is restored into nodes that are thrown away, and what they hold is compared by count and digest.
+//! Drills (restore tests). The latest recovery point is restored into temporary nodes, whose data is then
+//! verified by key count and digest.
 //!
-//! The data is divided into small shards, and one node at a time loads its shard as the masters of a restored cluster do. So a drill
-//! needs little memory, however large the cluster is.
+//! The data is split into small shards, which are loaded one node at a time, in the same way as by the
+//! masters of a restored cluster. A drill therefore needs little memory regardless of the cluster's size.
 
 use std::io::BufReader;
 use std::net::{Ipv4Addr, TcpListener};
@@ -28,25 +29,26 @@ use crate::restore::{self, find};
 use crate::state::State;
 use crate::time::{now_ms, shown};
 
-/// About how many bytes of snapshots a node gets.
+/// Approximate number of snapshot bytes per node.
 const SHARD: u64 = 128 << 20;
 
-/// The most shards. Each has an open file.
+/// Maximum number of shards. Each needs an open file.
 const MOST_SHARDS: u16 = 512;
 
-/// For how long a node may load or save its shard.
+/// Timeout for a node to load or save its shard.
 const PATIENCE: Duration = Duration::from_secs(900);
 
 const POLL: Duration = Duration::from_millis(100);
 
-/// The reasons that are recorded while a drill runs. One that was interrupted, as by a drain, is repeated once.
+/// Failure reasons that are recorded up front in case the drill never finishes. An interrupted drill (for
+/// example, by a drain) is retried once.
 const INTERRUPTED: &str = "DrillInterrupted";
 const INTERRUPTED_TWICE: &str = "DrillInterruptedTwice";
 
-/// Runs each drill that is due, for ever.
+/// Runs drills as they become due. Never returns.
 pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
     let mut last = loop {
-        // Whoever archives the cluster reports why the store fails.
+        // Store errors are already reported by the archiver.
         if let Ok(last) = async { own_archive(&state, &settings)?.drill().await }.await {
             break last;
         }
@@ -69,11 +71,11 @@ pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
         {
             continue;
         }
-        // If the drill gets this process killed, it must not be begun again for ever.
+        // Record the attempt first, so that a drill that gets this process killed is not retried forever.
         let (passed_ms, keys) = last.map(|last| (last.passed_ms, last.keys)).unwrap_or_default();
         let reason = if std::mem::take(&mut is_repeated) { INTERRUPTED_TWICE } else { INTERRUPTED };
         let message =
-            "kv-backup has ended during the drill; if it was out of memory, give it more".to_owned();
+            "kv-backup exited during the drill; if it ran out of memory, raise its memory limit".to_owned();
         let problem = Some(Problem { reason: reason.to_owned(), message });
         record(&state, &settings, &Drill { time_ms, problem, passed_ms, keys }).await;
         let drill = match run(&state, &settings).await {
@@ -82,7 +84,7 @@ pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
                 Drill { time_ms, problem: None, passed_ms: Some(time_ms), keys }
             }
             Err(error) => {
-                tracing::warn!("the drill has failed: {error}");
+                tracing::warn!("the drill failed: {error}");
                 Drill { time_ms, problem: Some(error.problem()), passed_ms, keys: 0 }
             }
         };
@@ -93,7 +95,7 @@ pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
 
 async fn record(state: &State, settings: &BackupSettings, drill: &Drill) {
     if let Err(error) = async { own_archive(state, settings)?.put_drill(drill).await }.await {
-        tracing::warn!("the drill is not recorded: {error}");
+        tracing::warn!("cannot record the result of the drill: {error}");
     }
 }
 
@@ -101,7 +103,7 @@ async fn record(state: &State, settings: &BackupSettings, drill: &Drill) {
 async fn run(state: &State, settings: &BackupSettings) -> Result<u64> {
     let found = find::latest(own_archive(state, settings)?).await?;
     let (moment, scratch) = (&found.moment, &state.settings.scratch);
-    tracing::info!("a drill restores the moment {}", shown(moment.time_ms));
+    tracing::info!("starting a drill from the recovery point {}", shown(moment.time_ms));
     let folder = tempfile::tempdir_in(scratch).map_err(Error::file(scratch))?;
     let bytes: u64 = moment.cuts.iter().map(|cut| cut.snapshot.bytes).sum();
     let count = u16::try_from(bytes.div_ceil(SHARD)).unwrap_or(MOST_SHARDS).clamp(1, MOST_SHARDS);
@@ -112,7 +114,8 @@ async fn run(state: &State, settings: &BackupSettings) -> Result<u64> {
     let layout = Layout { shares, groups: moment.groups.clone(), has_digests: true, ..Layout::default() };
     let written = restore::write(&found, layout, folder.path(), |_| {}).await?;
 
-    let random = generate::<[u8; 32]>(&SystemRandom::new()).map_err(|_| failed("no random numbers"))?;
+    let random =
+        generate::<[u8; 32]>(&SystemRandom::new()).map_err(|_| failed("cannot generate random numbers"))?;
     let password: String = random.expose().iter().map(|byte| format!("{byte:02x}")).collect();
     let own = Arc::new(State::new(Settings::default()));
     own.source.send_replace(Some(Arc::new(Source { password: password.clone(), files, _folder: folder })));
@@ -130,7 +133,7 @@ async fn run(state: &State, settings: &BackupSettings) -> Result<u64> {
             if held != *expected {
                 let (held, expected) = (held.keys, expected.keys);
                 return Err(Error::Differs(format!(
-                    "a node that has loaded {expected} keys holds {held}, with another digest"
+                    "digest mismatch: a node that was sent {expected} keys holds {held}"
                 )));
             }
         }
@@ -138,15 +141,16 @@ async fn run(state: &State, settings: &BackupSettings) -> Result<u64> {
     };
     tokio::select! {
         outcome = compare => outcome,
-        () = crate::port::serve(listener, own) => Err(failed("its source has ended")),
+        () = crate::port::serve(listener, own) => Err(failed("its replication source stopped")),
     }
 }
 
 fn failed(why: impl ToString) -> Error {
-    Error::Node { node: "the node of the drill".to_owned(), why: why.to_string() }
+    Error::Node { node: "the drill's temporary node".to_owned(), why: why.to_string() }
 }
 
-/// Starts a node, lets it load its shard, and returns what it then holds. As a replica it keeps keys that have expired.
+/// Starts a node, waits until it has loaded its shard, and returns a tally of its data. The node is a
+/// replica, so it keeps expired keys.
 async fn load(settings: &Settings, config: &str, password: &str) -> Result<Tally> {
     let folder = tempfile::tempdir_in(&settings.scratch).map_err(Error::file(&settings.scratch))?;
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
@@ -162,10 +166,8 @@ async fn load(settings: &Settings, config: &str, password: &str) -> Result<Tally
         let ended = node.try_wait().map_err(failed)?;
         if ended.is_some() || began.elapsed() > PATIENCE {
             let log = std::fs::read_to_string(folder.path().join("log")).unwrap_or_default();
-            let how = ended.map_or_else(
-                || "it does not load its shard".to_owned(),
-                |how| format!("it has ended ({how})"),
-            );
+            let how = ended
+                .map_or_else(|| "timed out loading its shard".to_owned(), |how| format!("it exited ({how})"));
             return Err(failed(format!("{how}: {}", log.lines().last().unwrap_or_default())));
         }
         sleep(POLL).await;
@@ -180,7 +182,7 @@ fn start(program: &Path, folder: &Path, config: &str) -> Result<Child> {
     let (file, log) = (folder.join("node.conf"), folder.join("log"));
     std::fs::write(&file, config).map_err(Error::file(&file))?;
     let output = std::fs::File::create(&log).map_err(Error::file(&log))?;
-    // A name without a folder is looked for on PATH.
+    // A bare name is looked up in PATH.
     let program = if program.is_file() {
         std::path::absolute(program).map_err(Error::file(program))?
     } else {
@@ -197,7 +199,7 @@ fn start(program: &Path, folder: &Path, config: &str) -> Result<Child> {
     command.stderr(output.try_clone().map_err(Error::file(&log))?).stdout(output).spawn().map_err(failed)
 }
 
-/// A connection to the node, once it has loaded its shard.
+/// Returns a connection to the node if it has finished loading its shard.
 async fn loaded(port: u16, password: &str) -> Option<Client> {
     let options = Options { tls: None, timeout: TIMEOUT, most_bytes: 1 << 20 };
     let client = Client::connect((Ipv4Addr::LOCALHOST, port), options).await.ok()?;

@@ -1,14 +1,15 @@
-//! The form of a stored object: compressed with zstd, encrypted if there is a key, and with a checksum.
+//! The storage format of an object: compressed with zstd, optionally encrypted, and checksummed.
 //!
 //! | bytes | contents |
 //! |---|---|
 //! | 4 | `KVB1` |
 //! | 1 | 0 for plaintext, 1 for AES-256-GCM |
-//! | 8, 32 | only if encrypted: the id of the user's key, and the salt from which HKDF-SHA256 derives the key of this object |
-//! | any | one frame of zstd; if encrypted, with the tag behind it |
-//! | 8 | the CRC-64/XZ of the object's name and all bytes before, lowest byte first |
+//! | 8, 32 | only if encrypted: the ID of the user's key, and the salt from which HKDF-SHA256 derives the per-object key |
+//! | any | one zstd frame, followed by the authentication tag if encrypted |
+//! | 8 | CRC-64/XZ of the object's name and all preceding bytes, little-endian |
 //!
-//! Checksum and tag cover the name, so an object cannot pass for another one. The checksum tells damage from a wrong key.
+//! The checksum and the tag cover the name, so one object cannot be substituted for another. The checksum
+//! distinguishes corruption from a wrong key.
 
 use std::collections::BTreeMap;
 
@@ -24,47 +25,53 @@ const VERSION: u8 = b'1';
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;
 
-/// The fastest regular level. Higher ones save little, and would take the processor from nodes.
+/// The fastest regular level. Higher levels save little and would take CPU time from nodes.
 pub(crate) const LEVEL: i32 = 1;
 
-/// The name of the key that encrypts.
+/// Name of the key used to encrypt new objects.
 const CURRENT: &str = "key";
 
-/// The fewest bytes of a key. Nothing slows down guessing, so a short password is not enough.
+/// Minimum key length in bytes. There is no key stretching, so a short password is not enough.
 const SHORTEST_KEY: usize = 32;
 
-/// The most memory that is allocated on the word of a frame. A larger content grows as it is unpacked.
+/// Maximum allocation based on the size that a frame declares. For larger content, the buffer grows during
+/// decompression.
 const MOST_AT_ONCE: usize = 64 << 20;
 
 pub(crate) const CRC: CrcAlgorithm = CrcAlgorithm::Crc64Xz;
 
-/// The user's keys. Without any, objects are not encrypted.
+/// The user's encryption keys. If there are none, objects are stored unencrypted.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Keys(BTreeMap<String, Vec<u8>>);
 
 impl Keys {
-    /// Takes the files of a Secret. Line breaks at their ends are no part of the keys.
+    /// Reads the keys from the files of a Secret, ignoring trailing newlines.
     pub(crate) fn new(files: BTreeMap<String, Vec<u8>>) -> Result<Self> {
         let keys: BTreeMap<_, _> =
             files.into_iter().map(|(name, file)| (name, kv_tls::binary_password(&file))).collect();
         match keys.get(CURRENT) {
             Some(key) if key.len() >= SHORTEST_KEY => Ok(Self(keys)),
             _ => Err(Error::Credentials(format!(
-                "the Secret of encryption.secretRef needs the entry {CURRENT} with at least {SHORTEST_KEY} random characters, such as \
-                 those of `openssl rand -base64 32`"
+                "the Secret in encryption.secretRef needs the entry {CURRENT} with at least \
+                 {SHORTEST_KEY} random characters; generate them with `openssl rand -base64 32`"
             ))),
         }
     }
 
-    /// The stored form of the object with this name, which consists of these pieces.
+    /// Encodes the concatenation of `pieces` for storage under `name`.
     pub(crate) fn seal(&self, name: &str, pieces: &[Vec<u8>]) -> std::io::Result<Vec<u8>> {
         let mut object = [&MAGIC[..], &[VERSION]].concat();
         let mut cipher = None;
         if let Some(key) = self.0.get(CURRENT) {
             let mut salt = [0; 32];
-            SystemRandom::new().fill(&mut salt).map_err(|_| std::io::Error::other("no random numbers"))?;
+            SystemRandom::new()
+                .fill(&mut salt)
+                .map_err(|_| std::io::Error::other("cannot generate random numbers"))?;
             object.extend([ENCRYPTED].into_iter().chain(id(key)).chain(salt));
-            cipher = Some(derive(key, &salt).ok_or_else(|| std::io::Error::other("no key can be derived"))?);
+            cipher = Some(
+                derive(key, &salt)
+                    .ok_or_else(|| std::io::Error::other("cannot derive the encryption key"))?,
+            );
         } else {
             object.push(PLAIN);
         }
@@ -85,9 +92,9 @@ impl Keys {
         Ok(object)
     }
 
-    /// The content of the object with this name. Errors call it `shown`.
+    /// Decodes the object stored under `name`. Error messages refer to it as `shown`.
     pub(crate) fn open(&self, name: &str, shown: &str, mut object: Vec<u8>) -> Result<Vec<u8>> {
-        let short = || Error::damaged(shown, "it is cut off");
+        let short = || Error::damaged(shown, "it is truncated");
         let (rest, sum) = object.split_last_chunk_mut::<8>().ok_or_else(short)?;
         if *sum != checksum(name, rest) {
             return Err(Error::damaged(shown, "its checksum does not match"));
@@ -110,7 +117,7 @@ impl Keys {
     }
 }
 
-/// A frame that tells the size of its content is unpacked without copies.
+/// Decompresses a frame, without extra copies if it declares its content size.
 fn unpack(frame: &[u8]) -> std::io::Result<Vec<u8>> {
     let size = zstd::zstd_safe::get_frame_content_size(frame).ok().flatten();
     match size.and_then(|size| usize::try_from(size).ok()).filter(|size| *size <= MOST_AT_ONCE) {
@@ -136,7 +143,7 @@ fn derive(key: &[u8], salt: &[u8; 32]) -> Option<LessSafeKey> {
     Some(LessSafeKey::new(secret.expand(&[b"kv-backup object"], &AES_256_GCM).ok()?.into()))
 }
 
-/// Each object has a key of its own, which encrypts one message.
+/// A constant nonce is safe because each object has its own key, which encrypts only one message.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }

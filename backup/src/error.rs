@@ -1,11 +1,11 @@
-//! Why a backup or a restore fails.
+//! Backup and restore errors.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use kv_core::backup::orders::Problem;
 
-/// The most characters of a store's answer in a message.
+/// Maximum number of characters of a store response to include in a message.
 const MOST_SHOWN: usize = 500;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
@@ -16,31 +16,34 @@ pub(crate) enum Error {
     Settings(String),
     #[error("{0}")]
     Credentials(String),
-    #[error("the store refuses to {action} {object}; check the credentials and their rights: {why}")]
+    #[error("the store refuses to {action} {object}; check the credentials and their permissions: {why}")]
     Denied { action: &'static str, object: String, why: String },
     #[error("cannot {action} {object}: {why}")]
     Store { action: &'static str, object: String, why: String },
     #[error(
-        "{0} has overwritten an object in spite of If-None-Match, so backups there could be damaged; use another store"
+        "{0} overwrote an object despite If-None-Match, so backups there could be corrupted; use another \
+         store"
     )]
     IgnoresConditions(String),
-    #[error("{0} was written by another kv-backup of this cluster")]
+    #[error("{0} was written by another kv-backup process for this cluster")]
     Taken(String),
     #[error("{0} is missing; choose a backup or a time that does not need it")]
     Missing(String),
     #[error("{object} is damaged: {why}; choose a backup or a time that does not need it")]
     Damaged { object: String, why: String },
-    #[error("{0} is encrypted, and there is no key; name its Secret in encryption.secretRef")]
+    #[error(
+        "{0} is encrypted, but no key is configured; set encryption.secretRef to the Secret with the key"
+    )]
     NoKey(String),
-    #[error("{0} is encrypted with another key; add that one to the Secret of encryption.secretRef")]
+    #[error("{0} is encrypted with another key; add that key to the Secret in encryption.secretRef")]
     WrongKey(String),
-    #[error("{0} was written by a later release; use the kv-backup of that release")]
+    #[error("{0} was written by a later release; use kv-backup from that release")]
     Later(String),
     #[error("{0}")]
     NotRestorable(String),
     #[error(
-        "shard {shard} needs about {} MB for its keys, and has room for {} MB; raise maxmemory or the limit of memory, restore fewer keys, or \
-         make the KvCluster anew with more shards",
+        "shard {shard} needs about {} MB for its keys, but only {} MB are available; raise maxmemory or \
+         the memory limit, restore fewer keys, or recreate the KvCluster with more shards",
         needed.div_ceil(1 << 20),
         most >> 20
     )]
@@ -53,7 +56,7 @@ pub(crate) enum Error {
     Differs(String),
     #[error("{}", .0.message)]
     Sites(Problem),
-    #[error("a task has ended unexpectedly: {0}")]
+    #[error("a task terminated unexpectedly: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
@@ -64,7 +67,7 @@ impl From<kv_core::sites::Hindrance> for Error {
 }
 
 impl Error {
-    /// The error of an operation on this file.
+    /// Returns a function that attaches `path` to an I/O error.
     pub(crate) fn file(path: &Path) -> impl FnOnce(io::Error) -> Self + use<'_> {
         move |source| Self::File { path: path.to_owned(), source }
     }
@@ -80,19 +83,19 @@ impl Error {
         let why = if all.contains(&root) { all } else { format!("{all}: {root}") };
         let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
         let is_denied = ["401 Unauthorized", "403 Forbidden"].iter().any(|status| why.contains(status));
-        // Behind its message, an answer of S3 can repeat the request and its token.
+        // Drop everything after the message, where an S3 response may echo the request and its token.
         let why = why.split("</Message>").next().unwrap_or_default().chars().take(MOST_SHOWN).collect();
         match error {
             NotFound { .. } if action == "read" => Self::Missing(object),
             AlreadyExists { .. } | Precondition { .. } => Self::Taken(object),
             PermissionDenied { .. } | Unauthenticated { .. } => Self::Denied { action, object, why },
-            // The errors of a listing have no type.
+            // Errors from listings are untyped.
             _ if is_denied => Self::Denied { action, object, why },
             _ => Self::Store { action, object, why },
         }
     }
 
-    /// Whether an object is there, and another try to read it would fail in the same way.
+    /// Whether the object exists but cannot be decoded, so that retrying would not help.
     pub(crate) fn is_unreadable(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::NoKey(_) | Self::WrongKey(_) | Self::Later(_))
     }

@@ -1,15 +1,16 @@
-//! Archives a cluster in an object store, and restores it to any second.
+//! Backs up a cluster to an object store, with point-in-time recovery to any second.
 //!
-//! [`kv_core::backup`] decides what makes up a moment. This program does the I/O:
+//! [`kv_core::backup`] decides what makes up a recovery point (a "moment" in identifiers). This binary does
+//! the I/O:
 //!
 //! | module | contents |
 //! |---|---|
-//! | `store`, `envelope`, `archive` | the object store; compression, checksum and encryption of an object; the objects of a cluster |
-//! | `nodes`, `record` | connections to the cluster; streams, marks and snapshots become segments and backups |
-//! | `command` | what a command of a stream changes |
-//! | `restore`, `drill` | a moment becomes RDB files, which nodes load |
-//! | `sites` | the link to another site, which reads the same streams |
-//! | `service`, `port`, `state` | `kv-backup run`; its port; what its parts share |
+//! | `store`, `envelope`, `archive` | the object store; compression, checksums and encryption; the layout of a cluster's objects |
+//! | `nodes`, `record` | connections to the cluster; turning streams, marks and snapshots into segments and backups |
+//! | `command` | what a replicated command modifies |
+//! | `restore`, `drill` | turning a recovery point into RDB files for nodes to load |
+//! | `sites` | the cross-site replicator, which reads the same streams |
+//! | `service`, `port`, `state` | `kv-backup run`, its listener and its shared state |
 
 mod archive;
 mod cli;

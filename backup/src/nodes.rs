@@ -1,4 +1,5 @@
-//! Connections to the nodes of the cluster, and the map that says which of them lead. No operator is needed for either.
+//! Connections to the cluster's nodes, and tracking of the cluster map to find the masters. Neither depends
+//! on the operator.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,16 +22,16 @@ use tokio::time::{sleep, timeout};
 use crate::error::{Error, Result};
 use crate::state::{State, lock};
 
-/// The time for connecting, and for a short answer.
+/// Timeout for connecting and for short replies.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest answer. The map of a thousand shards is far shorter.
+/// Maximum reply size. Even the map of a thousand shards is far smaller.
 const MOST_BYTES: usize = 64 << 20;
 
-/// How many addresses are asked for the map at a time.
+/// Number of addresses to query for the map concurrently.
 const ASKED: usize = 16;
 
-/// The cluster's certificates; `None` if it has no TLS.
+/// Reads the cluster's certificates. Returns `None` if TLS is disabled.
 pub(crate) fn bundle(settings: &Settings) -> Result<Option<Bundle>> {
     let Some(path) = &settings.tls_file else { return Ok(None) };
     match std::fs::read(path) {
@@ -52,7 +53,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Connects and logs in. `name` is for messages.
+    /// Connects and authenticates. `name` is used in error messages.
     async fn open(settings: &Settings, name: String, address: (&str, u16)) -> Result<Self> {
         let failed = |why: &dyn std::fmt::Display| Error::Node { node: name.clone(), why: why.to_string() };
         let config =
@@ -74,18 +75,17 @@ impl Link {
     pub(crate) async fn call(&self, command: &Command, limit: Duration) -> Result<Reply> {
         self.client.call(&command.finish(), limit).await.map_err(|error| match error {
             client::Error::Refused(why) if why.starts_with("ERR unknown subcommand") => {
-                self.failed("its release is too old for this; update spec.image")
+                self.failed("its release is too old for this feature; update spec.image")
             }
             error => self.failed(error),
         })
     }
 
     pub(crate) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T> {
-        serde_json::from_slice(json)
-            .map_err(|error| self.failed(format!("its answer is not understood: {error}")))
+        serde_json::from_slice(json).map_err(|error| self.failed(format!("cannot parse its reply: {error}")))
     }
 
-    /// Sends a command whose answer is JSON.
+    /// Sends a command and parses its JSON reply.
     pub(crate) async fn ask<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
         self.parse(self.call(command, TIMEOUT).await?.value().bytes())
     }
@@ -94,7 +94,7 @@ impl Link {
 pub(crate) struct Nodes {
     state: Arc<State>,
     map: Mutex<Option<Arc<ClusterMap>>>,
-    /// The shards whose masters have failed since the map was last asked for.
+    /// Shards where a request to the master has failed since the last map refresh.
     doubted: Mutex<BTreeSet<u16>>,
 }
 
@@ -107,7 +107,7 @@ impl Nodes {
         lock(&self.map).clone()
     }
 
-    /// The shards that have data of their own, and follow no source.
+    /// The shards that own their data, as opposed to replicating from an external source.
     pub(crate) fn shards(&self) -> BTreeSet<u16> {
         let map = self.map();
         let shards = map.iter().flat_map(|map| &map.shards);
@@ -117,16 +117,18 @@ impl Nodes {
     pub(crate) fn config(&self, shard: u16) -> Result<ShardConfig> {
         let config =
             self.map().and_then(|map| map.shards.iter().find(|config| config.shard == shard).cloned());
-        config
-            .ok_or_else(|| Error::Node { node: format!("shard {shard}"), why: "no node knows it".to_owned() })
+        config.ok_or_else(|| Error::Node {
+            node: format!("shard {shard}"),
+            why: "not found in the cluster map".to_owned(),
+        })
     }
 
-    /// `KV STREAM` with this word, for a shard.
+    /// Builds the `KV STREAM` subcommand `word` for a shard.
     pub(crate) fn command(&self, word: &str, shard: u16) -> Command {
         self.command_of("KV STREAM", word, shard)
     }
 
-    /// The same for another command.
+    /// Builds the subcommand `word` of the command `name` for a shard.
     pub(crate) fn command_of(&self, name: &str, word: &str, shard: u16) -> Command {
         let mut command = Command::new(name);
         command.arg(word).arg(&self.state.settings.uid.0).arg(shard);
@@ -147,7 +149,8 @@ impl Nodes {
         Err(first.unwrap_or_else(|| Error::Node { node: name, why: "its address is not known".to_owned() }))
     }
 
-    /// Keeps the map up to date, for ever. One master is asked each second, and more nodes while a master fails.
+    /// Keeps the map up to date. Polls one master every second, and more nodes while a master is failing.
+    /// Never returns.
     pub(crate) async fn follow_map(&self) {
         let (mut link, mut failures) = (None, 0_u32);
         loop {
@@ -162,7 +165,7 @@ impl Nodes {
                 failures += 1;
                 link = self.state.note("nodes", self.search(&doubted).await);
             }
-            // A failover is usually over within some seconds.
+            // A failover usually completes within a few seconds.
             let least = if failures < 30 { 2 } else { 10 };
             for tenth in 0..10 {
                 if tenth >= least && (link.is_none() || !lock(&self.doubted).is_empty()) {
@@ -182,7 +185,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Asks the members of these shards, and other nodes, until one has answered. The others then have a moment more.
+    /// Requests the map from the members of the `doubted` shards and from other nodes. After the first reply,
+    /// waits briefly for the rest.
     async fn search(&self, doubted: &BTreeSet<u16>) -> Result<Link> {
         let ask = |(host, port): (String, u16)| async move {
             let link = Link::open(&self.state.settings, format!("{host}:{port}"), (&host, port)).await?;
@@ -224,7 +228,7 @@ impl Nodes {
     }
 }
 
-/// A connection to whichever node leads a shard.
+/// A connection to the current master of a shard.
 pub(crate) struct Master {
     pub shard: u16,
     link: Option<(NodeId, Link)>,
@@ -235,7 +239,7 @@ impl Master {
         Self { shard, link: None }
     }
 
-    /// Sends a command, and has `read` take the answer in. After a failure the next call connects anew.
+    /// Sends a command and passes the reply to `read`. After a failure, the next call reconnects.
     pub(crate) async fn call<T>(
         &mut self,
         nodes: &Nodes,
@@ -245,7 +249,7 @@ impl Master {
         self.call_within(nodes, command, TIMEOUT, read).await
     }
 
-    /// The same with another time limit.
+    /// Like `call`, with a custom timeout.
     pub(crate) async fn call_within<T>(
         &mut self,
         nodes: &Nodes,
@@ -264,7 +268,7 @@ impl Master {
         outcome
     }
 
-    /// Sends a command whose answer is JSON.
+    /// Sends a command and parses its JSON reply.
     pub(crate) async fn ask<T: DeserializeOwned>(&mut self, nodes: &Nodes, command: &Command) -> Result<T> {
         self.call(nodes, command, |link, reply| link.parse(reply.value().bytes())).await
     }

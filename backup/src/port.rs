@@ -1,4 +1,5 @@
-//! The port of `kv-backup`: orders of the operator, and the source that nodes follow in a restore.
+//! The listener of `kv-backup`. It receives the operator's orders, and acts as the replication source for
+//! nodes during a restore.
 
 use std::io;
 use std::sync::Arc;
@@ -22,16 +23,16 @@ use crate::nodes::{bundle, control_password};
 use crate::restore::source::{feed, info};
 use crate::state::State;
 
-/// The most connections that have not logged in.
+/// Maximum number of unauthenticated connections.
 const STRANGERS: usize = 256;
 
-/// The time for logging in.
+/// Authentication timeout.
 const LOG_IN: Duration = Duration::from_secs(5);
 
-/// The time between two requests afterwards.
+/// Idle timeout for authenticated connections.
 const IDLE: Duration = Duration::from_secs(300);
 
-/// The longest orders.
+/// Maximum size of the operator's orders.
 const MOST_BYTES: usize = 4 << 20;
 
 /// The first byte of a TLS handshake.
@@ -48,7 +49,7 @@ enum User {
     Shard(Vec<u8>),
 }
 
-/// Answers connections for ever.
+/// Accepts and serves connections forever.
 pub(crate) async fn serve(listener: TcpListener, state: Arc<State>) {
     let (mut connections, strangers) = (JoinSet::new(), Arc::new(Semaphore::new(STRANGERS)));
     while let Ok(place) = Arc::clone(&strangers).acquire_owned().await {
@@ -60,7 +61,7 @@ pub(crate) async fn serve(listener: TcpListener, state: Arc<State>) {
     }
 }
 
-/// Begins TLS if the other side does. Plaintext is refused where the nodes refuse it.
+/// Accepts a TLS handshake if the peer starts one. Rejects plaintext if the nodes also require TLS.
 async fn secure(stream: TcpStream, state: &State) -> io::Result<Box<dyn Socket>> {
     let mut first = [0];
     stream.set_nodelay(true)?;
@@ -106,7 +107,7 @@ async fn converse(stream: TcpStream, state: Arc<State>, place: OwnedSemaphorePer
         };
         drop(source);
         if let Some(file) = file.as_ref().filter(|_| args.is(0, "psync")) {
-            // A node that has other files than the present ones must ask again.
+            // If the files are replaced, disconnect so that the node syncs again.
             return tokio::select! {
                 ended = feed(&mut socket, file, args) => ended,
                 _ = sources.changed() => Ok(()),
@@ -125,7 +126,7 @@ async fn converse(stream: TcpStream, state: Arc<State>, place: OwnedSemaphorePer
     }
 }
 
-/// `replid` is the history of the user's shard, if its file is ready.
+/// `replid` is the replication ID for the user's shard, if its file is ready.
 fn answer(state: &State, user: &mut User, replid: Option<&str>, args: Args<'_>, reply: &mut Reply<'_>) {
     let is = |name| args.is(0, name);
     match &*user {
@@ -147,7 +148,7 @@ fn answer(state: &State, user: &mut User, replid: Option<&str>, args: Args<'_>, 
                 Err(_) => reply.error("ERR invalid orders"),
             }
         }
-        // The source has no writers that a cut-over would have to hold.
+        // This source has no writers to pause for a cutover.
         User::Shard(_) if is("client") || (is("replconf") && !args.is(1, "kv-lineage")) => reply.ok(),
         User::Shard(_) if is("info") || is("psync") => match replid {
             Some(replid) => reply.bulk(info(replid).as_bytes()),
@@ -158,7 +159,7 @@ fn answer(state: &State, user: &mut User, replid: Option<&str>, args: Args<'_>, 
 }
 
 fn log_in(state: &State, user: &[u8], password: &[u8]) -> Result<User, &'static str> {
-    // The time that a comparison of hashes takes says nothing about the password.
+    // Compare hashes so that timing reveals nothing about the password.
     let matches = |known: &[u8]| {
         !known.is_empty() && digest(&SHA256, known).as_ref() == digest(&SHA256, password).as_ref()
     };

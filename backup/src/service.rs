@@ -1,4 +1,4 @@
-//! `kv-backup run`: the process that belongs to a cluster.
+//! `kv-backup run`: the long-running process deployed with a cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -14,16 +14,18 @@ use crate::nodes::Nodes;
 use crate::state::State;
 use crate::{drill, port, record, restore, sites};
 
-/// Works until it is told to end. Nothing needs to be finished first: the next process goes on from what the store has.
+/// Runs until SIGTERM or SIGINT. No graceful shutdown is needed, because the next process resumes from the
+/// contents of the store.
 pub(crate) async fn run(config: &Path) -> Result<()> {
     let settings = std::fs::read(config).and_then(|json| Ok(serde_json::from_slice::<Settings>(&json)?));
     let settings = settings.map_err(Error::file(config))?;
-    let no_signals = |error| Error::Settings(format!("cannot wait for signals: {error}"));
+    let no_signals = |error| Error::Settings(format!("cannot install signal handlers: {error}"));
     let (mut terminate, mut interrupt) = (
         signal(SignalKind::terminate()).map_err(no_signals)?,
         signal(SignalKind::interrupt()).map_err(no_signals)?,
     );
-    // The port comes first: a second process with these settings must not delete the files of the first.
+    // Bind the port first, so that a second process with the same settings fails before deleting the first
+    // one's files.
     let listener = listen(&settings.listen).await?;
     empty(&settings.scratch).map_err(Error::file(&settings.scratch))?;
     tracing::info!(
@@ -65,7 +67,7 @@ async fn listen(address: &str) -> Result<TcpListener> {
     bound.map_err(|error| Error::Settings(format!("cannot listen on {address}: {error}")))
 }
 
-/// Creates the folder, or deletes the temporary folders that an earlier process has left there.
+/// Creates the directory if necessary, and removes temporary directories left by a previous process.
 fn empty(folder: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(folder)?;
     for entry in std::fs::read_dir(folder)? {

@@ -1,4 +1,4 @@
-//! What the parts of `kv-backup run` share: the orders, and all that goes into the report.
+//! State shared by the components of `kv-backup run`: the operator's orders and the inputs to the report.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::restore::source::Source;
 use crate::time::now_ms;
 
-/// For how long nodes may fail before that is reported. A failover takes less.
+/// How long node errors must persist before they are reported. Longer than a failover.
 pub(crate) const GRACE: Duration = Duration::from_secs(10);
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -26,18 +26,18 @@ pub(crate) struct State {
     facts: Mutex<Facts>,
 }
 
-/// The sources of a report.
+/// The data from which reports are built.
 #[derive(Default)]
 pub(crate) struct Facts {
-    /// The parts that need no computing.
+    /// The fields that are reported as they are.
     pub report: Report,
     /// The time up to which the store has all writes.
     pub safe_ms: Option<u64>,
-    /// How far the snapshots of the running backup are, by shard. Those that have not begun have no size yet.
+    /// Snapshot progress of the running backup, per shard. The size is zero until a snapshot starts.
     pub snapshots: BTreeMap<u16, Progress>,
-    /// The names of backups that cannot be made, because each has a manifest that cannot be read.
+    /// Backups that cannot be created because an unreadable manifest with the same name exists.
     pub unreadable: BTreeMap<String, Problem>,
-    /// What fails, and from when on that is reported.
+    /// Each component's current problem, and when to start reporting it.
     problems: BTreeMap<String, (Problem, Instant)>,
 }
 
@@ -55,14 +55,15 @@ impl State {
         lock(&self.facts)
     }
 
-    /// Takes in how a part of the work has ended, and returns its result. A problem keeps its first words for as long as it has the
-    /// same reason, so that it is logged once, and the status of the cluster stays quiet.
+    /// Records the outcome of the component `part` and returns its value. A problem keeps its original
+    /// message while its reason is unchanged, so it is logged only once and causes no needless status
+    /// updates.
     pub(crate) fn note<T>(&self, part: &str, outcome: Result<T>) -> Option<T> {
         let problems = &mut self.facts().problems;
         let error = match outcome {
             Ok(value) => {
                 if problems.remove(part).is_some() {
-                    tracing::info!("{part}: works again");
+                    tracing::info!("{part}: recovered");
                 }
                 return Some(value);
             }
@@ -77,7 +78,7 @@ impl State {
         None
     }
 
-    /// Forgets the problems of all parts whose names this accepts.
+    /// Clears the problems of all components whose name matches `is_over`.
     pub(crate) fn forget(&self, is_over: impl Fn(&str) -> bool) {
         self.facts().problems.retain(|part, _| !is_over(part));
     }
@@ -104,7 +105,7 @@ impl State {
     }
 }
 
-/// The progress of all snapshots. Those that have not begun count as large as the others.
+/// Total progress of all snapshots. Those not yet started are assumed to be of average size.
 fn sum(snapshots: &BTreeMap<u16, Progress>) -> Progress {
     let begun = snapshots.values().filter(|one| one.total_bytes > 0).count().max(1) as u64;
     let total: u64 = snapshots.values().map(|one| one.total_bytes.max(one.done_bytes)).sum();

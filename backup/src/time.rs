@@ -1,4 +1,4 @@
-//! Times, which are milliseconds since 1970 everywhere else.
+//! Time helpers. The rest of the crate represents times as milliseconds since the Unix epoch.
 
 use jiff::Timestamp;
 
@@ -10,7 +10,7 @@ fn timestamp(ms: u64) -> Timestamp {
     i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::MAX)
 }
 
-/// A time in RFC 3339.
+/// Formats a time as RFC 3339.
 pub(crate) fn shown(ms: u64) -> String {
     format!("{:.3}", timestamp(ms))
 }

@@ -1,115 +1,115 @@
-# The alerts of the PrometheusRule; docs/monitoring.md explains them. The value monitoring.rules.overrides changes `for`, `severity`
-# and `threshold`. In `expr`, SCOPE selects the namespaces of this release, and RELEASE its operators.
+# Alert definitions, documented in docs/operating/monitoring.md. monitoring.rules.overrides can change `for`, `severity` and `threshold`. In
+# `expr`, SCOPE selects the watched namespaces and RELEASE selects this release's operators.
 KvShardDown:
   severity: critical
   for: 1m
   expr: >-
     max by (namespace, kvcluster) (kv_cluster_shards{SCOPE} - kv_cluster_shards_serving{SCOPE}) > 0
     and on (namespace, kvcluster) kv_cluster_condition{SCOPE, condition="Degraded"} == 1
-  summary: A shard takes no writes.
-  description: "Shards of {{ $labels.namespace }}/{{ $labels.kvcluster }} that take no writes: {{ $value }}. `kubectl kv status` says why."
+  summary: A shard is not accepting writes.
+  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} has {{ $value }} unavailable shard(s). Run `kubectl kv status` for the cause."
 KvClusterDegraded:
   severity: warning
   for: 5m
   expr: max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="Degraded"}) == 1
-  summary: A part of a cluster does not work.
-  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} is Degraded. `kubectl kv status` names the cause and the remedy."
+  summary: A cluster is degraded.
+  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} is Degraded. Run `kubectl kv status` for the cause and how to fix it."
 KvClusterNotReady:
   severity: warning
   for: 30m
   expr: >-
     max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="Ready"}) == 0
     unless on (namespace, kvcluster) kv_cluster_condition{SCOPE, condition=~"Rebalancing|Adopting|Paused|Hibernated"} == 1
-  summary: A cluster does not become Ready.
-  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} is not Ready. `kubectl kv status` says what it waits for."
+  summary: A cluster has not been ready for a long time.
+  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} is not Ready. Run `kubectl kv status` to see what it is waiting for."
 KvSpecInvalid:
   severity: warning
   for: 1m
   expr: max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="Stalled"}) == 1
-  summary: The newest spec of a cluster is not in force.
-  description: "The spec of {{ $labels.namespace }}/{{ $labels.kvcluster }} is not valid. The condition Stalled names the field."
+  summary: A cluster's latest spec was rejected.
+  description: "The spec of {{ $labels.namespace }}/{{ $labels.kvcluster }} is invalid. See the Stalled condition for the field."
 KvWritesNotDurable:
   severity: warning
   for: 2m
   expr: max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="Durable"}) == 0
-  summary: Writes do not get the copies that the spec asks for.
-  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} has too few replicas in sync. The condition Durable names the shard."
+  summary: Writes are not reaching the required number of replicas.
+  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} has too few replicas in sync. See the Durable condition."
 KvShardNotSpread:
   severity: info
   for: 1h
   expr: max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="Spread"}) == 0
-  summary: The loss of one machine would stop a shard, or all proxies.
-  description: "Most nodes of a shard, or all proxies, of {{ $labels.namespace }}/{{ $labels.kvcluster }} share a machine. The condition Spread names it."
+  summary: One Kubernetes node is a single point of failure.
+  description: "One Kubernetes node hosts most of a shard, or all proxies, of {{ $labels.namespace }}/{{ $labels.kvcluster }}. See the Spread condition."
 KvMasterLost:
   severity: info
   for: 0s
   threshold: 600
   expr: time() - max by (namespace, kvcluster) (kv_cluster_last_failover_timestamp_seconds{SCOPE}) < THRESHOLD
-  summary: A master was lost and replaced.
-  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} lost a master. `kubectl kv receipts` says why, and whether writes were lost."
+  summary: A master failed and was replaced.
+  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} had a failover. Run `kubectl kv receipts` for the cause and any lost writes."
 KvDataLost:
   severity: critical
   for: 0s
   threshold: 3600
   expr: time() - max by (namespace, kvcluster) (kv_cluster_last_data_loss_timestamp_seconds{SCOPE, extent!="unknown"}) < THRESHOLD
-  summary: A shard restarted with less data than it had.
-  description: "A shard of {{ $labels.namespace }}/{{ $labels.kvcluster }} lost data. `kubectl kv receipts` shows which shard, and how much."
+  summary: A shard lost data in a restart.
+  description: "A shard of {{ $labels.namespace }}/{{ $labels.kvcluster }} lost data. Run `kubectl kv receipts` for details."
 KvOperatorDown:
   severity: critical
   for: 2m
   expr: absent(kv_operator_leader{RELEASE} == 1)
-  summary: No operator acts.
-  description: Shards of two nodes cannot replace a lost master, and the alerts on whole clusters are silent.
+  summary: No operator is active.
+  description: "Two-node shards cannot fail over, and cluster-level alerts cannot fire. Check the operator pods."
 KvNodeDown:
   severity: warning
   for: 5m
   expr: up{SCOPE, job="kvcluster-node"} == 0
-  summary: A node does not answer Prometheus.
-  description: "The metrics of {{ $labels.namespace }}/{{ $labels.pod }} cannot be read."
+  summary: Prometheus cannot scrape a node.
+  description: "{{ $labels.namespace }}/{{ $labels.pod }} cannot be scraped. Check the pod and any NetworkPolicies."
 KvReplicaLagging:
   severity: warning
   for: 5m
   threshold: 30
   expr: kv_data_age_seconds{SCOPE} > THRESHOLD
-  summary: A replica is behind its master.
-  description: "The data of {{ $labels.namespace }}/{{ $labels.pod }} may be {{ $value | humanizeDuration }} old."
+  summary: A replica is lagging behind its master.
+  description: "{{ $labels.namespace }}/{{ $labels.pod }} is up to {{ $value | humanizeDuration }} behind its master."
 KvMemoryNearlyFull:
   severity: warning
   for: 5m
   threshold: 0.9
-  # With tiering a node stays at about 94 %. It takes more only if what is left cannot go to the volume.
+  # With tiering, usage normally stays at about 94%. It rises only if the remaining data cannot be spilled to disk.
   expr: >-
     kv_memory_used_bytes{SCOPE} / (kv_memory_max_bytes{SCOPE} > 0) > THRESHOLD unless kv_memory_evicts{SCOPE} == 1
     unless (kv_tiering_cold_keys{SCOPE} and kv_memory_used_bytes{SCOPE} < 0.98 * kv_memory_max_bytes{SCOPE})
-  summary: A node will soon refuse writes for lack of memory.
-  description: "{{ $labels.namespace }}/{{ $labels.pod }} uses {{ $value | humanizePercentage }} of maxmemory, and has no keys that it may evict."
+  summary: A node is nearly out of memory and will soon reject writes.
+  description: "{{ $labels.namespace }}/{{ $labels.pod }} is using {{ $value | humanizePercentage }} of maxmemory and has no evictable keys."
 KvTieringNearlyFull:
   severity: warning
   for: 5m
   threshold: 0.9
   expr: kv_tiering_cold_bytes{SCOPE} / (kv_tiering_disk_limit_bytes{SCOPE} > 0) > THRESHOLD unless kv_memory_evicts{SCOPE} == 1
-  summary: A node with tiering will soon refuse writes for lack of room on its volume.
-  description: "{{ $labels.namespace }}/{{ $labels.pod }} uses {{ $value | humanizePercentage }} of the room for values, and has no keys that it may evict."
+  summary: A node's tiered storage is nearly full.
+  description: "{{ $labels.namespace }}/{{ $labels.pod }} is using {{ $value | humanizePercentage }} of its disk limit and has no evictable keys."
 KvValuesUnreadable:
   severity: critical
   for: 0s
   threshold: 600
   expr: increase(kv_tiering_read_errors_total{SCOPE}[THRESHOLDs]) > 0
-  summary: A node with tiering could not read values from its volume.
-  description: "{{ $labels.namespace }}/{{ $labels.pod }} has a damaged or failing volume. Its log has the error."
+  summary: A node failed to read tiered values.
+  description: "{{ $labels.namespace }}/{{ $labels.pod }} has a damaged or failing volume. Check its log for the error."
 KvClientsNearLimit:
   severity: warning
   for: 5m
   threshold: 0.8
   expr: kv_connected_clients{SCOPE} / kv_max_clients{SCOPE} > THRESHOLD
-  summary: A node will soon refuse connections.
-  description: "{{ $labels.namespace }}/{{ $labels.pod }} has {{ $value | humanizePercentage }} of maxclients."
+  summary: A node is close to its connection limit.
+  description: "{{ $labels.namespace }}/{{ $labels.pod }} is at {{ $value | humanizePercentage }} of maxclients."
 KvDiskFailing:
   severity: critical
   for: 1m
   expr: kv_disk_failing{SCOPE} == 1
-  summary: A node cannot write its files.
-  description: "{{ $labels.namespace }}/{{ $labels.pod }} cannot write to its volume. Its log has the error."
+  summary: A node cannot write to disk.
+  description: "{{ $labels.namespace }}/{{ $labels.pod }} cannot write to its volume. Check its log for the error."
 KvCertificateExpiring:
   severity: warning
   for: 15m
@@ -118,21 +118,21 @@ KvCertificateExpiring:
   expr: >-
     min by (namespace, kvcluster) (kv_tls_certificate_expiry_timestamp_seconds{SCOPE} - time() < THRESHOLD
     unless kv_tls_certificate_expiry_timestamp_seconds{SCOPE} - time() > kv_tls_certificate_lifetime_seconds{SCOPE} / 8)
-  summary: A node serves a certificate that ends soon.
-  description: "A certificate of {{ $labels.namespace }}/{{ $labels.kvcluster }} ends in {{ $value | humanizeDuration }}. See the condition Secure."
+  summary: A TLS certificate expires soon.
+  description: "The certificate of {{ $labels.namespace }}/{{ $labels.kvcluster }} expires in {{ $value | humanizeDuration }}. See the Secure condition."
 KvBackupFailing:
   severity: warning
   for: 10m
   expr: max by (namespace, kvcluster) (kv_backup_problems{SCOPE} > 0 or kv_backup_up{SCOPE} == 0)
-  summary: The backups of a cluster fail.
-  description: "kv-backup of {{ $labels.namespace }}/{{ $labels.kvcluster }} fails, or does not answer. The condition Restorable says why."
+  summary: Backups are failing.
+  description: "The archiver for {{ $labels.namespace }}/{{ $labels.kvcluster }} is failing or unreachable. See the Restorable condition."
 KvBackupLagging:
   severity: warning
   for: 5m
   threshold: 60
   expr: max by (namespace, kvcluster) (kv_backup_lag_seconds{SCOPE} and kv_backup_continuous{SCOPE} == 1) > THRESHOLD
-  summary: The latest writes of a cluster are not in its store.
-  description: "The writes of the last {{ $value | humanizeDuration }} would be lost with {{ $labels.namespace }}/{{ $labels.kvcluster }}."
+  summary: Continuous archiving is falling behind.
+  description: "The last {{ $value | humanizeDuration }} of writes to {{ $labels.namespace }}/{{ $labels.kvcluster }} have not been archived."
 KvBackupOverdue:
   severity: warning
   for: 5m
@@ -146,11 +146,11 @@ KvDrillFailing:
   threshold: 21600
   expr: >-
     max by (namespace, kvcluster) (kv_backup_drill_failed{SCOPE} == 1 or time() - kv_backup_drill_due_timestamp_seconds{SCOPE} > THRESHOLD)
-  summary: It is not known that a cluster can be restored.
-  description: "The last drill of {{ $labels.namespace }}/{{ $labels.kvcluster }} has failed, or the next one is overdue. See the condition Restorable."
+  summary: A restore test has failed or is overdue.
+  description: "The restore test for {{ $labels.namespace }}/{{ $labels.kvcluster }} has failed or is overdue. See the Restorable condition."
 KvSitesNotInSync:
   severity: warning
   for: 5m
   expr: max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="SitesInSync"}) == 0
-  summary: A site lacks the latest writes of another.
-  description: "The sites of {{ $labels.namespace }}/{{ $labels.kvcluster }} are not in sync. The condition SitesInSync has the cause and the lag."
+  summary: Cross-site replication is lagging or has stopped.
+  description: "The sites of {{ $labels.namespace }}/{{ $labels.kvcluster }} are not in sync. See the SitesInSync condition."

@@ -1,4 +1,4 @@
-# Operators that run at the same time. One acts, the others wait for its lease.
+# Number of operator pods. One is the leader and the others stand by.
 replicas: 2
 
 operator:
@@ -15,10 +15,10 @@ operator:
       memory: 64Mi
     limits:
       memory: 256Mi
-  # How much is logged, as in RUST_LOG.
+  # Log filter, in RUST_LOG syntax.
   log: info
 
-# Image of nodes whose KvCluster names none.
+# Node image for KvClusters that do not set spec.image.
 node:
   image:
     repository: kvcluster/node
@@ -27,65 +27,63 @@ node:
     # Pins the image: sha256:...
     digest: ""
 
-# The one namespace whose KvClusters are taken care of. Empty: all.
+# Manage only the KvClusters in this namespace. If empty, all namespaces are watched.
 watchNamespace: ""
 
-# Where each warning and each change of master is posted as JSON. A URL that holds a secret belongs into a Secret, under the
-# key `url`; that Secret is in the namespace of the release.
+# Webhook that receives warnings, failovers and switchovers as JSON. If the URL is confidential, store it under the key `url` of a Secret in
+# the release namespace, and set secretName instead.
 notify:
   url: ""
   secretName: ""
 
-# Let the operator look at the machines of the Kubernetes cluster: where masters should live, and which are drained.
+# Allow the operator to watch Kubernetes nodes, so that it can detect zones and drains.
 watchNodes: true
 
-# Let the API server take the operator's urgent requests before those of other workloads (a FlowSchema). Not with watchNamespace: it would
-# need rights for the whole Kubernetes cluster.
+# Create a FlowSchema that prioritizes the operator's urgent API requests. Ignored with watchNamespace, because it is cluster-scoped.
 flowSchema: true
 
-# The groups that may read the operator's Lease, beside all service accounts. `kubectl kv` tells by it whether a status is old.
-# On GKE, system:authenticated is everybody who has a Google account.
+# Groups that may read the operator's Lease, in addition to all service accounts. `kubectl kv` uses the Lease to detect a stale status. On
+# GKE, system:authenticated includes anyone with a Google account.
 leaseReaders: []
 
-# Let the API server refuse the operator's writes of Secrets that belong to no KvCluster (a ValidatingAdmissionPolicy). Not with
-# watchNamespace, for the same reason.
+# Create a ValidatingAdmissionPolicy that prevents the operator from writing unrelated Secrets. Ignored with watchNamespace.
 admissionPolicy: true
 
-# Let KvClusters give their Services externalIPs. Whoever may create a KvCluster can then divert the traffic of other pods.
+# Allow externalIPs on Services. Anyone who can create a KvCluster can then intercept other pods' traffic.
 allowExternalIPs: false
 
 crds:
-  # Install the resources KvCluster and KvBackup. They stay when the release is deleted.
+  # Install the KvCluster and KvBackup CRDs. They are kept when the release is uninstalled.
   install: true
-  # Refuse KvClusters with misspelt fields, by a ValidatingAdmissionPolicy. The resource itself keeps unknown fields, so that a rollback
-  # loses none. Without the policy, the operator reports them.
+  # Reject misspelled fields with a ValidatingAdmissionPolicy. The CRD itself preserves unknown fields so that they survive a rollback.
+  # Without the policy, the operator reports them in the Stalled condition.
   refuseUnknownFields: true
 
-# See docs/monitoring.md. PodMonitors and rules need the resources of the Prometheus Operator.
+# See docs/operating/monitoring.md. PodMonitors and rules require the Prometheus Operator.
 monitoring:
   podMonitor:
     enabled: false
-    # Labels by which your Prometheus selects PodMonitors.
+    # Labels that match your Prometheus podMonitorSelector.
     labels: {}
-    # Default: that of your Prometheus.
+    # Default: the Prometheus scrape interval.
     interval: ""
   rules:
     enabled: false
-    # Labels by which your Prometheus selects PrometheusRules.
+    # Labels that match your Prometheus ruleSelector.
     labels: {}
-    # Labels of every alert, for routing.
+    # Labels added to every alert, for routing.
     alertLabels: {}
-    # Changes by alert, such as KvMemoryNearlyFull: {threshold: 0.8, for: 15m, severity: critical}, or {enabled: false}.
+    # Per-alert overrides, such as KvMemoryNearlyFull: {threshold: 0.8, for: 15m, severity: critical}, or {enabled: false}.
     overrides: {}
   dashboards:
     enabled: false
     # Where Grafana's sidecar looks for ConfigMaps. Default: the namespace of the release.
     namespace: ""
-    # Labels by which it selects them. Default: grafana_dashboard: "1".
+    # Labels that the sidecar selects. Default: grafana_dashboard: "1".
     labels: {}
     annotations: {}
 
-# From here on: for the operator's own pods. Those of a KvCluster have spec.imagePullSecrets and spec.scheduling.
+# The following values apply to the operator's pods. For cluster pods, use spec.imagePullSecrets and spec.scheduling.
 imagePullSecrets: []
 podAnnotations: {}
 podLabels: {}
@@ -96,7 +94,7 @@ affinity: {}
 extraEnv: []
 serviceAccount:
   annotations: {}
-# null where the platform chooses user and group, as OpenShift does.
+# Set to null on platforms that assign user and group IDs, such as OpenShift.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -104,5 +102,5 @@ podSecurityContext:
   seccompProfile:
     type: RuntimeDefault
 
-# Do not set it: it tells these defaults from those of an older chart, which `helm upgrade --reuse-values` keeps.
+# Do not set this value. It detects outdated defaults carried over by `helm upgrade --reuse-values`.
 defaultsVersion: 3

@@ -1,5 +1,5 @@
-// bench.js failover: prints how long after its election a new master is on the page, over 20 killed masters of a local cluster.
-// bench.js picture NAME: prints how long the first picture of a KvCluster takes, and keeps the page open until standard input ends.
+// bench.js failover: kills 20 masters of a local cluster, and prints the delay from election until the page shows the new master.
+// bench.js picture NAME: prints the time until a KvCluster is first rendered, and keeps the page open until EOF on standard input.
 
 import { once } from "node:events";
 import { shows, signalMaster, startBrowser, startDashboard, status } from "./harness.js";
@@ -10,7 +10,7 @@ const PORT = 7820;
 
 const { browser, page } = await startBrowser();
 
-/** Waits until the page has drawn such an element, and returns the time. @param {string} selector */
+/** Waits until the page has rendered a matching element, and returns the time. @param {string} selector */
 async function drawn(selector) {
   const found = await page.waitForFunction((wanted) => document.querySelector(wanted) && Date.now(), selector);
   return Number(await found.jsonValue());
@@ -42,9 +42,7 @@ async function picture(name) {
   const opened = Date.now();
   await page.goto(url.href);
   const shown = await drawn(".shard");
-  console.log(
-    `the first picture is there ${shown - opened} ms after the URL, and ${shown - started} ms after the command`,
-  );
+  console.log(`first render: ${shown - opened} ms after opening the URL, and ${shown - started} ms after the command`);
   await once(process.stdin.resume(), "end");
   stop();
 }

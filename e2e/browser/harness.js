@@ -1,4 +1,4 @@
-// What the programs of this folder share: the programs under test, a dashboard, and a browser.
+// Shared helpers for running the binaries under test, a dashboard and a browser.
 
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
@@ -7,13 +7,13 @@ import { createInterface } from "node:readline";
 import { promisify } from "node:util";
 import { chromium } from "playwright-core";
 
-/** For how long anything is waited for. It only ends a test that hangs. */
+/** Timeout for every wait. It only serves to abort a hung test. */
 export const PATIENCE_MS = 180_000;
 
-/** The path of one of our programs. @param {string} name */
+/** The path of one of our binaries. @param {string} name */
 export const program = (name) => join(process.env.KV_BIN_DIR ?? "target/release", name);
 
-/** Runs a program to its end, and returns its output. @param {string} file @param {string[]} args */
+/** Runs a program to completion, and returns its output. @param {string} file @param {string[]} args */
 export async function run(file, ...args) {
   return (await promisify(execFile)(file, args, { maxBuffer: 1 << 26 })).stdout.trim();
 }
@@ -33,12 +33,12 @@ export const status = async (dir) => JSON.parse(await local(dir, "status", "-o",
 export async function signalMaster(dir, shard, signal) {
   const { cluster, processes } = await status(dir);
   const master = processes.find(({ node }) => node === cluster.status.shards[shard]?.master);
-  if (!master) throw new Error(`shard ${shard} has no master that runs`);
+  if (!master) throw new Error(`shard ${shard} has no running master`);
   process.kill(master.pid, signal);
   return master;
 }
 
-/** Starts a dashboard, which ends with this program at the latest.
+/** Starts a dashboard, which is stopped when this process exits.
  * @param {string} name @param {string[]} args @param {Record<string, string>} [variables] */
 export async function startDashboard(name, args, variables) {
   const env = { ...process.env, ...variables };
@@ -51,7 +51,7 @@ export async function startDashboard(name, args, variables) {
   return { url: new URL(line), stop };
 }
 
-/** Starts Chromium with one page. `faults` collects the page's errors, and its requests to other places. */
+/** Starts Chromium with one page. `faults` collects the page's errors, and its requests to other hosts. */
 export async function startBrowser() {
   const executablePath = process.env.KV_CHROMIUM ?? (await run("sh", "-c", "command -v chromium"));
   const quiet = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"];
@@ -70,5 +70,5 @@ export async function startBrowser() {
 /** Opens a tab of the cluster that is shown. @param {import("playwright-core").Page} page @param {string} name */
 export const openView = (page, name) => page.getByRole("navigation").getByRole("link", { name }).click();
 
-/** Waits until the head of the page has this state. @param {import("playwright-core").Page} page @param {string} state */
+/** Waits until the page header shows this state. @param {import("playwright-core").Page} page @param {string} state */
 export const shows = (page, state) => page.locator(".title").getByText(state, { exact: true }).waitFor();

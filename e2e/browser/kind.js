@@ -20,7 +20,7 @@ after(async () => {
 const kubectl = (/** @type {string[]} */ ...args) => run("kubectl", "--namespace", namespace, ...args);
 const field = (/** @type {string} */ path) => kubectl("get", "kvcluster", "shop", "-o", `jsonpath={${path}}`);
 
-/** Opens the dashboard of a new user who has one of Kubernetes' own roles in the namespace.
+/** Opens the dashboard as a new user with a built-in Kubernetes role in the namespace.
  * @param {import("node:test").TestContext} context @param {string} role */
 async function openAs(context, role) {
   await kubectl("create", "serviceaccount", role);
@@ -46,9 +46,9 @@ test("a viewer sees the cluster, and can change nothing", async (context) => {
   assert.ok(await page.getByRole("button", { name: "Scale" }).isDisabled());
   assert.equal(await page.locator("[data-action]:enabled").count(), 0);
   await openView(page, "Keys");
-  await page.getByText("Your rights hide this").waitFor();
+  await page.getByText("You do not have permission to view this").waitFor();
 
-  // It is the API server that refuses, and not the page.
+  // The API server enforces permissions, not just the page.
   const generation = await field(".metadata.generation");
   const version = `${await field(".metadata.uid")}/${generation}`;
   const body = JSON.stringify({ cluster: `${namespace}.shop`, version, change: { kind: "scale", shards: 2 } });
@@ -59,16 +59,16 @@ test("a viewer sees the cluster, and can change nothing", async (context) => {
 
 const long = { skip: !process.env.KV_TEST_LONG };
 
-test("a user with more rights sees what the nodes tell, and patches the KvCluster", long, async (context) => {
+test("a user with more permissions sees node data, and patches the KvCluster", long, async (context) => {
   await kubectl("create", "role", "patch", "--verb=patch", "--resource=kvclusters.kvcluster.io");
   await kubectl("create", "rolebinding", "patch", "--role=patch", `--serviceaccount=${namespace}:edit`);
   await openAs(context, "edit");
   await openView(page, "Clients");
   await page.getByRole("cell", { name: "kv-dashboard" }).waitFor();
-  await page.getByRole("button", { name: "Pause moves" }).click();
+  await page.getByRole("button", { name: "Pause migration" }).click();
   await page.getByText(`--type merge -p '{"spec":{"rebalance":{"paused":true}}}'`).waitFor();
   assert.notEqual(await field(".spec.rebalance.paused"), "true");
   await page.getByRole("dialog").getByRole("button", { name: "Pause" }).click();
-  await page.getByRole("button", { name: "Resume moves" }).waitFor();
+  await page.getByRole("button", { name: "Resume migration" }).waitFor();
   assert.equal(await field(".spec.rebalance.paused"), "true");
 });

@@ -67,7 +67,7 @@ test("a node that hangs is named, and the others are shown meanwhile", async () 
   try {
     await openView(page, "Load");
     const nodes = page.getByRole("region", { name: "Nodes" });
-    await page.getByText(/shop-2-1 cannot be reached: no answer/).waitFor();
+    await page.getByText(/shop-2-1 cannot be reached: no reply/).waitFor();
     await nodes.getByRole("row").nth(5).waitFor();
     assert.equal(await nodes.getByText(replica.node).count(), 0);
   } finally {
@@ -79,11 +79,11 @@ test("a node that hangs is named, and the others are shown meanwhile", async () 
 
 test("a killed master shows without a reload, with its timeline", async () => {
   const { node } = await signalMaster(dir, 0, "SIGKILL");
-  const last = page.getByRole("region", { name: "Last change of master" });
-  await last.getByText("Takes writes").waitFor();
+  const last = page.getByRole("region", { name: "Last master change" });
+  await last.getByText("Writes resumed").waitFor();
   const [receipt] = (await status(dir)).cluster.status.failovers ?? [];
   assert.ok(receipt);
-  assert.match(await last.innerText(), new RegExp(`${receipt.to} leads shard 0 .*${node}[^]*Detected`));
+  assert.match(await last.innerText(), new RegExp(`${receipt.to} is the master of shard 0 .*${node}[^]*Detected`));
   await page.locator(`.node.master[data-node="${receipt.to}"]`).waitFor();
   await shows(page, "Ready");
 });
@@ -98,10 +98,10 @@ test("a switchover takes a click and a confirmation", async () => {
 
 test("3 to 5 shards is previewed, applied and watched to its end", async () => {
   const dialog = page.getByRole("dialog");
-  // While the moves are paused, the page has time to show them.
-  await page.getByRole("button", { name: "Pause moves" }).click();
+  // Pause the migration, so that the page has time to show it.
+  await page.getByRole("button", { name: "Pause migration" }).click();
   await dialog.getByRole("button", { name: "Pause" }).click();
-  await page.getByRole("button", { name: "Resume moves" }).waitFor();
+  await page.getByRole("button", { name: "Resume migration" }).waitFor();
 
   await page.getByRole("button", { name: "Scale" }).click();
   await dialog.getByLabel("Shards").fill("5");
@@ -114,10 +114,10 @@ test("3 to 5 shards is previewed, applied and watched to its end", async () => {
 
   await dialog.getByRole("button", { name: "Apply" }).click();
   await openView(page, "Slots");
-  await page.getByText(`0 of ${planned} slots moved`).waitFor();
-  await page.getByRole("button", { name: "Resume moves" }).click();
+  await page.getByText(`0 of ${planned} slots migrated`).waitFor();
+  await page.getByRole("button", { name: "Resume migration" }).click();
   await dialog.getByRole("button", { name: "Resume" }).click();
-  await page.getByRole("region", { name: "Moves" }).getByText("Done").first().waitFor();
+  await page.getByRole("region", { name: "Migrations" }).getByText("Done").first().waitFor();
   await page
     .getByRole("region", { name: "Owners" })
     .getByRole("row", { name: /Ready 3,27[67] / })

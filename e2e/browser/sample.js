@@ -6,10 +6,10 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { local, run } from "./harness.js";
 
-/** The proxy's port is this far above the first node's. */
+/** Offset of the proxy port from the first node's port. */
 const PROXY_OFFSET = 4500;
 
-/** Clusters in a temporary folder. */
+/** Clusters in a temporary directory. */
 export class Samples {
   folder = mkdtempSync(join(tmpdir(), "kv-"));
   /** @type {string[]} */
@@ -17,7 +17,7 @@ export class Samples {
   /** @type {import("node:child_process").ChildProcess[]} */
   #clients = [];
 
-  /** Starts a cluster, and returns its folder. @param {string} name @param {number} port @param {object} spec */
+  /** Starts a cluster, and returns its directory. @param {string} name @param {number} port @param {object} spec */
   async up(name, port, spec) {
     const [dir, file] = [join(this.folder, name), join(this.folder, `${name}.json`)];
     const cluster = { apiVersion: "kvcluster.io/v1alpha1", kind: "KvCluster", metadata: { name }, spec };
@@ -27,7 +27,7 @@ export class Samples {
     return dir;
   }
 
-  /** A `spec.backup` with a store in the temporary folder. */
+  /** A `spec.backup` with a store in the temporary directory. */
   backup() {
     const store = join(this.folder, "store");
     mkdirSync(store);

@@ -1,4 +1,4 @@
-// screenshots.js FOLDER README-PICTURE: starts two local clusters, and takes each view in light and dark, wide and narrow.
+// screenshots.js FOLDER README-PICTURE: starts two local clusters, and captures each view in light and dark, wide and narrow.
 
 import { join } from "node:path";
 import { setTimeout } from "node:timers/promises";
@@ -8,7 +8,7 @@ import { Samples } from "./sample.js";
 const [SHOP_PORT, CACHE_PORT] = [7700, 7760];
 const VIEWS = ["Load", "Overview", "Slots", "Keys", "Slow commands", "Clients", "Failovers", "Backups"];
 
-/** For how long the charts grow, and for how long a view may wait for the nodes. */
+/** Time for the charts to fill, and for a view to load its node data. */
 const [CHARTS_MS, VIEW_MS] = [30_000, 1500];
 
 const [folder = "", readme = ""] = process.argv.slice(2);
@@ -72,7 +72,7 @@ try {
 
   const frozen = await signalMaster(cache, 0, "SIGSTOP");
   await page.getByRole("link", { name: "All clusters" }).click();
-  await page.getByText("takes no writes").first().waitFor();
+  await page.getByText("not accepting writes").first().waitFor();
   await take("Clusters");
   await page.getByRole("link", { name: "cache" }).click();
   await take("Broken");

@@ -1,4 +1,4 @@
-//! Runs the tests of the dashboard, which drive Chromium from Node.js; see `e2e/browser`.
+//! Runs the dashboard tests, which drive Chromium from Node.js; see `e2e/browser`.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -7,13 +7,14 @@ use tokio::process::Command;
 
 use crate::cluster::{Error, Programs, Result};
 
-/// What `install` ends with where Node.js or Chromium is missing.
+/// Exit code of `install` when Node.js or Chromium is missing.
 const MISSING: i32 = 3;
 
-/// Runs a test program of `e2e/browser` with one argument. Without Node.js or Chromium it says that nothing was tested.
+/// Runs a test script from `e2e/browser` with one argument. Skips it with a warning if Node.js or Chromium is
+/// missing.
 ///
 /// # Errors
-/// If the test fails; where CI is set, also if it cannot run.
+/// If the test fails, or if it cannot run and `CI` is set.
 pub async fn test(program: &str, argument: impl AsRef<OsStr>) -> Result<()> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("browser");
     let installed = Command::new(folder.join("install")).arg("--browser").status().await?;

@@ -1,4 +1,4 @@
-//! Programs of other languages that use a cluster as its users' would; see `e2e/clients`.
+//! Runs client programs in other languages that use a cluster the way applications do; see `e2e/clients`.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::cluster::{Error, Result};
 
-/// A program: its language, and its name there.
+/// A client program, identified by language and name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Program(pub &'static str, pub &'static str);
 
@@ -23,10 +23,10 @@ impl std::fmt::Display for Program {
     }
 }
 
-/// What `install` ends with where the language is not installed.
+/// Exit code of `install` when the language is not installed.
 const NO_LANGUAGE: i32 = 3;
 
-/// How long a client may take to have something done again, or to end.
+/// Timeout for a client to make progress or to exit.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(20);
@@ -34,31 +34,32 @@ const POLL: Duration = Duration::from_millis(20);
 /// How a program connects. The default is the user `default`, without a password and without TLS.
 #[derive(Clone, Default)]
 pub struct Settings {
-    /// The user. Only cluster clients take one.
+    /// The user name. Only supported by cluster clients.
     pub user: Option<String>,
     /// The password; empty for none.
     pub password: String,
-    /// A file with the authority that signs the nodes' certificates. With it, cluster clients use TLS.
+    /// Path to the CA certificate for the nodes. If set, cluster clients use TLS.
     pub ca_file: Option<PathBuf>,
-    /// Whether cluster clients try for longer, and ask for the nodes more often, than their libraries do by default.
+    /// Whether cluster clients retry for longer and refresh the topology more often than their library
+    /// defaults.
     pub patient: bool,
 }
 
-/// What a program said.
+/// The parsed output of a client program.
 #[derive(Debug, Default)]
 struct Said {
-    /// Numbers that were acknowledged, each with when.
+    /// Acknowledged sequence numbers, with their arrival times.
     acknowledged: Vec<(u64, Instant)>,
-    /// What else it said: what was refused, or lost.
+    /// All other output lines, which report rejected or lost requests.
     refused: Vec<String>,
-    /// It closed its output, as it does when it ends.
+    /// Whether the program has closed its output, normally by exiting.
     ended: bool,
 }
 
-/// A program that runs until it is told to end.
+/// A client program that runs until it is stopped.
 #[derive(Debug)]
 pub struct Client {
-    /// What it is.
+    /// The program being run.
     pub program: Program,
     child: Child,
     input: Option<ChildStdin>,
@@ -66,19 +67,19 @@ pub struct Client {
     listener: Option<JoinHandle<()>>,
 }
 
-/// Starts programs, which are told the addresses, and the name of the master if they are to ask Sentinels for it. One whose
-/// language is not installed is left out, and says so.
+/// Starts client programs, passing them the addresses and, for Sentinel clients, the master name. Programs
+/// whose language is not installed are skipped with a warning.
 ///
 /// # Errors
-/// If one cannot be installed or started; where CI is set, also if its language is missing.
+/// If a program cannot be installed or started, or if its language is missing and `CI` is set.
 pub async fn start(programs: &[Program], addresses: &str, master: &str) -> Result<Vec<Client>> {
     start_with(&Settings::default(), programs, addresses, master).await
 }
 
-/// Starts programs with settings, otherwise like [`start`].
+/// Like [`start`], with custom connection settings.
 ///
 /// # Errors
-/// As for [`start`].
+/// Same as [`start`].
 pub async fn start_with(
     settings: &Settings,
     programs: &[Program],
@@ -141,19 +142,19 @@ impl Client {
         self.said.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How much was acknowledged.
+    /// Number of acknowledged requests.
     #[must_use]
     pub fn count(&self) -> usize {
         self.said().acknowledged.len()
     }
 
-    /// What the program has said of failed requests so far.
+    /// The request failures that the program has reported so far.
     #[must_use]
     pub fn errors(&self) -> Vec<String> {
         self.said().refused.clone()
     }
 
-    /// The longest time from one acknowledgement to the next since there were so many.
+    /// The longest gap between acknowledgments, skipping the first `since` of them.
     #[must_use]
     pub fn longest_ms(&self, since: usize) -> f64 {
         let said = self.said();
@@ -162,25 +163,28 @@ impl Client {
         gaps.max().unwrap_or_default().as_secs_f64() * 1000.0
     }
 
-    /// Waits until so many more numbers were acknowledged.
+    /// Waits for `more` further acknowledgments.
     ///
     /// # Errors
-    /// If that takes too long.
+    /// On timeout, or if the program exits.
     pub async fn wait_for_more(&self, more: usize) -> Result<()> {
         self.wait_for_more_of(more, |_| true).await
     }
 
-    /// Waits until so many more of certain numbers were acknowledged.
+    /// Waits for `more` further acknowledgments whose numbers match `of`.
     ///
     /// # Errors
-    /// If that takes too long.
+    /// On timeout, or if the program exits.
     pub async fn wait_for_more_of(&self, more: usize, of: impl Fn(u64) -> bool) -> Result<()> {
         let (before, started) = (self.count(), Instant::now());
         let seen = || self.said().acknowledged.iter().skip(before).filter(|(number, _)| of(*number)).count();
         while seen() < more {
             if self.said().ended {
                 let last = self.said().refused.last().cloned();
-                return Err(Error::Unexpected(format!("{} ended by itself, after {last:?}", self.program)));
+                return Err(Error::Unexpected(format!(
+                    "{} exited unexpectedly after {last:?}",
+                    self.program
+                )));
             }
             if started.elapsed() > PATIENCE {
                 return Err(Error::TooLate {
@@ -194,16 +198,16 @@ impl Client {
         Ok(())
     }
 
-    /// Has it end, and returns the numbers that were acknowledged, and what was said of the others.
+    /// Stops the program, and returns the acknowledged numbers and the reported errors.
     ///
     /// # Errors
-    /// If it does not end, or not well.
+    /// If the program hangs or exits with an error.
     pub async fn finish(mut self) -> Result<(Vec<u64>, Vec<String>)> {
         drop(self.input.take());
         let ended = tokio::time::timeout(PATIENCE, self.child.wait()).await;
         let status = ended.map_err(|_| Error::Unexpected(format!("{} hangs", self.program)))??;
         if !status.success() {
-            return Err(Error::Unexpected(format!("{} ended with {status}", self.program)));
+            return Err(Error::Unexpected(format!("{} exited with {status}", self.program)));
         }
         if let Some(listener) = self.listener.take() {
             listener.await.map_err(|error| Error::Unexpected(error.to_string()))?;
@@ -215,7 +219,7 @@ impl Client {
 }
 
 impl Drop for Client {
-    /// Ends the program, and those that it started.
+    /// Kills the program and its child processes.
     fn drop(&mut self) {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             let _gone = killpg(Pid::from_raw(pid), Signal::SIGKILL);

@@ -1,5 +1,5 @@
-//! Many failovers of one local cluster: in each round every shard loses its master, each in another way, while the ledger
-//! writes. What is drawn at random comes from a seed.
+//! Repeated failovers on a local cluster. In each round, every shard loses its master to a random fault while
+//! the ledger writes. Random choices derive from a seed.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,16 +14,16 @@ use crate::cluster::{Cluster, Error, Ledger, Result, manifest};
 use crate::ledger::{Options, Report, Session};
 use crate::scenario::{self, Loss, SETTLE_WITHIN, Size};
 
-/// Enough nodes to vote by themselves, and enough shards for many failovers in little time.
+/// Enough nodes to hold elections without the operator, and enough shards to run many failovers quickly.
 const SIZE: Size = Size { shards: 4, nodes: 3 };
 
-/// Between two writes to a shard: the machine is busy enough with elections.
+/// Interval between writes to a shard, long enough to leave CPU time for elections.
 const PACE: Duration = Duration::from_millis(5);
 
-/// How long a node is cut off: longer than a master may be silent.
+/// Duration of a partition, which exceeds the failure detection timeout.
 const CUT_OFF_MS: u64 = 3500;
 
-/// After how long one that still leads is cut off anew, and how often.
+/// Delay before partitioning a surviving master again, up to `CUTS` times.
 const CUT_ANEW_AFTER: Duration = Duration::from_secs(8);
 const CUTS: usize = 5;
 
@@ -32,17 +32,17 @@ const CUTS: usize = 5;
 pub enum Fault {
     /// SIGKILL.
     Kill,
-    /// SIGSTOP, and SIGCONT when another one leads.
+    /// SIGSTOP, followed by SIGCONT once there is a new master.
     Freeze,
-    /// Neither nodes nor operator reach it, and clients do.
+    /// Partitioned from other nodes and the operator, but still reachable by clients.
     CutOff,
 }
 
 const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Freeze, Fault::CutOff];
 
-/// What some rounds came to.
+/// The results of a series of rounds.
 pub struct Run {
-    /// What an acknowledged write promises: `Quorum` or `Async`.
+    /// The acknowledgment mode: `Quorum` or `Async`.
     pub mode: &'static str,
     /// Each lost master, and how it was lost.
     pub losses: Vec<(Fault, Loss)>,
@@ -56,7 +56,7 @@ pub const fn a_round() -> usize {
     SIZE.shards
 }
 
-/// Runs so many rounds.
+/// Runs the given number of rounds.
 ///
 /// # Errors
 /// If the cluster does not recover.
@@ -83,7 +83,7 @@ pub async fn run(mode: &'static str, rounds: usize, seed: u64) -> Result<Run> {
     Ok(Run { mode, losses, report: ledger.finish(SETTLE_WITHIN).await? })
 }
 
-/// Every shard loses its master, and all are as specified again.
+/// Fails the master of every shard, and waits for the cluster to converge.
 async fn lose_all(local: &Local, ledger: &mut Ledger, faults: &[Fault]) -> Result<Vec<(Fault, Loss)>> {
     let before = scenario::settled(local, SIZE).await?;
     ledger.acknowledged(SETTLE_WITHIN).await?;
@@ -117,8 +117,8 @@ async fn lose_all(local: &Local, ledger: &mut Ledger, faults: &[Fault]) -> Resul
     Ok(losses)
 }
 
-/// Waits until every shard has a new epoch. On a busy machine a master may be reached again before another one is elected, and
-/// rightly stays: then it is cut off anew.
+/// Waits until every shard has a new epoch. On a busy host, a partition may heal before the election, so the
+/// master legitimately keeps its role. It is then partitioned again.
 async fn all_change(
     local: &Local,
     ledger: &mut Ledger,
@@ -148,7 +148,8 @@ async fn cut_off(local: &Local, master: &str) -> Result<()> {
 }
 
 impl Run {
-    /// What is wrong with it; `None` if nothing is. Under Async the tail of a lost master may be lost.
+    /// Describes any consistency violation in this run. In Async mode, a failed master's last writes may be
+    /// lost.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         let verdict = &self.report.verdict;
@@ -160,7 +161,7 @@ impl Run {
         (!clean).then(|| self.report.to_string())
     }
 
-    /// The distribution of the times for which writes were refused, as rows of a table.
+    /// The distribution of write outage durations, as table rows.
     #[must_use]
     pub fn rows(&self) -> String {
         let mut times: BTreeMap<Fault, Vec<f64>> = BTreeMap::new();
@@ -174,7 +175,7 @@ impl Run {
                 Fault::Freeze => "SIGSTOP, SIGCONT",
                 Fault::CutOff => "cut off from its shard, not from clients",
             };
-            // Writing to a text cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(
                 text,
                 "| {} | {what} | {} | {:.0} ms | {:.0} ms | {:.0} ms | {:.0} ms | {:.0} ms |",
@@ -191,10 +192,10 @@ impl Run {
     }
 }
 
-/// Runs under Quorum, then under Async, half of the failovers each, and prints what it came to as Markdown.
+/// Runs half of the failovers in Quorum mode and half in Async mode, and returns the results as Markdown.
 ///
 /// # Errors
-/// If the cluster does not recover, or a write was lost that must not be.
+/// If the cluster does not recover, or a guaranteed write was lost.
 pub async fn measure(failovers: usize, seed: u64) -> Result<String> {
     let rounds = failovers.div_ceil(2 * a_round());
     let mut text =

@@ -1,7 +1,7 @@
-//! What replicas cost their master: processor time and what it sends, as a Star, and as a Tree of fanout 2.
+//! Measures the master's CPU time and network output for replication, in a Star and in a Tree with fanout 2.
 //!
-//! A master on one core; its replicas, and what writes to it, on the other. The load is the same for all shapes, at a fixed
-//! rate, and what is told is the cost of one write: so it says the same on a machine that has something else to do.
+//! The master runs on one core, and the replicas and load generator on the other. All topologies get the same
+//! fixed-rate load. Costs are reported per write, so other load on the host does not skew them.
 
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, TcpListener};
@@ -12,23 +12,23 @@ use crate::peer::process::cpu_s;
 use crate::peer::servers::Process;
 use crate::peer::{CLIENT_CORE, SERVER_CORE};
 
-/// Numbers of replicas.
+/// The replica counts to measure.
 const COUNTS: [usize; 4] = [1, 2, 4, 8];
-/// Replicas that a node of the Tree feeds.
+/// Direct replicas per node in the Tree.
 const FANOUT: usize = 2;
 /// SETs per second.
 const RATE: usize = 20_000;
-/// Bytes of a value.
+/// Value size in bytes.
 const VALUE: usize = 256;
-/// Different keys.
+/// Number of distinct keys.
 const KEYS: usize = 10_000;
-/// SETs that are sent in one go.
+/// SETs per pipeline.
 const BATCH: usize = 50;
-/// How long something may take to come about.
+/// Timeout for each wait.
 const WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
-/// How replicas hang below their master.
+/// The replication topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shape {
     Star,
@@ -36,7 +36,7 @@ enum Shape {
 }
 
 impl Shape {
-    /// The parent of the node with this number; the master is 0.
+    /// The index of this node's upstream. The master is node 0.
     fn parent(self, node: usize) -> usize {
         match self {
             Self::Star => 0,
@@ -45,12 +45,12 @@ impl Shape {
     }
 }
 
-/// What one run came to.
+/// The result of one run.
 #[derive(Clone, Copy, Debug)]
 struct Cost {
-    /// Processor time of the master for a write, in microseconds.
+    /// Master CPU time per write, in microseconds.
     cpu_us: f64,
-    /// Bytes that the master sent to replicas for it.
+    /// Bytes sent by the master to replicas per write.
     sent: f64,
 }
 
@@ -107,10 +107,10 @@ impl Node {
     }
 }
 
-/// Measures all shapes in turns, so many times each, and returns a table as Markdown.
+/// Measures each topology `rounds` times, interleaved, and returns a Markdown table.
 ///
 /// # Errors
-/// If a program is missing, or a replica does not get in sync.
+/// If a binary is missing or a replica fails to sync.
 pub fn measure(rounds: usize, seconds: u64) -> Result<String> {
     crate::peer::pin_to(&[CLIENT_CORE])?;
     let programs = Programs::find()?;
@@ -149,7 +149,7 @@ fn run(programs: &Programs, count: usize, shape: Shape, time: Duration) -> Resul
     Ok(Cost { cpu_us: (after.0 - before.0) * 1e6 / writes, sent: after.1.abs_diff(before.1) as f64 / writes })
 }
 
-/// Writes for a while, at the fixed rate or, if the machine has no time for that, a lower one; returns how often.
+/// Writes at the fixed rate, or slower if the host cannot keep up. Returns the number of writes.
 fn write(master: &Node, time: Duration) -> Result<usize> {
     let mut connection = master.connect()?;
     let value = "x".repeat(VALUE);

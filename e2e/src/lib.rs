@@ -1,5 +1,6 @@
-//! Real clusters under test: local processes and Kubernetes, the faults they must survive, and the ledger that tells
-//! whether they did. Nothing here ships; it may use all other crates, and none may use it.
+//! The end-to-end test harness: real clusters on local processes and Kubernetes, fault injection, and the
+//! ledger that verifies their data. This crate is not shipped. It may depend on any other crate, but none may
+//! depend on it.
 
 pub mod browser;
 pub mod clients;

@@ -1,4 +1,5 @@
-//! `kv-e2e`: the ledger as a program of its own (it runs as a pod), and the measurements of docs/performance.md.
+//! `kv-e2e`: runs the ledger as a standalone binary (for use in a pod), and the benchmarks in
+//! docs/reference/performance.md.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use kv_e2e::scenario::Size;
 use kv_e2e::turnover::{self, Route, Server, Writer};
 use kv_e2e::{detection, failovers, fanout, fleet, history, measure, plain, sentinel, stock};
 
-/// Drives real clusters under test.
+/// End-to-end test clients and benchmarks for kvcluster.
 #[derive(Parser)]
 #[command(version = kv_core::commit::version())]
 struct Arguments {
@@ -25,7 +26,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Write unique values and keep account of them; requests on standard input, replies on standard output.
+    /// Write unique values and track their outcomes. Controlled through standard input and output.
     Ledger {
         /// An address of the cluster, HOST:PORT; can be given several times.
         #[arg(long, required = true)]
@@ -33,20 +34,20 @@ enum Command {
         /// File that holds the password of the default user.
         #[arg(long)]
         password_file: Option<PathBuf>,
-        /// Microseconds between the beginnings of two writes of a writer.
+        /// Interval between each writer's writes, in microseconds.
         #[arg(long, default_value_t = 2000)]
         pace_us: u64,
-        /// Writers for each shard.
+        /// Number of writers per shard.
         #[arg(long, default_value_t = 1)]
         lanes: usize,
-        /// Writers over all slots through the cluster client.
+        /// Number of cluster client writers, which cover all slots.
         #[arg(long, default_value_t = 1)]
         cluster_lanes: usize,
-        /// Wait 10 s for an answer, instead of leaving a silent master after a second.
+        /// Wait 10 s for a reply, instead of abandoning an unresponsive master after 1 s.
         #[arg(long)]
         patient: bool,
     },
-    /// Print a digest of keys of every type.
+    /// Print a digest of the sample keys, which cover every data type.
     Stock {
         /// An address of the cluster, HOST:PORT; can be given several times.
         #[arg(long, required = true)]
@@ -54,12 +55,12 @@ enum Command {
         /// File that holds the password of the default user.
         #[arg(long)]
         password_file: Option<PathBuf>,
-        /// Put the keys there before.
+        /// Write the keys first.
         #[arg(long)]
         fill: bool,
     },
-    /// Read and write as clients that know no cluster. Each line on standard input is answered when all clients have made more
-    /// requests; at its end, print what they noticed as JSON.
+    /// Read and write with non-cluster-aware clients. Each line on standard input gets a reply once all
+    /// clients have made progress. At EOF, print a JSON report.
     Plain {
         /// HOST:PORT
         #[arg(long)]
@@ -80,111 +81,111 @@ enum Command {
         #[arg(required = true, last = true)]
         command: Vec<String>,
     },
-    /// Fill a running server, write to it until the nodes of a KvCluster have taken over from it, read everything back, and
-    /// print what is missing.
+    /// Fill an existing server and keep writing through its cutover to a KvCluster, then report any missing
+    /// keys.
     Turnover {
-        /// HOST:PORT of the server that is taken over from.
+        /// HOST:PORT of the source server.
         #[arg(long)]
         source: String,
-        /// Its password.
+        /// Password of the source server.
         #[arg(long)]
         source_password: Option<String>,
-        /// HOST:PORT of the nodes that take over, all of one shard.
+        /// HOST:PORT of the target nodes, which must be in one shard.
         #[arg(long, required = true)]
         node: Vec<String>,
-        /// File that holds their password.
+        /// File that contains the password of the target nodes.
         #[arg(long)]
         password_file: Option<PathBuf>,
-        /// Keys to begin with.
+        /// Initial number of keys.
         #[arg(long, default_value_t = 100_000)]
         keys: u64,
     },
-    /// Make the pods of an API server that has no kubelets, that of the current kubeconfig, and answer for their nodes, which have no
-    /// data. Commands on standard input: `end NODE`, `freeze NODE`, `thaw NODE`, `count`.
+    /// Simulate kubelets and dataless nodes for the bare API server in the current kubeconfig. Commands on
+    /// standard input: `end NODE`, `freeze NODE`, `thaw NODE`, `count`.
     Kubelet,
-    /// Measure, and print the figures as Markdown.
+    /// Run a benchmark and print the results as Markdown.
     #[command(subcommand)]
     Bench(Bench),
-    /// Do nothing until told to stop; a pod's main process, beside which ledgers are started.
+    /// Sleep until terminated. Used as the main process of the client pod.
     Idle,
 }
 
 #[derive(Subcommand)]
 enum Bench {
-    /// Faults of a cluster of processes of this machine.
+    /// Measure failover in a cluster of local processes.
     Local {
         /// Runs of each fault.
         #[arg(long, default_value_t = 10)]
         rounds: usize,
     },
-    /// Faults of a cluster on the Kubernetes of the current kubeconfig, made by e2e/kind/cluster.
+    /// Measure failover on the Kubernetes cluster in the current kubeconfig, created by e2e/kind/cluster.
     Kind {
         /// Runs of each fault.
         #[arg(long, default_value_t = 10)]
         rounds: usize,
-        /// Acknowledge writes under Quorum, not under Async.
+        /// Use Quorum acknowledgment instead of Async.
         #[arg(long)]
         quorum: bool,
     },
-    /// Failover of a local cluster beside that of Valkey with three sentinels (KV_PEER: the path of its server).
+    /// Compare local failover times with Valkey and three sentinels (set KV_PEER to the valkey-server path).
     Sentinel {
         /// Runs of each fault.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
     },
-    /// Many failovers of local clusters: masters are killed, frozen and cut off; half under Quorum, half under Async.
+    /// Repeatedly kill, freeze and partition local masters, half in Quorum mode and half in Async mode.
     Failovers {
-        /// How many.
+        /// Number of failovers.
         #[arg(long, default_value_t = 500)]
         count: usize,
-        /// What the choices are drawn from.
+        /// Random seed.
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Record a history of a local cluster under Quorum with faults, and check that it is linearizable. Needs Go.
+    /// Check that a local cluster in Quorum mode is linearizable under faults. Requires Go.
     History {
-        /// The least number of operations.
+        /// Minimum number of operations.
         #[arg(long, default_value_t = 1_000_000)]
         operations: u64,
-        /// The least number of faults.
+        /// Minimum number of faults.
         #[arg(long, default_value_t = 200)]
         faults: usize,
-        /// What requests and faults are drawn from.
+        /// Random seed for requests and faults.
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// With downAfter 500ms: how soon a silent master is replaced, and how often a healthy one is under load.
+    /// Measure failover time and false failovers under load, with downAfter set to 500ms.
     Detection {
         /// Shards under load.
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]
         shards: u16,
-        /// Replicas of each shard.
+        /// Replicas per shard.
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=8))]
         replicas: u16,
         /// Minutes under load.
         #[arg(long, default_value_t = 60)]
         minutes: u64,
-        /// Moves of a sorted set of 500 MB.
+        /// Number of times to migrate a 500 MB sorted set.
         #[arg(long, default_value_t = 6)]
         moves: usize,
-        /// Threads that keep the cores busy during load and moves.
+        /// Number of busy-loop threads that compete for CPU during load and migrations.
         #[arg(long, default_value_t = 4)]
         spinners: usize,
         /// Runs of each fault.
         #[arg(long, default_value_t = 10)]
         rounds: usize,
     },
-    /// What replicas cost their master, as a Star and as a Tree.
+    /// Measure the master's replication overhead in Star and Tree topologies.
     Fanout {
-        /// Runs of each.
+        /// Runs per configuration.
         #[arg(long, default_value_t = 3)]
         rounds: usize,
-        /// Seconds that are measured in each.
+        /// Duration of each run, in seconds.
         #[arg(long, default_value_t = 5)]
         seconds: u64,
     },
-    /// Backup and restore of a local cluster beside BGSAVE and an upload on Valkey (KV_PEER: the path of its server), both into
-    /// SeaweedFS; and what the stream costs a master.
+    /// Compare backup and restore with BGSAVE plus upload on Valkey (set KV_PEER to the valkey-server path),
+    /// both using SeaweedFS. Also measure the overhead of continuous archiving.
     Backup {
         /// What to measure, separated by commas.
         #[arg(long, default_value = "times,latency,stream", value_delimiter = ',')]
@@ -196,45 +197,51 @@ enum Bench {
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
         rounds: u16,
     },
-    /// The speed of SET and the memory of a string at an active-active site, beside an ordinary cluster. Needs redis-benchmark.
+    /// Compare SET throughput and memory per key between an active-active site and an ordinary cluster.
+    /// Requires redis-benchmark.
     ActiveActive {
         /// Pairs of runs.
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
         rounds: u16,
-        /// Do less.
+        /// Use a smaller workload.
         #[arg(long)]
         quick: bool,
     },
-    /// Ten times more data than memory, beside Kvrocks; and a restart beside Valkey (KV_PEER: the path of its server). Needs root.
+    /// Compare tiering with Kvrocks on a dataset ten times the size of memory, and restart time with Valkey
+    /// (set KV_PEER to the valkey-server path). Requires root.
     Tiering {
         /// What to measure, separated by commas.
         #[arg(long, default_value = "keys,speed,life,collections", value_delimiter = ',')]
         parts: Vec<peer::tiering::Part>,
-        /// The size of the data. A tenth of it is `maxmemory`.
+        /// Dataset size. `maxmemory` is set to a tenth of this.
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(500..))]
         megabytes: u32,
-        /// The server of Kvrocks.
+        /// Path to the Kvrocks server.
         #[arg(long, default_value = "kvrocks")]
         kvrocks: PathBuf,
     },
-    /// A full cache whose values shift, beside Valkey (KV_PEER: the path of its server). Needs root.
+    /// Compare with Valkey as a full cache whose value sizes and types change (set KV_PEER to the
+    /// valkey-server path). Requires root.
     Cache {
-        /// For how long.
+        /// Duration in seconds.
         #[arg(long, default_value_t = 1200)]
         seconds: usize,
     },
-    /// One node and one shard beside Valkey (KV_PEER: the path of its server) and Redis (KV_PEER_REDIS, optional).
+    /// Compare one node and one shard with Valkey (set KV_PEER to the valkey-server path) and optionally
+    /// Redis (KV_PEER_REDIS).
     Peer {
-        /// Only rows whose name contains this, in any case; or one table: bare, commands, deployed, waiting, loading, others.
+        /// Run only rows whose name contains PATTERN (case-insensitive), or one table: bare, commands,
+        /// deployed, waiting, loading, others.
         #[arg(long, value_name = "PATTERN", default_value = "", hide_default_value = true)]
         rows: String,
-        /// Turns of each server in a row; a fifth as many in the table `others` [default: 5, quick 2]
+        /// Runs per server for each row; the `others` table uses a fifth as many [default: 5, or 2 with
+        /// --quick]
         #[arg(long)]
         rounds: Option<usize>,
-        /// Do less, in some minutes.
+        /// Use a smaller workload that takes a few minutes.
         #[arg(long)]
         quick: bool,
-        /// A document whose marked section is replaced by the whole table.
+        /// Replace the marked section of this document with the results.
         #[arg(long, conflicts_with = "rows")]
         write: Option<PathBuf>,
     },
@@ -340,7 +347,7 @@ async fn bench(what: Bench) -> Result<(), String> {
     Ok(())
 }
 
-/// Prints the section of the document, and writes it unless a row has failed.
+/// Prints the results, and writes them to the document unless a row has failed.
 fn compare(rows: &str, rounds: usize, scale: Scale, document: Option<&Path>) -> Result<(), String> {
     let bench = peer::Bench::find(scale).map_err(|error| error.to_string())?;
     let report = bench.report(rows, rounds).map_err(|error| error.to_string())?;
@@ -382,7 +389,7 @@ async fn ask(address: &str, password_file: Option<PathBuf>, command: &[String]) 
     Ok(())
 }
 
-/// Says `filled` once the server is, and in the end how it went.
+/// Runs the cutover test. Prints `filled` once the source is populated, and a summary at the end.
 fn turn_over(
     source: Server,
     nodes: Vec<String>,
@@ -405,14 +412,14 @@ fn turn_over(
         match missing.first() {
             None => Ok(()),
             Some(first) => {
-                Err(Error::Unexpected(format!("{} are lost, first of all {first}", missing.len())))
+                Err(Error::Unexpected(format!("{} keys were lost, including {first}", missing.len())))
             }
         }
     };
     turnover().map_err(|error| error.to_string())
 }
 
-/// Runs what waits for its standard input.
+/// Runs work that blocks on standard input on a separate thread.
 async fn alone(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Result<(), String> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(io::Error::from).flatten().map_err(|error| error.to_string())

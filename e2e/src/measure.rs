@@ -1,4 +1,4 @@
-//! The measurements that docs/performance.md records, printed as Markdown.
+//! The measurements that docs/reference/performance.md records, printed as Markdown.
 
 use std::fmt::Write as _;
 use std::time::Instant;
@@ -16,7 +16,7 @@ const NAME: &str = "bench";
 const SIZE: Size = Size { shards: 3, nodes: 2 };
 const KEYS: usize = 100_000;
 
-/// How a master was lost, how often, and what each time came to.
+/// The results of repeatedly injecting one kind of master failure.
 struct Series {
     fault: &'static str,
     losses: Vec<Loss>,
@@ -69,10 +69,11 @@ pub async fn local(rounds: usize) -> Result<String> {
         ))
 }
 
-/// Measures a cluster on Kubernetes; under `quorum` with two replicas a shard, and each acknowledged write with two nodes.
+/// Measures a cluster on Kubernetes. With `quorum`, each shard has two replicas and writes require two
+/// copies.
 ///
 /// # Errors
-/// If there is no Kubernetes, or the cluster does not recover.
+/// If Kubernetes is unreachable, or the cluster does not recover.
 pub async fn kind(rounds: usize, quorum: bool) -> Result<String> {
     let began = Instant::now();
     let mut kind = Kind::new(NAME).await?;
@@ -111,12 +112,14 @@ pub async fn kind(rounds: usize, quorum: bool) -> Result<String> {
     Ok(page("Kubernetes (kind, 3 workers)", size, ready_s, &all))
 }
 
-/// A shard whose master is not on the Kubernetes node of the active operator, which is also that of the writers, and not
-/// on the same one as all other masters: a cluster client (the `redis` crate) that loses all masters at once by a cut does
-/// not find the new ones for minutes. Where there is no such shard, a master is made to leave.
+/// Finds a shard whose master can be partitioned, deleting master pods until there is one.
+///
+/// The master must not share a Kubernetes node with the active operator, since the writers run there too. Nor
+/// may it share one with all other masters: after losing all masters to a partition, the `redis` crate's
+/// cluster client takes minutes to find the new ones.
 ///
 /// # Errors
-/// If none leaves.
+/// If no master moves to a suitable Kubernetes node.
 pub async fn shard_elsewhere(kind: &Kind, size: Size) -> Result<usize> {
     let (_, of_operator) = kind.active_operator().await?;
     for moved in 0..=size.shards {
@@ -137,7 +140,7 @@ pub async fn shard_elsewhere(kind: &Kind, size: Size) -> Result<usize> {
     Err(Error::Unexpected("all masters stay on one node, or on that of the operator".into()))
 }
 
-/// Loses masters in turn, all in the same way, under one ledger.
+/// Injects the same fault into each shard's master in turn, within one ledger session.
 async fn series<C: Cluster, H>(
     cluster: &C,
     size: Size,
@@ -176,7 +179,7 @@ fn page(place: &str, size: Size, ready_s: f64, series: &[Series]) -> String {
     text
 }
 
-/// The machine, in one line.
+/// A one-line description of the host.
 fn machine() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {

@@ -1,8 +1,8 @@
-//! Clients that know no cluster, as load for a proxy: they read and write counters of their own, and check each reply against the writes
-//! that were acknowledged before.
+//! Non-cluster-aware clients that generate load for a proxy. Each reads and writes its own counters, and
+//! checks every reply against earlier acknowledged writes.
 //!
-//! A connection may be closed while a request is on its way. The client then connects again, as libraries do, and takes the request for
-//! not run. Its next replies show if that was wrong.
+//! If the connection closes with a request in flight, the client reconnects, as libraries do, and assumes
+//! that the request did not run. Later replies reveal whether that was wrong.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,7 @@ use crate::scenario::SETTLE_WITHIN;
 
 const CLIENTS: usize = 4;
 
-/// Counters of each client. So many lie in all shards.
+/// Counters per client: enough to cover all shards.
 const KEYS: usize = 48;
 
 /// The pause between two batches of a client, which leaves the cores to the cluster.
@@ -27,10 +27,10 @@ const PACE: Duration = Duration::from_millis(3);
 /// How many more batches of each client [`Load::more`] waits for.
 const BATCHES: u64 = 100;
 
-/// The most failures of a client that are kept.
+/// Maximum number of failure messages kept per client.
 const KEPT: usize = 10;
 
-/// What the clients noticed.
+/// The results observed by the clients.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
     /// Requests that got the right reply.
@@ -39,13 +39,13 @@ pub struct Report {
     pub uncertain: BTreeMap<String, u64>,
     /// Connections that were closed by the other side.
     pub closed: u64,
-    /// How many other errors and wrong replies there were, and connections that could not be made.
+    /// Number of other errors, wrong replies and failed connection attempts.
     pub failed: u64,
     /// The first of these failures.
     pub failures: Vec<String>,
 }
 
-/// What a client shows while it runs.
+/// A running client's shared progress counters.
 #[derive(Default)]
 struct Progress {
     batches: AtomicU64,
@@ -78,10 +78,11 @@ impl Load {
         Self { clients: (0..CLIENTS).map(start).collect() }
     }
 
-    /// Blocks until each client has made more requests. Returns the longest wait for a batch of replies since the last call.
+    /// Blocks until each client has made more requests. Returns the longest batch latency since the last
+    /// call.
     ///
     /// # Errors
-    /// If a client stands still.
+    /// If a client stalls.
     pub fn more(&self) -> io::Result<Duration> {
         let deadline = Instant::now() + SETTLE_WITHIN;
         let all = || self.clients.iter().map(|(progress, _)| progress);
@@ -97,7 +98,7 @@ impl Load {
         Ok(Duration::from_micros(longest.unwrap_or_default()))
     }
 
-    /// Has each client check all its counters once more and end.
+    /// Stops the clients after a final check of all their counters.
     #[must_use]
     pub fn finish(mut self) -> Report {
         self.end();
@@ -126,11 +127,11 @@ impl Drop for Load {
     }
 }
 
-/// Runs clients until standard input ends, and prints their [`Report`] as JSON. Each line of input is answered with the result of
-/// [`Load::more`] in milliseconds.
+/// Runs clients until EOF on standard input, then prints their [`Report`] as JSON. For each input line,
+/// prints the result of [`Load::more`] in milliseconds.
 ///
 /// # Errors
-/// If the input cannot be read, or a client stands still.
+/// If the input cannot be read, or a client stalls.
 pub fn serve(address: &str, password: Option<&str>) -> io::Result<()> {
     let load = Load::start(address, password);
     for line in io::stdin().lines() {
@@ -141,7 +142,7 @@ pub fn serve(address: &str, password: Option<&str>) -> io::Result<()> {
     Ok(())
 }
 
-/// A key, and the values that it may have. They differ after a write with an unknown outcome.
+/// A key and its range of possible values. The range widens after a write with an unknown outcome.
 struct Counter {
     key: String,
     least: i64,
@@ -155,7 +156,7 @@ impl Counter {
     }
 }
 
-/// A request, with the numbers of its counters.
+/// A request, with the indexes of its counters.
 #[derive(Debug)]
 enum Request {
     Set(usize),

@@ -1,4 +1,4 @@
-//! The number of shards changes again and again, is taken back midway, and masters or the operator are lost meanwhile.
+//! Repeatedly changes the shard count, sometimes reverting midway, while masters or the operator are killed.
 
 use std::time::Duration;
 
@@ -9,20 +9,21 @@ use crate::cluster::{Cluster, Error, Result};
 use crate::ledger::Report;
 use crate::scenario::{self, SETTLE_WITHIN, Size};
 
-/// The shards of each round, one after the other and from the beginning again.
+/// The target shard counts, which the rounds cycle through.
 const SHARDS: [usize; 6] = [5, 3, 1, 8, 2, 3];
 
-/// The shards that the cluster begins with.
+/// The initial shard count.
 pub const FIRST: usize = 3;
 
 /// How long reading everything back may take.
 const READ_WITHIN: Duration = Duration::from_secs(60);
 
-/// Changes a cluster of [`FIRST`] shards so often, under writes, with faults drawn from `random`. `manifest` tells what to apply for
-/// a number of shards. Returns what became of the writes; keys of every type were there before, and are there unchanged.
+/// Reshards a cluster of [`FIRST`] shards `rounds` times, under write load and random faults. `manifest`
+/// builds the manifest for a shard count. Verifies that sample keys of every type are unchanged, and returns
+/// the ledger report.
 ///
 /// # Errors
-/// If the cluster does not become what was asked for in time, or keys have changed.
+/// If the cluster does not converge in time, or the sample keys have changed.
 pub async fn rounds<C: Cluster>(
     cluster: &mut C,
     nodes: usize,
@@ -37,14 +38,14 @@ pub async fn rounds<C: Cluster>(
     for (round, to) in SHARDS.into_iter().cycle().take(rounds).enumerate() {
         let from = shards;
         cluster.apply(&manifest(to)).await?;
-        // The fault's time, not a wait for anything.
+        // This only randomizes the timing of the fault.
         tokio::time::sleep(Duration::from_millis(random.u64(..4000))).await;
         let view = cluster.view().await?;
         let masters: Vec<String> =
             view.status.shards.iter().filter_map(|shard| shard.master.clone()).collect();
         let victim = masters.get(random.usize(..=masters.len()));
         match victim {
-            // One of a shard that goes may be gone already.
+            // The master of a shard that is being removed may have exited already.
             Some(master) => drop(cluster.kill(master).await),
             None => kill_operator(cluster).await?,
         }
@@ -61,7 +62,7 @@ pub async fn rounds<C: Cluster>(
     }
     let report = ledger.finish(READ_WITHIN).await?;
     if cluster.stock(false).await? != before {
-        return Err(Error::Unexpected("keys of some type, or their times, are not what they were".into()));
+        return Err(Error::Unexpected("sample keys or their expiration times have changed".into()));
     }
     Ok(report)
 }

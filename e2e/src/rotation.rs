@@ -1,4 +1,4 @@
-//! Passwords, certificates and CAs that change while clients with TLS work, on either provider.
+//! Rotates passwords, certificates and CAs under TLS client load, on either provider.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,7 +23,7 @@ use crate::scenario::{SETTLE_WITHIN, median};
 /// The pause between two requests of a client.
 const INTERVAL: Duration = Duration::from_millis(10);
 
-/// A node as a client with TLS reaches it.
+/// A node's TLS endpoint.
 #[derive(Clone, Debug)]
 pub struct Target {
     /// Where to connect, `HOST:PORT`.
@@ -32,7 +32,7 @@ pub struct Target {
     pub name: String,
 }
 
-/// What an application knows.
+/// An application's credentials.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     /// The CAs that it trusts, in PEM.
@@ -46,10 +46,10 @@ fn unexpected(error: impl fmt::Display) -> Error {
 }
 
 impl Target {
-    /// Connects and logs in. Also returns the serial number of the node's certificate.
+    /// Connects and authenticates. Also returns the serial number of the node's certificate.
     ///
     /// # Errors
-    /// If the node is not trusted, or refuses.
+    /// If the node is not trusted or rejects the connection.
     pub async fn connect(&self, known: &Credentials) -> Result<(MultiplexedConnection, String)> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates(&known.ca).map_err(unexpected)?);
@@ -82,7 +82,8 @@ pub trait Secrets {
     async fn ca(&self) -> Result<String>;
 }
 
-/// The cluster `shop` of one shard with three nodes, whose writes need a replica, after so many renewals of certificate and CA.
+/// The manifest of `shop`, a three-node shard in Quorum mode, with the given certificate and CA renewal
+/// counters.
 #[must_use]
 pub fn cluster(certificates: u64, cas: u64) -> Value {
     let rest = json!({
@@ -99,10 +100,10 @@ pub fn cluster(certificates: u64, cas: u64) -> Value {
     cluster
 }
 
-/// Waits until the condition Secure has this reason, and this text in its message.
+/// Waits until the Secure condition has this reason and its message contains `text`.
 ///
 /// # Errors
-/// If that takes too long.
+/// On timeout.
 pub async fn secure(cluster: &impl Cluster, reason: &str, text: &str) -> Result<View> {
     let says = |view: &View| {
         view.condition("Secure").is_some_and(|one| one.reason == reason && one.message.contains(text))
@@ -110,14 +111,14 @@ pub async fn secure(cluster: &impl Cluster, reason: &str, text: &str) -> Result<
     cluster.wait(&format!("Secure with {reason} {text}"), SETTLE_WITHIN, says).await
 }
 
-/// What clients noticed, and how many seconds each change took to reach the last node.
+/// Client errors, and how long each rotation took to reach all nodes.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The seconds of the new passwords, certificates and CAs.
+    /// Propagation times in seconds for passwords, certificates and CAs.
     pub seconds: [Vec<f64>; 3],
     /// The number of requests.
     pub requests: u64,
-    /// The errors of requests and connections.
+    /// Request and connection errors.
     pub failures: Vec<String>,
 }
 
@@ -142,7 +143,7 @@ struct Load {
     stop: AtomicBool,
 }
 
-/// Sends requests, over a new connection after `each` of them.
+/// Sends requests, reconnecting after every `each` requests.
 async fn work(
     load: Arc<Load>,
     target: Target,
@@ -171,7 +172,8 @@ async fn work(
     }
 }
 
-/// Waits until all nodes accept these credentials, and show another certificate than `old`. Returns its serial number.
+/// Waits until all nodes accept these credentials and present a certificate other than `old`. Returns its
+/// serial number.
 async fn everywhere(targets: &[Target], known: &Credentials, old: &str) -> Result<String> {
     eventually("the change at all nodes", SETTLE_WITHIN, async || {
         let mut serial = String::new();
@@ -186,11 +188,13 @@ async fn everywhere(targets: &[Target], known: &Credentials, old: &str) -> Resul
     .await
 }
 
-/// Changes password, certificate and CA of a [`cluster`], so many times each. The first target is the master, and gets writes. Each
-/// node has a client that keeps its connection, and one that connects again and again. Clients learn of a change when it is over.
+/// Rotates the password, certificate and CA of a [`cluster`] `times` times each. The first target is the
+/// master, and receives writes. Each node has one long-lived client and one that keeps reconnecting. Clients
+/// get new credentials only after a rotation completes.
 ///
 /// # Errors
-/// If a change does not reach all nodes, or the condition Secure does not name the certificate that they show.
+/// If a rotation does not reach all nodes, or the Secure condition does not name the certificate that they
+/// present.
 pub async fn rotate(
     shop: &mut impl Cluster,
     secrets: &impl Secrets,
@@ -228,7 +232,7 @@ pub async fn rotate(
                 serial = everywhere(targets, &known, &serial).await?;
                 seconds.push(began.elapsed().as_secs_f64());
             }
-            secure(shop, "TlsOnly", &format!("all 3 nodes showed the certificate {serial}")).await
+            secure(shop, "TlsOnly", &format!("all 3 nodes presented certificate {serial}")).await
         };
         tokio::try_join!(new_password, new_certificates)?;
         let ca = secrets.ca().await?;

@@ -1,5 +1,5 @@
-//! What is done to a cluster of either provider, by tests and by measurements alike. Nothing is judged here: the steps
-//! report what they saw, and fail only where it makes no sense to go on.
+//! Provider-independent steps shared by tests and benchmarks. The steps return observations rather than
+//! asserting on them, and fail only if they cannot continue.
 
 use std::time::{Duration, Instant};
 
@@ -13,32 +13,32 @@ use crate::ledger::check::Suspect;
 use crate::ledger::outage::Outage;
 use crate::ledger::route::Access;
 
-/// How long a cluster may take to be as specified again. Far more than it needs: what it needs is measured.
-/// On busy cores, kind alone takes two minutes to make the volumes of several tests, one after the other.
+/// Timeout for a cluster to converge. It is deliberately generous, since actual times are measured
+/// separately. On a busy host, kind alone can take two minutes to provision the volumes of several tests.
 pub const SETTLE_WITHIN: Duration = Duration::from_secs(300);
 
-/// How old a write may be that a dead master takes along: it was not replicated yet.
+/// Maximum age of an unreplicated write that may be lost with a failed master.
 const TAIL_US: u64 = 2_000_000;
 
-/// Shards, and nodes of each.
+/// The number of shards and of nodes per shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
     /// Number of shards.
     pub shards: usize,
-    /// The master and its replicas.
+    /// Nodes per shard, including the master.
     pub nodes: usize,
 }
 
-/// Waits until the cluster is as specified.
+/// Waits until the cluster matches its spec.
 ///
 /// # Errors
-/// If that takes too long.
+/// On timeout.
 pub async fn settled<C: Cluster>(cluster: &C, size: Size) -> Result<View> {
-    let what = format!("{} shards of {} nodes, all as specified,", size.shards, size.nodes);
+    let what = format!("a converged cluster with {} shards of {} nodes", size.shards, size.nodes);
     cluster.wait(&what, SETTLE_WITHIN, |view| view.settled(size.shards, size.nodes)).await
 }
 
-/// What the loss of a master came to.
+/// The measurements of one master failure.
 #[derive(Clone, Debug)]
 pub struct Loss {
     /// The master that was lost.
@@ -47,21 +47,21 @@ pub struct Loss {
     pub new: String,
     /// When it was lost, in microseconds of Unix time.
     pub at_us: u64,
-    /// When the fault was in place at the latest.
+    /// When fault injection had completed.
     pub struck_us: u64,
     /// When the fault was fixed.
     pub fixed_us: u64,
-    /// The longest time from one acknowledged write to the shard to the next.
+    /// The longest gap between acknowledged writes to the shard.
     pub refused_ms: f64,
-    /// From the loss to the cluster as specified, the old master included.
+    /// Time from the fault until the cluster converged, including the old master.
     pub settled_ms: f64,
 }
 
-/// Loses the master of a shard by `inflict`, waits until all writers write again, then fixes what `inflict` returned by
-/// `fix`, and waits until the cluster is as specified again.
+/// Fails a shard's master with `inflict`, and waits for writes to resume. Then passes the result of `inflict`
+/// to `fix`, and waits for the cluster to converge.
 ///
 /// # Errors
-/// If one of these takes too long.
+/// If any step times out.
 pub async fn lose_master<C: Cluster, H>(
     cluster: &C,
     ledger: &mut Ledger,
@@ -90,8 +90,8 @@ pub async fn lose_master<C: Cluster, H>(
     Ok(Loss { old, new, at_us, struck_us, fixed_us, refused_ms, settled_ms })
 }
 
-/// What was lost though it was neither acknowledged just before a loss, nor by an old master that woke up and was not
-/// told yet that it is none any more. Under Async only such a tail may be lost.
+/// Returns the lost writes that Async mode does not excuse. A write may be lost only if it was acknowledged
+/// just before a fault, or by a resumed old master that did not yet know it had been replaced.
 #[must_use]
 pub fn lost_beyond_tails(losses: &[Loss], report: &Report) -> Vec<Suspect> {
     let of_tail = |suspect: &Suspect| {
@@ -101,20 +101,20 @@ pub fn lost_beyond_tails(losses: &[Loss], report: &Report) -> Vec<Suspect> {
     report.verdict.missing.examples.iter().filter(|suspect| !of_tail(suspect)).cloned().collect()
 }
 
-/// The outages of a run in which the cluster said that it was ready (invariant T).
+/// The outages during which the cluster wrongly reported Ready (invariant T).
 ///
 /// # Errors
-/// If the run is gone.
+/// If the ledger process has exited.
 pub async fn lies_of<C: Cluster>(cluster: &C, ledger: &mut Ledger) -> Result<Vec<Outage>> {
     let outages = ledger.outages(0, Duration::from_secs(5), 20).await?;
     let until_us = ledger.now_us().await?;
     Ok(lies(&cluster.said(), &outages, until_us))
 }
 
-/// Full resynchronisations that the nodes gave since their processes started, all together.
+/// Total number of full resyncs that the nodes have served since they started.
 ///
 /// # Errors
-/// If a node does not answer.
+/// If a node does not respond.
 pub async fn full_syncs<C: Cluster>(cluster: &C, view: &View) -> Result<u64> {
     let mut sum = 0;
     for node in view.nodes() {
@@ -152,22 +152,22 @@ pub async fn write_and_read(access: &Access, keys: usize) -> Result<usize> {
     Ok(found.try_fold(0, async |sum, one| Ok(sum + one)).await?)
 }
 
-/// What an environment variable sets, with which a test is made longer, or repeated.
+/// Reads a numeric test parameter, such as a round count or seed, from the environment.
 ///
 /// # Errors
-/// If it is not a number.
+/// If the value is not a number.
 pub fn number(variable: &str, default: u64) -> Result<u64> {
     let Ok(text) = std::env::var(variable) else { return Ok(default) };
-    text.parse().map_err(|_| Error::Unexpected(format!("{variable} is {text:?}, which is no number")))
+    text.parse().map_err(|_| Error::Unexpected(format!("{variable} must be a number, but is {text:?}")))
 }
 
-/// The size of a test: the second one under `make test-long`, which sets `KV_TEST_LONG`.
+/// Returns `long` if `KV_TEST_LONG` is set, as in `make test-long`, and `short` otherwise.
 #[must_use]
 pub fn short_or_long<T>(short: T, long: T) -> T {
     if std::env::var_os("KV_TEST_LONG").is_some() { long } else { short }
 }
 
-/// The middle one of some times.
+/// The median of `times`.
 #[must_use]
 pub fn median(times: &[f64]) -> f64 {
     let mut times = times.to_vec();

@@ -1,4 +1,5 @@
-//! Keys of every type, half of them with a time: put into a cluster before it changes, and looked at again afterwards.
+//! Sample keys (the "stock") of every type, half of them with a TTL. They are written before a cluster change
+//! and verified afterwards.
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use kv_core::control::digest;
@@ -11,19 +12,19 @@ use crate::ledger::route::Access;
 /// How many keys there are.
 const KEYS: usize = 3000;
 
-/// Requests under way at the same time.
+/// Number of concurrent requests.
 const AT_ONCE: usize = 64;
 
-/// When the first of them expires, in Unix milliseconds: long after the test.
+/// The earliest expiration time in Unix milliseconds, long after the test ends.
 const EXPIRES_AT: usize = 4_102_444_800_000;
 
-/// Types, in the order in which keys have them.
+/// The data types, assigned to keys round-robin.
 const TYPES: [&str; 6] = ["string", "hash", "list", "set", "zset", "stream"];
 
-/// A digest of all that the keys hold, and of when they expire. `fill`: they are put there before.
+/// Returns a digest of the keys' values and expiration times. Writes the keys first if `fill` is set.
 ///
 /// # Errors
-/// If a write or a read fails.
+/// If a write or read fails.
 pub async fn take(access: &Access, fill: bool) -> RedisResult<String> {
     if fill {
         self::fill(access).await?;
@@ -52,7 +53,7 @@ fn key(n: usize) -> (String, &'static str) {
 
 async fn put(mut to: ClusterConnection, n: usize) -> RedisResult<()> {
     let (key, kind) = key(n);
-    // A few are too large for a packed form.
+    // Make a few values too large for a compact encoding.
     let items = if (n / TYPES.len()).is_multiple_of(50) { 1000 } else { 1 + n % 10 };
     let mut run = async |words: &[String]| -> RedisResult<()> {
         let (name, rest) = words.split_first().map_or(("", &[][..]), |(name, rest)| (name.as_str(), rest));
@@ -99,7 +100,7 @@ async fn look_at(mut at: ClusterConnection, n: usize) -> RedisResult<String> {
         redis::cmd(name).arg(rest).query_async(&mut at).await
     };
     let mut found = match run(&words).await? {
-        // These have no order.
+        // Sets and hashes are unordered.
         Value::Array(items) if kind == "set" => sorted(items.chunks(1)),
         Value::Array(items) if kind == "hash" => sorted(items.chunks(2)),
         other => format!("{other:?}"),

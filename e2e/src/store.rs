@@ -1,4 +1,5 @@
-//! Object stores for backups: a folder, or a real server that listens on loopback only and sends no telemetry.
+//! Object stores for backup tests: a directory, or a real server that listens only on loopback and has
+//! telemetry disabled.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};
@@ -13,9 +14,9 @@ use crate::cluster::{Error, POLL, Programs, Result};
 use crate::peer::servers::Process;
 use crate::scenario::SETTLE_WITHIN;
 
-/// The access key of S3, and the account of Azure.
+/// The S3 access key ID and Azure account name.
 pub const USER: &str = "test";
-/// Its secret. Azure wants Base64.
+/// The secret key, in Base64 as Azure requires.
 pub const SECRET: &str = "b25seSBmb3IgdGVzdHMh";
 
 const BUCKET: &str = "backups";
@@ -24,23 +25,23 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/stores");
 /// The exit status of `stores/install` on a machine that cannot install a store.
 const NO_INSTALLER: i32 = 3;
 
-/// A store. It goes with its value, process and files.
+/// An object store. Its process and files are removed on drop.
 pub struct Store {
     server: Option<Process>,
     folder: TempDir,
     url: String,
     endpoint: Option<String>,
-    /// The entries of the Secret with the credentials.
+    /// The entries of the credentials Secret.
     pub credentials: Vec<(&'static str, &'static str)>,
-    /// The key for encryption.
+    /// The encryption key.
     pub key: Option<&'static str>,
 }
 
 impl Store {
-    /// A folder.
+    /// Creates a store in a local directory.
     ///
     /// # Errors
-    /// If it cannot be made.
+    /// If the directory cannot be created.
     pub fn folder() -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-store-").tempdir()?;
         let objects = folder.path().join(BUCKET);
@@ -78,12 +79,13 @@ impl Store {
         command.args(flags.zip(ports).map(|(flag, port)| format!("{flag}={port}")));
         let mut create = store.curl("");
         store.serve(&mut command, create.args(["-X", "PUT"]))?;
-        // The first object waits until the server has made its volumes.
+        // The first upload blocks until the server has created its volumes.
         output(store.curl("/first").args(["-T", "users.json"]))?;
         Ok(Some(store))
     }
 
-    /// `rclone serve s3`, which ignores the conditions of requests; `None` if it cannot be installed here.
+    /// Starts `rclone serve s3`, which ignores conditional request headers. Returns `None` if it cannot be
+    /// installed.
     ///
     /// # Errors
     /// If it does not start.
@@ -98,7 +100,7 @@ impl Store {
         Ok(Some(store))
     }
 
-    /// Azurite, which speaks as Azure's Blob Storage does; `None` if it cannot be installed here.
+    /// Starts Azurite, an Azure Blob Storage emulator. Returns `None` if it cannot be installed.
     ///
     /// # Errors
     /// If it does not start.
@@ -134,7 +136,7 @@ impl Store {
         let server = self.server.insert(Process::start(command)?);
         while let Err(error) = output(request) {
             if server.runs().is_err() || began.elapsed() > SETTLE_WITHIN {
-                let output = format!("{error}; it said: {}", std::fs::read_to_string(&path)?);
+                let output = format!("{error}; server log: {}", std::fs::read_to_string(&path)?);
                 return Err(Error::Command { command: format!("{command:?}"), output });
             }
             std::thread::sleep(POLL);
@@ -142,7 +144,7 @@ impl Store {
         Ok(())
     }
 
-    /// A signed request of curl to an S3 server, for a path in the bucket.
+    /// Builds a signed curl request for a path in the S3 bucket.
     #[must_use]
     pub fn curl(&self, path: &str) -> Command {
         let mut command = Command::new("curl");
@@ -153,27 +155,27 @@ impl Store {
         command
     }
 
-    /// The process of the server.
+    /// The server's PID.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.server.as_ref().map(Process::id)
     }
 
-    /// Where a [folder](Store::folder) has its objects.
+    /// The path to the objects of a [directory store](Store::folder).
     #[must_use]
     pub fn objects(&self) -> PathBuf {
         self.folder.path().join(BUCKET)
     }
 
-    /// The Secrets that are needed: the flag of `kv-backup`, the name, and the entries.
+    /// The required Secrets, as (`kv-backup` flag, name, entries).
     fn secrets(&self) -> impl Iterator<Item = (&str, &str, Vec<(&str, &str)>)> {
         let key = self.key.iter().map(|key| ("key", *key)).collect();
         let all = [("--credentials-dir", "store", self.credentials.clone()), ("--keys-dir", "key", key)];
         all.into_iter().filter(|(.., entries)| !entries.is_empty())
     }
 
-    /// `spec.backup` or `spec.restore`: these fields, and those that name the store. Without credentials, a server is reached by
-    /// workload identity.
+    /// Builds `spec.backup` or `spec.restore` by adding the store's settings to `fields`. Uses workload
+    /// identity if a server has no credentials.
     #[must_use]
     pub fn spec(&self, mut fields: Value) -> Value {
         let credentials = match self.credentials.is_empty() {
@@ -201,10 +203,10 @@ impl Store {
         json!({"apiVersion": "v1", "kind": "List", "items": secrets.chain([cluster]).collect::<Value>()})
     }
 
-    /// What `kv-backup` prints for these arguments and this store.
+    /// Runs `kv-backup` against this store and returns its output.
     ///
     /// # Errors
-    /// What it said, if it failed.
+    /// If the command fails.
     pub fn kv_backup(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(Programs::find()?.path("kv-backup"));
         command.args(arguments).args(["--url", &self.url]);
@@ -220,7 +222,8 @@ impl Store {
     }
 }
 
-/// The program of a store; `None` if this machine cannot install it, which in CI is an error.
+/// Installs a store's server and returns its command. Returns `None` if it cannot be installed on this host,
+/// except in CI, where that is an error.
 fn install(name: &str) -> Result<Option<Command>> {
     let said = Command::new(format!("{SCRIPTS}/install")).arg(name).stderr(Stdio::inherit()).output()?;
     match said.status.code() {
@@ -233,7 +236,7 @@ fn install(name: &str) -> Result<Option<Command>> {
     }
 }
 
-/// Different ports that nobody has at the moment.
+/// Finds distinct, currently unused ports.
 fn free_ports<const N: usize>() -> Result<[u16; N]> {
     let (mut ports, mut held) = ([0; N], Vec::new());
     for port in &mut ports {
@@ -244,10 +247,10 @@ fn free_ports<const N: usize>() -> Result<[u16; N]> {
     Ok(ports)
 }
 
-/// Runs a command, and returns what it printed.
+/// Runs a command and returns its standard output.
 ///
 /// # Errors
-/// What it said, if it failed.
+/// If the command fails.
 pub fn output(command: &mut Command) -> Result<String> {
     let said = command.stdin(Stdio::null()).output()?;
     if said.status.success() {

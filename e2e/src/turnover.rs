@@ -1,5 +1,6 @@
-//! Clients that write to a running server, or to the masters of a Redis Cluster, until that holds their writes, and then to the
-//! KvCluster that takes over from it. In the end everything that was acknowledged on either side must be there.
+//! Clients for cutover ("turnover") tests. They write to an existing server or Redis Cluster until it pauses
+//! writes, then switch to the KvCluster that replaces it. Afterwards, every write acknowledged by either side
+//! must be present.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +13,13 @@ use redis::{Connection, RedisResult};
 
 use crate::cluster::{Error, Result};
 
-/// So long does a client wait for an answer before it tries another server.
+/// Reply timeout, after which the client tries another server.
 const PATIENCE: Duration = Duration::from_millis(100);
-/// Keys that are written over and over again.
+/// Number of keys that the writer cycles through.
 const KEYS: u64 = 1_000_003;
 /// Commands in one pipeline.
 const PIPE: usize = 1000;
-/// Writes that a shard must have taken to have taken over.
+/// Number of writes that a shard must accept for its cutover to count as complete.
 const ENOUGH: u64 = 200;
 
 /// A server.
@@ -42,12 +43,12 @@ impl Server {
     }
 }
 
-/// Who has some slots before, and among whom the one is that has them afterwards.
+/// A set of slots, with its source server and target shard.
 #[derive(Clone, Debug)]
 pub struct Route {
     /// The slots.
     pub slots: SlotSet,
-    /// The server that is taken over from.
+    /// The server that owns the slots before the cutover.
     pub source: Server,
     /// The nodes of the shard that takes over.
     pub nodes: Vec<Server>,
@@ -72,13 +73,13 @@ impl Route {
 fn route_of(routes: &[Route], key: &str) -> Result<usize> {
     let slot = key_slot(key.as_bytes());
     let found = routes.iter().position(|route| route.slots.contains(slot));
-    found.ok_or_else(|| Error::Unexpected(format!("nobody has slot {slot}")))
+    found.ok_or_else(|| Error::Unexpected(format!("no route covers slot {slot}")))
 }
 
-/// Writes so many keys to the servers that are to be taken over from, and returns them.
+/// Writes `keys` keys to the source servers, and returns them.
 ///
 /// # Errors
-/// If one of them does not take its keys.
+/// If a write fails.
 pub fn fill(routes: &[Route], keys: u64) -> Result<BTreeMap<String, u64>> {
     let all: BTreeMap<_, _> = (0..keys).map(|n| (format!("old:{n}"), n)).collect();
     for (index, route) in routes.iter().enumerate() {
@@ -94,7 +95,7 @@ pub fn fill(routes: &[Route], keys: u64) -> Result<BTreeMap<String, u64>> {
     Ok(all)
 }
 
-/// Those of the keys that the masters of the shards do not have as expected.
+/// Lists the expected keys that are missing or wrong on the target masters.
 ///
 /// # Errors
 /// If a shard has no master.
@@ -115,16 +116,16 @@ pub fn missing(routes: &[Route], expected: &BTreeMap<String, u64>) -> Result<Vec
     Ok(missing)
 }
 
-/// What came of a turnover.
+/// The result of a cutover.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// What was acknowledged last, by key.
+    /// The last acknowledged value of each key.
     pub kept: BTreeMap<String, u64>,
-    /// The longest time in which nobody took writes to a shard's slots, at the change of sides.
+    /// The longest write outage of any shard during the cutover.
     pub gap: Duration,
 }
 
-/// A client that writes to all shards by turns, on a thread of its own.
+/// A client that writes to all shards from a background thread.
 pub struct Writer {
     taken: Vec<Arc<AtomicU64>>,
     ended: Arc<AtomicBool>,
@@ -132,7 +133,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes from now on.
+    /// Starts writing.
     #[must_use]
     pub fn start(routes: Vec<Route>) -> Self {
         let ended = Arc::<AtomicBool>::default();
@@ -143,20 +144,20 @@ impl Writer {
         Self { taken, ended, thread }
     }
 
-    /// Whether every shard of the KvCluster takes writes.
+    /// Whether every shard of the KvCluster is accepting writes.
     #[must_use]
     pub fn has_turned_over(&self) -> bool {
         self.taken.iter().all(|taken| taken.load(Ordering::SeqCst) >= ENOUGH)
     }
 
-    /// Waits for that, and ends the writes.
+    /// Waits for the cutover to complete, then stops writing.
     ///
     /// # Errors
-    /// If it takes longer than `within`.
+    /// If that takes longer than `within`.
     pub fn finish(self, within: Duration) -> Result<Outcome> {
         let began = Instant::now();
         while !self.has_turned_over() && began.elapsed() < within && !self.thread.is_finished() {
-            thread::sleep(Duration::from_millis(20)); // between two looks
+            thread::sleep(Duration::from_millis(20)); // polling interval
         }
         let whole = self.has_turned_over();
         self.ended.store(true, Ordering::SeqCst);
@@ -166,7 +167,7 @@ impl Writer {
     }
 }
 
-/// Writes without end. What nobody acknowledged is followed by a write of another key.
+/// Writes until stopped. Unacknowledged writes are not retried.
 fn write(routes: &[Route], mut lanes: Vec<Lane>, ended: &AtomicBool) -> Result<Outcome> {
     let mut kept = BTreeMap::new();
     for n in 0.. {
@@ -190,10 +191,10 @@ struct Lane {
     route: Route,
     connection: Option<Connection>,
     at_source: bool,
-    /// Which of the nodes is tried.
+    /// Index of the target node to try.
     turn: usize,
     taken: Arc<AtomicU64>,
-    /// The last write that the source took, and the first one of the KvCluster.
+    /// Time of the source's last accepted write. `arrived` is that of the KvCluster's first.
     left: Option<Instant>,
     arrived: Option<Instant>,
 }
@@ -219,9 +220,9 @@ impl Lane {
             }
             (false, _) => {
                 self.connection = None;
-                // Whoever has written to the KvCluster never goes back.
+                // Never return to the source after writing to the KvCluster.
                 self.at_source = !self.at_source && self.arrived.is_none();
-                // Only one of the nodes takes writes.
+                // Try the next node, since only the master accepts writes.
                 self.turn += usize::from(!self.at_source);
             }
         }

@@ -1,4 +1,4 @@
-//! What the fuzzers check. The ordinary tests of the node check the same, on other inputs.
+//! The checks that the fuzzers run. The node's regular tests run the same checks on different inputs.
 
 #[path = "../tests/fuzz/checks/mod.rs"]
 pub mod checks;

@@ -1,4 +1,4 @@
-//! Writes the seeds of each fuzzer to `corpus/FUZZER/` in the directory that is named.
+//! Writes each fuzzer's seeds to `corpus/FUZZER/` under the given directory.
 
 use std::path::Path;
 

@@ -1,9 +1,9 @@
-//! Where the machine of the node's scripts differs from Lua 5.1.5: its faults, what it lacks to stop any script in time, and
-//! what makes it faster.
+//! Patches to Lua 5.1.5 that fix bugs, make every script promptly interruptible, and improve performance.
 //!
-//! `build.rs` changes a copy of the sources that the crate `lua-src` has. A changed file can use what is in `guard.h`.
+//! `build.rs` applies them to a copy of the sources from the `lua-src` crate. Patched files can use the
+//! definitions in `guard.h`.
 
-/// A text that stands in a file once, and what stands there instead.
+/// A text replacement. `from` must occur exactly once in the file.
 pub struct Change {
     pub file: &'static str,
     pub from: &'static str,
@@ -23,7 +23,7 @@ pub const CHANGES: &[Change] = &[
   n = e - i + 1;",
     ),
     change("ltable.c", "cast(unsigned int, key-1) <", "cast(unsigned int, key) - 1u <"),
-    // CVE-2025-49844: nothing holds the chunk's name while it is parsed.
+    // CVE-2025-49844: the chunk name is not protected from garbage collection during parsing.
     change(
         "lparser.c",
         "luaX_setinput(L, &lexstate, z, luaS_new(L, name));",
@@ -34,7 +34,7 @@ pub const CHANGES: &[Change] = &[
     change("lparser.c", "return funcstate.f;", "L->top--;\n  return funcstate.f;"),
     // CVE-2025-46819: the number of equals signs overflows.
     change("llex.c", "while (ls->current == '=') {", "while (ls->current == '=' && count < MAX_INT/2) {"),
-    // A pattern of many items takes the whole stack: the matcher calls itself for each.
+    // The matcher recurses for each pattern item, so a long pattern can overflow the stack.
     change(
         "lstrlib.c",
         "static const char *match (MatchState *ms, const char *s, const char *p) {",
@@ -62,10 +62,10 @@ static const char *match (MatchState *ms, const char *s, const char *p) {
          (ep - p < BYTES_A_STEP || (work(ms->L, (ep - p) / BYTES_A_STEP), 1)))",
     ),
     change("lstrlib.c", "int b = *p;", "int b = *p;\n    work(ms->L, (ms->src_end - s) / BYTES_A_STEP);"),
-    // Searching takes time that grows with both lengths, multiplied.
+    // Lua's substring search takes time proportional to the product of the two lengths.
     change("lstrlib.c", "= lmemfind(s+init, l1-init, p, l2)", "= memmem(s+init, l1-init, p, l2)"),
     change("lstrlib.c", "while (n-- > 0)", "while (l > 0 && n-- > 0)"),
-    // Strings are found by at most 32 of their bytes, so that those that resemble each other collide.
+    // Lua hashes at most 32 bytes of a string, so similar strings collide.
     change("lobject.h", "unsigned int hash;\n", "unsigned int hash;\n    unsigned int hash_all;\n"),
     change("lstate.h", "#include \"lua.h\"", "#include <stdint.h>\n#include \"lua.h\""),
     change(
@@ -104,7 +104,7 @@ TString *luaS_newlstr (lua_State *L, const char *str, size_t l) {
         "hashpow2(t, (str)->tsv.hash)",
         "hashpow2(t, (t)->lsizenode > SMALL_TABLE ? (str)->tsv.hash_all : (str)->tsv.hash)",
     ),
-    // Tables that can be locked: what all scripts share.
+    // Read-only tables, which protect the state shared by all scripts.
     change("ltable.c", "cast_byte(~0)", "cast_byte(~LOCKED)"),
     change(
         "lvm.c",
@@ -123,14 +123,15 @@ TString *luaS_newlstr (lua_State *L, const char *str, size_t l) {
         "static const luaL_Reg base_funcs[] = {",
         "static const luaL_Reg base_funcs[] = {\n  {\"lock\", lock_table},",
     ),
-    // Random numbers are a machine's own, and those that Redis gives.
+    // Each VM has its own random number generator, which yields the same sequence as in Redis.
     change(
         "lmathlib.c",
         "(rand()%RAND_MAX) / (lua_Number)RAND_MAX",
         "(nrand48(G(L)->random)%INT32_MAX) / (lua_Number)INT32_MAX",
     ),
     change("lmathlib.c", "srand(luaL_checkint(L, 1));", "seed_random(L, luaL_checkint(L, 1));"),
-    // Speed: names that are at hand, spare blocks of memory, and whole numbers without the C library.
+    // Optimizations: pre-interned names, free lists for memory blocks, and integer conversion without the C
+    // library.
     change(
         "lstate.h",
         "typedef struct global_State {",
@@ -148,7 +149,7 @@ typedef struct global_State {
     change("lmem.c", "(*g->frealloc)(g->ud, block,", "resize_block(g, block,"),
     change("lvm.c", "lua_number2str(s, n);", "write_number(s, n);"),
     change("lobject.c", "*result = lua_str2number(", "if (read_digits(s, result)) return 1;\n  *result = lua_str2number("),
-    // Work that one instruction can make long.
+    // Account for the work of instructions that can run for a long time.
     change(
         "lvm.c",
         "return l_strcmp(rawtsvalue(l), rawtsvalue(r)) < 0;",

@@ -1,8 +1,9 @@
-//! Messages for the subscribers of other shards (`PUBLISH` in a cluster): a thread for each master that gets them, so that one that
-//! hangs holds up nobody.
+//! Forwards `PUBLISH` messages to the other shards of a cluster. Each destination master has its own
+//! connection and thread (a *line*), so a hung master does not block the others.
 //!
-//! As on the bus of a Redis Cluster a message arrives once or not at all: who takes none for long misses some. A *receipt* tells that
-//! the other masters have delivered all earlier messages: it is the answer to a `PING` behind them.
+//! As on the Redis Cluster bus, delivery is at most once: a node that stops reading for too long misses
+//! messages. A *receipt* confirms that the other masters have delivered all earlier messages. It is the reply
+//! to a `PING` sent after them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,18 +18,18 @@ use kv_core::id::NodeId;
 use crate::outside::{Address, Connection, connect};
 use crate::server::Mailbox;
 
-/// Bytes that wait for one node at the most; what comes then it misses.
+/// Maximum number of bytes queued for one node. Further messages are dropped.
 const MOST: usize = 32 * 1024 * 1024;
 
-/// Bytes of messages that are written together, about.
+/// Approximate size of a write batch, in bytes.
 const TOGETHER: usize = 256 * 1024;
 
-/// How long connecting, a write, or a receipt may take.
+/// Timeout for connecting, writing, and waiting for a receipt.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 
-/// The lines to other nodes. Their threads end when this is dropped.
+/// The connections to other nodes. Their threads exit when the bus is dropped.
 #[derive(Debug, Default)]
 pub struct Bus {
     is_current: bool,
@@ -36,24 +37,24 @@ pub struct Bus {
     last_receipt: u64,
 }
 
-/// The way to one node. Its thread begins with the first message.
+/// The connection to one node. Its thread is spawned on the first message.
 #[derive(Debug)]
 struct Line {
     address: Address,
     thread: Option<Sender<Item>>,
     progress: Arc<Progress>,
-    /// Nobody waits for this node before it has given this receipt.
+    /// Publishers do not wait for this node until it has returned this receipt.
     overdue: u64,
 }
 
-/// What the thread of a line tells the data thread.
+/// State that a sender thread shares with the data thread.
 #[derive(Debug, Default)]
 struct Progress {
-    /// The bytes that wait.
+    /// Number of queued bytes.
     waiting: AtomicUsize,
-    /// The last receipt that the node has given.
+    /// The latest receipt returned by the node.
     receipt: AtomicU64,
-    /// Whether the node has failed to give the last receipt that it was asked for.
+    /// Whether the latest receipt request failed.
     has_failed: AtomicBool,
 }
 
@@ -70,12 +71,12 @@ impl Bus {
         self.is_current
     }
 
-    /// The cluster has changed, or may have.
+    /// Records that the cluster topology may have changed.
     pub fn outdate(&mut self) {
         self.is_current = false;
     }
 
-    /// Sends to exactly these nodes from now on.
+    /// Replaces the set of destination nodes.
     pub fn follow(&mut self, addresses: BTreeMap<NodeId, Address>) {
         self.lines.retain(|id, line| addresses.get(id) == Some(&line.address));
         for (id, address) in addresses {
@@ -95,16 +96,16 @@ impl Bus {
         self.lines.len()
     }
 
-    /// Whether there is anybody to send to.
+    /// Whether there are no destination nodes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }
 
-    /// Sends a command, which is not answered, to all of them, or only to one.
+    /// Sends a command that has no reply to all nodes, or just to `only` if given.
     ///
     /// # Errors
-    /// If a thread cannot be started.
+    /// Fails if a thread cannot be spawned.
     pub fn send(&mut self, command: &[u8], only: Option<NodeId>) -> io::Result<()> {
         let command: Arc<[u8]> = command.into();
         for (_, line) in self.lines.iter_mut().filter(|(id, _)| only.is_none_or(|only| only == **id)) {
@@ -122,12 +123,12 @@ impl Bus {
                 }
             };
             line.progress.waiting.fetch_add(command.len(), Ordering::Relaxed);
-            let _ = thread.send(Item::Command(Arc::clone(&command))); // the thread ends after this does
+            let _ = thread.send(Item::Command(Arc::clone(&command))); // the thread outlives the sender
         }
         Ok(())
     }
 
-    /// Asks each node to confirm the messages so far. Returns the number of the receipt.
+    /// Asks each node to confirm all messages sent so far. Returns the receipt number.
     pub(crate) fn ask_for_receipt(&mut self, mailbox: &Mailbox) -> u64 {
         self.last_receipt += 1;
         for Line { thread, progress, .. } in self.lines.values() {
@@ -140,12 +141,12 @@ impl Bus {
         self.last_receipt
     }
 
-    /// Whether each node has given this receipt, but for those that are not waited for.
+    /// Whether all nodes that are being waited for have returned this receipt.
     pub(crate) fn has_delivered(&self, receipt: u64) -> bool {
         !self.lines.values().any(|line| line.is_awaited(receipt))
     }
 
-    /// Waits no longer for the nodes that have not given this receipt, until they have caught up.
+    /// Stops waiting for the nodes that have not returned this receipt, until they catch up.
     pub(crate) fn give_up(&mut self, receipt: u64) {
         for line in self.lines.values_mut().filter(|line| line.is_awaited(receipt)) {
             line.overdue = self.last_receipt;
@@ -195,7 +196,8 @@ fn carry(address: &Address, items: &Receiver<Item>, progress: &Progress) {
     }
 }
 
-/// Whether the other side is still there. It says nothing unasked: whatever there is to read is the end, or an error.
+/// Whether the connection is still open. The peer never sends unsolicited data, so a readable socket means
+/// EOF or an error.
 fn is_open(connection: &Connection) -> bool {
     let stream = connection.stream();
     let quiet = || stream.peek(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);

@@ -1,5 +1,6 @@
-//! Carrying keys to other servers for `MIGRATE`: a thread for each target, so that nobody but the client that asked waits
-//! for the network. It keeps its connection for the next keys.
+//! Sends keys to other servers for `MIGRATE`. Each target has its own thread (a *courier*), so only the
+//! requesting client waits for the network. The thread reuses its connection for later batches of keys
+//! (*parcels*).
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -8,45 +9,46 @@ use std::time::Duration;
 
 use crate::outside::{self, Address, Connection, OutsideError, connect};
 
-/// Keys on their way.
+/// A batch of keys to migrate.
 #[derive(Debug)]
 pub struct Parcel {
-    /// Names it in the receipt.
+    /// Identifies the batch in its [`Receipt`].
     pub id: u64,
-    /// The login at the target; `None` if it needs none.
+    /// Credentials for the target, if it requires any.
     pub login: Option<outside::Login>,
-    /// The certificates for a target that speaks TLS.
+    /// The certificates to use if the target requires TLS.
     pub tls: Option<crate::tls::Identity>,
     /// The target's database.
     pub db: u64,
-    /// How long connecting, and each step of writing and reading, may take.
+    /// Timeout for connecting and for each read and write.
     pub timeout: Duration,
-    /// A request for each key.
+    /// The encoded requests, one per key.
     pub requests: Vec<u8>,
-    /// How many.
+    /// Number of requests.
     pub count: usize,
 }
 
-/// What became of a parcel.
+/// The result of sending a batch.
 #[derive(Debug)]
 pub struct Receipt {
-    /// Which one.
+    /// The batch id.
     pub id: u64,
-    /// Which of the keys the target has taken, in their order; those of which nothing is known are missing.
+    /// Whether the target accepted each key, in request order. Keys whose outcome is unknown are omitted.
     pub taken: Vec<bool>,
-    /// What the client is told if not all went well.
+    /// The error for the client, if anything failed.
     pub error: Option<String>,
 }
 
-/// A thread that carries parcels to one target. It ends when this is dropped, after those that it has.
+/// Handle to the thread that sends batches to one target. When it is dropped, the thread finishes the queued
+/// batches and exits.
 #[derive(Debug)]
 pub struct Courier(Sender<Parcel>);
 
 impl Courier {
-    /// Starts one; `tell` is called from the thread with what becomes of each parcel.
+    /// Spawns the thread, which calls `tell` with the result of each batch.
     ///
     /// # Errors
-    /// If no thread can be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start(address: (String, u16), tell: impl Fn(Receipt) + Send + 'static) -> io::Result<Self> {
         let (sender, parcels) = mpsc::channel();
         let run = move || Thread { address, line: None }.run(&parcels, &tell);
@@ -54,13 +56,13 @@ impl Courier {
         Ok(Self(sender))
     }
 
-    /// Has it carry one more.
+    /// Queues a batch.
     pub fn send(&self, parcel: Parcel) {
-        let _ = self.0.send(parcel); // the thread lives as long as this does
+        let _ = self.0.send(parcel); // the thread outlives this handle
     }
 }
 
-/// A connection, and what was said on it.
+/// A connection with its current credentials and selected database.
 struct Line {
     connection: Connection,
     login: Option<outside::Login>,
@@ -72,9 +74,10 @@ struct Thread {
     line: Option<Line>,
 }
 
-/// Why keys did not get there, in the words of Redis.
+/// Why a transfer failed. The messages match those of Redis.
 enum Failure {
-    /// Nobody took a byte, perhaps since the connection of before was closed: another one may help.
+    /// No key was accepted, possibly because the cached connection had been closed. Retrying on a new
+    /// connection may succeed.
     Stale(&'static str),
     Broken(&'static str),
     Refused(String),
@@ -123,7 +126,7 @@ impl Thread {
         }
     }
 
-    /// Sends all keys, and notes which of them were taken. Returns the first error that the target answered with.
+    /// Sends all keys and records which were accepted. Returns the target's first error reply, if any.
     fn carry(&mut self, parcel: &Parcel, taken: &mut Vec<bool>) -> Result<Option<String>, Failure> {
         let line = self.line_for(parcel)?;
         line.connection.send(&parcel.requests)?;
@@ -142,12 +145,12 @@ impl Thread {
         Ok(refused)
     }
 
-    /// A connection to the target, logged in, with the database selected.
+    /// Returns an authenticated connection to the target with the database selected.
     fn line_for(&mut self, parcel: &Parcel) -> Result<&mut Line, Failure> {
         let present = self.line.take().filter(|line| line.login == parcel.login);
         let mut line = match present {
             Some(mut line) => {
-                // The target may have another password by now.
+                // Authenticate again, because the target's password may have changed.
                 if let Some(login) = &line.login {
                     line.connection.set_timeout(parcel.timeout).map_err(|_| Failure::Broken(CONNECTING))?;
                     line.connection.call(&login.words())?;
@@ -173,6 +176,6 @@ fn told(answer: String) -> String {
     format!("ERR Target instance replied with error: {}", answer.trim_start_matches('-'))
 }
 
-/// A user, unless it is the default one, and a password.
+/// A username (`None` for the default user) and a password.
 #[deprecated(note = "use `outside::Login`")]
 pub type Login = Option<(Option<Vec<u8>>, Vec<u8>)>;

@@ -1,5 +1,5 @@
-//! Runs the node in the background (`daemonize`). The process that the user started waits until the node is ready, or
-//! has failed to start.
+//! Runs the node in the background (`daemonize`). The parent process waits until the node is ready or has
+//! failed to start.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,29 +12,30 @@ use rustix::process::{Pid, WaitOptions, waitpid};
 
 use crate::server::is_supervised;
 
-/// The longest wait of that process. Loading much data takes longer, but service managers do not wait forever.
+/// Maximum time that the parent process waits. Loading a large dataset takes longer, but service managers do
+/// not wait forever.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The part of the present process.
+/// Which side of the fork the current process is on.
 #[derive(Debug)]
 pub enum Side {
-    /// The process that the user started, with its exit code.
+    /// The parent process, with the code that it should exit with.
     Caller(ExitCode),
     /// The process that runs the node.
     Node(Caller),
 }
 
-/// The connection to the process that the user started, if the node runs in the background.
+/// The connection to the parent process, if the node is daemonized.
 #[derive(Debug)]
 pub struct Caller(Option<UnixStream>);
 
-/// Moves the node to the background, in a session without a terminal, if that is configured. There must be no other
-/// threads yet.
+/// Forks into a new session without a terminal if `daemonize` is set. Must be called before any thread is
+/// spawned.
 ///
 /// # Errors
-/// If the system cannot start another process.
+/// Fails if the process cannot fork.
 pub fn begin(settings: &Settings) -> io::Result<Side> {
-    // If the first process of a container ends, the container ends.
+    // A container stops when its PID 1 exits.
     let stays = std::process::id() == 1 || is_supervised(settings);
     if !settings.bool("daemonize") || stays {
         return Ok(Side::Node(Caller(None)));
@@ -53,7 +54,7 @@ pub fn begin(settings: &Settings) -> io::Result<Side> {
     }
 }
 
-/// Waits until the node is ready or has ended. If it has ended, returns its exit code.
+/// Waits until the node is ready or has exited. In the latter case, returns its exit code.
 fn await_node(mut node: UnixStream, id: i32) -> io::Result<ExitCode> {
     node.set_read_timeout(Some(PATIENCE))?;
     match node.read_exact(&mut [0]) {
@@ -72,9 +73,10 @@ impl Caller {
     /// Tells the waiting process that the node is ready, and disconnects from the terminal.
     pub fn tell_ready(self) {
         if let Some(mut caller) = self.0 {
-            // The terminal gets the log of the start.
+            // Flush the startup log to the terminal first.
             crate::log::flush();
-            // Without /dev/null the output stays on the terminal. The other process may have stopped waiting.
+            // Ignore errors: without /dev/null the output just stays on the terminal, and the parent may have
+            // stopped waiting.
             let _ = fork::redirect_stdio();
             let _ = caller.write_all(&[1]);
         }

@@ -1,5 +1,5 @@
-//! The health endpoint over HTTP: `/livez`, `/readyz` and `/metrics`. It runs on a separate thread, so it can report a
-//! data thread that is stuck.
+//! The HTTP health endpoints: `/livez`, `/readyz` and `/metrics`. They are served from a separate thread, so
+//! they can report a stuck data thread.
 
 mod commands;
 mod metrics;
@@ -20,17 +20,17 @@ pub use metrics::Metric;
 use crate::heartbeat::{Heartbeats, State};
 use crate::warning;
 
-/// If the data thread has not completed a turn for this long, it counts as stuck.
+/// The data thread is considered stuck if it has not completed a tick for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 
-/// If the data thread has not completed a turn for this long, the node is not ready for clients.
+/// The node is reported as not ready if the data thread has not completed a tick for this long.
 const LATE_AFTER: Duration = Duration::from_secs(3);
 
 /// The state of the data thread that other threads can read.
 #[derive(Debug)]
 pub struct Shared {
     started: Instant,
-    /// When the data thread last completed a turn, in milliseconds after `started`.
+    /// When the data thread last completed a tick, in milliseconds since `started`.
     beat: AtomicU64,
     status: Mutex<Status>,
     commands: Mutex<Vec<CommandCounts>>,
@@ -42,7 +42,7 @@ pub struct Shared {
 pub struct Status {
     /// Why the node is not ready; `None` if it is.
     pub not_ready: Option<String>,
-    /// Data is being loaded, so the data thread does not complete turns.
+    /// Data is being loaded, so the event loop is not ticking.
     pub loading: bool,
     /// The metrics.
     pub metrics: Vec<Metric>,
@@ -65,7 +65,7 @@ impl Default for Shared {
 }
 
 impl Shared {
-    /// Records that the data thread has completed a turn.
+    /// Records that the data thread has completed a tick.
     pub fn beat(&self) {
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.beat.store(now, Ordering::Relaxed);
@@ -78,7 +78,7 @@ impl Shared {
         }
     }
 
-    /// Sets the counters of the commands.
+    /// Publishes the per-command counters.
     pub(crate) fn publish_commands(&self, commands: Vec<CommandCounts>) {
         if let Ok(mut slot) = self.commands.lock() {
             *slot = commands;
@@ -93,8 +93,8 @@ impl Shared {
         self.started.elapsed().saturating_sub(Duration::from_millis(self.beat.load(Ordering::Relaxed)))
     }
 
-    /// What is wrong if the data thread has been silent for longer than `limit`. While it computes, it has `kv-busy-after`,
-    /// and then `grace`.
+    /// Returns a failure message if the data thread has not ticked for longer than `limit`. A thread that is
+    /// busy computing is allowed `kv-busy-after` plus `grace`.
     fn silent_over(&self, status: &Status, limit: Duration, grace: Duration) -> Option<String> {
         let (silent, activity) = (self.silent_for(), &self.heartbeats.activity);
         if status.loading || silent <= limit {
@@ -106,7 +106,7 @@ impl Shared {
             State::Overdue(_) if silent <= activity.busy_after() + grace => None,
             State::Overdue(_) => Some(format!("the data thread has been busy for {seconds} s")),
             State::Responsive | State::Blocked => {
-                Some(format!("the data thread has not turned for {seconds} s"))
+                Some(format!("the data thread has been unresponsive for {seconds} s"))
             }
         }
     }
@@ -125,7 +125,7 @@ impl Shared {
         let silent = Metric {
             name: "kv_data_thread_silent_seconds",
             kind: "gauge",
-            help: "Time since the data thread last turned.",
+            help: "Time since the data thread last completed an event loop iteration.",
             labels: Vec::new(),
             value: self.silent_for().as_secs_f64(),
         };
@@ -134,10 +134,10 @@ impl Shared {
     }
 }
 
-/// Begins to serve HTTP on the first of these addresses that is available.
+/// Starts serving HTTP on the first of these addresses that can be bound.
 ///
 /// # Errors
-/// If none is available.
+/// Fails if none can be bound.
 pub fn serve(addresses: &[SocketAddr], shared: Arc<Shared>) -> io::Result<()> {
     let listener = TcpListener::bind(addresses).map_err(|error| {
         io::Error::other(format!("cannot serve health on {addresses:?} (kv-health-port): {error}"))
@@ -188,7 +188,7 @@ mod tests {
         let Some(earlier) = Instant::now().checked_sub(Duration::from_secs(20)) else { return };
         shared.started = earlier;
         shared.publish(ready());
-        // The thread of this test computes whenever it looks at itself.
+        // The test thread samples its own state, so it always appears to be running.
         let activity = &shared.heartbeats.activity;
         activity.watch_this_thread();
         while activity.tick_length() < Some(Duration::from_millis(200)) {

@@ -1,12 +1,12 @@
-//! The node of kvcluster.
+//! The kvcluster node.
 //!
-//! One data thread owns the keyspace, and runs an event loop with epoll. It reads from all ready sockets, parses
-//! requests without copying them, runs them, and writes once per tick to each connection. Slow work, such as syncs,
-//! handshakes with a parent, and HTTP, happens on other threads, which send their results over channels.
+//! A single data thread owns the keyspace and runs an epoll event loop. It reads from all ready sockets,
+//! parses requests without copying them, executes them, and writes to each connection once per tick. Slow
+//! work, such as syncs, handshakes with the upstream, and HTTP, runs on other threads that send their results
+//! over channels.
 
 pub mod acl;
 pub mod bus;
-mod cgroups;
 pub mod command;
 pub mod config;
 pub mod courier;
@@ -30,7 +30,7 @@ pub mod tls;
 mod unmanaged;
 
 #[cfg(test)]
-#[path = "../../data/src/testing/mod.rs"]
+#[path = "../../crates/kv-data/src/testing/mod.rs"]
 mod testing;
 
 pub use kv_data::{keyspace, resp};

@@ -1,6 +1,6 @@
-//! The node's log. Unless directives say otherwise it has the form that tools of Redis read: `PID:ROLE DATE LEVEL TEXT`.
+//! The node's log. The default format is the one that Redis tools expect: `PID:ROLE DATE LEVEL TEXT`.
 //!
-//! A thread of its own writes the lines. So nobody waits for a slow disk, or for a pipe that nobody reads.
+//! A dedicated thread writes the lines, so a slow disk or a full pipe never blocks the caller.
 
 mod line;
 mod queue;
@@ -18,10 +18,10 @@ use self::line::{Entry, Form};
 use self::queue::Queue;
 pub use self::sink::Sink;
 
-/// A process that ends gives up its log if no line could be written for so long.
+/// At exit, flushing gives up if no line could be written for this long.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// How much a line matters; the character is what stands in the log.
+/// Log severity. Each variant is documented with its marker character in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Level {
@@ -38,7 +38,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// The level of this name, as `loglevel` has it; `Notice` for any other.
+    /// Parses a `loglevel` value. Unknown names map to `Notice`.
     #[must_use]
     pub fn named(name: &str) -> Self {
         match name {
@@ -72,13 +72,13 @@ impl Level {
 static LEVEL: AtomicU8 = AtomicU8::new(Level::Notice as u8);
 static ROLE: AtomicU8 = AtomicU8::new(b'M');
 static LOG: Mutex<Log> = Mutex::new(Log { form: Form::LEGACY, queue: Queue::new(), has_writer: false });
-/// A line was added, or written.
+/// Signaled when a line is queued or written.
 static CHANGED: Condvar = Condvar::new();
 
 struct Log {
     form: Form,
     queue: Queue,
-    /// The thread that writes has been started.
+    /// Whether the writer thread has been started.
     has_writer: bool,
 }
 
@@ -90,41 +90,42 @@ impl Log {
     }
 }
 
-/// The log is held for moments only, and never while a line is written.
+/// Locks the log. The lock is held only briefly, and never during I/O.
 fn log() -> MutexGuard<'static, Log> {
     LOG.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Lines below this level are dropped from now on.
+/// Sets the minimum level that is logged.
 pub fn set_level(level: Level) {
     LEVEL.store(level as u8, Ordering::Relaxed);
 }
 
-/// Lines have the form that the directives name from now on.
+/// Sets the line format from the directives.
 pub fn set_form(settings: &Settings) {
     log().form = Form::new(settings);
 }
 
-/// The letter of the node's role in each line: M for a master, S for a replica.
+/// Sets the role letter shown in each line: M for a master, S for a replica.
 pub fn set_role(letter: u8) {
     ROLE.store(letter, Ordering::Relaxed);
 }
 
-/// Starts the thread that writes lines to `sink`. Earlier lines have waited for it. To be called once, and not before the process
-/// goes to the background, which no thread survives.
+/// Starts the thread that writes to `sink`, beginning with the lines queued so far. Call this once, after
+/// daemonizing, because threads do not survive a fork.
 ///
 /// # Errors
-/// If the system has no thread to give.
+/// Fails if the thread cannot be spawned.
 pub fn start(sink: Sink) -> io::Result<()> {
     thread::Builder::new().name("kv-log".into()).stack_size(256 * 1024).spawn(move || write_lines(sink))?;
     log().has_writer = true;
     Ok(())
 }
 
-/// Starts the log in a file; an empty name stands for standard output. To be called once, in place of [`start`].
+/// Starts logging to a file, or to standard output if the path is empty. Call this once, instead of
+/// [`start`].
 ///
 /// # Errors
-/// If the file cannot be opened.
+/// Fails if the file cannot be opened.
 #[deprecated(note = "use `start` with `Sink::open`")]
 pub fn open(file: &std::path::Path) -> io::Result<()> {
     start(Sink::open(file)?)
@@ -144,7 +145,7 @@ fn write_lines(mut sink: Sink) {
             continue;
         };
         drop(log);
-        // A log that cannot be written is no reason to stop serving.
+        // Keep serving even if the log cannot be written.
         let _ = sink.write(line.as_bytes());
         log = self::log();
         log.queue.note_written();
@@ -152,7 +153,7 @@ fn write_lines(mut sink: Sink) {
     }
 }
 
-/// Logs a line. If too many lines wait to be written, it is dropped, and the log will say so.
+/// Logs a line. If the queue is full, the line is dropped and the loss is reported later.
 pub fn write(level: Level, text: &str) {
     if (level as u8) < LEVEL.load(Ordering::Relaxed) {
         return;
@@ -161,12 +162,13 @@ pub fn write(level: Level, text: &str) {
     CHANGED.notify_all();
 }
 
-/// Waits until all lines so far are written, or nothing could be written for [`PATIENCE`]. To be called before the process ends.
+/// Waits until all queued lines are written, or until the writer makes no progress for [`PATIENCE`]. Call
+/// this before the process exits.
 pub fn flush() {
     let mut log = log();
     let end = log.queue.end();
     if log.queue.written() < end && !log.has_writer {
-        // The process ends before it knew where its log is.
+        // The process is exiting before the log was configured, so use standard output.
         drop(log);
         if start(Sink::Output).is_err() {
             return;
@@ -185,7 +187,8 @@ pub fn flush() {
     }
 }
 
-/// Calls [`flush`] when it is dropped. Held by `main`, it also has the last lines written if the main thread panics.
+/// Calls [`flush`] on drop. `main` holds one so that the last lines are written even if the main thread
+/// panics.
 #[derive(Debug)]
 pub struct FlushAtEnd;
 
@@ -195,19 +198,19 @@ impl Drop for FlushAtEnd {
     }
 }
 
-/// Logs a line at level notice.
+/// Logs a line at the notice level.
 #[macro_export]
 macro_rules! notice {
     ($($arg:tt)*) => { $crate::log::write($crate::log::Level::Notice, &format!($($arg)*)) };
 }
 
-/// Logs a line at level warning.
+/// Logs a line at the warning level.
 #[macro_export]
 macro_rules! warning {
     ($($arg:tt)*) => { $crate::log::write($crate::log::Level::Warning, &format!($($arg)*)) };
 }
 
-/// Logs a line at level verbose.
+/// Logs a line at the verbose level.
 #[macro_export]
 macro_rules! verbose {
     ($($arg:tt)*) => { $crate::log::write($crate::log::Level::Verbose, &format!($($arg)*)) };

@@ -1,4 +1,4 @@
-//! The `kv-node` program.
+//! The `kv-node` binary.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -22,8 +22,8 @@ Usage: kv-node [CONFIG-FILE] [-] [--DIRECTIVE VALUE ...]
        kv-node --version
        kv-node --help
 
-CONFIG-FILE has the syntax and the directives of redis.conf; - reads more of them
-from standard input. A directive on the command line wins over both:
+CONFIG-FILE uses the syntax and directives of redis.conf; - reads more directives
+from standard input. A directive on the command line overrides both:
 
     kv-node --port 7000 --dir /var/lib/kv --appendonly yes
     kv-node kv.conf --replicaof 10.0.0.1 6379 --loglevel verbose
@@ -79,7 +79,7 @@ fn tell(text: &str) -> ExitCode {
 }
 
 fn run(config: config::Config) -> ExitCode {
-    // The path of the program is no longer told once its file is replaced.
+    // Get the executable's path now, because it is unavailable once the file has been replaced.
     let origin = std::env::current_exe().and_then(|program| Ok((program, std::env::current_dir()?)));
     // Paths in the configuration are relative to this directory.
     if let Err(error) = std::env::set_current_dir(config.dir()) {
@@ -96,7 +96,7 @@ fn run(config: config::Config) -> ExitCode {
         Err(StartError::Load(LoadError::Stopped)) => return ExitCode::SUCCESS,
         Err(error) => {
             if has_log_file || !has_one_output() {
-                // Whoever collects the log may never see standard error.
+                // A log collector may never see standard error.
                 log::write(Level::Warning, &error.to_string());
             }
             return fail(&error);
@@ -109,14 +109,13 @@ fn run(config: config::Config) -> ExitCode {
             log::flush();
             std::thread::sleep(delay);
             let error = origin.map_or_else(|error| error, start_again);
-            fail(&io::Error::new(error.kind(), format!("The node cannot start again: {error}")))
+            fail(&io::Error::new(error.kind(), format!("The node cannot restart: {error}")))
         }
         Err(error) => fail(&error),
     }
 }
 
-/// Replaces this process by a new run of the program, with the same arguments and from the same directory. It returns
-/// only if that fails.
+/// Re-executes the binary with the original arguments and working directory. Returns only on failure.
 fn start_again((program, directory): (PathBuf, PathBuf)) -> io::Error {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_default();
@@ -130,7 +129,7 @@ fn has_one_output() -> bool {
 }
 
 fn fail(error: &dyn std::error::Error) -> ExitCode {
-    // The log may go to the same terminal. The error is its last line.
+    // The log may go to the same terminal, so flush it to make the error the last line.
     log::flush();
     // Standard error may be closed.
     let _ = writeln!(io::stderr(), "{error}");

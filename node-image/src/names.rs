@@ -1,7 +1,7 @@
-//! The names of commands for clients, which can be changed by `rename-command`.
+//! The command names that clients use, which `rename-command` can change.
 //!
-//! The replication stream, files and logs always contain the original names, because a node that reads them may use
-//! other names.
+//! The replication stream, files and logs always contain the original names, because a node that reads them
+//! may use different names.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -24,21 +24,21 @@ static RENAMED: OnceLock<Table> = OnceLock::new();
 /// Why a command cannot be renamed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RenameError {
-    /// There is no command with the old name, or no longer.
+    /// The command does not exist or has already been renamed.
     #[error("rename-command: there is no command '{0}'")]
     Unknown(String),
     /// Another command has the new name.
-    #[error("rename-command: the new name '{0}' is another command's")]
+    #[error("rename-command: the new name '{0}' is already used by another command")]
     Taken(String),
     /// The new name is too long.
     #[error("rename-command: the new name of '{0}' is longer than {NAME_MAX} bytes")]
     Long(String),
     /// The cluster needs the original name.
-    #[error("rename-command: nodes and clients of a cluster call '{0}' by its own name; remove the line")]
+    #[error("rename-command: cluster nodes and clients need '{0}' under its original name; remove the line")]
     Needed(String),
 }
 
-/// Renames commands one after the other, as in Redis. So a name that has become free can be used again.
+/// Applies the renames in order, as Redis does, so a name that has been freed can be reused.
 fn renamed(renames: &[Vec<String>], in_cluster: bool) -> Result<Table, RenameError> {
     let own = |spec: &'static CommandSpec| (spec.name.as_bytes().to_vec(), spec);
     let mut names: HashMap<_, _> = table::NODE.all().map(own).collect();
@@ -59,10 +59,10 @@ fn renamed(renames: &[Vec<String>], in_cluster: bool) -> Result<Table, RenameErr
     Ok(table::NODE.renamed(names))
 }
 
-/// Renames commands for clients, according to the configuration. This is permanent for the process.
+/// Applies the `rename-command` directives for the lifetime of the process.
 ///
 /// # Errors
-/// The first name that cannot be used.
+/// Fails on the first invalid rename.
 pub fn rename(settings: &Settings) -> Result<(), RenameError> {
     let renames = settings.lines("rename-command");
     if !renames.is_empty() {
@@ -72,13 +72,13 @@ pub fn rename(settings: &Settings) -> Result<(), RenameError> {
     Ok(())
 }
 
-/// The commands of the data port, under the names for clients.
+/// The data port's command table, with renames applied.
 #[must_use]
 pub fn table() -> &'static Table {
     RENAMED.get().unwrap_or(&table::NODE)
 }
 
-/// Replaces the name in a client's request by the original one.
+/// Replaces a renamed command in a client's request with its original name.
 #[must_use]
 #[inline(always)]
 pub fn translate<'a, 'b>(spec: Option<&CommandSpec>, request: &'b [&'a [u8]]) -> Cow<'b, [&'a [u8]]> {

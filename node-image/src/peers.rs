@@ -1,8 +1,10 @@
-//! Asking the other nodes of the shard how they are: a thread for each, so that one that hangs holds up nobody.
+//! Polls the other nodes in the shard. Each peer has its own thread, so a hung peer does not delay the
+//! others.
 //!
-//! What a thread sends the data thread is what it was answered, and when it had asked: an answer grants a master its
-//! lease from then on ([`kv_core::lease`]). It asks again when the data thread has taken that in: a node whose data thread is
-//! stuck is silent to the others, and its lease runs out. One that is only busy is kept by its heartbeats.
+//! A thread passes each reply to the data thread along with the time of the request, which is when the
+//! master's lease starts ([`kv_core::lease`]). It does not poll again until the data thread has consumed the
+//! reply. A node with a stuck data thread therefore stops polling, and its lease expires. A node that is
+//! merely busy keeps its lease through heartbeats.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,14 +20,14 @@ use kv_core::terms::TermHistory;
 
 use crate::outside::{Address, Connection, OutsideError, connect};
 
-/// How soon a node is asked again whose config is older than the one that it is asked under; each time twice as late. It
-/// is about to be told, and a new master takes no writes until it has said that it was.
+/// Initial retry delay for a peer whose configuration is older than ours, doubled on each attempt. The peer
+/// is about to receive the new configuration, and a new master accepts no writes until that is confirmed.
 const SOON: Duration = Duration::from_millis(4);
 
-/// How soon to look again whether the data thread has taken in an answer.
+/// Interval for checking whether the data thread has consumed a reply.
 const UNTAKEN: Duration = Duration::from_millis(20);
 
-/// Milliseconds of a clock that counts the time during which the machine is suspended, too.
+/// A monotonic clock in milliseconds that keeps running while the host is suspended.
 #[must_use]
 pub fn clock_ms() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
@@ -33,54 +35,54 @@ pub fn clock_ms() -> u64 {
     seconds.unwrap_or(0).saturating_mul(1000).saturating_add(nanos.unwrap_or(0) / 1_000_000)
 }
 
-/// Whom to ask, and what for.
+/// A peer to poll, and the request parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Where the node is.
+    /// The peer's address.
     pub address: Address,
-    /// The asking node's cluster.
+    /// This node's cluster UID.
     pub uid: ClusterUid,
-    /// Its shard.
+    /// This node's shard.
     pub shard: u16,
-    /// Its id.
+    /// This node's id.
     pub me: NodeId,
-    /// The epoch of its config; 0 once it has stepped down.
+    /// The epoch of this node's configuration, or 0 once it has stepped down.
     pub epoch: Epoch,
-    /// How often to ask.
+    /// Polling interval.
     pub interval: Duration,
-    /// How long an answer may take.
+    /// Reply timeout.
     pub timeout: Duration,
 }
 
-/// What came of a question.
+/// The result of polling a peer.
 #[derive(Debug)]
 pub struct Answer {
-    /// Who was asked.
+    /// The peer's id.
     pub id: NodeId,
-    /// When, by [`clock_ms`].
+    /// When the request was sent, according to [`clock_ms`].
     pub asked_ms: u64,
-    /// As what epoch's node: who is of another one is not bound by the question.
+    /// The epoch sent in the request. A peer at a different epoch does not grant the lease.
     pub epoch: Epoch,
-    /// What it answered, or why it did not.
+    /// The peer's report, or the reason why there is none.
     pub report: Result<Box<NodeReport>, Trouble>,
-    /// The term history in its report.
+    /// The term history from the peer's report.
     pub(crate) terms: TermHistory,
-    /// Goes with the answer: the data thread has taken it in.
+    /// Dropped with the result, which signals that the data thread has consumed it.
     _untaken: Arc<()>,
 }
 
-/// The threads that ask. They end when this is dropped, each after the question that it is at.
+/// The polling threads. When this is dropped, each exits after its current request.
 #[derive(Debug, Default)]
 pub struct Peers {
     asking: BTreeMap<NodeId, (Target, Sender<Target>)>,
 }
 
 impl Peers {
-    /// Asks exactly these nodes from now on, and those at once of which anything is new. `tell` is called from the threads
-    /// with what comes of it.
+    /// Replaces the set of polled peers. New and changed targets are polled immediately. The threads call
+    /// `tell` with each result.
     ///
     /// # Errors
-    /// If a thread cannot be started.
+    /// Fails if a thread cannot be spawned.
     pub fn ask(
         &mut self,
         targets: BTreeMap<NodeId, Target>,
@@ -142,8 +144,8 @@ fn is_behind(report: &NodeReport, epoch: Epoch) -> bool {
     report.config.as_ref().is_none_or(|config| config.epoch < epoch)
 }
 
-/// Asks once, and if a connection of before is of no use any more, once more over a new one: only that tells why a node does
-/// not answer. Returns when it was asked that.
+/// Polls the peer, retrying on a new connection if the existing one fails, because only a new connection
+/// reveals why a node is not responding. Also returns the time of the last attempt.
 fn ask(connection: &mut Option<Connection>, target: &Target) -> (u64, Result<Pong, Trouble>) {
     let asked_ms = clock_ms();
     if let Some(present) = connection {
@@ -170,12 +172,12 @@ fn ping(connection: &mut Connection, target: &Target) -> Result<Pong, OutsideErr
     Ok((serde_json::from_slice(&json)?, TermHistory::in_report(&json)))
 }
 
-/// Whether the node answered, and not with what was asked for.
+/// Whether the node replied, but with an error or something unexpected.
 fn is_answer(error: &OutsideError) -> bool {
     matches!(error, OutsideError::Refused(_) | OutsideError::Unexpected(_))
 }
 
-/// What an error on a new connection says of the node.
+/// Infers the peer's state from an error on a new connection.
 fn trouble(error: &OutsideError) -> Trouble {
     match error {
         OutsideError::Unreachable(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -200,7 +202,7 @@ mod tests {
     use super::*;
     use crate::outside::Login;
 
-    /// Answers one request with this text, and returns its words.
+    /// Replies to one request with this text, and returns the request's arguments.
     fn answer(connection: &mut BufReader<TcpStream>, text: &str) -> Vec<String> {
         let mut line = String::new();
         connection.read_line(&mut line).unwrap();

@@ -1,5 +1,6 @@
-//! Electing a new master where no operator does: a node that has not heard its master for long asks the others, plans as
-//! the operator would ([`kv_core::plan::succeed`]), and carries out what that says. Epochs settle it when several do.
+//! Elects a new master when no operator does. A node that has not heard from its master for too long polls
+//! the other nodes, runs the same planner as the operator ([`kv_core::plan::succeed`]), and executes the
+//! plan. Epochs resolve conflicts between concurrent proposers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,46 +21,47 @@ use kv_core::spec::ClusterSpec;
 use crate::outside::{Address, Connection, OutsideError, connect};
 use crate::server::Clock;
 
-/// Rounds of asking, planning and acting. An election takes two, and a switchover one more.
+/// Maximum number of observe, plan and act rounds. An election takes two, and a switchover three.
 const ROUNDS: usize = 8;
 
-/// How long the first round may be over before the last one: as long as a master holds writes.
+/// Time limit for starting further rounds. It matches how long a master pauses writes.
 const LONGEST: Duration = Duration::from_secs(1);
 
-/// How long to wait before a successor is asked again whether it has caught up.
+/// Delay between checks of whether the successor has caught up.
 const MOMENT: Duration = Duration::from_millis(2);
 
-/// All that an election needs to know.
+/// The inputs to an election.
 #[derive(Clone, Debug)]
 pub struct Proposal {
-    /// The present config.
+    /// The current shard configuration.
     pub config: ShardConfig,
-    /// Where its voters are, this node included, and those of a newer config that this node has heard of.
+    /// Addresses of the voters, including this node and the voters in any newer configuration that it knows
+    /// of.
     pub addresses: BTreeMap<NodeId, Address>,
-    /// For how long each has been silent, in milliseconds, if it does not answer now either.
+    /// How long each voter has been unresponsive, in milliseconds. Applies if it still does not reply.
     pub silent_ms: BTreeMap<NodeId, u64>,
-    /// For how long the master has not been known to serve, in milliseconds.
+    /// Milliseconds since the master was last known to be serving.
     pub unserved_ms: u64,
     /// Name of this node.
     pub by: String,
 }
 
-/// What came of it.
+/// The outcome of an election attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proposed {
-    /// Nothing is to be done: the master answers, or a new one leads.
+    /// No action is needed: the master is responding, or a new one has taken over.
     Nothing,
-    /// It cannot go on; the text says what it waits for.
+    /// The election is blocked. The text says what it is waiting for.
     Waits(String),
-    /// The last step of these was taken; the text says why.
+    /// At least one step was executed. The text is the reason for the last one.
     Acted(String),
 }
 
-/// Runs an election on a thread of its own; `tell` is called with what came of it, and with what there is to tell of a new master,
-/// if one was proposed.
+/// Runs an election on a separate thread. `tell` is called with the outcome, and with the election record if
+/// a new master was proposed.
 ///
 /// # Errors
-/// If no thread can be started.
+/// Fails if the thread cannot be spawned.
 pub fn start(
     proposal: Proposal,
     tell: impl FnOnce(Proposed, Option<Box<Election>>) + Send + 'static,
@@ -67,7 +69,8 @@ pub fn start(
     start_with(proposal, false, tell)
 }
 
-/// Like [`start`]. If the nodes keep `files` of their data, and have lost them, no empty node is elected.
+/// Like [`start`]. `files` means that the nodes persist their data, in which case an empty node is not
+/// elected after the data has been lost.
 pub(crate) fn start_with(
     proposal: Proposal,
     files: bool,
@@ -91,7 +94,7 @@ fn elect(proposal: &Proposal, files: bool, record: &mut Record) -> Proposed {
     let mut config = proposal.config.clone();
     let mut last = Proposed::Nothing;
     let (begin, mut rounds, mut acted) = (Instant::now(), 0, false);
-    // What was begun is looked at once more: nodes that promised wait for what comes of it.
+    // Always run another round after acting, because nodes that have promised are waiting for the outcome.
     while rounds < ROUNDS && (begin.elapsed() < LONGEST || std::mem::take(&mut acted)) {
         report_all(&mut nodes);
         config = newest(config, &nodes);
@@ -102,7 +105,7 @@ fn elect(proposal: &Proposal, files: bool, record: &mut Record) -> Proposed {
             Some(Step::Wait(reason)) => return Proposed::Waits(reason.to_string()),
             Some(Step::Do(_, Reason::FoundingAnew { .. })) if files && !was_empty(&config, &nodes) => {
                 return Proposed::Waits(
-                    "no node has the shard's data; starting empty takes a user's consent".into(),
+                    "no node has the shard's data; starting empty requires a user's confirmation".into(),
                 );
             }
             Some(Step::Do(action, reason)) => {
@@ -130,18 +133,19 @@ fn elect(proposal: &Proposal, files: bool, record: &mut Record) -> Proposed {
     last
 }
 
-/// Whether a shard without keys had none before: all members are there, and the master still has its files.
+/// Whether an empty shard was already empty before, which is certain if all members respond and the master
+/// still has its files.
 fn was_empty(config: &ShardConfig, nodes: &BTreeMap<NodeId, Node>) -> bool {
     let report = |id: NodeId| nodes.get(&id)?.report.as_ref().filter(|report| report.id == id);
     config.members.iter().all(|member| report(member.id).is_some())
         && report(config.master).is_some_and(|master| master.write_epoch.0 > 0)
 }
 
-/// What there will be to tell of an election.
+/// Collects the data for the election record.
 struct Record {
     by: String,
     detected_ms: u64,
-    /// When the old master was last known to serve.
+    /// When the old master was last known to be serving.
     served_ms: u64,
     cause: Option<Cause>,
     elected: Option<Election>,
@@ -159,7 +163,7 @@ impl Record {
         }
     }
 
-    /// Takes in what the nodes have just reported.
+    /// Updates the record from the latest node reports.
     fn look(&mut self, config: &ShardConfig, nodes: &BTreeMap<NodeId, Node>) {
         let master = nodes.get(&config.master).and_then(|node| node.report.as_ref());
         if self.elected.is_none() && master.is_some_and(NodeReport::takes_writes) {
@@ -167,7 +171,7 @@ impl Record {
         }
     }
 
-    /// Takes in a step that is about to be taken.
+    /// Records a step that is about to be executed.
     fn note(&mut self, config: &ShardConfig, step: (&Action, &Reason), nodes: &BTreeMap<NodeId, Node>) {
         let (action, reason) = step;
         let cause = reason.cause(self.cause.is_some());
@@ -190,7 +194,7 @@ impl Record {
         });
     }
 
-    /// The step was taken.
+    /// Records that the step has been executed.
     fn done(&mut self) {
         if let Some(election) = &mut self.elected {
             election.accepted_ms.get_or_insert_with(|| Clock::now().unix_ms);
@@ -198,7 +202,7 @@ impl Record {
     }
 }
 
-/// The spec as far as an election asks for it: what the config was made from.
+/// Reconstructs the parts of the spec that an election needs from the shard configuration.
 fn spec(config: &ShardConfig) -> ClusterSpec {
     let last = config.voters().filter_map(ordinal).max().unwrap_or(0);
     ClusterSpec {
@@ -208,7 +212,7 @@ fn spec(config: &ShardConfig) -> ClusterSpec {
         acknowledge: config.acknowledge,
         failover: config.failover,
         preferred: None,
-        // Nobody but a user cuts over.
+        // Keep the source, because only a user may trigger a cutover.
         source: config.source.clone().map(|source| Sources::one(config.shard, source)),
         rebalance: Rebalance::default(),
         durable: true,
@@ -220,7 +224,8 @@ fn ordinal(member: &Member) -> Option<u16> {
     member.name.rsplit_once('-')?.1.parse().ok()
 }
 
-/// The newest config that a node reports, or this one: who missed a change of members asks the new ones from then on.
+/// Returns the newest of `config` and the reported configurations, so that a node that missed a membership
+/// change uses the new members.
 fn newest(config: ShardConfig, nodes: &BTreeMap<NodeId, Node>) -> ShardConfig {
     let reported = nodes.values().filter_map(|node| node.report.as_ref()?.config.as_ref());
     let of_shard = reported.filter(|other| other.uid == config.uid && other.shard == config.shard);
@@ -231,7 +236,7 @@ fn newest(config: ShardConfig, nodes: &BTreeMap<NodeId, Node>) -> ShardConfig {
 }
 
 fn observed(config: &ShardConfig, proposal: &Proposal, nodes: &BTreeMap<NodeId, Node>) -> Observed {
-    // Those that were members before are told the newest config, too; this node may be one.
+    // Former members, possibly including this node, are also sent the newest configuration.
     let former = nodes
         .values()
         .filter_map(|node| node.report.as_ref())
@@ -251,7 +256,7 @@ fn observed(config: &ShardConfig, proposal: &Proposal, nodes: &BTreeMap<NodeId, 
             site: Site::default(),
         }
     });
-    // Who proposes here is a voter itself, and no witness.
+    // The proposer is itself a voter, so there is no witness.
     let shard = ShardObserved { index: config.shard, nodes: seen.collect(), ..ShardObserved::default() };
     let name = config.members.first().map_or("", |member| member.name.as_str());
     let name = name.rsplitn(3, '-').last().unwrap_or_default().to_owned();
@@ -282,12 +287,13 @@ fn act(config: &ShardConfig, action: &Action, nodes: &mut BTreeMap<NodeId, Node>
             node.ask(&args).map_err(|error| error.to_string())
         }
         Action::CutOver { .. } | Action::Replace { .. } | Action::Import { .. } | Action::Hold { .. } => {
-            Err("only an operator does that".into())
+            Err("only the operator can perform this step".into())
         }
     }
 }
 
-/// Asks all nodes how they are, at once. One that takes too long is not asked again: each round would wait for it.
+/// Fetches all nodes' reports in parallel. A node that times out is skipped from then on, because it would
+/// delay every round.
 fn report_all(nodes: &mut BTreeMap<NodeId, Node>) {
     thread::scope(|scope| {
         for node in nodes.values_mut().filter(|node| !node.gave_up) {
@@ -298,7 +304,7 @@ fn report_all(nodes: &mut BTreeMap<NodeId, Node>) {
     });
 }
 
-/// Asks these nodes at once.
+/// Sends a request to these nodes in parallel.
 fn to_all(nodes: &mut BTreeMap<NodeId, Node>, which: &[NodeId], args: &[&str]) {
     thread::scope(|scope| {
         for (_, node) in nodes.iter_mut().filter(|(id, _)| which.contains(id)) {
@@ -309,17 +315,17 @@ fn to_all(nodes: &mut BTreeMap<NodeId, Node>, which: &[NodeId], args: &[&str]) {
 
 struct Node {
     address: Address,
-    /// How long a connection to it may take, and an answer.
+    /// Connect and reply timeout.
     patience: Duration,
     connection: Option<Connection>,
-    /// What it answered last; `None` if it did not answer last time.
+    /// The latest report; `None` if the node did not reply to the last request.
     report: Option<NodeReport>,
-    /// Whether it took too long to say how it is.
+    /// Whether a report request timed out.
     gave_up: bool,
 }
 
 impl Node {
-    /// Asks; the answer is in `report`. An error that the node answers with leaves the report of before.
+    /// Sends a request and stores the reply in `report`. An error reply leaves the previous report in place.
     fn ask(&mut self, words: &[&str]) -> Result<(), OutsideError> {
         match self.exchange(words) {
             Ok(report) => self.report = Some(report),
@@ -341,11 +347,11 @@ impl Node {
     }
 }
 
-/// How long a node may take to answer, or to write a promise.
+/// Timeout for a node to reply, including the time to persist a promise.
 const PATIENCE: Duration = Duration::from_millis(700);
 
-/// How long one may take that has been silent for long: it probably does not answer now either.
+/// Shorter timeout for a node that has long been unresponsive and is unlikely to reply.
 const LITTLE_PATIENCE: Duration = Duration::from_millis(150);
 
-/// A node that has been silent for so many milliseconds probably does not answer.
+/// A node that has been unresponsive for this many milliseconds is unlikely to reply.
 const SILENT_MS: u64 = 1000;

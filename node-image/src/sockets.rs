@@ -1,12 +1,12 @@
-//! The options of the sockets that clients connect to.
+//! Socket options for client connections.
 
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
 
-/// Has the system send short replies at once, and check after `keepalive` without data whether the client still exists
-/// (`tcp-keepalive`). Other sockets than those of TCP have no such options.
+/// Sets `TCP_NODELAY`, and enables keepalive probes after an idle time of `keepalive` (`tcp-keepalive`). Has
+/// no effect on non-TCP sockets.
 pub(crate) fn tune(socket: &SockRef<'_>, keepalive: Option<Duration>) {
     let _ = socket.set_tcp_nodelay(true);
     if let Some(period) = keepalive {
@@ -15,10 +15,10 @@ pub(crate) fn tune(socket: &SockRef<'_>, keepalive: Option<Duration>) {
     }
 }
 
-/// One in this many files is for connections in a TLS handshake.
+/// One in this many file descriptors is reserved for connections in a TLS handshake.
 pub const GREETED: u64 = 16;
 
-/// How many connections may be in a TLS handshake at the same time.
+/// Maximum number of concurrent TLS handshakes.
 pub fn greeted_at_once() -> usize {
     let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / GREETED;
     usize::try_from(files).unwrap_or(usize::MAX).min(1024)

@@ -1,5 +1,6 @@
-//! Watching the Redis or Valkey that this node follows in place of a master of its own (`spec.source`): how far its stream
-//! is and, at the cut-over, holding its writers. On a thread of its own, by a connection beside the replication link.
+//! Monitors the external Redis or Valkey server that this node replicates from (`spec.source`). Tracks the
+//! source's replication offset, and pauses its writes at cutover. Runs on a dedicated thread, with a
+//! connection separate from the replication link.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -11,46 +12,48 @@ use kv_core::source::Writers;
 
 use crate::outside::{Address, Connection, OutsideError, connect};
 
-/// How often the source is asked how far it is.
+/// Interval for polling the source's offset.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long an answer may take.
+/// Reply timeout.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For how long writers are held while the last of the stream arrives.
+/// How long writes are paused while the rest of the replication stream arrives.
 pub const HELD: Duration = Duration::from_secs(10);
 
-/// For how long they go on to be held once this node takes writes, so that clients that are not turned over yet write
-/// nothing to the source that nobody would have.
+/// How long writes stay paused after this node starts accepting them. This keeps clients that have not
+/// switched over yet from making writes to the source that would be lost.
 const KEPT: Duration = Duration::from_secs(60);
 
-/// For how long a source must have taken no writes whose writers are said to be stopped.
+/// With `writers: Stopped`, how long the source must go without writes.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// The server that is watched.
+/// The monitored server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Watched {
-    /// Where it is.
+    /// The server's address.
     pub address: Address,
-    /// The slots that it must serve, if it is a node of a Redis Cluster: the data of others would not come along.
+    /// The slots that the server must own if it is a Redis Cluster node. Data in other slots would not be
+    /// migrated.
     pub slots: SlotSet,
 }
 
-/// What the source said.
+/// The source's replication position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Id of its history.
+    /// The replication ID.
     pub replid: String,
-    /// Bytes of its stream.
+    /// The replication offset, in bytes.
     pub offset: u64,
 }
 
-/// What came of a look.
+/// The result of polling the source.
 #[derive(Debug)]
 pub struct News {
-    /// The answer to [`Watch::cut_over`]: writers do not write, and the stream will not go beyond what is `seen`.
+    /// Whether this is the result of [`Watch::cut_over`]: writes have stopped, and the stream will not
+    /// advance beyond `seen`.
     pub final_look: bool,
-    /// What the source said, or what is wrong.
+    /// The source's position, or an error message.
     pub seen: Result<Seen, String>,
 }
 
@@ -61,17 +64,17 @@ enum Ask {
     End,
 }
 
-/// A thread that watches. It ends when this is dropped, and lets the source's writers go on.
+/// Handle to the monitoring thread. When it is dropped, the thread unpauses the source and exits.
 #[derive(Debug)]
 pub struct Watch {
     sender: Sender<Ask>,
 }
 
 impl Watch {
-    /// Watches from now on; `tell` is called from the thread with what it sees.
+    /// Starts monitoring. The thread calls `tell` with each result.
     ///
     /// # Errors
-    /// If no thread can be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start(watched: Watched, tell: impl Fn(News) + Send + 'static) -> io::Result<Self> {
         let (sender, asks) = mpsc::channel();
         let thread = Thread { watched, connection: None, held: false };
@@ -81,22 +84,22 @@ impl Watch {
         Ok(Self { sender })
     }
 
-    /// The source is somewhere else, or has another password.
+    /// Updates the source's address or credentials.
     pub fn go(&self, watched: Watched) {
         let _ = self.sender.send(Ask::Move(Box::new(watched)));
     }
 
-    /// Finds out where the source's stream ends, its writers being dealt with like this.
+    /// Determines the source's final offset. `writers` says how its writes are stopped.
     pub fn cut_over(&self, writers: Writers) {
         let _ = self.sender.send(Ask::CutOver(writers));
     }
 
-    /// The cut-over did not come about: lets the writers go on.
+    /// Aborts the cutover and unpauses the source.
     pub fn go_on(&self) {
         let _ = self.sender.send(Ask::GoOn);
     }
 
-    /// The cut-over came about.
+    /// Signals that the cutover has completed.
     pub fn end(self) {
         let _ = self.sender.send(Ask::End);
     }
@@ -105,7 +108,7 @@ impl Watch {
 struct Thread {
     watched: Watched,
     connection: Option<Connection>,
-    /// Whether writers are held.
+    /// Whether writes on the source are paused.
     held: bool,
 }
 
@@ -135,12 +138,13 @@ impl Thread {
     fn cut_over(&mut self, writers: Writers) -> Result<Seen, String> {
         match writers {
             Writers::Pause => {
-                // What would fail anyway is no reason to hold anybody.
+                // Check first, to avoid pausing clients for a cutover that would fail anyway.
                 self.look()?;
                 self.hold(HELD).map_err(|error| {
                     format!(
-                        "it does not hold its writers (CLIENT PAUSE ... WRITE, Redis 6.2 and later): {error}; let the user \
-                         run CLIENT, or stop the writers and put spec.source back with writers: Stopped"
+                        "its writes cannot be paused (CLIENT PAUSE ... WRITE, Redis 6.2 and later): \
+                         {error}; allow the user to run CLIENT, or stop the writers and restore \
+                         spec.source with writers: Stopped"
                     )
                 })?;
                 self.held = true;
@@ -152,9 +156,9 @@ impl Thread {
                 let seen = self.look()?;
                 match seen.offset.abs_diff(before.offset) {
                     0 => Ok(seen),
-                    bytes => {
-                        Err(format!("it still takes writes ({bytes} bytes in a second): stop its writers"))
-                    }
+                    bytes => Err(format!(
+                        "it is still receiving writes ({bytes} bytes in one second): stop its writers"
+                    )),
                 }
             }
         }
@@ -172,7 +176,9 @@ impl Thread {
 
     fn look(&mut self) -> Result<Seen, String> {
         let answer = self.ask(&["INFO", "replication"]).map_err(|error| match error {
-            OutsideError::Refused(answer) => format!("it does not say how far it is (INFO): {answer}"),
+            OutsideError::Refused(answer) => {
+                format!("it does not report its replication offset (INFO): {answer}")
+            }
             _ => error.to_string(),
         })?;
         let seen = seen(&String::from_utf8_lossy(&answer))?;
@@ -180,7 +186,7 @@ impl Thread {
         Ok(seen)
     }
 
-    /// Refuses a node of a cluster that has other slots than the shard that follows it.
+    /// Fails if the source is a cluster node whose slots differ from this shard's.
     fn check_slots(&mut self) -> Result<(), String> {
         let info = self.ask(&["INFO", "cluster"]).map_err(|error| error.to_string())?;
         if !String::from_utf8_lossy(&info).contains("cluster_enabled:1") {
@@ -188,14 +194,14 @@ impl Thread {
         }
         let nodes = self.ask(&["CLUSTER", "NODES"]);
         let nodes = nodes
-            .map_err(|error| format!("it does not say which slots it serves (CLUSTER NODES): {error}"))?;
+            .map_err(|error| format!("it does not report which slots it serves (CLUSTER NODES): {error}"))?;
         let serves = slots(&String::from_utf8_lossy(&nodes))?;
         if serves == self.watched.slots {
             return Ok(());
         }
         Err(format!(
-            "it is a node of a cluster and serves the slots {serves}, not {}: create this KvCluster anew with all masters of \
-             that cluster, and their slots, in spec.source.masters",
+            "it is a cluster node and serves the slots {serves}, not {}: recreate this KvCluster with all \
+             masters of that cluster, and their slots, in spec.source.masters",
             self.watched.slots
         ))
     }
@@ -213,14 +219,15 @@ impl Thread {
     }
 }
 
-/// What `INFO replication` says.
+/// Parses the position from `INFO replication`.
 fn seen(info: &str) -> Result<Seen, String> {
     let field = |name| kv_wire::info_field(info, name);
     if field("role") == Some("slave") {
         let master =
             format!("{}:{}", field("master_host").unwrap_or("?"), field("master_port").unwrap_or("?"));
         return Err(format!(
-            "it is a replica of {master}, and takes that one's writes: name its master in spec.source"
+            "it is a replica of {master} and receives its writes from there: point spec.source at its \
+             master"
         ));
     }
     let offset = field("master_repl_offset").and_then(|offset| offset.parse().ok());
@@ -230,15 +237,15 @@ fn seen(info: &str) -> Result<Seen, String> {
     }
 }
 
-/// The slots that `CLUSTER NODES` says of the node that answers.
+/// Parses the replying node's own slots from `CLUSTER NODES`.
 fn slots(nodes: &str) -> Result<SlotSet, String> {
     let own = nodes.lines().find(|line| line.split(' ').nth(2).is_some_and(|flags| flags.contains("myself")));
     let words: Vec<_> = own.unwrap_or_default().split_ascii_whitespace().skip(8).collect();
     if let Some(moving) = words.iter().find(|word| word.starts_with('[')) {
-        return Err(format!("its slots are on the move ({moving}): wait until that is over"));
+        return Err(format!("it is migrating slots ({moving}): wait for the migration to finish"));
     }
     let ranges: Vec<_> = words.into_iter().map(str::to_owned).collect();
-    SlotSet::try_from(ranges).map_err(|error| format!("its CLUSTER NODES is not understood: {error}"))
+    SlotSet::try_from(ranges).map_err(|error| format!("its CLUSTER NODES reply cannot be parsed: {error}"))
 }
 
 /// The former name of [`Watched`].

@@ -19,7 +19,7 @@ function isUnchanged(cluster, change) {
   return (change.shards ?? shardCount) === shardCount && (change.replicas ?? replicas) === replicas;
 }
 
-/** Opens the dialog, or gives it another change. A late answer only reaches the change that it is about.
+/** Opens the dialog, or replaces its pending change. A late preview only updates the change that requested it.
  * @param {Cluster} cluster @param {Change} change */
 async function propose(cluster, change) {
   /** @type {typeof open} */
@@ -36,7 +36,7 @@ async function propose(cluster, change) {
 }
 
 export function closeDialog() {
-  // The browser then gives the focus back to the button that has opened it.
+  // Closing the dialog natively returns focus to the button that opened it.
   document.querySelector("dialog")?.close();
   open = undefined;
   update();
@@ -59,7 +59,7 @@ async function confirm(cluster) {
 }
 
 /**
- * A button that proposes a change. It is disabled for a user who may not make that.
+ * A button that proposes a change. It is disabled if the user lacks permission.
  * @param {Cluster} cluster @param {string} label @param {Change} change @param {Attributes} [attributes]
  */
 export function action(cluster, label, change, attributes) {
@@ -76,25 +76,25 @@ function words(cluster, change) {
       return [`Scale ${cluster.name}`, "Apply"];
     case "pauseMoves":
       return change.paused
-        ? ["Pause the moves of slots?", "Pause", "Moves that have begun are completed. No further one begins."]
-        : ["Resume the moves of slots?", "Resume", "Slots move again while clients go on."];
+        ? ["Pause slot migration?", "Pause", "Migrations in progress will finish, but no new ones will start."]
+        : ["Resume slot migration?", "Resume", "The cluster keeps serving clients while slots migrate."];
     case "switchover":
       return [
-        `Have ${change.to} lead shard ${change.shard}?`,
+        `Make ${change.to} the master of shard ${change.shard}?`,
         "Switch over",
-        "Writes wait until it has all of the data, and go on there. None is lost or refused.",
+        "Writes pause until the new master has caught up. No writes are lost or rejected.",
       ];
     case "cancelSwitchover":
       return [
         `Cancel the switchover of shard ${change.shard}?`,
-        "Cancel it",
-        "The master stays, unless it has changed already.",
+        "Cancel switchover",
+        "The current master keeps its role, unless the switchover has already happened.",
       ];
     case "backup":
       return [
         `Back up ${cluster.name} now?`,
         "Back up",
-        "The backup goes to the store of spec.backup while clients go on.",
+        "The backup is written to the store in spec.backup. The cluster keeps serving clients.",
       ];
   }
 }
@@ -107,14 +107,14 @@ function scaleFields(cluster, change) {
       const next = { ...change, [name]: Number(entered(event)) };
       const { form } = /** @type {HTMLInputElement} */ (event.target);
       if (form?.checkValidity()) return propose(cluster, next);
-      open = { change: next, error: "a cluster has 1 to 1024 shards, and each has 0 to 8 replicas" };
+      open = { change: next, error: "enter 1 to 1024 shards, and 0 to 8 replicas per shard" };
       return update();
     };
     const attributes = { type: "number", required: true, min, max, value: now, on: { input } };
-    return h("label", {}, label, h("input", attributes), h("small", {}, `now ${now}`));
+    return h("label", {}, label, h("input", attributes), h("small", {}, `currently ${now}`));
   };
   const shards = field("shards", "Shards", cluster.shardCount, 1, 1024);
-  return h("div.fields", {}, shards, field("replicas", "Replicas of each", cluster.replicas, 0, 8));
+  return h("div.fields", {}, shards, field("replicas", "Replicas per shard", cluster.replicas, 0, 8));
 }
 
 /** @param {Cluster} cluster */
@@ -131,7 +131,7 @@ export function dialog(cluster) {
   const waiting = isUnchanged(cluster, change) ? "Change a number to see what would happen." : "Previewing…";
   const form = h(
     "form",
-    // Enter in a field must not apply what nobody has read.
+    // Pressing Enter in a field must not apply a change that the user has not reviewed.
     { on: { submit: (event) => event.preventDefault() } },
     h("h2", { id: "dialog-title" }, title),
     text && h("p", {}, text),
@@ -141,7 +141,7 @@ export function dialog(cluster) {
       { "aria-live": "polite" },
       !previewed && !error && note(waiting),
       previewed && consequences(cluster, previewed),
-      error && banner({ level: "bad", title: "This cannot be done", cause: error }),
+      error && banner({ level: "bad", title: "Cannot apply this change", cause: error }),
     ),
     previewed && h("div.command", {}, h("code", {}, previewed.command), button(own.isCopied ? "Copied" : "Copy", copy)),
     h(

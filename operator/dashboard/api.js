@@ -1,4 +1,4 @@
-// The page's requests. Each carries the token of the page's own URL.
+// Requests to the dashboard server. Each one includes the token from the page URL.
 
 const token = new URLSearchParams(location.search).get("token") ?? "";
 
@@ -8,7 +8,7 @@ let source;
 let opened;
 
 /**
- * Has the server send the events that `query` asks for, in place of earlier ones; none without a query.
+ * Replaces the event subscription with `query`, or unsubscribes if `query` is undefined.
  * @param {string | undefined} query
  * @param {(event: ServerEvent) => void} receive
  */
@@ -25,7 +25,7 @@ export function subscribe(query, receive) {
 async function post(path, body) {
   const request = { method: "POST", body: JSON.stringify(body) };
   const response = await fetch(`api/${path}?token=${encodeURIComponent(token)}`, request).catch(() => {
-    throw new Error("the dashboard does not answer; see whether it still runs");
+    throw new Error("the dashboard server is not responding; check that it is still running");
   });
   if (!response.ok) throw new Error(await response.text());
   return response.json();

@@ -1,4 +1,4 @@
-// Draws the history of a few numbers as lines.
+// Time series line charts.
 
 import { h } from "./dom.js";
 import { clock } from "./format.js";
@@ -7,13 +7,13 @@ import { update } from "./store.js";
 
 /** @typedef {import("./samples.js").Point} Point */
 
-/** The shortest time that a chart spans. */
+/** Minimum time range of a chart. */
 const LEAST_MS = 60_000;
 
-/** The time that the pointer is at, in all charts. @type {number | undefined} */
+/** The time under the pointer, shared by all charts. @type {number | undefined} */
 let pointed;
 
-/** The next round number. Bytes are round in their own unit. @param {number} value @param {number} base */
+/** Rounds up to a convenient axis maximum. Byte values are rounded in their display unit. @param {number} value @param {number} base */
 function ceiling(value, base) {
   const unit = base ** Math.floor(Math.log(value) / Math.log(base));
   const power = unit * 10 ** Math.floor(Math.log10(value / unit));
@@ -26,7 +26,7 @@ function ceiling(value, base) {
  * @param {string} chart.title
  * @param {[field: string, label: string][]} chart.series
  * @param {(value: number) => string} chart.format
- * @param {number} [chart.least] the lowest top of the axis
+ * @param {number} [chart.least] lower bound for the y-axis maximum
  * @param {number} [chart.base] 1024 for bytes
  */
 export function chart(points, { title, series, format, least = 2, base = 10 }) {

@@ -1,4 +1,4 @@
-// Describes elements, and updates the document to match. Elements stay where they can, so focus and selection do.
+// A minimal virtual DOM. Elements are reused where possible, which preserves focus and selection.
 // A string always becomes a text node.
 
 const SVG = "http://www.w3.org/2000/svg";
@@ -7,7 +7,7 @@ const SVG = "http://www.w3.org/2000/svg";
 const known = new WeakMap();
 
 /**
- * An element. `selector` is its name, followed by classes: `span.badge`.
+ * Describes an element. `selector` is the tag name, followed by classes: `span.badge`.
  * @param {string} selector
  * @param {Attributes} attributes
  * @param {Content[]} children
@@ -20,7 +20,7 @@ export function h(selector, attributes = {}, ...children) {
 }
 
 /**
- * What is absent keeps its place, so that its siblings keep their elements.
+ * Flattens content. Absent items become empty text nodes, so that their siblings keep their positions.
  * @param {Content} content
  * @returns {(Tag | string)[]}
  */
@@ -88,7 +88,7 @@ function dispatch(event) {
 }
 
 /**
- * The value of the field that has sent an event.
+ * The value of the field that fired an event.
  * @param {Event} event
  */
 export function entered(event) {

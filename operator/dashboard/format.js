@@ -1,4 +1,4 @@
-// Numbers, times and ranges of slots as text.
+// Formatting of numbers, times and slot ranges.
 
 export const SLOTS = 16384;
 
@@ -46,7 +46,7 @@ export function span(ms) {
 /** @param {string | number} time */
 export const age = (time) => span(Date.now() - new Date(time).getTime());
 
-/** A duration of the status, such as `12ms`, as the page writes it. @param {string} text */
+/** Adds a space before the unit of a status duration, such as `12ms`. @param {string} text */
 export const spaced = (text) => text.replace(/\d(?=[a-z])/, "$& ");
 
 /** The time of day. @param {string | number} time */
@@ -55,10 +55,10 @@ export const clock = (time) => new Date(time).toLocaleTimeString("en-GB");
 /** Date and time. @param {string | number} time */
 export const moment = (time) => new Date(time).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "long" });
 
-/** A message without its long remarks in brackets, for narrow places. @param {string} text */
+/** Strips long parenthetical remarks from a message, for narrow layouts. @param {string} text */
 export const brief = (text) => text.replace(/ \((?:[^()]|\([^()]*\)){80,}\)/g, "");
 
-/** A message of the operator, as a sentence. Names of nodes keep their case. @param {string} text */
+/** Capitalizes an operator message. Node names keep their case. @param {string} text */
 export const sentence = (text) => text.replace(/^[a-z](?=[a-z]* )/, (first) => first.toUpperCase());
 
 /**

@@ -1,31 +1,37 @@
-// Judges clusters, shards and nodes: how bad it is, why, and what to do.
+// Assesses the health of clusters, shards and nodes: severity, cause and remedy.
 
-/** What to do for the reasons of the condition Degraded whose message may not say it (docs/troubleshooting.md).
+/** Remedies for Degraded reasons whose message may not include one (docs/operating/troubleshooting.md).
  * @type {[reasons: string, remedy: string][]} */
 const REMEDIES = [
-  ["MasterSilent MasterExited MasterAbsent", "Nothing, unless this stays: another master is being elected."],
+  [
+    "MasterSilent MasterExited MasterAbsent",
+    "A new master is being elected. No action is needed unless this persists.",
+  ],
   ["MasterHeardByOthers", "Check the network between the operator and the master, unless the master is busy."],
-  ["MasterIsolated", "Check the network of the master's machine."],
+  ["MasterIsolated", "Check the network on the master's host."],
   ["NodesApart", "Check the network between these nodes."],
-  ["NoQuorum NoCandidate", "Bring back the named nodes. If they are lost for good, give them up (docs/failover.md)."],
-  ["VolumesLost", "Bring back the volumes, or let the shard start empty with `start-empty`."],
+  [
+    "NoQuorum NoCandidate",
+    "Bring the listed nodes back. If they are permanently lost, force a recovery (docs/operating/recovery.md).",
+  ],
+  ["VolumesLost", "Restore the volumes, or let the shard start empty with `start-empty`."],
   ["NotDurable NoSuccessor", "Check the state and the lag of the replicas."],
-  ["InvalidSpec", "Correct the named field. The last valid spec stays in force."],
-  ["Unschedulable", "Change spec.resources.requests or spec.scheduling, or add machines."],
+  ["InvalidSpec", "Correct the named field. The last valid spec remains in effect."],
+  ["Unschedulable", "Change spec.resources.requests or spec.scheduling, or add Kubernetes nodes."],
   ["SecretMissing", "Create the Secret."],
   ["ImageNotPulled", "Correct spec.image or spec.imagePullSecrets."],
   ["OOMKilled", "Raise spec.resources.limits.memory."],
   ["CrashLoop", "Read the node's log with `logs`."],
 ];
 
-/** The same by the words of a message, for the faults of single nodes. @type {[RegExp, string][]} */
+/** Remedies for individual node failures, matched by message text. @type {[RegExp, string][]} */
 const NODE_REMEDIES = [
-  [/cannot write to its disk/, "Free space on that disk, or enlarge the volume."],
-  [/frozen|hangs/, "If the node does not go on by itself, end its process or delete its pod."],
-  [/has ended|has exited/, "The node is started again. If it keeps ending, read its log with `logs`."],
+  [/cannot write to its disk/, "Free space on that disk, or expand the volume."],
+  [/frozen|hangs/, "If the node does not recover, kill its process or delete its pod."],
+  [/has ended|has exited/, "The node restarts automatically. If it keeps exiting, read its log with `logs`."],
 ];
 
-/** From this share of maxmemory on, a shard counts as nearly full. */
+/** The fraction of maxmemory at which a shard is considered nearly full. */
 export const NEARLY_FULL = 0.9;
 
 /** @type {Record<string, Level>} */
@@ -51,40 +57,40 @@ export function stateOf(cluster) {
  * @property {string} cause
  * @property {string} [remedy]
  * @property {string} [since]
- * @property {string | false} [effect] what clients notice at present
+ * @property {string | false} [effect] the current impact on clients
  */
 
-/** What is wrong with a cluster, the gravest first. @param {Summary} cluster */
+/** A cluster's problems, most severe first. @param {Summary} cluster */
 export function findings(cluster) {
   /** @type {Finding[]} */
-  const found = cluster.caveats.map((cause) => ({ level: "warn", title: "The status is in doubt", cause }));
+  const found = cluster.caveats.map((cause) => ({ level: "warn", title: "The status may be stale", cause }));
   /** @param {Condition | undefined} one @param {Level} level @param {string} title @param {string | false} [effect] */
   const add = (one, level, title, effect) => {
     if (!one || found.some((other) => other.cause.includes(one.message))) return;
     const byReason = REMEDIES.find(([reasons]) => reasons.split(" ").includes(one.reason));
     const remedy = (byReason ?? NODE_REMEDIES.find(([words]) => words.test(one.message)))?.[1];
-    // Without an operator neither the usual remedy holds, nor is it known how long something has lasted.
+    // Without an operator, the usual remedy does not apply and the duration is unknown.
     const attended = cluster.caveats.length === 0 && { remedy, since: one.lastTransitionTime };
     found.push({ level, title, cause: one.message, effect, ...attended });
   };
   const [serving = 0, all = 0] = cluster.masters.split("/").map(Number);
   const down = all - serving;
-  const outage = down === 1 ? "1 shard takes no writes" : `${down} shards take no writes`;
-  add(condition(cluster, "Stalled", "True"), "bad", "The newest spec is not in force");
+  const outage = down === 1 ? "1 shard is not accepting writes" : `${down} shards are not accepting writes`;
+  add(condition(cluster, "Stalled", "True"), "bad", "The latest spec has not been applied");
   add(condition(cluster, "Degraded", "True"), "bad", "Degraded", down > 0 && outage);
   if (cluster.state === "Progressing" && !condition(cluster, "Progressing", "True")) {
     add(condition(cluster, "Ready", "False"), "warn", "Not ready");
   }
-  add(condition(cluster, "Durable", "False"), "warn", "Writes are not as safe as specified");
+  add(condition(cluster, "Durable", "False"), "warn", "Write durability is reduced");
   add(condition(cluster, "Restorable", "False"), "warn", "Backups are not up to date");
   add(condition(cluster, "SitesInSync", "False"), "warn", "The sites are not in sync");
-  add(condition(cluster, "Exposed", "False"), "warn", "Not reachable from outside");
+  add(condition(cluster, "Exposed", "False"), "warn", "Not reachable externally");
   if ((cluster.fullest ?? 0) >= NEARLY_FULL) {
     found.push({
       level: "warn",
       title: cluster.hasTiering ? "Memory and volume are nearly full" : "Memory is nearly full",
-      cause: `a shard uses ${Math.round((cluster.fullest ?? 0) * 100)}% of its room; at the limit it evicts keys or refuses writes`,
-      remedy: "Unless this is a cache that evicts, add room or shards.",
+      cause: `a shard uses ${Math.round((cluster.fullest ?? 0) * 100)}% of its capacity; at the limit it evicts keys or rejects writes`,
+      remedy: "Increase the capacity or add shards, unless this is a cache that is meant to evict keys.",
     });
   }
   return found;

@@ -1,4 +1,4 @@
-// The frame of the page. The URL's fragment says what it shows: `#/` all clusters, `#/ID/VIEW` one of them.
+// Page layout and routing. The URL fragment `#/` shows all clusters, and `#/ID/VIEW` shows one cluster.
 
 import { closeDialog } from "./actions.js";
 import { subscribe } from "./api.js";
@@ -11,7 +11,7 @@ import { clusterPage, topicsOf } from "./views/cluster.js";
 import { clustersPage } from "./views/clusters.js";
 import { badge, banner, button, empty } from "./widgets.js";
 
-/** The server sends something every 2 seconds. After this silence the page is out of date. */
+/** The page is stale after this long without an event. The server sends one at least every 2 seconds. */
 const SILENCE_MS = 6000;
 
 const root = /** @type {HTMLElement} */ (document.getElementById("page"));
@@ -30,9 +30,9 @@ function staleness() {
   if (Date.now() - state.heardAt > SILENCE_MS) {
     return {
       level: "bad",
-      title: `This page is out of date: it shows the state of ${clock(state.heardAt)}`,
-      cause: "the dashboard does not answer",
-      remedy: "If it has ended, start it again, and open the new URL.",
+      title: `This page is out of date: last updated at ${clock(state.heardAt)}`,
+      cause: "the dashboard server is not responding",
+      remedy: "If it has exited, restart it and open the new URL.",
     };
   }
   return state.problem ? { level: "bad", title: "This page is out of date", cause: state.problem } : undefined;
@@ -51,7 +51,7 @@ function content(cluster) {
   if (cluster) return clusterPage(cluster, route.view);
   if (!state.clusters) return empty("Loading…");
   if (!route.id) return clustersPage(state.clusters);
-  return empty("This cluster is not there. ", h("a", { href: "#/" }, "Show all clusters"));
+  return empty("Cluster not found. ", h("a", { href: "#/" }, "Show all clusters"));
 }
 
 function draw() {
@@ -79,11 +79,11 @@ function draw() {
   document.title = cluster ? `${cluster.name}: ${stateOf(cluster).word} · kvcluster` : "kvcluster";
 }
 
-/** Subscribes to what is shown. A browser has few connections to a server, so a hidden page keeps one only for its charts. */
+/** Subscribes to the current view's topics. Browsers limit connections per server, so a hidden tab stays connected only to update its charts. */
 function listen() {
   const { cluster, shard } = state.shown;
   const wanted = cluster ? topicsOf(cluster, route.view) : [];
-  // A scan that is broken off would begin anew.
+  // Cancel a full scan, which would otherwise restart from the beginning.
   if (document.hidden && wanted.includes("allKeys")) state.shown.scansAll = false;
   const topics = wanted.filter((topic) => !document.hidden || topic === "load");
   const query = `cluster=${encodeURIComponent(route.id)}&topics=${topics.join(",")}&shard=${shard ?? ""}`;
@@ -103,7 +103,7 @@ addEventListener("hashchange", () => {
   closeDialog();
 });
 document.addEventListener("visibilitychange", () => {
-  // The silence of a page that did not listen says nothing.
+  // A hidden tab may have been unsubscribed, so a lack of events does not mean that the server is down.
   if (!document.hidden && !document.querySelector(".stale")) state.heardAt = Date.now();
   update();
 });

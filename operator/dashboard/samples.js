@@ -1,20 +1,20 @@
-// Turns the counters of nodes into rates, and keeps the history for the charts.
+// Converts node counters into rates, and keeps the history for the charts.
 
 import { sum } from "./format.js";
 
 export const PERIOD_MS = 2000;
 
-/** How long the history is. */
+/** How much history to keep. */
 const KEPT_MS = 15 * 60_000;
 
-/** Older rates of a node do not count. */
+/** Rates older than this are ignored. */
 const FRESH_MS = 3 * PERIOD_MS;
 
-/** Commands of the operator, of other nodes and of this page. They are no load of clients. */
+/** Commands sent by the operator, other nodes and the dashboard. These are not counted as client load. */
 const OWN = /^(kv|info|latency|slowlog|client|cluster|command|memory|replconf|ping|auth|hello)(\||$)/;
 
 /**
- * @typedef {object} CommandRates all are per second
+ * @typedef {object} CommandRates all values are per second
  * @property {string} name
  * @property {number} calls
  * @property {number} micros
@@ -58,7 +58,7 @@ function ratesBetween(before, now) {
 }
 
 /**
- * The milliseconds within which this share of the calls has ended; `undefined` without calls.
+ * The latency in milliseconds at quantile `share`, or `undefined` if there were no calls.
  * @param {CommandRates[]} commands
  * @param {number} share
  */
@@ -87,13 +87,13 @@ export class Samples {
   /** @param {string} node @param {Load} load */
   add(node, load) {
     const before = this.#last.get(node);
-    // A new subscription asks at once, which says little about a rate.
+    // A new subscription samples immediately, and such a short interval gives an unreliable rate.
     if (before && Math.abs(load.time - before.time) < PERIOD_MS / 2) return;
     this.#last.set(node, load);
     if (before) this.#rates.set(node, ratesBetween(before, load));
   }
 
-  /** The nodes that have answered lately. @param {Cluster} cluster */
+  /** The nodes that have responded recently. @param {Cluster} cluster */
   nodes(cluster) {
     const masters = new Set(cluster.shards.map((shard) => shard.master));
     const fresh = [...this.#rates].filter(([, rates]) => Date.now() - rates.at < FRESH_MS);
@@ -111,7 +111,7 @@ export class Samples {
     const rate = (/** @type {string} */ name, of = nodes) => sum(of, (node) => node.rates[name]);
     const time = Date.now();
     this.points = this.points.filter((point) => time - point.time < KEPT_MS);
-    // Without one master, the sum of sizes would look like lost data.
+    // Skip the totals if a master is missing, since the dip would look like data loss.
     const isWhole = masters.length >= cluster.shards.filter((shard) => asked.includes(shard.master ?? "")).length;
     const size = (/** @type {string} */ name) => (isWhole ? level(name) : undefined);
     this.points.push({

@@ -1,8 +1,8 @@
-// All that the page knows, and how events change it.
+// The page state, and the event handling that updates it.
 
 import { Samples } from "./samples.js";
 
-/** What belongs to the cluster that is shown. It is forgotten when another one is. */
+/** State for the displayed cluster. It is discarded when the user switches clusters. */
 class Shown {
   /** @type {Cluster | undefined} */
   cluster;
@@ -15,30 +15,30 @@ class Shown {
   /** @type {{answer?: Archive, error?: string}} */
   backups = {};
   samples = new Samples();
-  /** When the page first saw the present moves, and how many of how many slots had moved by then.
+  /** When the page first saw the current migration, and the migrated and total slot counts at that time.
    * @type {{time: number, done: number, all: number} | undefined} */
   movesBegan;
-  /** The only shard whose nodes are asked. @type {number | undefined} */
+  /** If set, only this shard's nodes are queried. @type {number | undefined} */
   shard;
-  /** The shard that is opened in the picture of a large cluster. @type {number | undefined} */
+  /** The expanded shard in a large cluster's topology. @type {number | undefined} */
   opened;
   scansAll = false;
 }
 
 export const state = {
   title: "",
-  /** When the server was last heard. */
+  /** When the last server event arrived. */
   heardAt: Date.now(),
   /** @type {Summary[] | null} */
   clusters: null,
-  /** Why the server's own knowledge is out of date. @type {string | null} */
+  /** Why the server's own data is stale. @type {string | null} */
   problem: null,
   shown: new Shown(),
 };
 
 export const changes = new EventTarget();
 
-/** Changes something, and has the page drawn again. @param {() => unknown} [change] */
+/** Applies a state change and schedules a redraw. @param {() => unknown} [change] */
 export function update(change) {
   change?.();
   changes.dispatchEvent(new Event("change"));
@@ -48,7 +48,7 @@ export function forgetCluster() {
   state.shown = new Shown();
 }
 
-/** Asks only the nodes of one shard, or of all. @param {number | undefined} shard */
+/** Limits queries to one shard, or queries all shards if undefined. @param {number | undefined} shard */
 export function askShard(shard) {
   Object.assign(state.shown, { shard, asked: {}, replies: {}, samples: new Samples(), scansAll: false });
 }
@@ -94,7 +94,7 @@ function noteMoves(cluster) {
 }
 
 /**
- * The last answers on a topic, of the nodes that are asked and have not failed since.
+ * The latest reply on a topic from each queried node, except nodes whose latest query failed.
  * @template {Topic} T
  * @param {T} topic
  */

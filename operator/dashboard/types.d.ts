@@ -1,4 +1,4 @@
-// What the dashboard's server sends (operator/src/cli/dashboard). docs/spec.md describes the parts that come from the status.
+// Types sent by the dashboard server (operator/src/cli/dashboard). docs/reference/spec.md describes the parts that come from the status.
 
 interface Condition {
   type: string;
@@ -11,7 +11,7 @@ interface Condition {
 interface Summary {
   id: string;
   name: string;
-  /** The namespace, or the folder. */
+  /** The namespace, or the directory of a local cluster. */
   place: string;
   shardCount: number;
   replicas: number;
@@ -118,7 +118,7 @@ interface Receipt {
   discardedBytes?: number;
 }
 
-/** For each thing that the user may not do, the right that is missing. */
+/** The missing permission for each action that the user is denied. */
 interface Denials {
   change: string | null;
   backup: string | null;
@@ -163,7 +163,7 @@ interface ClientGroup {
   command: string;
 }
 
-/** What a node or proxy answers, by topic. */
+/** Node and proxy replies, by topic. */
 interface Answers {
   load: Load;
   slow: { entries: SlowCommand[] };
@@ -228,7 +228,7 @@ interface Preview {
 
 // The page's own types.
 
-/** How good something is. Each level has a colour and a symbol. */
+/** A severity level. Each level has a colour and a symbol. */
 type Level = "good" | "busy" | "warn" | "bad" | "idle";
 
 interface Tag {
@@ -240,17 +240,17 @@ interface Tag {
 interface Attributes {
   style?: Record<string, string | number>;
   on?: { [E in keyof HTMLElementEventMap]?: (event: HTMLElementEventMap[E]) => void };
-  /** Gets the element after each update. */
+  /** Called with the element after each update. */
   after?: (element: Element) => void;
   [name: string]: unknown;
 }
 
 type Content = Tag | string | false | null | undefined | Content[];
 
-/** A tab of a cluster. */
+/** A tab on the cluster page. */
 interface View {
   title: string;
-  /** What the nodes are asked while it is shown. */
+  /** The topics to query while the tab is visible. */
   topics: (cluster: Cluster) => (Topic | "backups")[];
   render: (cluster: Cluster) => Content;
 }

@@ -1,10 +1,10 @@
-// The parts that several views have.
+// Components shared by several views.
 
 import { entered, h } from "./dom.js";
 import { age, count, sentence } from "./format.js";
 import { answers, askShard, state, update } from "./store.js";
 
-/** A shape for each level, so that none is told by its colour alone. @type {Record<Level, string>} */
+/** A shape for each level, so that levels are not distinguished by colour alone. @type {Record<Level, string>} */
 const SYMBOLS = {
   good: "M3 8.5l3.2 3L13 4.5",
   busy: "M13 8a5 5 0 1 1-1.6-3.7M12 1.5v3.2H8.8",
@@ -22,7 +22,7 @@ export function symbol(level) {
 /** @param {{word: string, level: Level}} what */
 export const badge = ({ word, level }) => h("span.badge", { class: level }, symbol(level), word);
 
-/** @param {string} title @param {Content} aside what stands opposite the title @param {Content[]} content */
+/** @param {string} title @param {Content} aside shown opposite the title @param {Content[]} content */
 export function panel(title, aside, ...content) {
   const head = h("header", {}, h("h2", {}, title), h("div.aside", {}, aside));
   return h("section.panel", { "aria-label": title }, head, content);
@@ -34,22 +34,22 @@ export const note = (...text) => h("p.note", {}, text);
 /** @param {Content[]} text */
 export const empty = (...text) => h("p.empty", {}, text);
 
-/** Those of some short facts that are known, in one line. @param {(string | 0 | false | null | undefined)[]} all */
+/** Joins short facts into one line, skipping empty ones. @param {(string | 0 | false | null | undefined)[]} all */
 export const facts = (all) => all.some(Boolean) && note(all.filter(Boolean).join(" · "));
 
-/** A text in which no line ends within the name of a node. @param {string} text */
+/** Prevents line breaks inside node names. @param {string} text */
 export const unbroken = (text) =>
   text
     .split(/(\b[a-z][-a-z0-9]{0,24}-\d+-\d+\b)/)
     .map((part, index) => (index % 2 ? h("span.nowrap", {}, part) : part));
 
-/** A message in which commands stand in backticks. @param {string} text */
+/** Renders a message, formatting text in backticks as code. @param {string} text */
 export const message = (text) =>
   sentence(text)
     .split("`")
     .map((part, index) => (index % 2 ? h("code", {}, part) : unbroken(part)));
 
-/** A name that a client has chosen. @param {string} text */
+/** Renders a client-supplied name. @param {string} text */
 export const name = (text) => h("bdi.name", {}, text);
 
 /** @param {import("./health.js").Finding} finding */
@@ -73,14 +73,14 @@ export function figures(all) {
   return h("dl.figures", {}, all.map(figure));
 }
 
-/** A bar beside a text that says the same. @param {number} share @param {Level} [level] */
+/** A decorative bar for a value that is also shown as text. @param {number} share @param {Level} [level] */
 export function meter(share, level) {
   const style = { width: `${Math.min(1, share || 0) * 100}%` };
   return h("span.meter", { class: level, "aria-hidden": "true" }, h("span", { style }));
 }
 
 /**
- * A table. A heading that begins with `>` is that of a column of numbers.
+ * A table. A heading that begins with `>` marks a numeric column.
  * @param {string[]} headings
  * @param {Content[][]} rows
  */
@@ -119,42 +119,42 @@ export function shardField(cluster, value, placeholder, choose) {
   return h("label.inline", {}, "Shard", h("input", { type: "number", min: 0, max, placeholder, on: { input }, after }));
 }
 
-/** Which nodes a view's figures lack, and why. @param {Topic} topic */
+/** Banners that explain which nodes are missing from a view's data. @param {Topic} topic */
 export function gaps(topic) {
   const { asked, replies } = state.shown;
   const { nodes = [], of = 0 } = asked[topic] ?? {};
   const errors = nodes.flatMap((node) => replies[topic]?.get(node)?.error ?? []);
   const causes = [...new Set(errors)];
   const cause = causes.slice(0, 3).join("; ") + (causes.length > 3 ? "; and more" : "");
-  const title = `No figures from ${errors.length} of ${nodes.length} that are asked`;
+  const title = `No data from ${errors.length} of ${nodes.length} queried instances`;
   return [
     errors.length > 0 && banner({ level: "warn", title, cause }),
     nodes.length < of &&
       banner({
         level: "idle",
-        title: `These figures are of ${nodes.length} of ${count(of, "node")}`,
+        title: `Showing data from ${nodes.length} of ${count(of, "node")}`,
         cause: "their shards were the busiest when this view was opened. Enter a shard to see another one.",
       }),
   ];
 }
 
-/** Whether some node has still to give its first answer. @param {Topic} topic */
+/** Whether any node has yet to send its first reply. @param {Topic} topic */
 export function isAwaited(topic) {
   const { asked, replies } = state.shown;
   return asked[topic]?.nodes.some((node) => !replies[topic]?.has(node)) ?? true;
 }
 
-/** What stands in the place of a table without rows. @param {Topic} topic @param {string} text */
+/** The placeholder for an empty table. @param {Topic} topic @param {string} text */
 export function nothing(topic, text) {
-  if (isAwaited(topic)) return empty("Asking…");
-  return empty(isWhole(topic) ? text : "Nothing was found, but not all nodes have told.");
+  if (isAwaited(topic)) return empty("Loading…");
+  return empty(isWhole(topic) ? text : "Nothing was found, but not all nodes have reported.");
 }
 
-/** Whether all nodes that a view is about have answered. @param {Topic} topic */
+/** Whether all nodes in the view's scope have replied. @param {Topic} topic */
 export const isWhole = (topic) => answers(topic).length === state.shown.asked[topic]?.of;
 
 /**
- * A view of what nodes tell, or why the user does not get it.
+ * Renders a view that needs data from the nodes, or explains why the user cannot see it.
  * @param {Cluster} cluster
  * @param {Topic} topic
  * @param {() => Content} content
@@ -164,10 +164,10 @@ export function fromNodes(cluster, topic, content) {
   if (denials?.nodes) {
     return banner({
       level: "idle",
-      title: "Your rights hide this",
-      cause: `only the nodes know it, and ${denials.nodes}`,
+      title: "You do not have permission to view this",
+      cause: `this data comes directly from the nodes, and ${denials.nodes}`,
     });
   }
   const scope = cluster.shards.length > 1 && h("div.toolbar", {}, shardField(cluster, shard, "all", askShard));
-  return [scope, gaps(topic), asked[topic]?.of === 0 ? empty("No node is known that could be asked.") : content()];
+  return [scope, gaps(topic), asked[topic]?.of === 0 ? empty("There are no known nodes to query.") : content()];
 }

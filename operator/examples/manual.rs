@@ -1,4 +1,5 @@
-//! Writes man pages and shell completions of `kv-operator` and `kubectl kv` into a folder: `manual FOLDER`.
+//! Writes man pages and shell completions for `kv-operator` and `kubectl kv` to a directory. Usage:
+//! `manual DIRECTORY`.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,6 +1,8 @@
-//! A user's consent that a shard which has lost its volumes starts empty: an annotation of the KvCluster for each shard.
+//! A user's confirmation ("consent") that a shard that has lost its volumes may start empty. It is stored in
+//! a per-shard annotation on the KvCluster.
 //!
-//! Its value is a digest of the empty nodes and of their epoch. So it cannot be given in advance, and fits no later loss.
+//! The value is a digest of the empty nodes' IDs and their epoch, so it cannot be set in advance or reused
+//! for a later loss.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +11,13 @@ use kv_core::id::{Epoch, NodeId};
 
 use crate::crd::ShardStatus;
 
-/// The beginning of the annotation's name. The index of the shard follows.
+/// Prefix of the annotation name, followed by the shard index.
 pub(crate) const PREFIX: &str = "kvcluster.io/start-empty-";
 
-/// The reason of conditions and events while a shard waits for its volumes or for consent.
+/// Reason used in conditions and events while a shard waits for its volumes or for confirmation.
 pub(crate) const VOLUMES_LOST: &str = "VolumesLost";
 
-/// The problem that the status shows at each node of such a shard.
+/// The problem that the status reports for each node of such a shard.
 pub(crate) const NO_DATA: &str = "has none of its shard's data";
 
 /// The name of the annotation for a shard.
@@ -26,13 +28,14 @@ pub(crate) fn annotation(shard: u16) -> String {
 /// The nodes of a shard that has lost its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EmptyNodes {
-    /// The epoch of the config that they still have; 0 if they have none.
+    /// Epoch of the shard configuration that the nodes still have, or 0 if they have none.
     pub epoch: Epoch,
     pub ids: BTreeSet<NodeId>,
 }
 
 impl EmptyNodes {
-    /// The empty nodes that a status shows; `None` if the shard does not wait for consent.
+    /// Reads the empty nodes from a shard's status. Returns `None` if the shard is not waiting for
+    /// confirmation.
     pub fn of(shard: &ShardStatus) -> Option<Self> {
         let empty = shard.nodes.iter().filter(|node| node.problem.as_deref() == Some(NO_DATA));
         let ids: BTreeSet<NodeId> = empty.filter_map(|node| node.id.as_ref()?.parse().ok()).collect();

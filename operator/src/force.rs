@@ -1,5 +1,6 @@
-//! The permission to go on without a quorum (`spec.failover.onQuorumLoss`), which works only once. Before anybody acts
-//! on it, an annotation of the KvCluster records for which shards it was used. No other change of the spec renews it.
+//! The one-time permission to fail over without a quorum (`spec.failover.onQuorumLoss`). Before it is acted
+//! on, an annotation on the KvCluster records the shards that it applies to. Unrelated spec changes do not
+//! renew it.
 
 use std::collections::BTreeMap;
 
@@ -19,14 +20,14 @@ pub enum Force {
     Denied,
     /// The user has withdrawn the permission, and the annotation still records its use.
     Withdrawn,
-    /// There is a permission that was not used yet.
+    /// The permission is granted and has not been used yet.
     Granted,
-    /// The permission was used for these shards. Each has the epoch of the config that was given up.
+    /// The permission was used for these shards, each listed with the epoch of its abandoned configuration.
     Used(BTreeMap<u16, Epoch>),
 }
 
 impl Force {
-    /// The permission that an object gives.
+    /// Reads the permission state from a KvCluster.
     #[must_use]
     pub fn of(object: &KvCluster) -> Self {
         let kept = kept(&object.metadata);
@@ -38,7 +39,7 @@ impl Force {
         }
     }
 
-    /// The epoch of the config that was given up in this shard.
+    /// The epoch of this shard's abandoned configuration.
     #[must_use]
     pub fn epoch(&self, shard: u16) -> Option<Epoch> {
         match self {
@@ -54,8 +55,8 @@ pub fn kept(meta: &ObjectMeta) -> Option<&str> {
     meta.annotations.as_ref()?.get(ANNOTATION).map(String::as_str)
 }
 
-/// Whether to write `text` to the annotation, or to remove it without a text. The annotation must still have the value
-/// for `before`: another operator may have changed it.
+/// Whether the annotation should be set to `text`, or removed if `text` is `None`. Setting it requires the
+/// current value to match `before`, because another operator may have changed it.
 #[must_use]
 pub fn is_due(meta: &ObjectMeta, text: Option<&str>, before: Option<&BTreeMap<u16, Epoch>>) -> bool {
     let kept = kept(meta);
@@ -72,7 +73,7 @@ pub fn write(shards: &BTreeMap<u16, Epoch>) -> String {
     if words.is_empty() { "none".to_owned() } else { words.join(",") }
 }
 
-/// A text that cannot be read permits nothing.
+/// Unparsable entries grant no permission.
 fn read(text: &str) -> BTreeMap<u16, Epoch> {
     let word = |word: &str| {
         let (shard, epoch) = word.split_once('@')?;

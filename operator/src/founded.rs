@@ -1,5 +1,6 @@
-//! The record of the shards that have data on volumes, in an annotation of the KvCluster. It outlives volumes, workloads and
-//! operators, and so tells a shard that has lost everything from a new one.
+//! Records which shards have been bootstrapped ("founded") and have data on volumes, in an annotation on the
+//! KvCluster. The record outlives volumes, workloads and operators, so it distinguishes a shard that has lost
+//! all of its data from a new shard.
 
 use std::collections::BTreeMap;
 
@@ -9,27 +10,28 @@ use serde::{Deserialize, Serialize};
 /// The name of the annotation.
 pub(crate) const ANNOTATION: &str = "kvcluster.io/founded";
 
-/// A longer record has no slots: all annotations of an object together may take 256 KiB.
+/// Slots are omitted from a record that would exceed this size. An object's annotations are limited to 256
+/// KiB in total.
 const MOST_BYTES: usize = 64 * 1024;
 
-/// The slots of each shard; `None` where they are not known, as while slots move.
+/// The slots of each shard, or `None` if unknown, for example during a slot migration.
 pub(crate) type Shards = BTreeMap<u16, Option<SlotSet>>;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Record {
     uid: String,
     pub shards: Shards,
-    /// Whether the volumes hold data of a former KvCluster, whose shards are not all known yet.
+    /// Whether the volumes contain data from a previous KvCluster whose shards are not all known yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub inherited: bool,
 }
 
-/// The record in a text; `None` if the text is none, or was copied from another KvCluster.
+/// Parses a record. Returns `None` if it is invalid or was copied from another KvCluster.
 pub(crate) fn read(text: &str, uid: &str) -> Option<Record> {
     serde_json::from_str::<Record>(text).ok().filter(|record| record.uid == uid)
 }
 
-/// The text of the record for the KvCluster with this UID.
+/// Serializes the record for the KvCluster with this UID.
 pub(crate) fn write(shards: Shards, inherited: bool, uid: &str) -> String {
     let mut record = Record { uid: uid.to_owned(), shards, inherited };
     let text = serde_json::to_string(&record).unwrap_or_default();

@@ -1,10 +1,10 @@
-//! The operator: everything that turns a wanted cluster into a running one.
+//! The operator, which turns a KvCluster spec into a running cluster.
 //!
-//! - `crd` has the types that users write and read.
-//! - `engine` is the loop of one cluster: it observes, plans, acts and reports.
-//! - `provider` has the places where nodes can run.
-//! - `controller` runs one engine for each cluster on Kubernetes.
-//! - `cli` has the subcommands.
+//! - `crd` defines the custom resource types.
+//! - `engine` is the per-cluster reconciliation loop: observe, plan, act and report.
+//! - `provider` runs the nodes as pods or as local processes.
+//! - `controller` runs one engine per cluster on Kubernetes.
+//! - `cli` implements the subcommands.
 
 pub mod cli;
 mod consent;

@@ -1,7 +1,8 @@
-//! Whether and when a cluster may be changed: `spec.state`, `spec.updates`, and the restarts that users have asked for.
+//! Controls whether and when a cluster may be changed: `spec.state`, `spec.updates` and user-requested
+//! restarts.
 //!
-//! A paused cluster goes on with the spec that was in force before. So a node that restarts meanwhile gets the directives and users that
-//! the others have.
+//! A paused cluster keeps the spec that was in effect before the pause, so a node that restarts in the
+//! meantime gets the same directives and users as the others.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,12 @@ use crate::crd::{KvCluster, KvClusterSpec, Updates, WantedState};
 use crate::object::ObjectMeta;
 use crate::provider::local::launch::RESTARTED;
 
-/// The entry of the planner's `config` that brings a [`Lifecycle`] to engine and provider, whose types can get no further field.
+/// Key in the planner's `config` that carries a [`Lifecycle`] to the engine and provider. Adding a field to
+/// their public types would be a breaking change.
 const ENTRY: &str = "spec.state";
 
-/// An annotation of the copy that [`KvCluster::paused_at`] makes: the fields whose changes wait. It is stored nowhere.
+/// Annotation that lists the fields with deferred changes. It exists only on the in-memory copy made by
+/// [`KvCluster::paused_at`].
 const WAITING: &str = "kvcluster.io/waiting-fields";
 
 /// Whether and when a cluster may be changed.
@@ -24,12 +27,13 @@ pub(crate) struct Lifecycle {
     pub state: WantedState,
     pub updates: Updates,
     pub restarts: Restarts,
-    /// The fields of the spec whose changes wait for the end of a pause, as a text.
+    /// Comma-separated spec fields whose changes are deferred by the pause.
     pub waiting: Option<String>,
 }
 
 impl Lifecycle {
-    /// The entry for the `config` of a cluster; `None` if it may be changed at any time, and nobody has asked for a restart.
+    /// Builds the cluster's `config` entry. Returns `None` if changes are always allowed and no restart was
+    /// requested.
     pub(crate) fn entry(cluster: &KvCluster) -> Option<(String, String)> {
         let lifecycle = Self {
             state: cluster.spec.state(),
@@ -41,14 +45,14 @@ impl Lifecycle {
         Some((ENTRY.to_owned(), text))
     }
 
-    /// Reads that entry.
+    /// Reads the lifecycle from its `config` entry.
     pub(crate) fn of(config: &BTreeMap<String, String>) -> Self {
         config.get(ENTRY).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 }
 
 impl KvCluster {
-    /// A paused cluster as the operator keeps it: with the spec that was in force before.
+    /// Returns a paused copy of the cluster with the spec that was previously in effect.
     pub(crate) fn paused_at(&self, in_force: KvClusterSpec) -> Self {
         let mut kept = self.clone();
         kept.spec = in_force.paused();
@@ -60,18 +64,19 @@ impl KvCluster {
     }
 }
 
-/// The requests for restarts. Each is an annotation of the KvCluster with a time: what was started until then is to be restarted. So
-/// a request does nothing once it is carried out, whether it stays or is removed.
+/// Restart requests. Each is a timestamp annotation on the KvCluster, and applies to processes started at or
+/// before that time. A completed request therefore has no further effect, whether or not it is removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Restarts {
-    /// The time for all nodes and proxies, in microseconds since 1970.
+    /// Request time for all nodes and proxies, as Unix time in microseconds.
     all: Option<i64>,
-    /// The times for single nodes, by their names.
+    /// Request times for individual nodes, by name.
     nodes: BTreeMap<String, i64>,
 }
 
 impl Restarts {
-    /// The name of the annotation for a node of this cluster, such as `kvcluster.io/restarted-0-1`, or without a node for all.
+    /// The annotation name for one node, such as `kvcluster.io/restarted-0-1`, or for the whole cluster if
+    /// `node` is `None`.
     pub(crate) fn annotation(cluster: &str, node: Option<&str>) -> String {
         format!("{RESTARTED}{}", node.and_then(|node| node.strip_prefix(cluster)).unwrap_or_default())
     }
@@ -93,8 +98,9 @@ impl Restarts {
         restarts
     }
 
-    /// The time of the request for which a node, or without a name a proxy, is to be restarted. `started` says when it was started. A
-    /// request for a time to come waits until then: its successor would be restarted, too.
+    /// Returns the time of the pending restart request for a node, or for a proxy if `node` is `None`.
+    /// `started` returns the process's start time. Requests in the future are ignored until then, because the
+    /// replacement would otherwise be restarted too.
     pub(crate) fn due(
         &self,
         node: Option<&str>,

@@ -1,4 +1,4 @@
-//! The `kv-operator` program.
+//! The `kv-operator` binary.
 
 use std::process::ExitCode;
 

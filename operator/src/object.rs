@@ -1,7 +1,7 @@
-//! The types that all objects of Kubernetes share. Local clusters are described by the same objects.
+//! Types shared by all Kubernetes objects. Local clusters use the same objects.
 //!
-//! Kubernetes' own types take minutes to compile. Without the feature `kubernetes`, these small types of the same form
-//! replace them.
+//! The real Kubernetes types take minutes to compile, so builds without the `kubernetes` feature use these
+//! minimal equivalents.
 
 #[cfg(feature = "kubernetes")]
 pub use k8s_openapi::{
@@ -26,7 +26,7 @@ mod small {
     #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
     #[serde(rename_all = "camelCase")]
     pub struct ObjectMeta {
-        /// Notes of programs.
+        /// Arbitrary metadata for tools.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub annotations: Option<BTreeMap<String, String>>,
         /// When the object was created.
@@ -35,19 +35,19 @@ mod small {
         /// When the object was deleted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub deletion_timestamp: Option<Time>,
-        /// Grows with each change of the spec.
+        /// Incremented on every spec change.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub generation: Option<i64>,
         /// Labels, by which objects are selected.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub labels: Option<BTreeMap<String, String>>,
-        /// Its name.
+        /// Name of the object.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub name: Option<String>,
-        /// Its namespace.
+        /// Namespace of the object.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub namespace: Option<String>,
-        /// Differs from the UID of every other object, also of the same name.
+        /// Unique ID, which distinguishes objects even if they have the same name.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub uid: Option<String>,
         /// Only API servers use this field.
@@ -120,12 +120,12 @@ mod small {
     pub struct Condition {
         /// When the status of the condition last changed.
         pub last_transition_time: Time,
-        /// The reason for people.
+        /// Human-readable message.
         pub message: String,
-        /// The generation of the spec that the condition is about.
+        /// The spec generation that the condition is based on.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub observed_generation: Option<i64>,
-        /// The reason for programs.
+        /// Machine-readable reason.
         pub reason: String,
         /// True, False or Unknown.
         pub status: String,
@@ -134,7 +134,7 @@ mod small {
         pub type_: String,
     }
 
-    /// An amount such as `1Gi`, as it was written.
+    /// An unparsed quantity, such as `1Gi`.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
     #[serde(transparent)]
     pub struct Quantity(pub String);

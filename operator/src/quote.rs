@@ -1,8 +1,8 @@
-//! Quotes words for a shell, in the commands that messages propose.
+//! Shell quoting for the commands suggested in messages.
 
 use std::path::Path;
 
-/// Quotes a word if a shell would not take it as it is.
+/// Quotes a word for the shell if necessary.
 #[must_use]
 pub fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "/._-+:@%".contains(c);
@@ -10,7 +10,7 @@ pub fn quoted(word: &str) -> String {
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
-/// Quotes a path if a shell would not take it as it is.
+/// Quotes a path for the shell if necessary.
 #[must_use]
 pub fn quoted_path(path: &Path) -> String {
     quoted(&path.display().to_string())

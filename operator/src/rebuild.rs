@@ -1,14 +1,15 @@
-//! A user's request to give a node an empty volume: an annotation of the KvCluster for each shard, with the name of the node. The
-//! operator removes it when it acts, and replaces it by the reason when it refuses.
+//! User requests to rebuild a node from an empty volume. A request is a per-shard annotation on the KvCluster
+//! that names the node. The operator removes it when it acts, or replaces the value with the reason if it
+//! rejects the request.
 
 use kv_core::quorum::Acknowledge;
 
 use crate::crd::{NodeHealth, NodeStatus, ShardStatus};
 
-/// The beginning of the annotation's name. The index of the shard follows.
+/// Prefix of the annotation name, followed by the shard index.
 pub(crate) const PREFIX: &str = "kvcluster.io/rebuild-";
 
-/// The beginning of the value after a refusal. The reason follows.
+/// Prefix of the value of a rejected request, followed by the reason.
 pub(crate) const REFUSED: &str = "refused: ";
 
 /// The name of the annotation for a shard.
@@ -16,7 +17,7 @@ pub(crate) fn annotation(shard: u16) -> String {
     format!("{PREFIX}{shard}")
 }
 
-/// Why a node keeps its volume.
+/// Why a rebuild request was rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("the cluster has no such node")]
@@ -29,7 +30,7 @@ pub(crate) enum Refusal {
     NoMaster,
     #[error("it is the master, and no replica is in sync to take over")]
     NoSuccessor,
-    #[error("it has become the master meanwhile; try again")]
+    #[error("it has since become the master; try again")]
     Master,
     #[error("its shard would lose its quorum; bring back {} first", .0.join(", "))]
     Quorum(Vec<String>),
@@ -54,9 +55,9 @@ pub(crate) fn check(shard: &ShardStatus, acknowledge: Acknowledge, name: &str) -
     if master.name == name && left == 0 {
         return Err(Refusal::NoSuccessor);
     }
-    // A node that does not answer, or is not in sync, is not missed.
+    // Wiping a node that is already unresponsive or out of sync does not weaken the shard.
     let silent: Vec<_> = others().filter(|other| !answers(other)).map(|other| other.name.clone()).collect();
-    // Half of the members are enough: where their number is even, the operator votes, too.
+    // Half of the members are enough, because the operator also votes if their number is even.
     let members = others().count() + 1;
     if answers(node) && node.role.is_some() && (silent.len() + 1) * 2 > members {
         return Err(Refusal::Quorum(silent));

@@ -1,5 +1,5 @@
-//! The record of a restore, in an annotation of the KvCluster. It outlives operators: so all shards get the same moment, and a restore
-//! that is finished never happens again.
+//! The persistent record of a restore, stored in an annotation on the KvCluster. It survives operator
+//! restarts, so that all shards use the same recovery point and a finished restore never runs again.
 
 use kv_core::backup::orders::Origin;
 use kv_core::key_groups::KeyGroups;
@@ -10,39 +10,40 @@ use crate::crd::{KvCluster, Restore};
 /// The name of the annotation.
 pub(crate) const ANNOTATION: &str = "kvcluster.io/restore";
 
-/// How far a restore is.
+/// The progress of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Stage {
-    /// The nodes have data of their own. Nothing is restored.
+    /// The nodes already contain data, so nothing is restored.
     Refused,
-    /// The moment is chosen. A correction of `spec.restore` begins anew.
+    /// The recovery point has been chosen. Changing `spec.restore` restarts the restore.
     Loading,
-    /// All masters have the data, and are about to take writes. `spec.restore` no longer chooses the data.
+    /// All masters have the data and are about to accept writes. Changes to `spec.restore` no longer affect
+    /// the data.
     Loaded,
-    /// The cluster is on its own.
+    /// The cluster no longer depends on the backup.
     Finished,
 }
 
 /// The value of the annotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// The UID of the KvCluster. A manifest that was copied from another one has that one's record.
+    /// The KvCluster's UID. Detects a record that was copied from another KvCluster along with its manifest.
     pub uid: String,
     pub stage: Stage,
     /// `spec.restore` as it was when the record was written.
     pub restore: Restore,
-    /// The moment; `None` if the restore was refused.
+    /// The recovery point, or `None` if the restore was rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
     /// The number of shards among which the data is divided.
     pub shards: u16,
-    /// The key groups by which it is divided.
+    /// The key groups used to divide the data.
     #[serde(default, skip_serializing_if = "KeyGroups::is_empty")]
     pub groups: KeyGroups,
 }
 
 impl Record {
-    /// The record in a text; `None` if the text is none, or belongs to another KvCluster.
+    /// Parses a record. Returns `None` if it is invalid or belongs to another KvCluster.
     pub(crate) fn read(text: &str, uid: &str) -> Option<Self> {
         serde_json::from_str::<Self>(text).ok().filter(|record| record.uid == uid)
     }
@@ -58,7 +59,7 @@ impl Record {
     }
 }
 
-/// The restore that is under way, by `spec.restore` and the record.
+/// The restore in progress, according to `spec.restore` and the record.
 pub(crate) fn under_way<'a>(asked: Option<&'a Restore>, record: Option<&'a Record>) -> Option<&'a Restore> {
     match record.map(|record| (record.stage, &record.restore)) {
         None => asked,

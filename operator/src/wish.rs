@@ -1,5 +1,6 @@
-//! Users' wishes for a master: an annotation of the KvCluster for each shard. The operator removes it when the node
-//! leads, or if the shard has no such node. Until then the wish stays, unless the user takes it back.
+//! Switchover requests ("wishes"). A request is a per-shard annotation on the KvCluster that names the
+//! desired master. The operator removes it once that node is master, or if the shard has no such node. Until
+//! then it stays pending unless the user withdraws it.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +9,16 @@ use crate::object::ObjectMeta;
 use crate::crd::{KvClusterStatus, NodeHealth, ShardStatus};
 use kv_core::shard::Role;
 
-/// The beginning of the annotation's name. The index of the shard follows.
+/// Prefix of the annotation name, followed by the shard index.
 const PREFIX: &str = "kvcluster.io/switchover-";
 
-/// The name of the annotation with the wish for a shard.
+/// Name of the switchover annotation for a shard.
 #[must_use]
 pub fn annotation(shard: u16) -> String {
     format!("{PREFIX}{shard}")
 }
 
-/// The wishes of an object: by shard, the name of the node that is to lead.
+/// The requested master of each shard, read from an object's annotations.
 #[must_use]
 pub fn wishes(meta: &ObjectMeta) -> BTreeMap<u16, String> {
     let of = |(key, value): (&String, &String)| {
@@ -27,7 +28,7 @@ pub fn wishes(meta: &ObjectMeta) -> BTreeMap<u16, String> {
     meta.annotations.iter().flatten().filter_map(of).collect()
 }
 
-/// Why nobody can be asked to lead.
+/// Why no switchover target could be chosen.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum NobodyToAsk {
     /// There is no such shard.
@@ -38,17 +39,17 @@ pub enum NobodyToAsk {
     NoNode {
         /// The shard.
         shard: u16,
-        /// The node that was asked for.
+        /// The requested node.
         node: String,
         /// The nodes of the shard.
         nodes: Vec<String>,
     },
     /// No replica is in sync.
-    #[error("shard {0} has no replica that is ready to lead")]
+    #[error("shard {0} has no replica that is ready to become master")]
     NoReplica(u16),
 }
 
-/// The node to ask: `to`, or otherwise the ready replica with the smallest lag.
+/// Chooses the switchover target: `to` if given, otherwise the ready replica with the least lag.
 ///
 /// # Errors
 /// If there is no such node.
@@ -70,7 +71,7 @@ pub fn successor(status: &KvClusterStatus, shard: u16, to: Option<&str>) -> Resu
     best.map(|node| node.name.clone()).ok_or(NobodyToAsk::NoReplica(shard))
 }
 
-/// Whether this node leads the shard, according to the status.
+/// Whether this node is the shard's master, according to the status.
 #[must_use]
 pub fn leads(status: &KvClusterStatus, shard: u16, node: &str) -> bool {
     let found = status.shards.iter().find(|one| one.index == shard);

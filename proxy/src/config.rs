@@ -1,4 +1,4 @@
-//! The settings of a proxy. docs/proxy.md describes them for users.
+//! Proxy configuration. See docs/reference/proxy.md for the user documentation.
 
 mod settings;
 
@@ -13,48 +13,49 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 pub use settings::{Settings, TransactionsAcrossShards};
 
-/// Addresses, logins and limits: the main part of [`Settings`].
+/// Addresses, credentials and limits: the main part of [`Settings`].
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Config {
-    /// Addresses for clients.
+    /// Listen addresses for clients.
     pub listen: Vec<Listen>,
-    /// Addresses for probes and metrics.
+    /// Listen addresses for probes and metrics.
     pub health_listen: Vec<Listen>,
-    /// Some nodes, as `HOST:PORT`. The proxy finds the others.
+    /// Seed nodes, as `HOST:PORT`. The proxy discovers the rest.
     pub nodes: Vec<String>,
-    /// The login with which the proxy itself asks nodes. Requests of clients run under the login of the client.
+    /// Credentials for the proxy's own queries to nodes. Client requests use the client's credentials.
     pub login: Login,
     /// Which nodes answer reads.
     pub reads: Reads,
     /// The zone of this proxy.
     pub zone: Option<String>,
-    /// The zones of nodes by `IP:PORT`, for nodes that do not tell their `availability-zone`.
+    /// Node zones by `IP:PORT`, for nodes that do not report an `availability-zone`.
     pub zones: BTreeMap<SocketAddr, String>,
-    /// Threads that serve clients.
+    /// Number of worker threads.
     pub threads: usize,
-    /// How long a request waits for a master, and how long a node with open requests may be silent.
+    /// How long a request waits for a master, and how long a node with in-flight requests may be
+    /// unresponsive.
     #[serde(deserialize_with = "duration")]
     pub max_wait: Duration,
-    /// How long the proxy serves on after SIGTERM, while it reports that it is not ready.
+    /// How long the proxy keeps serving after SIGTERM, while reporting that it is not ready.
     #[serde(deserialize_with = "duration")]
     pub linger: Duration,
-    /// How long open requests may take after `linger`.
+    /// How long to wait for in-flight requests after `linger`.
     #[serde(deserialize_with = "duration")]
     pub drain_timeout: Duration,
     /// Requests that take this long go to the slow log.
     #[serde(deserialize_with = "duration")]
     pub slow_log_over: Duration,
-    /// The most clients at a time.
+    /// Maximum number of concurrent clients.
     pub max_clients: usize,
-    /// The most bytes that requests and replies of all clients may take together.
+    /// Maximum total bytes of buffered requests and replies, across all clients.
     #[serde(deserialize_with = "size")]
     pub max_memory: usize,
-    /// Whether only clients on this machine are served while the nodes need no password.
+    /// Whether to accept only loopback clients when the nodes require no password.
     pub protected_mode: bool,
-    /// TLS toward clients.
+    /// TLS for client connections.
     pub tls: Option<ClientTls>,
-    /// TLS toward nodes.
+    /// TLS for connections to nodes.
     pub node_tls: Option<NodeTls>,
 }
 
@@ -88,7 +89,7 @@ impl Default for Config {
 pub struct Listen {
     /// The address.
     pub address: SocketAddr,
-    /// Whether the text begins with `-`. As in Redis, the address is then left out if the machine does not have it.
+    /// Set by a `-` prefix. As in Redis, the address is then skipped if the host does not have it.
     pub is_optional: bool,
 }
 
@@ -100,7 +101,7 @@ impl std::str::FromStr for Listen {
         let address = optional
             .unwrap_or(text)
             .parse()
-            .map_err(|_| format!("{text:?} is no address such as 0.0.0.0:6379 or [::]:6379"))?;
+            .map_err(|_| format!("{text:?} is not an address such as 0.0.0.0:6379 or [::]:6379"))?;
         Ok(Self { address, is_optional: optional.is_some() })
     }
 }
@@ -117,11 +118,11 @@ impl TryFrom<String> for Listen {
 #[derive(Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Login {
-    /// The user; `default` if there is none.
+    /// The user name. Defaults to `default`.
     pub user: Option<String>,
     /// The password.
     pub password: Option<String>,
-    /// A file with the password. The proxy reads the file again for each new connection.
+    /// A file that contains the password. It is reread for each new connection.
     pub password_file: Option<PathBuf>,
 }
 
@@ -132,7 +133,7 @@ impl fmt::Debug for Login {
 }
 
 impl Login {
-    /// The present password, without the line break that ends a file.
+    /// The current password, without the file's trailing newline.
     pub(crate) fn password(&self) -> Result<Option<String>, ConfigError> {
         let Some(path) = &self.password_file else { return Ok(self.password.clone()) };
         read(path, kv_tls::password).map(Some)
@@ -143,12 +144,12 @@ impl Login {
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Reads {
-    /// The preferred nodes. The master answers where none of them can.
+    /// The preferred nodes. Reads fall back to the master if none of them is available.
     pub from: ReadFrom,
-    /// The greatest age of data that a replica may answer from.
+    /// Maximum staleness of a replica that serves reads.
     #[serde(deserialize_with = "duration")]
     pub max_staleness: Duration,
-    /// Whether a read always shows the writes that this proxy has acknowledged before.
+    /// Whether reads always see the writes that this proxy has already acknowledged (read-your-writes).
     pub own_writes: bool,
 }
 
@@ -166,42 +167,42 @@ pub enum ReadFrom {
     Master,
     /// The replicas.
     Replicas,
-    /// The nodes in the zone of the proxy, the master too; the replicas if there are none.
+    /// The nodes in the proxy's zone, including the master. Falls back to the replicas if there are none.
     Nearest,
 }
 
-/// TLS toward clients: the file of a KvCluster's nodes, or a certificate with its key.
+/// TLS for client connections: either a KvCluster's certificate bundle, or a certificate and key.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ClientTls {
-    /// The file that the operator writes for nodes. The file also decides about TLS toward the nodes.
+    /// The bundle that the operator writes for nodes. It also configures TLS for connections to nodes.
     pub bundle_file: Option<PathBuf>,
     /// The certificate, in PEM.
     pub cert_file: Option<PathBuf>,
-    /// The key of the certificate, in PEM.
+    /// The certificate's private key, in PEM.
     pub key_file: Option<PathBuf>,
-    /// The CAs of which each client must show a certificate.
+    /// If set, clients must present a certificate issued by one of these CAs.
     pub client_ca_file: Option<PathBuf>,
 }
 
-/// TLS toward nodes.
+/// TLS for connections to nodes.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NodeTls {
-    /// The CAs of the nodes' certificates; those of the system if there is no file.
+    /// The CAs used to verify nodes. Defaults to the system trust store.
     pub ca_file: Option<PathBuf>,
-    /// A certificate to show to the nodes.
+    /// A client certificate to present to nodes.
     pub cert_file: Option<PathBuf>,
-    /// The key of the certificate.
+    /// The client certificate's private key.
     pub key_file: Option<PathBuf>,
-    /// The name that all certificates must have; otherwise the name or address by which a node is known.
+    /// The server name expected in every node certificate. Defaults to each node's host name or address.
     pub server_name: Option<String>,
 }
 
-/// Why settings cannot be used.
+/// A configuration error.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A file is missing or closed.
+    /// A file is missing or unreadable.
     #[error("cannot read {}: {source}", path.display())]
     Unreadable {
         /// The file.
@@ -209,7 +210,7 @@ pub enum ConfigError {
         /// The cause.
         source: io::Error,
     },
-    /// The file has no settings of a proxy.
+    /// The file is not a valid proxy configuration.
     #[error("{}: {problem}", path.display())]
     Syntax {
         /// The file.
@@ -217,7 +218,7 @@ pub enum ConfigError {
         /// What is wrong, and where.
         problem: String,
     },
-    /// A setting has a value that cannot work.
+    /// A setting has an invalid value.
     #[error("{setting}: {problem}")]
     Invalid {
         /// The name of the setting.
@@ -227,13 +228,13 @@ pub enum ConfigError {
     },
 }
 
-/// Reads a file, and has `decode` convert its bytes.
+/// Reads a file and decodes it with `decode`.
 pub(crate) fn read<T>(path: &Path, decode: fn(&[u8]) -> io::Result<T>) -> Result<T, ConfigError> {
     let content = fs::read(path).and_then(|file| decode(&file));
     content.map_err(|source| ConfigError::Unreadable { path: path.into(), source })
 }
 
-/// Host and port of `HOST:PORT` or `[IPv6]:PORT`.
+/// Splits `HOST:PORT` or `[IPv6]:PORT` into host and port.
 pub(crate) fn host_and_port(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
@@ -241,7 +242,7 @@ pub(crate) fn host_and_port(address: &str) -> Option<(&str, u16)> {
 
 /// Reads the settings in a file.
 fn read_file<T: DeserializeOwned + Default>(path: &Path) -> Result<T, ConfigError> {
-    // The lines around a mistake are left out, because one of them may have the password.
+    // Omit the source snippet from errors, because it could contain the password.
     let syntax = |error: serde_saphyr::Error| ConfigError::Syntax {
         path: path.into(),
         problem: error.without_snippet().to_string(),
@@ -252,7 +253,7 @@ fn read_file<T: DeserializeOwned + Default>(path: &Path) -> Result<T, ConfigErro
     for key in ["tls", "tls/clientCaFile", "nodeTls", "nodeTls/caFile"] {
         if written.pointer(&format!("/{key}")).is_some_and(serde_json::Value::is_null) {
             let (path, key) = (path.display(), key.replace('/', "."));
-            tracing::warn!("{path}: {key} has no value, and counts as absent; give it one, or remove it");
+            tracing::warn!("{path}: {key} has no value and is ignored; set a value or remove it");
         }
     }
     Ok(settings.unwrap_or_default())
@@ -267,12 +268,12 @@ impl Config {
         read_file(path)
     }
 
-    /// Checks that the settings can work.
+    /// Validates the settings.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let must = |holds: bool, setting, problem: &str| {
             holds.then_some(()).ok_or_else(|| ConfigError::Invalid { setting, problem: problem.into() })
         };
-        must(!self.nodes.is_empty(), "nodes", "name at least one node, as in `kv-proxy 127.0.0.1:7000`")?;
+        must(!self.nodes.is_empty(), "nodes", "specify at least one node, as in `kv-proxy 127.0.0.1:7000`")?;
         for node in &self.nodes {
             let is_address = host_and_port(node).is_some_and(|(host, _)| kv_core::host::is_host(host));
             must(
@@ -281,18 +282,22 @@ impl Config {
                 "each node must be HOST:PORT, without redis:// and without a password",
             )?;
         }
-        must(!self.listen.is_empty(), "listen", "name at least one address")?;
-        must((1..=256).contains(&self.threads), "threads", "must be 1 to 256")?;
+        must(!self.listen.is_empty(), "listen", "specify at least one address")?;
+        must((1..=256).contains(&self.threads), "threads", "must be between 1 and 256")?;
         must(self.max_clients > 0, "maxClients", "must be 1 or more")?;
         must(self.max_memory >= 16 << 20, "maxMemory", "must be 16Mi or more")?;
         const USEFUL: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
-        must(USEFUL.contains(&self.reads.max_staleness), "reads.maxStaleness", "must be 100ms to 1h")?;
-        must(USEFUL.contains(&self.max_wait), "maxWait", "must be 100ms to 1h")?;
+        must(
+            USEFUL.contains(&self.reads.max_staleness),
+            "reads.maxStaleness",
+            "must be between 100ms and 1h",
+        )?;
+        must(USEFUL.contains(&self.max_wait), "maxWait", "must be between 100ms and 1h")?;
         let Login { user, password, password_file } = &self.login;
         must(
             password.is_none() || password_file.is_none(),
             "login",
-            "give password or passwordFile, not both",
+            "set either password or passwordFile, not both",
         )?;
         must(self.login.password()?.is_some() || user.is_none(), "login", "a user needs a password")?;
         if let Some(ClientTls { bundle_file, cert_file, key_file, client_ca_file }) = &self.tls {
@@ -301,14 +306,18 @@ impl Config {
                 Some(_) => others.iter().all(|file| file.is_none()) && self.node_tls.is_none(),
                 None => cert_file.is_some() && key_file.is_some(),
             };
-            must(is_whole, "tls", "give certFile and keyFile, or only bundleFile and no nodeTls")?;
+            must(is_whole, "tls", "set either certFile and keyFile, or only bundleFile without nodeTls")?;
         }
         let is_pair = |tls: &NodeTls| tls.cert_file.is_some() == tls.key_file.is_some();
-        must(self.node_tls.as_ref().is_none_or(is_pair), "nodeTls", "certFile and keyFile go together")
+        must(
+            self.node_tls.as_ref().is_none_or(is_pair),
+            "nodeTls",
+            "certFile and keyFile must be set together",
+        )
     }
 }
 
-/// A number or a text, as YAML has them.
+/// A YAML number or string.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a number with a unit")]
 enum Scalar {
@@ -328,7 +337,7 @@ fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let parsed = text.parse::<jiff::SignedDuration>().ok().and_then(|signed| Duration::try_from(signed).ok());
     let found = parsed.or((text == "0").then_some(Duration::ZERO)).filter(|found| found.as_secs() <= 86_400);
     found.ok_or_else(|| {
-        serde::de::Error::custom(format!("{text:?} is no duration such as 500ms or 10s, up to 24h"))
+        serde::de::Error::custom(format!("{text:?} is not a duration such as 500ms or 10s (maximum: 24h)"))
     })
 }
 
@@ -343,7 +352,7 @@ fn size<'de, D: Deserializer<'de>>(from: D) -> Result<usize, D::Error> {
         _ => None,
     };
     let bytes = factor.and_then(|factor| digits.parse::<usize>().ok()?.checked_mul(factor));
-    bytes.ok_or_else(|| serde::de::Error::custom(format!("{text:?} is no size such as 512Mi or 2Gi")))
+    bytes.ok_or_else(|| serde::de::Error::custom(format!("{text:?} is not a size such as 512Mi or 2Gi")))
 }
 
 #[cfg(test)]
@@ -376,15 +385,15 @@ mod tests {
     #[test]
     fn a_mistake_names_its_setting_and_shows_no_password() {
         for (text, named) in [
-            ("", "nodes: name at least one"),
+            ("", "nodes: specify at least one"),
             ("nodes: ['redis://:secret@a:1']", "HOST:PORT"),
             ("nodes: [a:1]\nlogin: {password: secret}\nthread: 2", "thread"),
             ("nodes: [a:1]\ntransactionsAcrossShards: Allow", "Split"),
-            ("nodes: [a:1]\nmaxWait: 10", "no duration"),
-            ("nodes: [a:1]\nmaxWait: -1s", "no duration"),
+            ("nodes: [a:1]\nmaxWait: 10", "not a duration"),
+            ("nodes: [a:1]\nmaxWait: -1s", "not a duration"),
             ("nodes: [a:1]\nreads: {maxStaleness: 1ms}", "reads.maxStaleness"),
-            ("nodes: [a:1]\nmaxMemory: 99999999999999999Gi", "no size"),
-            ("nodes: [a:1]\ntls: {certFile: a}", "tls: give certFile and keyFile"),
+            ("nodes: [a:1]\nmaxMemory: 99999999999999999Gi", "not a size"),
+            ("nodes: [a:1]\ntls: {certFile: a}", "tls: set either certFile and keyFile"),
             ("nodes: [a:1]\nlogin: {passwordFile: /no/such/file}", "/no/such/file"),
         ] {
             let error = load(text).unwrap_err();

@@ -1,33 +1,35 @@
-//! How old the data of a replica are, and what share of the reads it gets for that.
+//! Estimates each replica's staleness, and derives its share of reads from that.
 //!
-//! The proxy asks masters and replicas for their offsets. A replica that has reached an offset of its master has everything that the
-//! master had when it was asked. So the age needs no clock but the proxy's, and holds for relays and for idle masters.
+//! The proxy polls masters and replicas for their replication offsets. A replica that has reached a polled
+//! master offset has every write that the master had at the time of that poll. Staleness therefore depends
+//! only on the proxy's clock, and is also correct for chained replicas and idle masters.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Microseconds since the proxy has started. 0 stands for "never".
+/// Microseconds since the proxy started. 0 means never.
 pub type Micros = u64;
 
 /// The weight of a replica with fresh data.
 pub const FULL: u32 = 100;
 
-/// How long a replica that was left out must be fresh before it gets reads again.
+/// How long an excluded replica must stay fresh before it serves reads again.
 pub const RECOVERY: Micros = 3_000_000;
 
-/// How many offsets of a master are remembered.
+/// Maximum number of offsets kept per master.
 const MOST_OFFSETS: usize = 256;
 
 /// The offsets that a master has reported.
 #[derive(Debug, Default)]
 pub struct History {
     replid: String,
-    /// When the master was last asked with this answer, and the offset. Both ascend.
+    /// Each offset with the time of the latest poll that returned it, in ascending order.
     offsets: VecDeque<(Micros, u64)>,
 }
 
 impl History {
-    /// Adds the answer to a question that left at `asked`. Returns whether the master's history is still the same.
+    /// Records the result of a poll sent at `asked`. Returns whether the master's replication history is
+    /// unchanged.
     pub fn note(&mut self, asked: Micros, replid: &str, offset: u64) -> bool {
         let goes_on = self.replid == replid && self.offsets.back().is_none_or(|last| last.1 <= offset);
         if !goes_on {
@@ -36,7 +38,8 @@ impl History {
         self.offsets.pop_back_if(|last| last.1 == offset);
         self.offsets.push_back((asked, offset));
         if self.offsets.len() > MOST_OFFSETS {
-            // Every second one of the older half goes, so a replica that is far behind still has an age.
+            // Thin out the older half instead of dropping it, so that a replica that is far behind still has
+            // a known age.
             let mut index = 0;
             self.offsets.retain(|_| {
                 index += 1;
@@ -46,40 +49,40 @@ impl History {
         goes_on
     }
 
-    /// The time up to which a replica at this offset has all writes of the master; 0 if there is no such time.
+    /// The time up to which a replica at `offset` has all of the master's writes, or 0 if unknown.
     pub fn as_of(&self, replid: &str, offset: u64) -> Micros {
         let reached = self.offsets.iter().rev().find(|(_, reported)| *reported <= offset);
         reached.filter(|_| self.replid == replid).map_or(0, |(asked, _)| *asked)
     }
 }
 
-/// What the proxy knows of a replica.
+/// The observed state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
     Silent,
     Syncing,
-    /// The age of its data; `None` if the replica does not follow the master of its shard.
+    /// The replica's staleness, or `None` if it does not replicate from its shard's master.
     Age(Option<Micros>),
 }
 
-/// Why a replica has its weight.
+/// The reason for a replica's read weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reason {
-    /// The data are younger than half of `maxStaleness`.
+    /// Staleness is within half of `maxStaleness`.
     InSync,
-    /// The data are older than that, and the weight falls with their age.
+    /// Staleness exceeds half of `maxStaleness`, and the weight decreases as it grows.
     Lagging,
-    /// The data are older than `maxStaleness`.
+    /// Staleness exceeds `maxStaleness`.
     Stale,
-    /// The replica was left out, and has not been in sync for long enough.
+    /// The replica was excluded, and has not been in sync for long enough.
     Recovering,
-    /// The replica copies the data of its parent.
+    /// The replica is doing a full resync from its upstream.
     Syncing,
     #[default]
     Silent,
 }
 
-/// The weight of one replica over time.
+/// Tracks one replica's read weight over time.
 #[derive(Debug, Default)]
 pub struct Scale {
     has_served: bool,
@@ -88,7 +91,7 @@ pub struct Scale {
 }
 
 impl Scale {
-    /// The weight now, from 0 to [`FULL`].
+    /// The current weight, from 0 to [`FULL`].
     pub fn weigh(&mut self, now: Micros, seen: Seen, max_staleness: Micros) -> (u32, Reason) {
         let age = match seen {
             Seen::Age(Some(age)) if age < max_staleness => age,
@@ -115,8 +118,9 @@ impl Scale {
     }
 }
 
-/// When keys were last written through this proxy, by any client. So a pool of connections reads its own writes, too. Keys share
-/// places, which only sends some reads to the master without need.
+/// When each key was last written through this proxy by any client, so that read-your-writes also holds
+/// across a connection pool. Keys are hashed into buckets, and a collision only sends a read to the master
+/// unnecessarily.
 #[derive(Debug)]
 pub struct Written {
     by_key: Box<[AtomicU64]>,
@@ -125,7 +129,7 @@ pub struct Written {
 }
 
 impl Written {
-    /// A table with this many places; with none, nothing is recorded.
+    /// Creates a table with `places` buckets. With 0, nothing is recorded.
     pub fn new(places: usize) -> Self {
         Self { by_key: (0..places).map(|_| AtomicU64::new(0)).collect(), any: AtomicU64::new(0) }
     }
@@ -138,7 +142,7 @@ impl Written {
         self.by_key.get((key as usize).checked_rem(self.by_key.len())?)
     }
 
-    /// Records that a write to these keys, or without keys to any, has run before `now`.
+    /// Records that a write to `keys` completed before `now`. An empty list means any key.
     pub fn note(&self, keys: &[u64], now: Micros) {
         if keys.is_empty() && self.is_kept() {
             self.any.fetch_max(now, Relaxed);
@@ -148,7 +152,7 @@ impl Written {
         }
     }
 
-    /// A time after the last write to any of these keys.
+    /// An upper bound on the time of the last write to any of `keys`.
     pub fn last(&self, keys: &[u64]) -> Micros {
         let times = keys.iter().filter_map(|key| self.place(*key)).map(|place| place.load(Relaxed));
         times.fold(self.any.load(Relaxed), u64::max)

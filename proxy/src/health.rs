@@ -1,4 +1,4 @@
-//! What the proxy tells of itself: `/livez`, `/readyz` and `/metrics` over HTTP, and the text of `PROXY INFO`.
+//! Proxy health and statistics: `/livez`, `/readyz` and `/metrics` over HTTP, and `PROXY INFO`.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
@@ -30,9 +30,7 @@ pub async fn serve(listener: TcpListener, shared: Arc<Shared>, crew: Crew) {
 
 async fn answer(path: String, shared: Arc<Shared>, crew: Crew) -> health::Page {
     match (path.as_str(), timeout(STUCK, crew.stats()).await) {
-        ("/livez" | "/readyz" | "/metrics", Err(_)) => {
-            verdict(Some("a thread that serves clients is stuck".into()))
-        }
+        ("/livez" | "/readyz" | "/metrics", Err(_)) => verdict(Some("a worker thread is stuck".into())),
         ("/livez", _) => verdict(None),
         ("/readyz", _) => verdict(shared.not_ready()),
         ("/metrics", Ok(stats)) => {
@@ -46,17 +44,22 @@ async fn answer(path: String, shared: Arc<Shared>, crew: Crew) -> health::Page {
     }
 }
 
-/// The counts of the whole proxy: name in `PROXY INFO`, metric, help and value. The name of a counter ends with `_total`.
-fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'static str, u64); 11] {
+/// Proxy-wide statistics as (`PROXY INFO` name, metric name, help, value). Counter names end with `_total`.
+fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'static str, u64); 12] {
     let slots_down = lock(&shared.status).slots_down;
     [
-        ("ready", "ready", "Whether the proxy should get new clients.", shared.not_ready().is_none().into()),
-        ("slots_down", "slots_down", "Slots without a master that takes writes.", slots_down as u64),
+        (
+            "ready",
+            "ready",
+            "Whether the proxy is ready for new clients.",
+            shared.not_ready().is_none().into(),
+        ),
+        ("slots_down", "slots_down", "Slots without a master that accepts writes.", slots_down as u64),
         ("connected_clients", "connected_clients", "Clients.", shared.clients.load(Relaxed) as u64),
         (
             "waiting_clients",
             "waiting_clients",
-            "Clients whose request waits for a node.",
+            "Clients with a request that is waiting for a node.",
             stats.waiting_clients as u64,
         ),
         (
@@ -68,19 +71,25 @@ fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'sta
         (
             "client_memory",
             "client_memory_bytes",
-            "Requests and replies that the proxy holds.",
+            "Memory used by buffered requests and replies.",
             stats.memory as u64,
+        ),
+        (
+            "memory_budget",
+            "memory_budget_bytes",
+            "The limit for requests and replies: maxMemory, or less in a small container.",
+            shared.memory_budget.load(Relaxed) as u64,
         ),
         (
             "total_connections_received",
             "connections_total",
-            "Connections of clients.",
+            "Client connections received.",
             shared.connections.load(Relaxed),
         ),
         (
             "rejected_connections",
             "rejected_connections_total",
-            "Connections beyond maxClients.",
+            "Connections rejected because of maxClients.",
             shared.rejected_connections.load(Relaxed),
         ),
         (
@@ -89,11 +98,16 @@ fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'sta
             "Clients that were closed because they held too much memory.",
             stats.evicted_clients,
         ),
-        ("total_retries", "retries_total", "Requests that came back without running.", stats.retries),
+        (
+            "total_retries",
+            "retries_total",
+            "Requests returned for a retry without being executed.",
+            stats.retries,
+        ),
         (
             "maps_pushed",
             "maps_pushed_total",
-            "Maps that the operator has sent.",
+            "Cluster maps received from the operator.",
             shared.maps_pushed.load(Relaxed),
         ),
     ]
@@ -147,7 +161,7 @@ pub fn info(shared: &Shared, stats: &Stats) -> String {
     text
 }
 
-/// The metrics at one moment.
+/// A snapshot of the metrics.
 #[derive(Debug)]
 struct Page {
     shared: Arc<Shared>,
@@ -156,7 +170,7 @@ struct Page {
 
 type Label = (&'static str, String);
 
-/// The value of a metric for a node, if it has one, perhaps with a further label.
+/// Returns a node's value for a metric, if any, with an optional extra label.
 type OfNode<'a> = dyn Fn(&NodeStatus) -> Option<(Option<Label>, f64)> + 'a;
 
 /// Writes the series of one metric.
@@ -166,7 +180,7 @@ fn family(
     help: &str,
     series: impl IntoIterator<Item = (Vec<Label>, f64)>,
 ) -> fmt::Result {
-    // The library appends the suffix of counters.
+    // The library appends `_total` to counters itself.
     let counter = name.strip_suffix("_total");
     let (name, kind) = (
         format!("kv_proxy_{}", counter.unwrap_or(name)),
@@ -195,17 +209,17 @@ impl Collector for Page {
             .filter(|(_, count)| **count > 0)
             .filter_map(|(id, count)| Some((status.table.get(id)?, count)));
         let requests = named.map(|(command, count)| (vec![("command", command.name.clone())], *count as f64));
-        family(page, "requests_total", "Requests of clients.", requests)?;
+        family(page, "requests_total", "Client requests.", requests)?;
         let errors = Failure::NAMES
             .iter()
             .zip(stats.errors)
             .map(|(name, count)| (vec![("cause", (*name).into())], count as f64));
-        family(page, "errors_total", "Errors that clients got.", errors)?;
+        family(page, "errors_total", "Errors returned to clients.", errors)?;
 
         let upper = |place| if place < BOUNDS { bound(place) as f64 / 1e6 } else { f64::MAX };
         let buckets: Vec<_> =
             stats.latencies.iter().enumerate().map(|(place, count)| (upper(place), *count)).collect();
-        let help = "Time from a request to its reply, without blocking commands and without those that need no node.";
+        let help = "Request latency, excluding blocking commands and commands that the proxy answers itself.";
         page.encode_descriptor("kv_proxy_request_duration_seconds", help, None, MetricType::Histogram)?
             .encode_histogram::<NoLabelSet>(
             stats.latency_sum as f64 / 1e6,
@@ -222,18 +236,18 @@ impl Collector for Page {
             });
             family(page, name, help, series)
         };
-        by_node("node_up", "Whether the node answers.", &|it| {
+        by_node("node_up", "Whether the node is responding.", &|it| {
             Some((Some(("role", role(it).into())), f64::from(it.node.answers.load(Relaxed))))
         })?;
         by_node("node_requests_total", "Requests sent to the node.", &|it| {
             Some((None, it.node.requests.load(Relaxed) as f64))
         })?;
-        by_node("node_reads_total", "Reads of keys sent to the node.", &|it| {
+        by_node("node_reads_total", "Key reads sent to the node.", &|it| {
             Some((None, it.node.reads.load(Relaxed) as f64))
         })?;
         by_node(
             "replica_weight",
-            "The weight of the replica for reads, from 0 to 1, and its reason.",
+            "The replica's read weight, from 0 to 1, labelled with the reason.",
             &|it| {
                 Some((
                     Some(("reason", format!("{:?}", it.reason?))),
@@ -241,10 +255,8 @@ impl Collector for Page {
                 ))
             },
         )?;
-        by_node(
-            "replica_age_seconds",
-            "The most by which the replica's data are older than its master's.",
-            &|it| Some((None, age(shared, it)? as f64 / 1e6)),
-        )
+        by_node("replica_age_seconds", "Upper bound on how far the replica lags behind its master.", &|it| {
+            Some((None, age(shared, it)? as f64 / 1e6))
+        })
     }
 }

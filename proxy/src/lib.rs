@@ -1,9 +1,11 @@
-//! The proxy: one address in front of a cluster, for clients that know only a single server.
+//! The proxy, which presents a cluster as a single server to non-cluster-aware clients.
 //!
-//! `plan`, `pipeline`, `refusal`, `freshness` and `table` decide, and do no I/O. The threads of `worker` serve clients. The
-//! thread of `watch` finds out which node is what, and tells the workers.
+//! `plan`, `pipeline`, `refusal`, `freshness` and `table` contain decision logic and do no I/O. The `worker`
+//! threads serve clients. The `watch` thread discovers the cluster topology and publishes it to the workers.
 
+mod budget;
 pub mod config;
+mod cost;
 mod freshness;
 mod health;
 mod net;

@@ -1,4 +1,4 @@
-//! The program `kv-proxy`.
+//! The `kv-proxy` binary.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -7,30 +7,32 @@ use std::process::ExitCode;
 use clap::Parser;
 use kv_proxy::config::{Listen, ReadFrom, Settings};
 
-/// One address in front of a KvCluster, a Redis Cluster, or a master with replicas, for clients that know only a single server.
+/// Presents a KvCluster, a Redis Cluster, or a master with replicas as a single server to non-cluster-aware
+/// clients.
 ///
-/// Options replace what the file says. The page proxy.md of the manual lists all settings.
+/// Command-line options override the configuration file. See reference/proxy.md in the manual for all
+/// settings.
 #[derive(Debug, Parser)]
 #[command(version = kv_core::commit::version())]
 struct Options {
-    /// Addresses of some nodes, as HOST:PORT
+    /// Seed node addresses, as HOST:PORT
     nodes: Vec<String>,
-    /// A file with settings, in YAML or JSON
+    /// Configuration file, in YAML or JSON
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Address for clients [default: 127.0.0.1:6380]
+    /// Listen address for clients [default: 127.0.0.1:6380]
     #[arg(long, value_name = "IP:PORT")]
     listen: Vec<Listen>,
-    /// Address for /livez, /readyz and /metrics
+    /// Listen address for /livez, /readyz and /metrics
     #[arg(long, value_name = "IP:PORT")]
     health_listen: Vec<Listen>,
-    /// Which nodes answer reads [default: Master]
+    /// Which nodes serve reads [default: Master]
     #[arg(long, value_name = "NODES", ignore_case = true)]
     reads_from: Option<ReadFrom>,
-    /// Password with which the proxy itself asks the nodes for their roles
+    /// Password that the proxy uses for topology discovery
     #[arg(long, env = "KV_PASSWORD", hide_env_values = true)]
     password: Option<String>,
-    /// Threads that serve clients [default: 1]
+    /// Number of worker threads [default: 1]
     #[arg(long)]
     threads: Option<usize>,
 }

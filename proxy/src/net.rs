@@ -1,4 +1,4 @@
-//! A socket that never blocks, and behaves alike with and without TLS.
+//! A non-blocking socket with the same interface for plaintext and TLS.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
@@ -16,7 +16,7 @@ use crate::view::Node;
 /// The first byte of a TLS handshake. No request begins with it.
 const HANDSHAKE: u8 = 0x16;
 
-/// After this silence the system checks whether the other end still exists.
+/// Idle time before TCP keepalive probes start.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
 /// A connection to a client or to a node.
@@ -24,16 +24,16 @@ const KEEPALIVE: Duration = Duration::from_secs(60);
 pub struct Socket {
     pub tcp: TcpStream,
     layer: Layer,
-    /// Whether a read may find something. Events come only with new data, so the socket remembers them.
+    /// Whether a read may return data. Events are edge-triggered, so readiness must be remembered.
     is_readable: bool,
-    /// Whether the other end has closed. A short read then does not mean that nothing is left.
+    /// Whether the peer has closed its side. If so, reading must continue after a short read.
     has_hung_up: bool,
 }
 
 #[derive(Debug)]
 enum Layer {
     Plain,
-    /// The first byte of the client decides.
+    /// Plaintext or TLS, as determined by the client's first byte.
     Either(Arc<ServerConfig>),
     Tls(Box<Session>),
 }
@@ -48,7 +48,7 @@ pub enum Got {
 
 impl Socket {
     fn new(tcp: TcpStream, layer: Layer) -> Self {
-        // The connection works without these options, too.
+        // These options are best-effort.
         let _ = tcp.set_nodelay(true);
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 6);
         let _ = SockRef::from(&tcp).set_tcp_keepalive(&keepalive);
@@ -60,21 +60,21 @@ impl Socket {
         Self::new(tcp, tls.server.clone().map_or(Layer::Plain, Layer::Either))
     }
 
-    /// Begins to connect to a node.
+    /// Starts a non-blocking connect to a node.
     pub fn connect(node: &Node, tls: &Tls) -> io::Result<Self> {
         let session = tls.toward(&node.host)?.map(|(config, name)| ClientConnection::new(config, name));
         let layer = session.transpose().map_err(io::Error::other)?.map_or(Layer::Plain, Layer::of);
         Ok(Self::new(TcpStream::connect(node.address)?, layer))
     }
 
-    /// Takes note of an event of this socket.
+    /// Updates readiness from a poll event.
     #[inline]
     pub fn note(&mut self, event: &mio::event::Event) {
         self.has_hung_up |= event.is_read_closed() || event.is_error();
         self.is_readable |= event.is_readable() || self.has_hung_up;
     }
 
-    /// Has reads go on until the end of the connection, without a further event.
+    /// Keeps reading until EOF, without waiting for another event.
     pub fn expect_end(&mut self) {
         (self.is_readable, self.has_hung_up) = (true, true);
     }
@@ -92,12 +92,12 @@ impl Socket {
         matches!(self.layer, Layer::Plain)
     }
 
-    /// Whether a client of TLS has not finished its handshake.
+    /// Whether a TLS handshake is still in progress.
     pub fn is_handshaking(&self) -> bool {
         matches!(&self.layer, Layer::Tls(tls) if tls.is_handshaking())
     }
 
-    /// Whether encrypted bytes wait for the system.
+    /// Whether encrypted bytes are waiting to be written.
     pub fn has_unsent(&self) -> bool {
         matches!(&self.layer, Layer::Tls(tls) if tls.has_unsent())
     }
@@ -128,7 +128,8 @@ impl Socket {
             Err(error) => match error.kind() {
                 ErrorKind::Interrupted => return Ok(Got::Nothing),
                 ErrorKind::WouldBlock => Got::Nothing,
-                // Most clients close without a word of TLS. A request that was cut off stays incomplete, and never runs.
+                // Most clients close without a TLS close_notify. This is safe, because a truncated request
+                // never runs.
                 ErrorKind::UnexpectedEof => Got::End,
                 _ => return Err(error),
             },
@@ -137,7 +138,8 @@ impl Socket {
         Ok(got)
     }
 
-    /// Writes as much as the system takes, and returns how much that was. An event tells when it takes more.
+    /// Writes until the socket would block, and returns the number of bytes written. A writable event signals
+    /// when to continue.
     #[inline]
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &mut self.layer {
@@ -152,7 +154,7 @@ impl Socket {
         }
     }
 
-    /// Tells the other end that nothing more comes.
+    /// Shuts down the write side.
     pub fn finish(&mut self) {
         if let Layer::Tls(tls) = &mut self.layer {
             tls.close(&mut self.tcp);
@@ -160,7 +162,7 @@ impl Socket {
         let _ = self.tcp.shutdown(Shutdown::Write);
     }
 
-    /// Has the system drop what it has not sent yet when the socket is closed.
+    /// Makes the kernel discard unsent data when the socket is closed.
     pub fn abandon(&self) {
         let _ = SockRef::from(&self.tcp).set_linger(Some(Duration::ZERO));
     }

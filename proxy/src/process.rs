@@ -1,4 +1,4 @@
-//! The start and the end of the process, and new connections.
+//! Process startup and shutdown, and accepting connections.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -19,19 +19,19 @@ use crate::view::{Kind, View};
 use crate::worker::{self, Crew, Ending};
 use crate::{health, watch};
 
-/// How many connections the system holds until the proxy takes them.
+/// The listen backlog.
 const BACKLOG: u32 = 8192;
 
-/// Why the proxy does not start.
+/// Why the proxy failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The settings cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A certificate or a key cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// An address is in use, or not one of this machine.
+    /// An address is in use, or is not available on this host.
     #[error("cannot listen on {address} ({setting}): {source}")]
     Listen {
         /// The name of the setting.
@@ -41,30 +41,32 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
-    /// The system provides no thread or event queue.
+    /// A thread or event queue could not be created.
     #[error("cannot start: {0}")]
     System(#[from] io::Error),
 }
 
-/// Runs a proxy until SIGTERM or SIGINT has ended it.
+/// Runs the proxy until it is stopped by SIGTERM or SIGINT.
 ///
 /// # Errors
-/// If it cannot start.
+/// If the proxy cannot start.
 pub fn run(config: Config) -> Result<(), StartError> {
     run_with(config.into())
 }
 
-/// Like [`run`], with all settings.
+/// Like [`run`], but takes the complete settings.
 ///
 /// # Errors
-/// If it cannot start.
+/// If the proxy cannot start.
 pub fn run_with(mut settings: Settings) -> Result<(), StartError> {
+    crate::budget::configure_allocator();
     let config = &mut settings.config;
     config.validate()?;
     let tls = Tls::load(config)?;
     tracing::info!("kv-proxy is starting, version {}", kv_core::commit::version());
     config.max_clients = fit_clients(config.max_clients);
-    // A worker that has ended would leave its clients hanging. A new process serves them again.
+    // Abort on panic. A dead worker would leave its clients hanging, whereas a restarted process can serve
+    // them.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
@@ -76,7 +78,8 @@ pub fn run_with(mut settings: Settings) -> Result<(), StartError> {
     outcome
 }
 
-/// Takes all the files that the process may have. Returns how many clients they allow, if a quarter is left for links.
+/// Raises the open file limit to its maximum. Returns how many clients that allows, reserving a quarter for
+/// node connections.
 fn fit_clients(wanted: usize) -> usize {
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
@@ -111,13 +114,13 @@ fn listen(setting: &'static str, addresses: &[Listen]) -> Result<Vec<TcpListener
 async fn serve(shared: Arc<Shared>) -> Result<(), StartError> {
     let config = &shared.config;
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
-    // A closed terminal does not end a server.
+    // Ignore SIGHUP, so that closing the terminal does not stop the proxy.
     let _hangups = signal(SignalKind::hangup())?;
     let (listeners, health) =
         (listen("listen", &config.listen)?, listen("healthListen", &config.health_listen)?);
     let view = Arc::new(View::new(Vec::new(), Kind::default(), Arc::new(Table::minimal())));
     let crew = worker::start(&shared, &view, |error| {
-        tracing::error!("A thread cannot wait for its sockets: {error}");
+        tracing::error!("A worker thread cannot poll its sockets: {error}");
         std::process::exit(1);
     })?;
     tokio::spawn(watch::watch(Arc::clone(&shared), crew.clone(), view));
@@ -136,7 +139,7 @@ async fn serve(shared: Arc<Shared>) -> Result<(), StartError> {
     signalled(&mut signals).await;
     shared.is_ending.store(true, Relaxed);
     tracing::info!(
-        "Asked to end; serving for {:?}, then closing each client between two requests",
+        "Shutdown requested; serving for another {:?}, then closing each client between requests",
         config.linger
     );
     let orderly = async {
@@ -147,7 +150,7 @@ async fn serve(shared: Arc<Shared>) -> Result<(), StartError> {
     };
     tokio::select! {
         () = orderly => {}
-        () = signalled(&mut signals) => tracing::warn!("Asked to end again; ending at once"),
+        () = signalled(&mut signals) => tracing::warn!("Received a second shutdown signal; exiting immediately"),
     }
     Ok(())
 }
@@ -169,7 +172,7 @@ async fn drain(shared: &Shared, crew: &Crew) {
     }
     match shared.clients.load(Relaxed) {
         0 => tracing::info!("All clients are closed"),
-        count => tracing::warn!("{count} clients still had open requests after drainTimeout"),
+        count => tracing::warn!("{count} clients still had requests in flight after drainTimeout"),
     }
 }
 
@@ -192,13 +195,13 @@ async fn accept(
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_failing, true) {
-                    tracing::warn!("Cannot take a connection: {error}; going on to try");
+                    tracing::warn!("Cannot accept a connection: {error}; retrying");
                 }
                 sleep(Duration::from_millis(20)).await;
             }
         }
     }
-    // The system has already told these clients that they are connected.
+    // Drain the backlog, because the kernel has already completed these clients' handshakes.
     for _ in 0..BACKLOG {
         let Ok(Ok((stream, _))) = timeout(Duration::ZERO, listener.accept()).await else { break };
         hand_over(stream, &shared, &crew);
@@ -227,11 +230,14 @@ async fn renew_certificates(shared: Arc<Shared>) {
                 last_error = None;
                 if let Some(renewed) = renewed {
                     *lock(&shared.tls) = renewed;
-                    tracing::info!("The files of TLS have changed, and are in use");
+                    tracing::info!("Reloaded the changed TLS files");
                 }
             }
             Err(error) if last_error.as_ref() == Some(&error) => {}
-            Err(error) => tracing::warn!("The present certificates stay: {}", last_error.insert(error)),
+            Err(error) => tracing::warn!(
+                "Cannot reload the TLS files; keeping the current certificates: {}",
+                last_error.insert(error)
+            ),
         }
     }
 }

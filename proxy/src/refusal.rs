@@ -1,18 +1,20 @@
-//! Tells the errors by which a node refuses to run a request here or now from those that the request itself has caused.
+//! Distinguishes redirects and temporary rejections ("refusals") from errors caused by the request itself.
 //!
-//! A refused request has changed nothing, so the proxy may send it again. Only the servers' own sentences count, and not their
-//! first word alone. A script can return those, too: `worker/script_errors.rs` finds out whose word an error is.
+//! A refused request changed nothing, so the proxy may retry it. Refusals are matched on the servers' actual
+//! messages, not just the error code. A script can return the same text, so `worker/script_errors.rs`
+//! determines where an error came from.
 
 use crate::config::host_and_port;
 
-/// Why a node has not run a request.
+/// Why a node did not run a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal<'a> {
-    /// Another node serves the slot. An empty host stands for the host of the node that says so.
+    /// Another node serves the slot. An empty host means the host of the replying node.
     Moved { host: &'a str, port: u16 },
     /// The key is at another node, which serves it after `ASKING`.
     Ask { host: &'a str, port: u16 },
-    /// The node has only a part of the keys, is loading, is no master any more, or cannot confirm writes at the moment.
+    /// The node has only some of the keys, is loading, is no longer the master, or cannot currently confirm
+    /// writes.
     NotNow,
 }
 
@@ -34,11 +36,12 @@ const NOT_NOW: [&str; 14] = [
 ];
 
 impl<'a> Refusal<'a> {
-    /// The refusal in the text of an error, if there is one.
+    /// Parses an error message as a refusal.
     pub fn of(error: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(error).ok()?;
         let text = text.strip_prefix("EXECABORT Transaction discarded because of: ").unwrap_or(text);
-        // Servers add the name of the script to the error of a command within it. Only a replica's script cannot have written before.
+        // Servers append the script name to errors raised inside a script. Such a script may already have
+        // written, unless it ran on a replica.
         if text.contains(" script: ") && !text.starts_with("READONLY ") {
             return None;
         }
@@ -97,7 +100,7 @@ mod tests {
             "CLUSTERDOWN The cluster is down script: ab, on @user_script:3.",
             "UNCERTAIN no replica has answered",
             "UNBLOCKED client unblocked via CLIENT UNBLOCK",
-            "READONLY This cluster follows a:1, and takes writes once spec.source is removed",
+            "READONLY This cluster follows a:1, and will accept writes once spec.source is removed",
         ] {
             assert_eq!(Refusal::of(text.as_bytes()), None, "{text}");
         }

@@ -1,7 +1,8 @@
-//! The texts of the scripts that clients have sent.
+//! A cache of the scripts that clients have sent.
 //!
-//! A client that has sent a script once expects `EVALSHA` to work for as long as its connection lasts. Behind the proxy another shard
-//! or a new master may lack the script. So each connection to a node loads a script before it first asks for it.
+//! A client that has sent a script expects `EVALSHA` to work for the life of its connection. Behind the
+//! proxy, another shard or a new master may not have the script, so each node connection loads a script
+//! before first using it.
 
 use std::sync::Arc;
 
@@ -10,23 +11,23 @@ use sha1::{Digest, Sha1};
 
 use crate::plan::Calls;
 
-/// The name of a script: its SHA-1 in lower-case hex digits.
+/// A script's SHA-1, in lower-case hex.
 pub type Sha = [u8; 40];
 
-/// The most scripts that are kept. Clients of the others get `NOSCRIPT`, and send the text again.
+/// Maximum number of cached scripts. For uncached scripts, clients get `NOSCRIPT` and resend the source.
 pub const MOST_SCRIPTS: usize = 4096;
 
-/// The most bytes of all texts.
+/// Maximum total size of cached scripts.
 const MOST_BYTES: usize = 32 << 20;
 
-/// The name in a request.
+/// Normalizes the SHA argument of a request.
 pub fn sha(word: &[u8]) -> Option<Sha> {
     let mut sha: Sha = word.try_into().ok()?;
     sha.make_ascii_lowercase();
     Some(sha)
 }
 
-/// The name of a text.
+/// Computes a script's SHA.
 pub fn sha_of(text: &[u8]) -> Sha {
     let mut sha = [0; 40];
     let nibbles = Sha1::digest(text).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
@@ -39,23 +40,24 @@ pub fn sha_of(text: &[u8]) -> Sha {
 #[derive(Debug)]
 struct Script {
     text: Arc<[u8]>,
-    /// Whether a client has asked for it by name.
+    /// Whether a client has called the script by its SHA.
     is_used: bool,
-    /// What the text shows, once that was needed.
+    /// The commands that the script calls, computed on first use.
     calls: Option<Calls>,
 }
 
-/// Scripts by their names.
+/// Scripts, keyed by SHA.
 #[derive(Debug, Default)]
 pub struct Scripts {
     texts: HashMap<Sha, Script>,
     bytes: usize,
-    /// How many texts nobody has asked for.
+    /// Number of scripts that were never called by SHA.
     unused: usize,
 }
 
 impl Scripts {
-    /// Keeps a text. Where there is no room, the texts that nobody has asked for go: some applications make a script for each request.
+    /// Caches a script. When the cache is full, evicts the scripts that were never called by SHA, because
+    /// some applications generate a script per request.
     pub fn keep(&mut self, sha: Sha, text: &[u8]) {
         let is_full = |all: &Self| all.texts.len() >= MOST_SCRIPTS || all.bytes + text.len() > MOST_BYTES;
         if self.texts.contains_key(&sha) {
@@ -76,7 +78,7 @@ impl Scripts {
         self.texts.contains_key(sha)
     }
 
-    /// Whether another text of a usual size would be kept.
+    /// Whether there is space for another script of typical size.
     pub fn has_room(&self) -> bool {
         self.texts.len() < MOST_SCRIPTS && self.bytes < MOST_BYTES / 2
     }

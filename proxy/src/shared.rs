@@ -1,4 +1,4 @@
-//! The state that all threads of a proxy use.
+//! State shared by all proxy threads.
 
 use std::hash::BuildHasher;
 use std::net::SocketAddr;
@@ -20,30 +20,30 @@ use crate::table::Table;
 use crate::tls::Tls;
 use crate::view::Node;
 
-/// How many places the record of writes has: 2 MB.
+/// Number of buckets in the write-tracking table (2 MB).
 const WRITTEN_PLACES: usize = 1 << 18;
 
-/// A duration as the proxy counts time.
+/// Converts a duration to microseconds.
 pub fn micros(duration: Duration) -> Micros {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The content of a mutex. No holder leaves it half changed.
+/// Locks a mutex, ignoring poisoning. No holder leaves the data inconsistent.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The zones that the operator tells with a map.
+/// Zone information that the operator sends with a cluster map.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Zones {
     /// The zone of this proxy.
     pub zone: Option<String>,
-    /// The zone of each node by its name.
+    /// Each node's zone, keyed by node name.
     pub zones: std::collections::BTreeMap<String, String>,
 }
 
-/// All nodes of a cluster, also those without slots. They are asked for only when `ASK` names an unknown one.
+/// All cluster nodes, including those without slots. Fetched only when `ASK` redirects to an unknown node.
 #[derive(Debug, Default)]
 pub struct Members {
     /// Each address with its host name.
@@ -51,24 +51,24 @@ pub struct Members {
     pub are_wanted: bool,
 }
 
-/// What the watcher knows, for people.
+/// The watcher's state, for status reporting.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
     /// Why the proxy is not ready; `None` if it is.
     pub not_ready: Option<String>,
-    /// How many slots have no master, or one that is silent or isolated.
+    /// Number of slots whose master is missing, unresponsive or isolated.
     pub slots_down: usize,
     pub nodes: Vec<NodeStatus>,
-    /// Gives the names of counted commands.
+    /// Maps command IDs to names for metrics.
     pub table: Arc<Table>,
 }
 
-/// A node of the present view.
+/// A node in the current view.
 #[derive(Clone, Debug)]
 pub struct NodeStatus {
     pub node: Arc<Node>,
     pub shard: usize,
-    /// For a replica, why it has its weight. `None` for a master.
+    /// The reason for a replica's read weight. `None` for a master.
     pub reason: Option<Reason>,
 }
 
@@ -78,35 +78,37 @@ pub struct NodeStatus {
 pub struct Pushed {
     #[serde(flatten)]
     pub map: ClusterMap,
-    /// `None` if the operator does not tell them.
+    /// `None` if the operator does not send key groups.
     pub key_groups: Option<KeyGroups>,
 }
 
-/// The state that all threads use.
+/// State shared by all threads.
 #[derive(Debug)]
 pub struct Shared {
     pub config: Config,
-    /// Whether each shard runs its part of a transaction with keys of several slots.
+    /// Whether cross-slot transactions are split across shards.
     pub splits_transactions: bool,
     pub written: Written,
-    /// When keys were last read at a master that evicts unused keys.
+    /// When each key was last read from a master that uses LRU or LFU eviction.
     pub read_at_master: Written,
     pub scripts: Mutex<Scripts>,
     pub tls: Mutex<Tls>,
     pub status: Mutex<Status>,
-    /// The map that the operator has sent, until the watcher takes it.
+    /// The latest map pushed by the operator, until the watcher consumes it.
     pub pushed: Mutex<Option<(Pushed, Zones)>>,
-    /// The node that knows better, by a redirection. The watcher asks it for the map first.
+    /// A node that a redirect showed to have newer topology. The watcher queries it first.
     pub hint: Mutex<Option<SocketAddr>>,
     pub members: Mutex<Members>,
-    /// Tells the watcher that a map was pushed, or that requests wait for a better one.
+    /// Wakes the watcher when a map is pushed, or when requests are waiting for a newer one.
     pub alarm: Notify,
     pub is_ending: AtomicBool,
+    /// Maximum bytes of requests and replies buffered across all workers.
+    pub memory_budget: AtomicUsize,
     pub clients: AtomicUsize,
     pub connections: AtomicU64,
     pub rejected_connections: AtomicU64,
     pub maps_pushed: AtomicU64,
-    /// Each node that a view, a link or a request has.
+    /// Every node referenced by a view, a connection or a request.
     nodes: Mutex<HashMap<SocketAddr, Weak<Node>>>,
     started: Instant,
     hasher: RandomState,
@@ -118,6 +120,7 @@ impl Shared {
         let needs_writes = config.reads.from != ReadFrom::Master && config.reads.own_writes;
         let read_places = if config.reads.from == ReadFrom::Master { 0 } else { WRITTEN_PLACES };
         Self {
+            memory_budget: AtomicUsize::new(crate::budget::current(config.max_memory)),
             config,
             splits_transactions: transactions_across_shards == TransactionsAcrossShards::Split,
             read_at_master: Written::new(read_places),
@@ -143,12 +146,13 @@ impl Shared {
         }
     }
 
-    /// The present time, which is never 0.
+    /// The current time, which is never 0.
     pub fn now(&self) -> Micros {
         micros(self.started.elapsed()) + 1
     }
 
-    /// The node at an address. A new one counts as answering until the watcher finds otherwise.
+    /// Gets or creates the node at `address`. A new node is assumed to be up until the watcher finds
+    /// otherwise.
     pub fn node(&self, address: SocketAddr, host: &str) -> Arc<Node> {
         let mut nodes = lock(&self.nodes);
         nodes.get(&address).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -158,24 +162,24 @@ impl Shared {
         })
     }
 
-    /// All nodes that are in use, also those that have no slots.
+    /// All nodes in use, including those without slots.
     pub fn nodes(&self) -> Vec<Arc<Node>> {
         let mut nodes = lock(&self.nodes);
         nodes.retain(|_, node| node.strong_count() > 0);
         nodes.values().filter_map(Weak::upgrade).collect()
     }
 
-    /// The hash of a key, the same in all threads.
+    /// Hashes a key consistently across threads.
     #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
         self.hasher.hash_one(key)
     }
 
-    /// Why the proxy should get no new clients; `None` if it is ready.
+    /// Why the proxy is not ready for new clients, or `None` if it is ready.
     pub fn not_ready(&self) -> Option<String> {
         let is_ending = self.is_ending.load(std::sync::atomic::Ordering::Relaxed);
         is_ending
-            .then(|| "the proxy was asked to end".into())
+            .then(|| "the proxy is shutting down".into())
             .or_else(|| lock(&self.status).not_ready.clone())
     }
 }

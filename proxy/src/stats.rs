@@ -1,4 +1,4 @@
-//! What a worker counts. Each worker has counts of its own, which are added when somebody asks.
+//! Per-worker statistics, aggregated on demand.
 
 use std::collections::VecDeque;
 
@@ -6,29 +6,29 @@ use foldhash::HashMap;
 
 use crate::freshness::Micros;
 
-/// How many bounds the histogram of latencies has. The first is 64 µs, and each further one is twice the last.
+/// Number of latency histogram bounds. They start at 64 µs and double each time.
 pub const BOUNDS: usize = 19;
 
 /// How many slow requests are kept.
 const MOST_SLOW: usize = 128;
 
-/// How many keys are counted at a time.
+/// Maximum number of hot key candidates tracked.
 const MOST_KEYS: usize = 128;
 
-/// One in this many requests counts for the hot keys.
+/// One in this many requests is sampled for hot key detection.
 pub const SAMPLED: u32 = 64;
 
-/// The longest key that is shown.
+/// Reported keys are truncated to this length.
 const LONGEST_KEY: usize = 128;
 
 /// Why a client got an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// A node has answered with the error.
+    /// A node returned the error.
     Node,
-    /// The proxy does not take the request.
+    /// The proxy rejected the request.
     Refused,
-    /// No node could run the request within `maxWait`, or in its order.
+    /// No node could run the request within `maxWait`, or in the required order.
     Unavailable,
     /// The outcome of a write is unknown.
     Uncertain,
@@ -38,7 +38,7 @@ impl Failure {
     pub const NAMES: [&str; 4] = ["node", "refused", "unavailable", "uncertain"];
 }
 
-/// A request that took long.
+/// A slow log entry.
 #[derive(Clone, Debug)]
 pub struct Slow {
     pub ended: Micros,
@@ -49,32 +49,32 @@ pub struct Slow {
     pub client: u64,
 }
 
-/// The counts of one worker, or of all.
+/// Statistics for one worker, or the total for all.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
-    /// Requests by the id of their command.
+    /// Request counts, indexed by command ID.
     pub requests: Vec<u64>,
     /// Errors in the order of [`Failure::NAMES`].
     pub errors: [u64; 4],
-    /// Requests that were sent again.
+    /// Number of retried requests.
     pub retries: u64,
-    /// Requests by the first bound that their latency is below. The last place counts the rest.
+    /// Latency histogram buckets. The last bucket is for overflow.
     pub latencies: [u64; BOUNDS + 1],
     pub latency_sum: Micros,
     pub slow: VecDeque<Slow>,
-    /// The estimated requests for the most used keys.
+    /// Estimated request counts for the hottest keys.
     pub keys: HashMap<Vec<u8>, u64>,
     /// Clients that were closed because they held too much memory.
     pub evicted_clients: u64,
-    /// The bytes that clients hold at present.
+    /// Current client memory usage, in bytes.
     pub memory: usize,
-    /// The connections to nodes at present.
+    /// Current number of node connections.
     pub links: usize,
-    /// The clients that wait for a node at present.
+    /// Current number of clients waiting for a node.
     pub waiting_clients: usize,
 }
 
-/// The upper bound of a place in [`Stats::latencies`].
+/// The upper bound of a bucket in [`Stats::latencies`].
 pub fn bound(place: usize) -> Micros {
     64 << place
 }
@@ -112,7 +112,8 @@ impl Stats {
         self.slow.push_front(slow);
     }
 
-    /// Counts a sampled request. If the table is full, every key loses a sample, so a key that stays is a frequent one (Misra and Gries).
+    /// Counts a sampled request using the Misra-Gries algorithm: when the table is full, every count is
+    /// decremented, so only frequent keys remain.
     pub fn count_key(&mut self, key: &[u8]) {
         let (key, weight) = (shortened(key), u64::from(SAMPLED));
         if let Some(count) = self.keys.get_mut(key) {
@@ -124,7 +125,7 @@ impl Stats {
         }
     }
 
-    /// Lowers the count of each key, and forgets the keys without one.
+    /// Applies `reduce` to every key's count, and drops the keys that reach zero.
     pub fn reduce_keys(&mut self, reduce: impl Fn(u64) -> u64) {
         self.keys.retain(|_, count| {
             *count = reduce(*count);
@@ -132,7 +133,7 @@ impl Stats {
         });
     }
 
-    /// The counts of all workers together.
+    /// Sums the statistics of all workers.
     pub fn total(all: Vec<Self>) -> Self {
         let mut total = Self::default();
         let add = |sums: &mut [u64], counts: &[u64]| {

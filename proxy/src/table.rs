@@ -1,5 +1,5 @@
-//! What the proxy knows of commands. Arity, flags and the places of keys come from the nodes' reply to `COMMAND`. So the proxy serves
-//! whatever its nodes have, modules included. [`Handling`] adds what a proxy must do differently.
+//! The proxy's command table. Arity, flags and key positions come from the nodes' `COMMAND` reply, so the
+//! proxy supports whatever its nodes do, including modules. [`Handling`] adds proxy-specific behaviour.
 
 use foldhash::HashMap;
 use kv_data::command::Args;
@@ -8,19 +8,20 @@ use smallvec::SmallVec;
 use crate::plan::{Handling, handling};
 use crate::wire::{self, Value};
 
-/// The longest name of a command that is looked for.
+/// Maximum length of a command name.
 const LONGEST_NAME: usize = 64;
 
-/// Redis 6 does not tell which commands block.
+/// Blocking commands, listed here because Redis 6 does not flag them.
 const BLOCKING: [&str; 8] =
     ["blpop", "brpop", "brpoplpush", "blmove", "bzpopmin", "bzpopmax", "xread", "xreadgroup"];
 
-/// Nodes refuse an unknown subcommand of these at once, also in a transaction.
+/// Commands whose unknown subcommands a node rejects immediately, even inside a transaction.
 const CHECKED_CONTAINERS: [&str; 2] = ["xgroup", "xinfo"];
 
 const RUNNING_SCRIPTS: [&str; 6] = ["eval", "evalsha", "eval_ro", "evalsha_ro", "fcall", "fcall_ro"];
 
-/// Redis 6 does not list subcommands. These go to several nodes, or would change a link that clients share.
+/// Subcommands that go to several nodes or would alter a shared connection. They are listed here because
+/// Redis 6 does not report subcommands.
 const SPREAD_SUBCOMMANDS: [(&str, i64); 21] = [
     ("script|debug", 3),
     ("script|load", 3),
@@ -51,28 +52,31 @@ pub type KeyPlaces = SmallVec<[usize; 4]>;
 /// A command, or a subcommand.
 #[derive(Clone, Debug)]
 pub struct Command {
-    /// The place in the table. It stays when the table is read again.
+    /// The index in the table, which is stable across reloads.
     pub id: u16,
     /// The name in lower case; `config|get` for a subcommand.
     pub name: String,
     pub handling: Handling,
-    /// Whether the command changes nothing, so that it can run twice.
+    /// Whether the command has no side effects, and is therefore safe to retry.
     pub reads_only: bool,
-    /// Whether the command may make its connection wait.
+    /// Whether the command takes constant or logarithmic time for each argument.
+    pub is_fast: bool,
+    /// Whether the command may block its connection.
     pub blocks: bool,
-    /// Whether the command may use keys whose places the node does not tell, as `SORT` with `STORE` does.
+    /// Whether the command may use keys whose positions the node does not report, such as `SORT` with
+    /// `STORE`.
     pub hides_keys: bool,
     /// Whether the command runs a script or a function.
     pub runs_script: bool,
-    /// Whether the command needs more than its route: it concerns scripts, blocks, is checked further, or has a reply that
-    /// depends on the client.
+    /// Whether the command needs more than routing: it involves scripts, blocks, needs extra validation, or
+    /// has a client-specific reply.
     pub is_special: bool,
     arity: i64,
     keys: Vec<KeySpec>,
     is_container: bool,
 }
 
-/// Where some keys of a command are.
+/// Locates a group of keys in a command's arguments.
 #[derive(Clone, Debug)]
 struct KeySpec {
     begin: Begin,
@@ -82,7 +86,8 @@ struct KeySpec {
 #[derive(Clone, Debug)]
 enum Begin {
     Index(usize),
-    /// Behind a word, which is looked for from an index on. A negative index counts from the end, and the search goes backward.
+    /// After a keyword, which is searched for from the given index. A negative index counts from the end, and
+    /// searches backward.
     Keyword(String, i64),
 }
 
@@ -90,7 +95,7 @@ enum Begin {
 enum Find {
     /// Up to `last`, which counts from the end if it is negative. With a `limit` of 2, only half of these arguments are keys.
     Range { last: i64, step: usize, limit: usize },
-    /// As many as the argument at `count` says, from `first` on.
+    /// The argument at `count` gives the number of keys, which start at `first`.
     Counted { count: usize, first: usize, step: usize },
 }
 
@@ -99,7 +104,7 @@ enum Find {
 pub struct Table {
     commands: Vec<Command>,
     by_name: HashMap<Box<[u8]>, u16>,
-    /// Whether a node has told its commands.
+    /// Whether the table has been loaded from a node.
     pub is_complete: bool,
 }
 
@@ -113,7 +118,7 @@ impl Table {
         table
     }
 
-    /// This table with the commands of a reply to `COMMAND`.
+    /// Returns this table updated from a `COMMAND` reply.
     pub fn learn(&self, reply: &Value<'_>) -> Self {
         let mut table = Self { is_complete: true, ..self.clone() };
         for row in reply.items() {
@@ -134,7 +139,7 @@ impl Table {
 
     fn add(&mut self, row: &Value<'_>) {
         let name = row.at(0).text().to_ascii_lowercase();
-        // Redis 6 lists the words of HTTP at which it closes the connection.
+        // Redis 6 lists the HTTP keywords that make it close the connection as commands.
         if name == "post" || name == "host:" {
             return;
         }
@@ -150,6 +155,7 @@ impl Table {
             id,
             handling,
             reads_only: !may_write && (has("readonly") || (keys.is_empty() && !has("module"))),
+            is_fast: has("fast"),
             blocks,
             runs_script,
             is_special: blocks
@@ -173,7 +179,7 @@ impl Table {
         self.commands.get(usize::from(id))
     }
 
-    /// The command of a request: its subcommand if the table has that.
+    /// Looks up a request's command, or its subcommand if the table has one.
     #[inline]
     pub fn find(&self, args: Args<'_>) -> Option<&Command> {
         let command = self.named(&[args.at(0)]).filter(|_| !args.at(0).contains(&b'|'))?;
@@ -225,14 +231,14 @@ fn key_specs(row: &Value<'_>, are_movable: bool) -> Vec<KeySpec> {
 }
 
 impl Command {
-    /// Whether the command takes this many words, its name included.
+    /// Whether `count` arguments, including the name, satisfy the command's arity.
     #[inline]
     pub fn takes(&self, count: usize) -> bool {
         let count = i64::try_from(count).unwrap_or(i64::MAX);
         count == self.arity || (self.arity < 0 && count + self.arity >= 0)
     }
 
-    /// The error for a request whose subcommand is not in the table, if a node would not even queue it.
+    /// The error for an unknown subcommand, if a node would reject it without queuing it.
     pub fn unknown_subcommand(&self, args: Args<'_>) -> Option<String> {
         let is_unknown = self.is_container && CHECKED_CONTAINERS.contains(&self.name.as_str());
         is_unknown.then(|| kv_data::command::help::unknown(args).to_string())
@@ -243,12 +249,13 @@ impl Command {
         format!("ERR wrong number of arguments for '{}' command", self.name)
     }
 
-    /// Whether what [`Command::keys`] finds are keys. Channels and cursors have a slot, too, but belong to no key group.
+    /// Whether [`Command::keys`] returns real keys. Channels and cursors also have a slot, but key groups do
+    /// not apply to them.
     pub fn has_keys(&self) -> bool {
         self.handling != Handling::Publish && self.name != "clusterscan"
     }
 
-    /// The indices of the keys. A malformed request may have none; its node reports the mistake.
+    /// The indices of the keys. May be empty for a malformed request, which the node then rejects.
     #[inline]
     pub fn keys(&self, args: Args<'_>) -> KeyPlaces {
         let mut places = KeyPlaces::new();
@@ -260,14 +267,15 @@ impl Command {
             }
             specs => places.extend(specs.iter().filter_map(|spec| spec.places(args)).flatten()),
         }
-        // MIGRATE has an empty key where others follow.
+        // MIGRATE with KEYS has an empty placeholder in the key position.
         if places.len() > 1 && self.name == "migrate" {
             places.retain(|place| !args.at(*place).is_empty());
         }
         places
     }
 
-    /// Whether one of its keys decides where it runs. Libraries declare an empty prefix as a key of their scripts, which KV nodes skip.
+    /// Whether `key` affects routing. Some libraries pass an empty prefix as a script key, which KV nodes
+    /// ignore.
     #[inline]
     pub(crate) fn is_routed_by(&self, key: &[u8], is_kv: bool) -> bool {
         !(key.is_empty() && self.runs_script && is_kv)
@@ -301,7 +309,7 @@ impl KeySpec {
     }
 }
 
-/// The error for a command that the nodes do not have, in the words of Redis.
+/// The unknown-command error, worded as in Redis.
 pub fn unknown_command(args: Args<'_>) -> String {
     let mut text = format!("ERR unknown command '{}', with args beginning with: ", wire::shown(args.at(0)));
     let start = text.len();

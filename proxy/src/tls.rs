@@ -1,4 +1,4 @@
-//! The certificates of the proxy toward clients and toward nodes. Their files are read again every second.
+//! The proxy's certificates for client and node connections. The files are reread every second.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,27 +17,28 @@ use crate::config::{self, Config, ConfigError, NodeTls};
 pub enum TlsError {
     #[error(transparent)]
     File(#[from] ConfigError),
-    #[error("tls.bundleFile is not a file that the operator writes: {0}")]
+    #[error("tls.bundleFile is not a valid operator-generated bundle: {0}")]
     Bundle(#[from] serde_json::Error),
     #[error("{0}: {1}")]
     Unusable(&'static str, Unusable),
 }
 
-/// How connections are encrypted at present.
+/// The current TLS configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Tls {
-    /// Toward clients; `None` if all of them speak plaintext.
+    /// For client connections. `None` if TLS is disabled.
     pub server: Option<Arc<ServerConfig>>,
     /// Whether clients without TLS are refused.
     pub is_required: bool,
-    /// Toward nodes; `None` for plaintext.
+    /// For node connections. `None` for plaintext.
     client: Option<Arc<ClientConfig>>,
     server_name: Option<String>,
-    /// The texts that this was made of.
+    /// The file contents that this configuration was built from.
     texts: Texts,
 }
 
-/// The texts of all files: bundle, certificate, key and CAs of clients; CAs of nodes, certificate and key.
+/// The contents of all TLS files: the bundle; the server certificate, key and client CAs; the node CAs,
+/// client certificate and key.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Texts([Option<Vec<u8>>; 7]);
 
@@ -67,7 +68,7 @@ impl Texts {
 }
 
 impl Tls {
-    /// Reads the files that the settings name.
+    /// Loads the configured files.
     pub fn load(config: &Config) -> Result<Self, TlsError> {
         let texts = Texts::read(config)?;
         let [bundle, certificate, key, client_cas, node_cas, own_certificate, own_key] =
@@ -96,7 +97,7 @@ impl Tls {
         Ok(Self { texts, ..tls })
     }
 
-    /// What the files say now; `None` if they have not changed.
+    /// Reloads the files. Returns `None` if they have not changed.
     pub fn renewed(&self, config: &Config) -> Result<Option<Self>, TlsError> {
         (Texts::read(config)? != self.texts).then(|| Self::load(config)).transpose()
     }
@@ -116,13 +117,14 @@ impl Tls {
         })
     }
 
-    /// The digest of the bundle in use, as nodes report theirs; empty without one. The operator waits for it during a renewal.
+    /// The digest of the bundle in use, in the format that nodes report, or empty without a bundle. The
+    /// operator waits for it during certificate renewal.
     pub fn digest(&self) -> String {
         let [bundle, ..] = &self.texts.0;
         bundle.as_deref().map(kv_core::control::digest).unwrap_or_default()
     }
 
-    /// How to connect to the node with this name or address; `None` for plaintext.
+    /// The TLS configuration and server name for connecting to `host`, or `None` for plaintext.
     pub fn toward(&self, host: &str) -> io::Result<Option<(Arc<ClientConfig>, ServerName<'static>)>> {
         let Some(client) = &self.client else { return Ok(None) };
         let name = ServerName::try_from(self.server_name.as_deref().unwrap_or(host).to_owned());
@@ -130,10 +132,10 @@ impl Tls {
     }
 }
 
-/// The files of a certificate and of its key.
+/// The contents of a certificate file and its key file.
 type Pair<'a> = (&'a [u8], &'a [u8]);
 
-/// The key with its chain, completed from the file of CAs.
+/// Loads a key and its certificate chain, completing the chain from the CA file.
 fn own((certificate, key): Pair<'_>, authorities: Option<&[u8]>) -> Result<Arc<SingleCertAndKey>, Unusable> {
     let authorities = authorities.map(kv_tls::read_certificates).transpose()?.unwrap_or_default();
     let own = kv_tls::certified(
@@ -144,7 +146,8 @@ fn own((certificate, key): Pair<'_>, authorities: Option<&[u8]>) -> Result<Arc<S
     Ok(Arc::new(own.into()))
 }
 
-/// `clients` has the CAs of clients, and whether each client needs a certificate. Holders of a `pinned` certificate always get in.
+/// Builds the server configuration. `clients` holds the client CAs and whether a certificate is required.
+/// `pinned` certificates are always accepted.
 fn server(
     pair: Pair<'_>,
     clients: Option<(&[u8], bool)>,

@@ -14,33 +14,33 @@ use crate::config::ReadFrom;
 use crate::freshness::{FULL, Micros};
 use crate::table::Table;
 
-/// A server. The watcher writes what it finds out, and workers read it for each request.
+/// A backend server. The watcher updates its state, and workers read it for each request.
 #[derive(Debug)]
 pub struct Node {
-    /// A number that no other node has had.
+    /// A unique ID that is never reused.
     pub id: u64,
     pub address: SocketAddr,
-    /// The name by which the node was found, or its IP address. A certificate must have it.
+    /// The node's host name or IP address, which its certificate must match.
     pub host: String,
-    /// Whether the node has answered the watcher's last question.
+    /// Whether the node answered the watcher's last probe.
     pub answers: AtomicBool,
-    /// Whether the node is in the zone of the proxy.
+    /// Whether the node is in the proxy's zone.
     pub is_near: AtomicBool,
-    /// The time up to which this replica has all writes of its master.
+    /// The time up to which this replica has all of its master's writes.
     pub as_of: AtomicU64,
     /// This master may lack writes from before this time.
     pub leads_since: AtomicU64,
-    /// The weight of this replica for reads.
+    /// This replica's read weight.
     pub weight: AtomicU32,
-    /// The directive `timeout`: after how many seconds the node closes an idle client; 0 for never.
+    /// The node's `timeout` directive: seconds before it closes an idle client, or 0 for never.
     pub timeout: AtomicU64,
-    /// Whether this server may soon evict by LRU or LFU, and does not learn what is read at its replicas.
+    /// Whether this server may soon evict by LRU or LFU without knowing about reads on its replicas.
     pub evicts_unused: AtomicBool,
     /// Requests that workers have sent here.
     pub requests: AtomicU64,
-    /// The reads of keys among these requests.
+    /// How many of those requests were key reads.
     pub reads: AtomicU64,
-    /// Has the watcher ask the node at once.
+    /// Makes the watcher probe the node immediately.
     pub hurry: Notify,
 }
 
@@ -75,7 +75,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// A slot that leads to this shard, also after its master has changed.
+    /// A slot that routes to this shard, even after its master changes.
     pub fn slot(&self) -> Slot {
         self.slots.first().map_or(0, |range| range.0)
     }
@@ -84,9 +84,11 @@ impl Shard {
         std::iter::once(&self.master).chain(&self.replicas)
     }
 
-    /// The replica for a read that needs all writes up to `needed`; `None` for the master. `draw` gives a number below its argument.
+    /// Picks a replica for a read that must see all writes up to `needed`, or `None` for the master. `draw`
+    /// returns a random number below its argument.
     ///
-    /// Replicas share the reads by weight. The master gets what their weights together lack of one full weight.
+    /// Replicas share reads by weight. If their weights add up to less than one full weight, the master takes
+    /// the remainder.
     pub fn reader(
         &self,
         from: ReadFrom,
@@ -105,37 +107,38 @@ impl Shard {
     }
 }
 
-/// What the servers say of themselves.
+/// Properties of the backend servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Kind {
-    /// Whether they form a cluster, in contrast to one master with replicas.
+    /// Whether the servers form a cluster, as opposed to one master with replicas.
     pub is_cluster: bool,
-    /// Whether they are KV nodes.
+    /// Whether the servers are KV nodes.
     pub is_kv: bool,
-    /// Whether they belong to a KvCluster, in which each slot has a shard.
+    /// Whether the servers belong to a KvCluster, where every slot is assigned to a shard.
     pub is_managed: bool,
-    /// Whether a replica may answer as if a key did not exist, while the key is on its way to another shard.
+    /// Whether a replica may report a key as missing while it is being migrated.
     pub hides_moves: bool,
     /// Whether the operator's map has several shards, perhaps some without slots.
     pub is_spread: bool,
-    /// The key groups of a KvCluster. The slot of a key is `groups.slot(key)`; that of a channel does not depend on them.
+    /// A KvCluster's key groups. A key's slot is `groups.slot(key)`. Channel slots are not affected.
     pub groups: KeyGroups,
-    /// `server` of `HELLO`.
+    /// The `server` field of `HELLO`.
     pub server: String,
-    /// `version` of `HELLO`.
+    /// The `version` field of `HELLO`.
     pub version: String,
 }
 
-/// All that workers need to route requests. A change makes a new view.
+/// An immutable snapshot of everything that workers need to route requests.
 #[derive(Clone, Debug)]
 pub struct View {
     /// The shards in the order of their slots.
     pub shards: Vec<Shard>,
-    /// A hash of masters, slots and key groups, the same in each proxy.
+    /// A hash of the masters, slots and key groups, identical across proxies.
     pub map: u64,
     pub kind: Kind,
     pub table: Arc<Table>,
-    /// The slots of a KvCluster that the map lacks, since their shard has no config or its master no address.
+    /// KvCluster slots that are missing from the map, because their shard has no configuration or its master
+    /// has no address.
     pub unowned: SlotSet,
     /// The index of each slot's shard.
     owners: Box<[u16]>,
@@ -159,14 +162,14 @@ impl View {
         Self { shards, map: hasher.finish(), kind, table, unowned, owners }
     }
 
-    /// The shard that has a slot, and its index.
+    /// The shard that owns `slot`, and its index.
     #[inline]
     pub fn shard(&self, slot: Slot) -> Option<(usize, &Shard)> {
         let index = usize::from(*self.owners.get(usize::from(slot))?);
         Some((index, self.shards.get(index)?))
     }
 
-    /// Whether one master takes keys of all slots in one command.
+    /// Whether a single master accepts cross-slot commands for all keys.
     pub fn is_one_server(&self) -> bool {
         !self.kind.is_cluster || (self.kind.is_kv && self.shards.len() == 1)
     }
@@ -179,7 +182,7 @@ impl View {
         self.shards.iter().map(|shard| &shard.master)
     }
 
-    /// The master for requests that any master can answer: the first one that answers.
+    /// The first responsive master, for requests that any master can answer.
     pub fn any_master(&self) -> Option<&Arc<Node>> {
         self.masters().find(|node| node.answers.load(Relaxed)).or_else(|| self.masters().next())
     }
@@ -193,7 +196,7 @@ impl View {
 mod tests {
     use super::*;
 
-    /// A shard whose replicas have these weights, are complete up to these times, and are near or not.
+    /// Builds a shard whose replicas are given as `(weight, as_of, is_near)`.
     fn shard(master_is_near: bool, replicas: &[(u32, Micros, bool)]) -> Shard {
         let node = |port: usize, &(weight, as_of, is_near): &(u32, Micros, bool)| {
             let node = Node::new(([127, 0, 0, 1], port as u16).into(), "");
@@ -206,7 +209,7 @@ mod tests {
         Shard { master: node(0, &(0, 0, master_is_near)), replicas, slots: Vec::new() }
     }
 
-    /// The percent of reads that the master and each replica get.
+    /// The percentage of reads that go to the master and to each replica.
     fn shares(shard: &Shard, from: ReadFrom, needed: Micros) -> Vec<u32> {
         let mut shares = vec![0; shard.replicas.len() + 1];
         for percent in 0..100 {

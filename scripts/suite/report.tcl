@@ -212,12 +212,12 @@ proc tables {results docs} {
     set sentinel [dict filter $figures key sentinel/*]
     set text "## One server\n\n[file_table [dict remove $figures {*}[dict keys $cluster] {*}[dict keys $sentinel]]]"
     if {[dict size $cluster]} {
-        append text "\n## Cluster without an operator\n\nThese tests run nodes \[without an operator\](unmanaged.md), with `kv-cluster-strict yes`."
+        append text "\n## Cluster without an operator\n\nThese tests run nodes \[without an operator\](../features/unmanaged.md), with `kv-cluster-strict yes`."
         append text " They say little about a KvCluster.\n\n" [file_table $cluster]
     }
     if {[dict size $sentinel]} {
         append text "\n## Sentinel\n\nThe Sentinels in these tests are Valkey's, and only the servers that they watch are `kv-node`."
-        append text " They do not test the nodes' own \[Sentinel port\](sentinel.md).\n\n" [file_table $sentinel]
+        append text " They do not test the nodes' own \[Sentinel port\](../features/sentinel.md).\n\n" [file_table $sentinel]
     }
     append text "\n## Why tests fail\n\n" [reason_table $figures]
     puts -nonewline $text

@@ -1,8 +1,10 @@
-//! Sets a mark in all shards each second.
+//! Records a mark (a position in the replication stream) in every shard once per second.
 //!
-//! A client may write to one shard because of what another has answered. So marks are one moment only if no shard changes between its
-//! mark and the last of the others. Each master therefore holds writes until all have answered, which takes one round trip, and then
-//! says whether its data is unchanged. A round without holds comes first, so that a master that is away delays nobody's writes.
+//! A client may write to one shard based on a reply from another. The marks therefore form a consistent
+//! recovery point only if no shard changes between its own mark and the last one. To ensure this, each master
+//! pauses writes (a "hold") until all masters have replied, which takes one round trip, and then confirms
+//! that its data is unchanged. A preliminary round without a pause keeps an unreachable master from delaying
+//! writes on the others.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,21 +23,22 @@ use crate::time::now_ms;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The first limit of a hold. It doubles while the masters do not all answer within it.
+/// Initial limit on the write pause. It doubles whenever a master fails to reply in time.
 const SHORTEST_HOLD_MS: u64 = 10;
 
-/// The greatest limit of a hold, unless there was no moment for [`STARVED`]. Masters that are slow for so long delay their clients anyway,
-/// and without a moment no backup ends.
+/// Maximum write pause, unless no recovery point has been recorded for [`STARVED`]. Masters that are slow for
+/// that long already delay their clients, and no backup can complete without a recovery point.
 const USUAL_HOLD_MS: u64 = 100;
 const STARVED: Duration = Duration::from_secs(10);
 
-/// How often marks are tried in one period.
+/// Number of attempts per period.
 const TRIES: usize = 3;
 
-/// The pause after slots were between two shards.
+/// Retry delay when slots were in transit between two shards.
 const BETWEEN: Duration = Duration::from_millis(150);
 
-/// A clock that is behind the last mark by more than so many milliseconds was set back. Otherwise it is waited for.
+/// If the clock is more than this many milliseconds behind the last mark, it is assumed to have been set
+/// back. For smaller differences, the archiver waits for it to catch up.
 const SET_BACK_MS: u64 = 3000;
 
 type Marks = Vec<(u16, Mark)>;
@@ -44,14 +47,14 @@ struct Marker<'a> {
     recording: &'a Recording,
     masters: BTreeMap<u16, Master>,
     hold_ms: u64,
-    /// Since when holds have been too short.
+    /// When write pauses started to time out.
     failing_since: Option<Instant>,
-    /// The history and the offset of the data of each shard at the last mark.
+    /// Each shard's replication ID and data offset at the last mark.
     data: Vec<(String, u64)>,
     users_digest: Option<String>,
 }
 
-/// Sets marks for ever.
+/// Records marks forever.
 pub(super) async fn keep(recording: &Recording) {
     let mut marker = Marker {
         recording,
@@ -81,7 +84,7 @@ impl Marker<'_> {
         let mut failure = String::new();
         for _ in 0..TRIES {
             let Some(marks) = self.look().await? else {
-                failure = "they do not serve each slot once".to_owned();
+                failure = "not every slot is served by exactly one shard".to_owned();
                 sleep(BETWEEN).await;
                 continue;
             };
@@ -90,16 +93,18 @@ impl Marker<'_> {
                 self.failing_since = None;
                 return self.take(time_ms, marks).await;
             }
-            failure = format!("their masters do not all answer within {} ms", self.hold_ms);
+            failure = format!("not all masters replied within {} ms", self.hold_ms);
             let is_starved = self.failing_since.get_or_insert_with(Instant::now).elapsed() >= STARVED;
-            // One long hold for each such time, so that a master that hangs stops the others rarely.
+            // Allow only one long pause per `STARVED` interval, so that a hung master rarely stalls the
+            // others.
             self.failing_since.take_if(|_| is_starved);
             self.hold_ms = if is_starved { LONGEST_HOLD_MS } else { (self.hold_ms * 2).min(USUAL_HOLD_MS) };
         }
-        Err(Error::Node { node: "no moment of the shards".to_owned(), why: failure })
+        Err(Error::Node { node: "cannot record a recovery point".to_owned(), why: failure })
     }
 
-    /// Asks all masters without holding writes. Returns the marks of those that have slots; `None` unless they have each slot once.
+    /// Queries all masters without pausing writes. Returns the marks of those that own slots, or `None`
+    /// unless they cover every slot exactly once.
     async fn look(&mut self) -> Result<Option<Marks>> {
         let nodes = &*self.recording.nodes;
         let mut answers = FuturesUnordered::new();
@@ -125,7 +130,8 @@ impl Marker<'_> {
         failure.map_or(Ok(None), Err)
     }
 
-    /// Marks these shards at one instant. Returns its time, and the marks; `None` if a shard has changed meanwhile.
+    /// Marks the given shards at a single instant. Returns the time and the marks, or `None` if a shard
+    /// changed in the meantime.
     async fn hold(&mut self, seen: &Marks) -> Option<(u64, Marks)> {
         let (nodes, id, hold_ms) = (&*self.recording.nodes, fastrand::u32(1..), self.hold_ms);
         let mut masters: Vec<_> = self
@@ -142,7 +148,8 @@ impl Marker<'_> {
             });
         }
         let marks: Option<Marks> = join_all(asks).await.into_iter().collect();
-        // Every shard is in its marked state now, if it still is at its release.
+        // Every shard is in its marked state at this instant, provided that it is still unchanged when
+        // released.
         let time_ms = now_ms();
         let mut releases = Vec::new();
         for master in masters {
@@ -163,7 +170,7 @@ impl Marker<'_> {
             let mut shared = self.recording.shared();
             let is_set_back = time_ms + SET_BACK_MS < shared.recorder.marked_ms();
             if is_set_back {
-                tracing::warn!("the clock was set back; beginning with a new backup");
+                tracing::warn!("the clock was set back; starting a new backup");
                 shared.recorder.set_clock_back();
                 shared.needs_backup = true;
             }

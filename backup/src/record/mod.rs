@@ -1,5 +1,5 @@
-//! Archives the cluster. Tasks read the streams, set marks and fetch snapshots, and all of them feed one [`Recorder`]. This module stores
-//! its segments, and the manifests of backups.
+//! The archiver. Separate tasks read the replication streams, record marks and fetch snapshots, all feeding
+//! one [`Recorder`]. This module uploads the recorder's segments and the backup manifests.
 
 mod marks;
 mod retention;
@@ -21,22 +21,22 @@ use crate::state::{State, lock};
 use crate::store::Store;
 use crate::time::{self, now_ms};
 
-/// How often it is checked whether a segment is due.
+/// How often to check whether a segment is due.
 const TICK: Duration = Duration::from_millis(50);
 
-/// The longest time between two segments. While the data changes, each moment gets one.
+/// Maximum interval between segments. While the data is changing, every recovery point gets its own segment.
 const IDLE: Duration = Duration::from_secs(5);
 
-/// A segment is due when it has so many bytes.
+/// Size in bytes at which a segment is uploaded.
 const SEGMENT: usize = 8 << 20;
 
-/// The pause after the store has failed.
+/// Retry delay after a store error.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// How often the Secrets are read.
 const SECRETS: Duration = Duration::from_secs(2);
 
-/// What the tasks of one run share.
+/// State shared by the tasks of one archiver run.
 struct Recording {
     state: Arc<State>,
     nodes: Arc<Nodes>,
@@ -47,13 +47,13 @@ struct Recording {
 
 struct Shared {
     recorder: Recorder,
-    /// The last moment that the store has.
+    /// The latest recovery point in the store.
     stored: Option<Latest>,
-    /// The time of the last mark that found other data than the one before.
+    /// Time of the last mark at which the data had changed since the previous mark.
     changed_ms: u64,
-    /// The backup that is being made.
+    /// The backup in progress.
     running: Option<Running>,
-    /// Whether a backup is needed whatever the orders say.
+    /// Whether a backup is needed even if the operator has not ordered one.
     needs_backup: bool,
 }
 
@@ -64,13 +64,13 @@ struct Running {
     first_segment: u64,
 }
 
-/// The archive of the cluster itself.
+/// Opens this cluster's own archive.
 pub(crate) fn own_archive(state: &State, settings: &BackupSettings) -> Result<Archive> {
     let cluster = format!("{}/{}", state.settings.cluster, state.settings.uid.0);
     Ok(Archive { store: Store::open(&settings.store)?, cluster })
 }
 
-/// Archives the cluster for ever. Each run goes on from what the store has.
+/// Archives the cluster forever. Each run resumes from the contents of the store.
 pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: BackupSettings) {
     let clock = retention::Clock::new();
     loop {
@@ -87,7 +87,7 @@ pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: BackupS
         state.facts().report.running = None;
         state.forget(|part| part.contains("shard") || part == "marks");
         if let Err(error) = outcome {
-            tracing::warn!("{error}; going on from what the store has");
+            tracing::warn!("{error}; resuming from the contents of the store");
             sleep(RETRY + Duration::from_millis(fastrand::u64(..2000))).await;
         }
     }
@@ -104,7 +104,7 @@ impl Recording {
             last = Some(match archive.segment(number).await {
                 Ok(segment) => segment.index,
                 Err(error) if error.is_unreadable() => {
-                    tracing::warn!("beginning with a new backup, since {error}");
+                    tracing::warn!("starting a new backup because {error}");
                     Index { number, ..Index::default() }
                 }
                 Err(error) => return Err(error),
@@ -132,7 +132,7 @@ impl Recording {
         lock(&self.shared)
     }
 
-    /// Changes what the report says about the archive, and updates what follows from that.
+    /// Applies `change` to the archive contents in the report, and updates the derived fields.
     fn publish(&self, change: impl FnOnce(&mut Contents)) {
         let (stored, safe_ms) = {
             let Shared { recorder, stored, changed_ms, .. } = &*self.shared();
@@ -154,14 +154,15 @@ impl Recording {
         facts.safe_ms = safe_ms.filter(|_| from.is_some());
     }
 
-    /// Takes over new credentials. Returns when the keys for encryption have changed.
+    /// Reloads the credentials periodically. Returns when the encryption keys change.
     async fn follow_secrets(&self) {
         while self.state.note("secrets", self.archive.store.refresh()) != Some(false) {
             sleep(SECRETS).await;
         }
     }
 
-    /// Without a stream, returns after one backup. Fails if another program writes the same archive.
+    /// Runs the archiver. If stream archiving is disabled, returns after one backup. Fails if another process
+    /// writes to the same archive.
     async fn record(self: &Arc<Self>) -> Result<()> {
         while !self.settings.has_stream && !self.begin_backup() {
             sleep(4 * TICK).await;
@@ -173,14 +174,14 @@ impl Recording {
         }
     }
 
-    /// Begins the next backup that is wanted, unless one runs. Returns whether one does now.
+    /// Starts the next pending backup unless one is in progress. Returns whether a backup is now in progress.
     fn begin_backup(&self) -> bool {
         if self.shared().running.is_some() {
             return true;
         }
         let (shards, is_needed) = (self.nodes.shards(), self.shared().needs_backup);
         let Some(name) = self.wanted_backup(is_needed).filter(|_| !shards.is_empty()) else { return false };
-        tracing::info!("backup {name} begins");
+        tracing::info!("starting backup {name}");
         {
             let mut shared = self.shared();
             let first_segment = shared.recorder.renew_snapshots();
@@ -239,7 +240,7 @@ impl Recording {
         is_due.then(|| recorder.seal())
     }
 
-    /// Writes until the store has the object, or has another one in its place.
+    /// Retries `write` until it succeeds or finds a different object under the same name.
     async fn insist<F: Future<Output = Result<()>>>(&self, write: impl Fn() -> F) -> Result<()> {
         loop {
             match write().await {
@@ -256,7 +257,7 @@ impl Recording {
 
     async fn end_backup(&self, manifest: Manifest) -> Result<()> {
         if let Err(taken) = self.insist(|| self.archive.put_manifest(&manifest)).await {
-            // A manifest that cannot be read is not listed, and its backup would be made again and again.
+            // An unreadable manifest is not listed, so remember it to avoid repeating its backup forever.
             if let Err(error) = self.archive.manifest(&manifest.name).await
                 && error.is_unreadable()
             {
@@ -277,7 +278,7 @@ impl Recording {
 }
 
 impl Running {
-    /// The manifest, if this segment has a moment that can be the backup.
+    /// Returns the manifest if the segment contains a recovery point that completes this backup.
     fn manifest(self, index: &Index) -> Option<Manifest> {
         let mut moments = index.moments.iter();
         let moment =

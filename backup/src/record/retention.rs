@@ -1,4 +1,5 @@
-//! Deletes what no promised time needs. Manifests go first, so each backup that is listed stays whole.
+//! Deletes objects that the retention period no longer requires. Manifests are deleted first, so every listed
+//! backup remains complete.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +11,10 @@ use super::Recording;
 use crate::error::Result;
 use crate::time::now_ms;
 
-/// The pause after a failure.
+/// Retry delay after a failure.
 const RETRY: Duration = Duration::from_secs(30);
 
-/// The time as it would be if the clock had not jumped ahead since this process began.
+/// A wall clock that ignores forward jumps since the process started.
 pub(super) struct Clock(u64, Instant);
 
 impl Clock {
@@ -26,9 +27,9 @@ impl Clock {
     }
 }
 
-/// Deletes for ever, whenever a backup has expired.
+/// Deletes backups as they expire. Never returns.
 pub(super) async fn keep(recording: &Recording, clock: &Clock) {
-    // An earlier process may have ended after it had deleted only manifests.
+    // A previous process may have exited after deleting only the manifests.
     let mut is_due = true;
     loop {
         if is_due && recording.state.note("retention", delete(recording, clock).await) != Some(true) {
@@ -45,21 +46,22 @@ fn count_expired(Recording { settings, .. }: &Recording, backups: &[Manifest], n
     expired(backups, now_ms, settings.retention_ms, settings.has_stream)
 }
 
-/// Returns false if backups are left that have expired by this machine's clock, but not by the store's.
+/// Returns false if some backups remain because they have expired by the local clock but not by the store's
+/// clock.
 async fn delete(recording: &Recording, clock: &Clock) -> Result<bool> {
     let archive = &recording.archive;
     let (backups, unreadable) = archive.manifests().await?;
-    // Nobody can tell what that backup needs.
+    // Delete nothing if a manifest is unreadable, since its backup's dependencies are unknown.
     unreadable.map_or(Ok(()), Err)?;
     let count = |now_ms| count_expired(recording, &backups, now_ms);
     let own = count(clock.now_ms());
-    // Stores tell their time in whole seconds.
+    // Store timestamps have a resolution of one second.
     let agreed = if own > 0 { own.min(count(archive.probe().await? + 1000)) } else { 0 };
     let (old, kept) = backups.split_at(agreed);
     for backup in old {
         archive.delete_manifest(&backup.name).await?;
         recording.publish(|contents| contents.backups.retain(|other| other.name != backup.name));
-        tracing::info!("backup {} has expired, and is deleted", backup.name);
+        tracing::info!("deleted expired backup {}", backup.name);
     }
     archive.delete_before(first_needed(kept)).await?;
     Ok(agreed == own)

@@ -1,4 +1,5 @@
-//! Stores a snapshot of a shard whenever it needs one. The bytes go from a node's memory to the store, without a file.
+//! Uploads a snapshot of a shard whenever one is needed. The data is streamed from a node's memory to the
+//! store without a temporary file.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,21 +18,21 @@ use crate::nodes::{Link, TIMEOUT};
 /// The size of a part before compression.
 const PART: usize = 8 << 20;
 
-/// How many parts of a snapshot are on their way at a time.
+/// Number of concurrent part uploads per snapshot.
 const UPLOADS: usize = 3;
 
-/// For how long replicas are tried before the master is asked.
+/// How long to try replicas before falling back to the master.
 const REPLICAS_FIRST: Duration = Duration::from_secs(5);
 
-/// For how long a node may be busy in the middle of a snapshot.
+/// How long to wait for a busy node in the middle of a snapshot.
 const BUSY: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(100);
 
-/// The longest pause after failures.
+/// Maximum retry delay.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// Stores snapshots of a shard for ever, each when it has one of the turns.
+/// Uploads snapshots of a shard as needed. `turns` limits the number of concurrent snapshots. Never returns.
 pub(super) async fn keep(recording: Arc<Recording>, shard: u16, turns: Arc<Semaphore>) {
     let (part, mut pause) = (format!("snapshot of shard {shard}"), POLL);
     loop {
@@ -52,7 +53,7 @@ async fn take(recording: &Recording, shard: u16) -> Result<()> {
     let (link, mut begun) = begin(recording, shard).await?;
     if let Err(error) = transfer(recording, shard, &link, &mut begun).await {
         cancel(recording, shard, &link, &begun.snapshot.id).await;
-        // Retention deletes what is left, too.
+        // If this fails, retention eventually deletes the leftovers.
         let _ = recording.archive.delete_snapshot(&begun.snapshot).await;
         return Err(error);
     }
@@ -60,7 +61,7 @@ async fn take(recording: &Recording, shard: u16) -> Result<()> {
     Ok(())
 }
 
-/// Begins a snapshot at a replica that is in sync, or else at the master.
+/// Starts a snapshot on an in-sync replica, falling back to the master.
 async fn begin(recording: &Recording, shard: u16) -> Result<(Link, Begun)> {
     let began = Instant::now();
     loop {
@@ -87,14 +88,14 @@ async fn begin_at(recording: &Recording, shard: u16, link: Link) -> Result<(Link
     let begun = recording.shared().recorder.begin_snapshot(shard, start);
     let Some(begun) = begun else {
         cancel(recording, shard, &link, &id).await;
-        return Err(link.failed("it is behind the stream of its shard"));
+        return Err(link.failed("it lags behind its shard's replication stream"));
     };
     recording.state.facts().snapshots.insert(shard, Progress { done_bytes: 0, total_bytes });
     Ok((link, begun))
 }
 
 async fn cancel(recording: &Recording, shard: u16, link: &Link, id: &str) {
-    // A node that does not hear this gives the snapshot up a little later.
+    // If this request is lost, the node abandons the snapshot after a short timeout.
     let _ = link.call(recording.nodes.command("CANCEL", shard).arg(id), TIMEOUT).await;
 }
 
@@ -110,11 +111,10 @@ async fn transfer(recording: &Recording, shard: u16, link: &Link, begun: &mut Be
             let before = bytes.len();
             {
                 let value = reply.value();
-                is_last =
-                    value.at(0).integer().ok_or_else(|| link.failed("its answer is not understood"))? == 1;
+                is_last = value.at(0).integer().ok_or_else(|| link.failed("cannot parse its reply"))? == 1;
                 bytes.extend_from_slice(value.at(1).bytes());
             }
-            // A node that is asked too soon answers with small pieces, each of which costs it a turn.
+            // Polling too fast yields small pieces, each of which costs the node an event loop iteration.
             if bytes.len() - before < 128 * 1024 {
                 sleep(Duration::from_millis(1)).await;
             }

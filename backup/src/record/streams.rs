@@ -1,4 +1,4 @@
-//! Reads the stream of each shard, from whichever node leads it.
+//! Reads each shard's replication stream from its current master.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,22 +13,25 @@ use super::{Recording, snapshots};
 use crate::error::Result;
 use crate::nodes::Master;
 
-/// The pause when a master has nothing more that is confirmed.
+/// Poll interval when a master has no more confirmed data.
 const POLL: Duration = Duration::from_millis(100);
 
-/// If so many bytes wait for the store, no more are read. The masters then keep the stream, up to their own limit.
+/// Reading pauses while this many bytes are waiting for upload. The masters then retain the stream, up to
+/// their own limit.
 const MOST_WAITING: usize = 48 << 20;
 
-/// How often a master is asked all the same. After some minutes it would forget the reader, and drop the stream.
+/// How often to poll a master while reading is paused. Otherwise it would forget the reader after a few
+/// minutes and discard the retained stream.
 const REMINDER: Duration = Duration::from_secs(10);
 
-/// How many snapshots are made at a time.
+/// Maximum number of concurrent snapshots.
 const SNAPSHOTS: usize = 3;
 
-/// For how long a shard must be missing in the map before it counts as removed. The map of one node may be old.
+/// How long a shard must be absent from the map before it is considered removed. A single node's map may be
+/// stale.
 const GONE: Duration = Duration::from_secs(15);
 
-/// Keeps tasks for the stream and the snapshots of each shard, for ever.
+/// Maintains a stream task and a snapshot task for each shard. Never returns.
 pub(super) async fn keep(recording: &Arc<Recording>) {
     let (mut tasks, turns) = (JoinSet::new(), Arc::new(Semaphore::new(SNAPSHOTS)));
     let mut known: BTreeMap<u16, (Instant, Vec<AbortHandle>)> =
@@ -74,7 +77,8 @@ async fn follow(recording: Arc<Recording>, shard: u16) {
     }
 }
 
-/// Reads the next bytes. Returns whether more are confirmed. Without room they are dropped, and asked for again later.
+/// Reads the next piece of the stream and returns whether more confirmed data is available. If `has_room` is
+/// false, the data is discarded and requested again later.
 async fn read(recording: &Recording, master: &mut Master, has_room: bool) -> Result<bool> {
     let shard = master.shard;
     let mut command = recording.nodes.command("READ", shard);
@@ -93,7 +97,7 @@ async fn read(recording: &Recording, master: &mut Master, has_room: bool) -> Res
         let has_more = !bytes.is_empty() && offset + (bytes.len() as u64) < head.confirmed;
         if recording.shared().recorder.read(shard, head, bytes) {
             tracing::warn!(
-                "the stream of shard {shard} has a gap; later times can be restored once it has a new snapshot"
+                "the stream of shard {shard} has a gap; recovery points resume after its next snapshot"
             );
         }
         Ok(has_more)

@@ -1,4 +1,4 @@
-//! The restore of a new cluster, step by step as the operator orders it.
+//! Restores a backup into a new cluster, in steps ordered by the operator.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,13 +21,13 @@ use crate::state::{GRACE, State};
 use crate::store::Store;
 use crate::time::{now_ms, shown};
 
-/// The first and the longest pause after a failure.
+/// Initial and maximum retry delay.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-/// Between two looks at whether all shards are founded.
+/// Poll interval while waiting for all shards to be bootstrapped.
 const POLL: Duration = Duration::from_millis(50);
 
-/// What an order asks for.
+/// The restore step that the operator has ordered.
 #[derive(Clone, PartialEq, Eq)]
 enum Step {
     Nothing,
@@ -36,7 +36,8 @@ enum Step {
 }
 
 impl Step {
-    /// An order that lacks slots changes nothing: the operator may just have started, and not know all shards yet.
+    /// Returns the step for `order`. An order that does not cover all slots is ignored, since the operator
+    /// may have just started and not know all shards yet.
     fn after(&self, order: Option<&RestoreOrder>) -> Self {
         let Some(order) = order else { return Self::Nothing };
         let Some(origin) = &order.origin else { return Self::Find };
@@ -49,7 +50,7 @@ impl Step {
     }
 }
 
-/// Follows the orders for ever.
+/// Executes the operator's restore orders. Never returns.
 pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: RestoreSettings) {
     let (mut orders, mut step) = (state.orders.subscribe(), Step::Nothing);
     loop {
@@ -83,17 +84,17 @@ async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: 
             Step::Write(origin, order) => write(state, nodes, settings, origin, order).await,
         };
         let Err(error) = outcome else { return tell(state, |report| report.problem = None) };
-        tracing::warn!("the restore has failed, and is tried again: {error}");
+        tracing::warn!("the restore failed and will be retried: {error}");
         let problem = error.problem();
         tell(state, |report| {
-            // The same cause keeps its words, so that the status stays quiet.
+            // Keep the existing message while the reason is unchanged, to avoid needless status updates.
             report
                 .problem
                 .take_if(|known| known.reason != problem.reason || matches!(error, Error::NotRestorable(_)));
             report.problem.get_or_insert(problem);
         });
         sleep(pause).await;
-        // A search is cheap, and its failures are those that users correct.
+        // Do not back off for lookups: they are cheap, and their failures are the kind that users fix.
         pause = if *step == Step::Find { 2 * PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
     }
 }
@@ -154,11 +155,12 @@ async fn write(
     Ok(())
 }
 
-/// Returns when each shard has a master with room for its file, and with the users. The files stay while users add memory.
+/// Waits until every shard has a master with enough memory for its file, then restores the ACL users. The
+/// files are kept while waiting for memory to be added.
 async fn prepare_masters(state: &State, nodes: &Nodes, written: &Written) {
     let mut since = None;
     loop {
-        // The status says why nodes are not there yet.
+        // The cluster status already explains why nodes are missing.
         if (0..).zip(&written.shares).any(|(shard, _)| nodes.config(shard).is_err()) {
             sleep(POLL).await;
             continue;
@@ -177,7 +179,8 @@ async fn prepare_masters(state: &State, nodes: &Nodes, written: &Written) {
     }
 }
 
-/// Gives each master the users that clients had made, unless it has users of these names. The operator hands them to all nodes.
+/// Restores the ACL users that clients had created on each master, skipping names that already exist. The
+/// operator then distributes them to all nodes.
 async fn give_users(nodes: &Nodes, old: &Table) -> Result<()> {
     let of_spec = old.given_since(&Table::default());
     let users: Vec<_> =
@@ -185,9 +188,10 @@ async fn give_users(nodes: &Nodes, old: &Table) -> Result<()> {
     if users.is_empty() {
         return Ok(());
     }
-    let map = nodes
-        .map()
-        .ok_or_else(|| Error::Node { node: "the cluster".to_owned(), why: "no master answers".to_owned() })?;
+    let map = nodes.map().ok_or_else(|| Error::Node {
+        node: "the cluster".to_owned(),
+        why: "no master is reachable".to_owned(),
+    })?;
     let now = now_ms();
     for config in &map.shards {
         let mut master = Master::new(config.shard);

@@ -1,4 +1,4 @@
-//! Writes keys into RDB files, one for each share of the slots.
+//! Writes keys to RDB files, one file per set of slots (a "share").
 
 use std::fs::File;
 use std::io::Write;
@@ -17,28 +17,28 @@ use ring::digest::{Context, SHA256};
 use super::libraries::Libraries;
 use crate::error::{Error, Result};
 
-/// How many bytes are collected for a file before they are written.
+/// Size of each file's write buffer.
 const PIECE: usize = 128 * 1024;
 
-/// The fewest bytes that a key takes in a node beside its name and its value.
+/// Minimum memory overhead per key on a node, excluding its name and value.
 const KEY_OVERHEAD: usize = 8;
 
-/// Which files are made of a moment.
+/// Describes the files to generate from a recovery point.
 #[derive(Clone, Default)]
 pub(crate) struct Layout {
-    /// Each file, and its slots. Together they have each slot once.
+    /// Each file's path and slots. Together they cover every slot exactly once.
     pub shares: Vec<(PathBuf, SlotSet)>,
-    /// The groups by which keys get their slots.
+    /// The key groups used to map keys to slots.
     pub groups: KeyGroups,
-    /// Patterns of the keys to write; none for all.
+    /// Only keys that match one of these patterns are written. Empty means all keys.
     pub patterns: Vec<String>,
-    /// Who reads the files if fields of hashes expire.
+    /// The RDB dialect to use if hash fields have TTLs.
     pub dialect: Dialect,
-    /// Whether tallies get digests, which takes time.
+    /// Whether to compute a digest for each tally, which is slower.
     pub has_digests: bool,
 }
 
-/// The number of some keys, and a digest of them that does not depend on their order.
+/// The count and order-independent digest of a set of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub keys: u64,
@@ -57,10 +57,10 @@ impl Tally {
     }
 }
 
-/// What a file has.
+/// Summary of one file's contents.
 pub(crate) struct Share {
     pub tally: Tally,
-    /// About how many bytes its keys take in a node.
+    /// Estimated memory usage of the keys on a node, in bytes.
     pub memory: u64,
 }
 
@@ -84,12 +84,12 @@ pub(super) struct Files {
     outputs: Vec<Output>,
     /// The index of each slot's file.
     by_slot: Vec<usize>,
-    /// Each file gets all of them.
+    /// Function libraries, which are written to every file.
     pub libraries: Libraries,
 }
 
 impl Files {
-    /// Creates the files. None of them may exist.
+    /// Creates the files. Fails if any of them already exists.
     pub(super) fn create(layout: Layout, moment: &Moment) -> Result<Self> {
         let aux = Aux { ctime: i64::try_from(moment.time_ms / 1000).ok(), ..Aux::default() };
         let (mut outputs, mut by_slot) = (Vec::new(), vec![usize::MAX; SLOT_COUNT.into()]);
@@ -121,7 +121,8 @@ impl Files {
         }
         let slot = groups.slot(entry.key);
         let output = self.by_slot.get(usize::from(slot)).and_then(|index| self.outputs.get_mut(*index));
-        let output = output.ok_or_else(|| Error::Settings(format!("no shard has the slot {slot}")))?;
+        let output =
+            output.ok_or_else(|| Error::Settings(format!("slot {slot} is not assigned to any shard")))?;
         output.writer.entry(db, entry);
         output.share.memory += (entry.key.len() + entry.value.memory() + KEY_OVERHEAD) as u64;
         if *has_digests {
@@ -132,7 +133,7 @@ impl Files {
         if output.writer.pending() >= PIECE { output.flush() } else { Ok(()) }
     }
 
-    /// Ends the files, and returns what each has.
+    /// Finalizes the files and returns a summary of each.
     pub(super) fn finish(self) -> Result<Vec<Share>> {
         let libraries = self.libraries.texts();
         let finish = |mut output: Output| {

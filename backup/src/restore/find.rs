@@ -1,4 +1,4 @@
-//! Finds the moment that a user means.
+//! Resolves a recovery target to a recovery point.
 
 use kv_core::backup::catalog::{GAP_MS, Manifest, Moment};
 use kv_core::backup::orders::{Contents, Origin, is_name};
@@ -9,12 +9,12 @@ use crate::error::{Error, Result};
 use crate::store::Store;
 use crate::time::shown;
 
-/// Which moment is meant.
+/// The recovery target.
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
     Latest,
     Backup(String),
-    /// The last one until this time.
+    /// The last recovery point at or before this time.
     Time(u64),
 }
 
@@ -36,22 +36,27 @@ impl Found {
         Origin { cluster, time_ms: self.moment.time_ms, segment: self.segment, groups }
     }
 
-    /// The moment with this time in this segment.
+    /// Loads the recovery point at `time_ms` from the given segment.
     pub(crate) async fn at(archive: Archive, segment: u64, time_ms: u64) -> Result<Self> {
         let moments = archive.segment(segment).await?.index.moments;
         let moment = moments.into_iter().rfind(|moment| moment.time_ms == time_ms);
         let lacks = || {
-            Error::damaged(&archive.url(), format!("segment {segment} lacks the moment {}", shown(time_ms)))
+            Error::damaged(
+                &archive.url(),
+                format!("segment {segment} does not contain the recovery point {}", shown(time_ms)),
+            )
         };
         let moment = moment.ok_or_else(lacks)?;
         Ok(Self { archive, segment, moment })
     }
 }
 
-/// The archives of `NAME` or `NAME/UID` that have backups, with these.
+/// Returns each archive under `NAME` or `NAME/UID` that has backups, along with its manifests.
 pub(crate) async fn archives(store: &Arc<Store>, cluster: &str) -> Result<Vec<(Archive, Vec<Manifest>)>> {
     if cluster.split('/').count() > 2 || !cluster.split('/').all(is_name) {
-        return Err(Error::Settings(format!("{cluster:?} is not the name of a cluster, or NAME/UID")));
+        return Err(Error::Settings(format!(
+            "{cluster:?} is not a valid cluster name; expected NAME or NAME/UID"
+        )));
     }
     let names = match cluster.contains('/') {
         true => vec![cluster.to_owned()],
@@ -69,7 +74,8 @@ pub(crate) async fn archives(store: &Arc<Store>, cluster: &str) -> Result<Vec<(A
     Ok(all)
 }
 
-/// What an archive with these backups can restore. If its newest segment cannot be read, that is known only up to the newest backup.
+/// Returns what can be restored from an archive. If the newest segment is unreadable, the recovery window
+/// ends at the newest backup.
 pub(crate) async fn contents(archive: &Archive, backups: Vec<Manifest>) -> Result<Contents> {
     let (mut until, mut gaps) = (backups.last().map(|backup| backup.time_ms), Vec::new());
     let from = backups.iter().map(|backup| backup.time_ms).min();
@@ -86,7 +92,7 @@ pub(crate) async fn contents(archive: &Archive, backups: Vec<Manifest>) -> Resul
     Ok(Contents { backups, span: from.zip(until), gaps })
 }
 
-/// Finds a moment of the cluster `NAME` or `NAME/UID`.
+/// Finds the recovery point for `target` in the archive of cluster `NAME` or `NAME/UID`.
 pub(crate) async fn find(store: &Arc<Store>, cluster: &str, target: &Target) -> Result<Found> {
     let mut all = archives(store, cluster).await?;
     if all.len() > 1 {
@@ -103,7 +109,7 @@ pub(crate) async fn find(store: &Arc<Store>, cluster: &str, target: &Target) -> 
     };
     match target {
         Target::Backup(name) if !is_name(name) => {
-            Err(Error::Settings(format!("{name:?} is not the name of a backup")))
+            Err(Error::Settings(format!("{name:?} is not a valid backup name")))
         }
         Target::Backup(name) => match archive.manifest(name).await {
             Err(Error::Missing(_)) => {
@@ -129,7 +135,8 @@ fn some(names: &[String]) -> String {
     names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ") + &more
 }
 
-/// Chooses among clusters of the same name. A guess could restore the data of another namespace, or an empty successor, so there is none.
+/// Picks the one archive that matches `target` among clusters with the same name. Ambiguity is an error,
+/// because a guess could restore data from another namespace or from an empty, recreated cluster.
 async fn choose(
     all: Vec<(Archive, Vec<Manifest>)>,
     target: &Target,
@@ -152,7 +159,7 @@ async fn choose(
         1 => Ok(spans.into_iter().map(|(_, archive, backups)| (archive, backups)).collect()),
         0 => Err(Error::NotRestorable(format!("none of these clusters has that backup or time: {listed}"))),
         _ => Err(Error::NotRestorable(format!(
-            "several clusters have this name; name one of them with its UID: {listed}"
+            "several clusters have this name; specify one as NAME/UID: {listed}"
         ))),
     }
 }
@@ -164,12 +171,16 @@ async fn last_segment(archive: &Archive) -> Result<u64> {
 pub(crate) async fn latest(archive: Archive) -> Result<Found> {
     let latest = archive.segment(last_segment(&archive).await?).await?.index.latest;
     let latest = latest.ok_or_else(|| {
-        Error::NotRestorable(format!("{} begins anew; name a backup or a time", archive.url()))
+        Error::NotRestorable(format!(
+            "{} has no recovery point since archiving was restarted; specify a backup or a time",
+            archive.url()
+        ))
     })?;
     Found::at(archive, latest.segment, latest.time_ms).await
 }
 
-/// Times rise between two backups, even if a clock was set back, so the segments there can be bisected.
+/// Finds the last recovery point at or before `time_ms`. Timestamps increase between two backups even if a
+/// clock was set back, which allows a binary search over those segments.
 async fn at_time(archive: Archive, backups: &[Manifest], time_ms: u64) -> Result<Found> {
     let refuse = |why: String| {
         Error::NotRestorable(format!("{} cannot restore {}: {why}", archive.url(), shown(time_ms)))
@@ -177,7 +188,7 @@ async fn at_time(archive: Archive, backups: &[Manifest], time_ms: u64) -> Result
     let at = backups.iter().rposition(|backup| backup.time_ms <= time_ms);
     let Some((backup, next)) = at.and_then(|at| Some((backups.get(at)?, backups.get(at + 1)))) else {
         let first = backups.iter().map(|backup| backup.time_ms).min().unwrap_or(0);
-        return Err(refuse(format!("its first moment is {}", shown(first))));
+        return Err(refuse(format!("its first recovery point is {}", shown(first))));
     };
     let end = match next {
         Some(next) => next.last_segment,
@@ -199,9 +210,9 @@ async fn at_time(archive: Archive, backups: &[Manifest], time_ms: u64) -> Result
     let times = || moments.iter().map(|moment| moment.time_ms);
     let (segment, found_ms) = times().rfind(|time| *time <= time_ms).map_or(before, |time| (low, time));
     match times().find(|time| *time > time_ms) {
-        None if found_ms < time_ms => Err(refuse(format!("its last moment is {}", shown(found_ms)))),
+        None if found_ms < time_ms => Err(refuse(format!("its last recovery point is {}", shown(found_ms)))),
         Some(after) if time_ms - found_ms > GAP_MS => Err(refuse(format!(
-            "it has no moment between {} and {}; choose one of these",
+            "it has no recovery point between {} and {}; choose one of these times",
             shown(found_ms),
             shown(after)
         ))),

@@ -1,4 +1,5 @@
-//! The libraries of functions of a shard. Nodes have compiled them, so here they are only texts with names.
+//! A shard's function libraries. The nodes have already compiled them, so here they are treated as named
+//! source text.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ impl Libraries {
         Self(texts.into_iter().map(|text| (name(&text), text)).collect())
     }
 
-    /// Applies a `FUNCTION` command that has succeeded at a master. `None` if it is not understood.
+    /// Applies a `FUNCTION` command that succeeded on a master. Returns `None` if the command cannot be
+    /// parsed.
     pub(super) fn apply(&mut self, args: Args<'_>) -> Option<()> {
         let texts = match args.at(1).to_ascii_lowercase().as_slice() {
             b"load" => vec![Text::from(*args.all().last()?)],
@@ -42,7 +44,7 @@ impl Libraries {
         Some(())
     }
 
-    /// Adds those of another shard, unless their names are taken.
+    /// Adds another shard's libraries, skipping names that already exist.
     pub(super) fn extend(&mut self, other: Self) {
         for (name, text) in other.0 {
             self.0.entry(name).or_insert(text);

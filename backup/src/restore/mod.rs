@@ -1,4 +1,4 @@
-//! Turns a moment into RDB files. New clusters, drills and `kv-backup export` all begin with them.
+//! Turns a recovery point into RDB files. Used by cluster restores, drills and `kv-backup export`.
 
 pub(crate) mod cluster;
 pub(crate) mod files;
@@ -30,7 +30,7 @@ use crate::error::Result;
 /// How many parts of a snapshot are fetched at a time.
 const DOWNLOADS: usize = 4;
 
-/// What the files have, in their order, and the users that the cluster had.
+/// A summary of each file, in layout order, and the cluster's ACL users at the recovery point.
 pub(crate) struct Written {
     pub shares: Vec<Share>,
     pub users: Table,
@@ -43,8 +43,8 @@ impl Written {
     }
 }
 
-/// Writes the files of a layout, one old shard after the other. The streams are kept in `scratch` meanwhile. After a failure the caller
-/// deletes the files.
+/// Writes the files described by `layout`, processing one archived shard at a time. Streams are spooled to
+/// `scratch`. On failure, the caller must delete the files.
 pub(crate) async fn write(
     found: &Found,
     layout: Layout,
@@ -74,14 +74,15 @@ pub(crate) async fn write(
     Ok(Written { shares: spawn_blocking(move || files.finish()).await??, users })
 }
 
-/// Sends the parts of a snapshot in their order, until nobody takes them.
+/// Downloads the parts of a snapshot and sends them in order. Stops if the receiver is dropped.
 async fn fetch_parts(
     archive: &Archive,
     snapshot: &Snapshot,
     sender: mpsc::Sender<Vec<u8>>,
     mut count: impl FnMut(u64),
 ) -> Result<()> {
-    // Each request has a task, so that it goes on while the receiver is busy. That can take longer than a request may.
+    // Spawn each request so that it makes progress while the receiver is busy, which can last longer than the
+    // request timeout.
     let fetch = |part| {
         let (archive, snapshot) = (archive.clone(), snapshot.clone());
         tokio::spawn(async move { archive.part(&snapshot, part).await })
@@ -96,7 +97,7 @@ async fn fetch_parts(
     Ok(())
 }
 
-/// The bytes of a snapshot, for a thread that may wait for them.
+/// A blocking reader over the parts of a snapshot.
 struct Parts {
     parts: mpsc::Receiver<Vec<u8>>,
     part: io::Cursor<Vec<u8>>,

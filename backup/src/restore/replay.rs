@@ -1,6 +1,7 @@
-//! Brings one shard from its snapshot to the moment, with the commands that a replica would run.
+//! Rolls one shard forward from its snapshot to the recovery point by replaying the replication stream.
 //!
-//! Only the keys that the stream names are held in memory. All others go straight from the snapshot to the files.
+//! Only keys referenced by the stream are held in memory. All others go straight from the snapshot to the
+//! files.
 
 use std::hash::BuildHasher;
 use std::io::BufRead;
@@ -20,7 +21,7 @@ use super::spool::Spool;
 use crate::command::Change;
 use crate::error::{Error, Result};
 
-/// The row of a command; `None` if it changes no key.
+/// Returns the command table entry, or `None` if the command modifies no keys.
 fn row_of(args: Args<'_>, stream: &str) -> Result<Option<&'static Row<DataHandler>>> {
     match Change::of(args) {
         Change::Keys(row) => Ok(Some(row)),
@@ -29,7 +30,7 @@ fn row_of(args: Args<'_>, stream: &str) -> Result<Option<&'static Row<DataHandle
     }
 }
 
-/// The keys that a stream reads or writes, and by chance a few more.
+/// The set of keys that a stream reads or writes. Hash collisions may add a few false positives.
 struct Named {
     hasher: foldhash::quality::RandomState,
     /// `None` for all keys.
@@ -44,7 +45,7 @@ impl Named {
             let Some((row, set)) = row_of(args, &name)?.zip(hashes.as_mut()) else { return Ok(()) };
             let count =
                 row.spec.keys.indices(args).map(|index| set.insert(hasher.hash_one(args.at(index)))).count();
-            // Flushes and SWAPDB name no keys.
+            // Flushes and SWAPDB have no key arguments.
             hashes.take_if(|_| count == 0 || row.details.reads_by_pattern(args));
             Ok(())
         })?;
@@ -56,7 +57,7 @@ impl Named {
     }
 }
 
-/// A shard at a moment.
+/// A shard at a recovery point.
 pub(super) struct Shard {
     pub cut: Cut,
     pub time_ms: u64,
@@ -67,7 +68,8 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    /// Writes the keys and functions of the shard. Fails unless it has as many keys as its master had.
+    /// Writes the shard's keys and functions. Fails if the key count differs from the master's at the
+    /// recovery point.
     pub(super) fn write(mut self, snapshot: impl BufRead, files: &mut Files) -> Result<()> {
         let named = Named::of(&mut self.spool)?;
         let mut keyspace = Keyspace::new(self.cut.snapshot.databases).grouped_by(&self.groups);
@@ -88,7 +90,7 @@ impl Shard {
         if found != expected {
             let name = &self.spool.name;
             return Err(Error::Differs(format!(
-                "{name} leads to {found} keys, and its master had {expected}; choose another backup"
+                "replaying {name} yields {found} keys, but its master had {expected}; choose another backup"
             )));
         }
         for db in keyspace.used_databases() {
@@ -99,7 +101,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Keys of other slots are copies that a move has brought, or has left.
+    /// Writes a key if the shard owned its slot. Other keys are copies from an incoming or outgoing slot
+    /// migration.
     fn add(&self, db: usize, entry: &EntryRef<'_>, files: &mut Files) -> Result<()> {
         if self.cut.slots.contains(self.groups.slot(entry.key)) { files.add(db, entry) } else { Ok(()) }
     }
@@ -111,7 +114,7 @@ impl Shard {
         let (mut db, mut void) = (self.cut.snapshot.db, Vec::new());
         let (mut effects, mut random) = (Effects::default(), fastrand::Rng::with_seed(0));
         self.spool.each_command(|args| {
-            // The arguments are users' data, and stay out of the message.
+            // The arguments are user data, so keep them out of the message.
             let failed = || {
                 Error::damaged(&name, format!("its command {} cannot be applied", args.at(0).escape_ascii()))
             };

@@ -1,4 +1,4 @@
-//! Gives RDB files to nodes, as a master gives a snapshot to its replicas.
+//! Serves RDB files to nodes in the same way that a master sends a snapshot to its replicas.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,26 +14,26 @@ use tokio::time::{interval, timeout};
 
 use crate::port::Socket;
 
-/// How many bytes of a file are sent at a time. They fit into the cache of a processor.
+/// Number of bytes to send at a time. Small enough to fit in the CPU cache.
 const PIECE: usize = 256 * 1024;
 
-/// How often a node hears that its source is alive.
+/// Interval between keepalive pings to a node.
 const PING: Duration = Duration::from_secs(1);
 
-/// For how long a node may be silent. It acknowledges each second, once it has loaded its file.
+/// Timeout for an unresponsive node. After loading its file, a node sends an acknowledgement every second.
 const SILENCE: Duration = Duration::from_secs(300);
 
-/// The files for the shards of a cluster. They are deleted with this value.
+/// The RDB files for a cluster's shards. They are deleted on drop.
 pub(crate) struct Source {
     /// The password of each shard's user.
     pub password: String,
-    /// For each shard its file, and the id of a history that has only this data.
+    /// Each shard's file, and a replication ID that is unique to its contents.
     pub files: Vec<(PathBuf, String)>,
     pub _folder: TempDir,
 }
 
 impl Source {
-    /// The file and the history of the shard with this user.
+    /// Returns the file and replication ID of the shard that authenticates as `user`.
     pub(crate) fn of(&self, user: &[u8]) -> Option<&(PathBuf, String)> {
         (0..)
             .zip(&self.files)
@@ -42,12 +42,13 @@ impl Source {
     }
 }
 
-/// The answer to `INFO`.
+/// The reply to `INFO`.
 pub(crate) fn info(replid: &str) -> String {
     format!("# Replication\r\nrole:master\r\nmaster_replid:{replid}\r\nmaster_repl_offset:0\r\n")
 }
 
-/// Answers `PSYNC`, and returns when the node is gone. A node that has the history needs no file: the stream has no data.
+/// Handles `PSYNC`, and returns when the node disconnects. A node that already has the replication ID is up
+/// to date, because the stream carries no data.
 pub(crate) async fn feed(
     socket: &mut Box<dyn Socket>,
     (path, replid): &(PathBuf, String),
@@ -59,7 +60,7 @@ pub(crate) async fn feed(
         let (mut file, mut piece) = (File::open(path)?, vec![0; PIECE]);
         let length = file.metadata()?.len();
         socket.write_all(format!("+FULLRESYNC {replid} 0\r\n${length}\r\n").as_bytes()).await?;
-        // The files of tokio would copy each piece once more.
+        // `tokio::fs` would make an extra copy of each piece.
         while let count @ 1.. = block_in_place(|| file.read(&mut piece))? {
             socket.write_all(piece.get(..count).unwrap_or_default()).await?;
         }

@@ -1,4 +1,5 @@
-//! Fetches the streams that a moment needs, each into a file without a name. So each segment is fetched once.
+//! Downloads the streams needed for a recovery point into anonymous temporary files, one per shard, so that
+//! each segment is fetched only once.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -16,18 +17,18 @@ use crate::archive::{READERS, Segment};
 use crate::envelope::LEVEL;
 use crate::error::{Error, Result};
 
-/// After a segment of this size, fewer are fetched at a time.
+/// Download concurrency is reduced after a segment larger than this.
 const LARGE: usize = 2 << 20;
 
-/// The stream of one shard, from its snapshot to the moment.
+/// One shard's stream, from its snapshot to the recovery point.
 pub(super) struct Spool {
     file: File,
-    /// For messages: the folder of the file, and where the stream is from.
+    /// The file's directory and a description of the stream, for error messages.
     folder: PathBuf,
     pub name: String,
 }
 
-/// The spools of the moment's cuts, in their order, and the users that the cluster had.
+/// Returns one spool per cut of the recovery point, in order, and the cluster's ACL users at that time.
 pub(super) async fn fetch(found: &Found, folder: &Path) -> Result<(Vec<Spool>, Table)> {
     let Found { archive, moment, .. } = found;
     let mut streams = Vec::new();
@@ -54,7 +55,7 @@ pub(super) async fn fetch(found: &Found, folder: &Path) -> Result<(Vec<Spool>, T
         let (name, missing) =
             (format!("the stream of shard {} in {}", cut.shard, archive.url()), replay.missing());
         if !missing.is_empty() {
-            return Err(Error::damaged(&name, format!("it lacks the bytes from {} on", missing.start)));
+            return Err(Error::damaged(&name, format!("data is missing from offset {}", missing.start)));
         }
         spools.push(Spool {
             file: encoder.finish().map_err(Error::file(folder))?,
@@ -81,7 +82,7 @@ fn distribute(segment: &Segment, streams: &mut [(Replay, impl Write)]) -> io::Re
 }
 
 impl Spool {
-    /// Shows each command, from the first on.
+    /// Calls `show` for each command, starting from the beginning.
     pub(super) fn each_command(&mut self, mut show: impl FnMut(Args<'_>) -> Result<()>) -> Result<()> {
         const READ: u64 = 256 * 1024;
         self.file.rewind().map_err(Error::file(&self.folder))?;
@@ -105,7 +106,7 @@ impl Spool {
                 return if buffer.is_empty() {
                     Ok(())
                 } else {
-                    Err(Error::damaged(&self.name, "it ends within a command"))
+                    Err(Error::damaged(&self.name, "it ends in the middle of a command"))
                 };
             }
         }

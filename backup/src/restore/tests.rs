@@ -1,7 +1,8 @@
-//! Restores from `testdata/version-1`, an encrypted archive of two shards in the first format. It must never be written anew.
+//! Restores from `testdata/version-1`, an encrypted two-shard archive in format version 1. Never regenerate
+//! this fixture.
 //!
-//! Its backup has a key of each type. Then `a` and `b` were incremented, and a field's expiry, a function and a user were added. After
-//! [`BETWEEN_MS`], `a` was deleted and database 2 was flushed.
+//! Its backup has one key of each type. After the backup, `a` and `b` were incremented, and a field TTL, a
+//! function and a user were added. After [`BETWEEN_MS`], `a` was deleted and database 2 was flushed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,7 +42,8 @@ impl Folder {
         self.0.path().join(name)
     }
 
-    /// The keys in their order, with the values of strings; then the numbers of libraries, and the users.
+    /// Restores and returns a summary: the keys in order (with values for strings), the library count and the
+    /// users.
     async fn restore(&self, cluster: &str, target: Target, patterns: &[&str]) -> Result<String> {
         let url = format!("file://{}", self.path("store").display());
         let store = Store::open(&StoreSettings {
@@ -100,12 +102,16 @@ async fn an_archive_of_the_first_format_gives_its_backup_and_later_moments() {
 async fn what_the_store_lacks_is_refused_with_what_it_has() {
     let folder = Folder::new(&["one", "two"]);
     for (cluster, target, expected) in [
-        ("shop", Target::Latest, "name one of them with its UID: shop/one"),
+        ("shop", Target::Latest, "specify one as NAME/UID: shop/one"),
         ("shoe", Target::Latest, "no backup of the cluster shoe; it has shop"),
-        ("../shop", Target::Latest, "is not the name of a cluster"),
+        ("../shop", Target::Latest, "is not a valid cluster name"),
         ("shop/one", Target::Backup("other".to_owned()), BACKUP),
-        ("shop/one", Target::Time(BETWEEN_MS - 60_000), "its first moment is 2026-12-27T04:53:40.261Z"),
-        ("shop/one", Target::Time(BETWEEN_MS + 5000), "its last moment is 2026-12-27T04:53:44.264Z"),
+        (
+            "shop/one",
+            Target::Time(BETWEEN_MS - 60_000),
+            "its first recovery point is 2026-12-27T04:53:40.261Z",
+        ),
+        ("shop/one", Target::Time(BETWEEN_MS + 5000), "its last recovery point is 2026-12-27T04:53:44.264Z"),
     ] {
         let refusal = folder.refusal(cluster, target).await;
         assert!(refusal.contains(expected), "{refusal}");

@@ -1,4 +1,4 @@
-//! All masters of a site, and the tasks that follow those of another.
+//! Requests to all masters of a site, and management of the tasks that replicate from a peer's masters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use super::problems::{Part, Problems};
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
 
-/// What a master says of itself. Each mode has its own kind.
+/// The state that a master reports. Each site mode has its own type.
 pub(super) trait Told: DeserializeOwned {
-    /// The subcommand that asks for it.
+    /// The subcommand that returns this state.
     const WORD: &'static str;
 
     fn status(&self) -> &Status;
@@ -42,12 +42,12 @@ impl Told for State {
     }
 }
 
-/// Whether these masters have all slots.
+/// Whether the masters together cover all slots.
 pub(super) fn is_whole(masters: &[impl Told]) -> bool {
     masters.iter().fold(SlotSet::default(), |all, one| all.union(&one.status().slots)) == SlotSet::all()
 }
 
-/// The answers, and the first failure if they lack slots.
+/// Collects the successful replies. Also returns the first error if they do not cover all slots.
 fn gather<T: Told>(answers: Vec<Result<T>>, none: impl FnOnce() -> Error) -> (Vec<T>, Option<Error>) {
     let (mut all, mut failure) = (Vec::new(), None);
     for answer in answers {
@@ -76,7 +76,7 @@ impl OwnMasters {
         self.all.entry(shard).or_insert_with(|| OwnMaster::new(Arc::clone(&self.nodes), shard))
     }
 
-    /// What those say that answer.
+    /// Returns the state of every master that replies.
     pub(super) async fn ask<T: Told>(&mut self, problems: &Problems) -> Vec<T> {
         let shards = self.nodes.shards();
         self.all.retain(|shard, _| shards.contains(shard));
@@ -96,7 +96,7 @@ impl OwnMasters {
 pub(super) struct PeerMasters {
     link: Arc<Link>,
     pub all: BTreeMap<u16, PeerMaster>,
-    /// The digests of its tables of users that were taken over.
+    /// Digests of the peer's user tables that have already been imported.
     users_digests: BTreeSet<String>,
 }
 
@@ -105,7 +105,7 @@ impl PeerMasters {
         Self { link, all: BTreeMap::new(), users_digests: BTreeSet::new() }
     }
 
-    /// What those say that answer.
+    /// Returns the state of every master that replies.
     pub(super) async fn ask<T: Told>(&mut self) -> Vec<T> {
         let (link, shards) = (&self.link, self.link.peer.shards());
         self.all.retain(|shard, _| shards.contains(shard));
@@ -114,14 +114,14 @@ impl PeerMasters {
         }
         let answers = join_all(self.all.values_mut().map(PeerMaster::status)).await;
         let (all, failure) = gather(answers, || link.peer.unreachable("its masters do not serve all slots"));
-        // Until the first search has ended, nothing has failed.
+        // Do not report a failure until the initial master discovery has finished.
         let failure =
             failure.and_then(|failure| link.peer.failure().or((!self.all.is_empty()).then_some(failure)));
         link.problems.note(Part::Peer, failure.as_ref());
         all
     }
 
-    /// Gives the masters that have said `own` what clients have done to users at those that have said `peer`.
+    /// Replicates ACL user changes made by clients from the `peer` masters to the `own` masters.
     pub(super) async fn take_users<T: Told>(
         &mut self,
         masters: &mut OwnMasters,
@@ -146,12 +146,12 @@ impl PeerMasters {
 #[derive(Default)]
 pub(super) struct Followers {
     tasks: JoinSet<()>,
-    /// By site epoch and shard.
+    /// Keyed by site epoch and shard.
     running: BTreeMap<(u64, u16), AbortHandle>,
 }
 
 impl Followers {
-    /// Has one run for each shard in this site epoch, and no other.
+    /// Ensures that exactly one follower runs per shard in the wanted site epoch, and stops all others.
     pub(super) fn keep<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         link: &Link,

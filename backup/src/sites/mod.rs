@@ -1,14 +1,15 @@
-//! The link of `spec.sites`. It only reads at other sites, and changes only its own. It keeps nothing that matters: the masters refuse
-//! what does not continue their data.
+//! The cross-site replicator (the "link") for `spec.sites`. It only reads from peer sites and only writes to
+//! the local site. It needs no persistent state, because masters reject anything that does not follow on from
+//! their data.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `standby` | the link of a primary or a standby |
-//! | `active` | that of an active-active site |
-//! | `peer`, `own` | requests to a master of another site, and of this one |
+//! | `standby` | the replicator of a primary or standby site |
+//! | `active` | the replicator of an active-active site |
+//! | `peer`, `own` | requests to a peer master and to a local master |
 //! | `masters` | requests to all masters of a site |
-//! | `units` | a stream is cut into commands and transactions |
-//! | `problems`, `samples` | what fails, and how far a site is behind |
+//! | `units` | splitting a stream into commands and transactions |
+//! | `problems`, `samples` | failure tracking and lag measurement |
 
 mod active;
 mod masters;
@@ -30,10 +31,11 @@ use self::problems::Problems;
 use crate::nodes::Nodes;
 use crate::state::State;
 
-/// How many shards are copied at a time. Each needs room for its data in the scratch folder, or for some slots in memory.
+/// Maximum number of shards copied concurrently. Each copy needs scratch space for the shard's data, or
+/// memory for a batch of slots.
 const COPIES: usize = 3;
 
-/// What all tasks share that read one other site.
+/// State shared by all tasks that read from one peer site.
 struct Link {
     state: Arc<State>,
     nodes: Arc<Nodes>,
@@ -43,7 +45,7 @@ struct Link {
     problems: Problems,
 }
 
-/// Runs the link for ever.
+/// Runs the replicator forever.
 pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: LinkSettings) {
     let link = |peer: PeerSettings| {
         Arc::new(Link {

@@ -14,10 +14,11 @@ use super::masters::Told;
 use crate::error::{Error, Result};
 use crate::nodes::{Link, Master, Nodes, TIMEOUT};
 
-/// For how long a batch is offered to a master that holds writes. A mark of a backup and the end of a move take less.
+/// How long to retry a batch while the master has paused writes. Backup marks and the end of a slot migration
+/// pause them for less time.
 const HELD: Duration = Duration::from_secs(1);
 
-/// A batch may take a second longer for so many bytes.
+/// The timeout for a batch grows by one second per this many bytes.
 const BYTES_PER_SECOND: usize = 4 << 20;
 
 pub(super) struct OwnMaster {
@@ -62,19 +63,20 @@ impl OwnMaster {
         self.tell(self.command("LIBRARIES").arg(epoch).bytes(payload), TIMEOUT).await
     }
 
-    /// Gives the master these users, except those of its own spec. The operator hands them to all nodes.
+    /// Sends `users` to the master, except those defined in the local spec. The operator distributes them to
+    /// all nodes.
     pub(super) async fn merge_users(&mut self, users: &Table) -> Result<()> {
         let own: Table = self.master.ask(&self.nodes, &Command::new("KV USERS")).await?;
         self.tell(Command::new("KV USERS").bytes(&json(&users.beside_spec_of(&own))), TIMEOUT).await
     }
 
-    /// After a failure the batch may have been applied all the same. The master's status tells.
+    /// Applies a batch. It may have been applied even if this fails; check the master's status to find out.
     pub(super) async fn apply(&mut self, batch: &Batch, commands: &[u8]) -> Result<()> {
         let mut command = self.command("APPLY");
         self.offer(command.bytes(&json(batch)).bytes(commands), commands.len(), |_, _| Ok(())).await
     }
 
-    /// Sends a command with so many bytes of data, and again while writes are held.
+    /// Sends a command with a payload of `bytes` bytes, retrying while writes are paused.
     pub(super) async fn offer<T>(
         &mut self,
         command: &Command,
@@ -90,8 +92,8 @@ impl OwnMaster {
                 }
                 Err(Error::Node { node, why }) if why.starts_with("OOM") => {
                     let message = format!(
-                        "{node} has no memory for the data of the other site, and evicts nothing; raise maxmemory or the limit of \
-                         memory, or add shards"
+                        "{node} has no memory for the other site's data and does not evict keys; raise \
+                         maxmemory or the memory limit, or add shards"
                     );
                     return Err(Error::Sites(Problem { reason: "NoRoomForData".to_owned(), message }));
                 }

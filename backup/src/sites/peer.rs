@@ -1,4 +1,5 @@
-//! Requests to another site. One address leads to all its masters, and the nodes that it has named stand in for that address.
+//! Requests to a peer site. Its masters are discovered through one configured address, with previously
+//! discovered nodes as a fallback.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -29,28 +30,28 @@ use super::own::json;
 use crate::error::{Error, Result};
 use crate::state::lock;
 
-/// The time for connecting, and for a short answer.
+/// Timeout for connecting and for short replies.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time for pieces of a stream or a snapshot, on a slow line.
+/// Timeout for pieces of a stream or snapshot, allowing for a slow network.
 const TRANSFER: Duration = Duration::from_secs(10);
 
-/// The time for the copy of a slot, which comes whole.
+/// Timeout for a slot copy, which arrives in a single reply.
 const LONGEST_TRANSFER: Duration = Duration::from_secs(60);
 
-/// The longest answer, such as that copy. It is the longest argument that a node takes by default.
+/// Maximum reply size, for example of a slot copy. Equal to a node's default maximum argument length.
 const MOST_BYTES: usize = 512 << 20;
 
-/// The pause when a master has nothing more that is confirmed: after writes, and while there are none.
+/// Poll intervals when a master has no more confirmed data: right after writes, and when idle.
 pub(super) const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(50));
 
-/// How many pieces are asked for at once. So a round trip of 100 ms carries 20 MB a second for each shard.
+/// Number of pipelined requests. With a 100 ms round trip, this allows 20 MB/s per shard.
 pub(super) const IN_FLIGHT: usize = 8;
 
-/// How often the masters are asked for, and how often at the most while one fails.
+/// Master discovery intervals: the normal one, and the minimum while a master is failing.
 const PERIODS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(200));
 
-/// How many nodes are asked for the masters at a time.
+/// Number of nodes queried concurrently during master discovery.
 const ASKED: usize = 8;
 
 type Address = (String, u16);
@@ -59,7 +60,7 @@ type Address = (String, u16);
 pub(super) struct Peer {
     pub settings: PeerSettings,
     masters: Mutex<Arc<Masters>>,
-    /// Why no node has named the masters at the last try.
+    /// The error from the last master discovery, if it failed.
     failure: Mutex<Option<Problem>>,
     doubt: Notify,
 }
@@ -92,27 +93,30 @@ impl Peer {
         self.error("PeerUnreachable", format_args!("cannot be read: {why}"))
     }
 
-    /// Says what a failure at this address means to the user.
+    /// Turns a client error for the given address into a user-facing error.
     fn explain(&self, (host, port): &Address, error: &client::Error) -> Error {
         let refusal = if let client::Error::Refused(text) = error { text.as_str() } else { "" };
         match refusal.split(' ').next().unwrap_or_default() {
-            "WRONGPASS" | "NOAUTH" => {
-                self.error("PeerRefusesLogin", "refuses the login; correct the Secret of spec.sites.peers")
-            }
+            "WRONGPASS" | "NOAUTH" => self
+                .error("PeerRefusesLogin", "rejects the credentials; correct the Secret in spec.sites.peers"),
             "NOPERM" => self.error(
                 "PeerRefusesLogin",
-                "does not let the user of spec.sites.peers run SITESYNC; give it +sitesync",
+                "does not allow the user in spec.sites.peers to run SITESYNC; grant it +sitesync",
             ),
             "NOSITES" => self.error("PeerHasNoSites", "has no spec.sites; add it there"),
-            "WRONGMODE" => self.error("ModeDiffers", "has another spec.sites.mode; all sites need the same"),
+            "WRONGMODE" => {
+                self.error("ModeDiffers", "has a different spec.sites.mode; all sites must use the same mode")
+            }
             "NOPEER" => {
                 self.error("PeersDiffer", "does not have this site in spec.sites.peers; add it there")
             }
             _ if refusal.starts_with("ERR syntax error") => {
-                self.error("PeerTooOld", "does not know this mode; update its spec.image")
+                self.error("PeerTooOld", "does not support this mode; update its spec.image")
             }
-            _ if refusal.starts_with("ERR unknown command") => self
-                .error("PeerTooOld", "does not know SITESYNC; update its spec.image to a release with sites"),
+            _ if refusal.starts_with("ERR unknown command") => self.error(
+                "PeerTooOld",
+                "does not support SITESYNC; update its spec.image to a release that supports spec.sites",
+            ),
             _ => self.unreachable(format_args!(
                 "{host}:{port}: {}",
                 error.to_string().chars().take(300).collect::<String>()
@@ -120,13 +124,13 @@ impl Peer {
         }
     }
 
-    /// Whom to trust. Like the password, it is read for each connection.
+    /// Builds the TLS configuration. Like the password, the CA file is reread for every connection.
     fn tls(&self) -> Result<Option<(Arc<ClientConfig>, ServerName<'static>)>> {
         let Some(path) = &self.settings.ca_file else { return Ok(None) };
         let wrong = |why: &dyn Display| {
             self.error(
                 "InvalidSecret",
-                format_args!("cannot be verified by ca.crt of the Secret in caSecretRef: {why}"),
+                format_args!("cannot be verified with ca.crt from the Secret in caSecretRef: {why}"),
             )
         };
         let file = std::fs::read(path).map_err(|why| wrong(&why))?;
@@ -145,7 +149,7 @@ impl Peer {
         let lacks = |why| {
             self.error(
                 "InvalidSecret",
-                format_args!("needs the entry password in the Secret of secretRef: {why}"),
+                format_args!("needs a password entry in the Secret named by secretRef: {why}"),
             )
         };
         let password = kv_tls::binary_password(&entry("password").map_err(lacks)?);
@@ -159,8 +163,8 @@ impl Peer {
     }
 
     fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T> {
-        // The error of the parser may repeat what it has read, such as users.
-        serde_json::from_slice(json).map_err(|_| self.unreachable("its answer is not understood"))
+        // Drop the parser's error, which may quote sensitive input such as ACL users.
+        serde_json::from_slice(json).map_err(|_| self.unreachable("its reply cannot be parsed"))
     }
 
     async fn ask_masters(&self, address: &Address, client: &Client) -> Result<()> {
@@ -168,13 +172,14 @@ impl Peer {
         let masters: Masters =
             self.parse(reply.map_err(|error| self.explain(address, &error))?.value().bytes())?;
         if masters.masters.is_empty() {
-            return Err(self.unreachable("its node knows no master yet"));
+            return Err(self.unreachable("its node does not know of any master yet"));
         }
         *lock(&self.masters) = Arc::new(masters);
         Ok(())
     }
 
-    /// Asks the address of the spec, and then nodes that were named before. The failure is that of the address.
+    /// Tries the address from the spec, then previously discovered nodes. If all fail, returns the error for
+    /// the spec's address.
     async fn search(&self) -> Result<(Address, Client)> {
         let ask = async |address: Address| {
             let client = self.connect(&address).await?;
@@ -198,7 +203,7 @@ impl Peer {
         Err(failure)
     }
 
-    /// Keeps the masters up to date, for ever.
+    /// Keeps the list of masters up to date. Never returns.
     pub(super) async fn follow_masters(&self) {
         let mut line: Option<(Address, Client)> = None;
         loop {
@@ -212,7 +217,7 @@ impl Peer {
                 line = found.ok();
             }
             sleep(PERIODS.1).await;
-            // The node that was asked may be cut off from its cluster, and know only old masters.
+            // The queried node may be partitioned from its cluster and report stale masters.
             if timeout(PERIODS.0, self.doubt.notified()).await.is_ok() && fastrand::u8(..8) == 0 {
                 line = None;
             }
@@ -220,13 +225,13 @@ impl Peer {
     }
 }
 
-/// How many bytes the compressed part of a reply stands for.
+/// The decompressed size of a reply's payload.
 pub(super) fn unpacked_length(reply: &Reply) -> usize {
     let length = zstd::zstd_safe::get_frame_content_size(reply.value().at(1).bytes()).ok().flatten();
     length.map_or(MOST_BYTES, |length| usize::try_from(length).unwrap_or(usize::MAX))
 }
 
-/// A connection to whichever node leads a shard of the other site.
+/// A connection to the current master of a peer shard.
 pub(super) struct PeerMaster {
     link: Arc<Link>,
     shard: u16,
@@ -244,14 +249,15 @@ impl PeerMaster {
         command
     }
 
-    /// The same for a command that names the site that asks.
+    /// Like `command`, but also passes the name of the requesting site.
     fn command_of(&self, word: &str, site: &str) -> Command {
         let mut command = self.command(word);
         command.arg(site);
         command
     }
 
-    /// Sends commands without waiting in between. Returns the replies up to the first failure, and fails if there is none.
+    /// Pipelines the commands. Returns the replies that precede the first failure, or an error if the first
+    /// command fails.
     async fn call_all(&mut self, commands: &[Command], limit: Duration) -> Result<Vec<Reply>> {
         let peer = &self.link.peer;
         let address = peer.masters().masters.get(&self.shard).cloned();
@@ -299,8 +305,9 @@ impl PeerMaster {
         self.ask(self.command("USERS"), TRANSFER).await
     }
 
-    /// Pieces of the stream that follow each other, each with the state of the master. As many are asked for as reach to `confirmed`. The
-    /// master keeps its stream from `kept` on. An active-active site gives its name.
+    /// Reads consecutive pieces of the stream, enough to reach `confirmed`. Each piece comes with the
+    /// master's state. The master retains its stream from offset `kept`. An active-active site passes its
+    /// name as `site`.
     pub(super) async fn read<T: Told>(
         &mut self,
         site: Option<&str>,
@@ -327,17 +334,18 @@ impl PeerMaster {
         Ok(pieces)
     }
 
-    /// The two parts of a reply: JSON, and at most so many bytes, which come compressed.
+    /// Decodes a reply into its JSON header and its decompressed payload of at most `most` bytes.
     fn unpack<T: DeserializeOwned>(&self, reply: &Reply, most: usize) -> Result<(T, Vec<u8>)> {
         let (peer, value) = (&self.link.peer, reply.value());
         let packed = value.at(1).bytes();
-        // Room for the longest answer would be wasted on most.
+        // Allocating the maximum size would be wasteful for most replies.
         let room = unpacked_length(reply).min(most);
         let bytes = zstd::bulk::decompress(packed, room).map_err(|why| peer.unreachable(why))?;
         Ok((peer.parse(value.at(0).bytes())?, bytes))
     }
 
-    /// The state of an active-active master, the slot to ask for next, and commands with the contexts of some slots from `first` on.
+    /// Returns the state of an active-active master, the next slot to request, and commands carrying the
+    /// contexts of a range of slots starting at `first`.
     pub(super) async fn contexts(
         &mut self,
         site: &str,
@@ -350,7 +358,8 @@ impl PeerMaster {
         self.unpack(reply, MOST_BYTES)
     }
 
-    /// For the first of these requests at least, the reply for [`PeerMaster::unpack_copies`].
+    /// Requests slot copies, to be decoded with [`PeerMaster::unpack_copies`]. Only the first request is
+    /// guaranteed a reply.
     pub(super) async fn copies(&mut self, site: &str, wanted: &[Vec<u8>]) -> Result<Vec<Reply>> {
         let copy = |wanted: &Vec<u8>| {
             let mut command = self.command_of("COPY", site);
@@ -366,7 +375,7 @@ impl PeerMaster {
         if unpacked_length(reply) > MOST_BYTES {
             let most = MOST_BYTES >> 20;
             return Err(self.link.peer.unreachable(format_args!(
-                "a copy has more than {most} MB; remove or split the large keys there"
+                "a slot copy is larger than {most} MB; remove or split the large keys at that site"
             )));
         }
         self.unpack(reply, MOST_BYTES)
@@ -378,7 +387,7 @@ impl PeerMaster {
         self.ask(command, TIMEOUT).await
     }
 
-    /// Whether a snapshot ends with its next bytes, and these bytes, still compressed.
+    /// Fetches the next part of a snapshot. Returns whether it is the last one, and its compressed bytes.
     pub(super) async fn next_of_snapshot(&mut self, id: &str) -> Result<(bool, Vec<u8>)> {
         let next = |_| {
             let mut command = self.command("NEXT");
@@ -398,7 +407,7 @@ impl PeerMaster {
             _ => Err(self
                 .link
                 .peer
-                .unreachable(format_args!("the snapshot of shard {} has broken off", self.shard))),
+                .unreachable(format_args!("the snapshot of shard {} was interrupted", self.shard))),
         }
     }
 }

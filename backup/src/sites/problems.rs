@@ -1,4 +1,4 @@
-//! What fails, by the part of the work.
+//! Tracks the current failure of each replicator component.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,10 +9,12 @@ use kv_core::backup::orders::Problem;
 use crate::error::Error;
 use crate::state::lock;
 
-/// For how long something must fail before that is reported. A failover or a step of the other link takes less.
+/// How long a failure must persist before it is reported. Longer than a failover or a step by the peer's
+/// replicator.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// For how long a problem that is reported keeps its words while it has the same reason, so that the status stays quiet.
+/// Minimum interval between message changes for a reported problem with the same reason. Limits status
+/// updates.
 const REWORDING: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -21,11 +23,11 @@ pub(super) struct Problems(Mutex<BTreeMap<Part, Failing>>);
 struct Failing {
     problem: Problem,
     since: Instant,
-    /// When it got its present words.
+    /// When the message last changed.
     worded: Instant,
 }
 
-/// The parts of the work. The problem of the first one is reported.
+/// The replicator's components, in priority order. Only the first failing one is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Part {
     Sites,
@@ -38,7 +40,7 @@ pub(super) enum Part {
 }
 
 impl Problems {
-    /// Takes in how a part of the work has ended.
+    /// Records a component's latest success or failure.
     pub(super) fn note(&self, part: Part, failure: Option<&Error>) {
         let (mut problems, now) = (lock(&self.0), Instant::now());
         let Some(problem) = failure.map(Error::problem) else { return drop(problems.remove(&part)) };
@@ -54,7 +56,7 @@ impl Problems {
         }
     }
 
-    /// Forgets the problems of a follower that has ended.
+    /// Clears the problems of a follower that has stopped.
     pub(super) fn forget(&self, shard: u16) {
         lock(&self.0).retain(|part, _| ![Part::Copy(shard), Part::Stream(shard)].contains(part));
     }

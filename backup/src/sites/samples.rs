@@ -1,9 +1,10 @@
-//! States of another site that this one is yet to reach. The lag is the age of the newest that it has, so it needs no common clock.
+//! Samples of a peer site's state that the local site has not yet caught up with. Lag is the age of the
+//! newest sample reached, so measuring it needs no synchronized clocks.
 
-/// The most states that wait. Beyond that every second one is dropped.
+/// Maximum number of pending samples. At the limit, every other sample is dropped.
 const MOST: usize = 64;
 
-/// The oldest comes first.
+/// Pending samples, oldest first.
 pub(super) struct Samples<T>(Vec<T>);
 
 impl<T> Default for Samples<T> {
@@ -28,7 +29,7 @@ impl<T> Samples<T> {
         self.0.last()
     }
 
-    /// Takes out the newest that is reached, and all before it.
+    /// Removes and returns the newest sample that has been reached, discarding all older ones.
     pub(super) fn take(&mut self, is_reached: impl Fn(&T) -> bool) -> Option<T> {
         let newest = self.0.iter().rposition(is_reached)?;
         self.0.drain(..=newest).next_back()

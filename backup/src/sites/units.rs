@@ -1,25 +1,26 @@
-//! Cuts a stream that comes in pieces into units: commands, and whole transactions. Pure.
+//! Incrementally splits a stream into units, each a single command or a complete transaction. Does no I/O.
 
 use std::ops::Range;
 
 use kv_data::command::Args;
 use kv_data::resp::{Limits, Parsed, Request, RequestParser};
 
-/// The most bytes of one unit that wait for its end. The slots of a longer one are copied instead.
+/// Maximum number of bytes buffered for an incomplete unit. If a unit is longer, its slots are copied
+/// instead.
 pub(super) const MOST_WAITING: usize = 64 << 20;
 
-/// A command, or those of a transaction without `MULTI` and `EXEC`.
+/// A single command, or the commands of a transaction without `MULTI` and `EXEC`.
 pub(super) struct Unit<'a> {
     input: &'a [u8],
     words: &'a [&'a [u8]],
-    /// For each command, where its words and its bytes are.
+    /// Each command's ranges in `words` and `input`.
     commands: &'a [(Range<usize>, Range<usize>)],
-    /// Its bytes in the stream.
+    /// The unit's length in the stream, in bytes.
     pub length: u64,
 }
 
 impl<'a> Unit<'a> {
-    /// The words and the bytes of each command.
+    /// The arguments and raw bytes of each command.
     pub(super) fn commands(&self) -> impl Iterator<Item = (Args<'a>, &'a [u8])> + Clone + use<'a> {
         let (input, words) = (self.input, self.words);
         self.commands.iter().map(move |(of, bytes)| {
@@ -31,21 +32,22 @@ impl<'a> Unit<'a> {
     }
 }
 
-/// The beginning of a unit whose end has not come yet.
+/// Buffers an incomplete unit.
 #[derive(Default)]
 pub(super) struct Units {
     input: Vec<u8>,
-    /// If it is a transaction: where its whole commands end.
+    /// For an open transaction, the end of its last complete command.
     scanned: Option<usize>,
 }
 
 impl Units {
-    /// How many bytes wait.
+    /// Number of buffered bytes.
     pub(super) const fn waiting(&self) -> u64 {
         self.input.len() as u64
     }
 
-    /// Whether the transaction that waits is still open. Only its new commands are read, so that a long one is not read for each piece.
+    /// Whether the buffered transaction is still open. Parses only new commands, to avoid rescanning a long
+    /// transaction for every piece.
     fn stays_open(&mut self) -> bool {
         let (mut parser, mut request) = (RequestParser::default(), Request::default());
         while let Some(start) = self.scanned {
@@ -60,7 +62,8 @@ impl Units {
         false
     }
 
-    /// Hands on each unit that ends within these next bytes. Returns false if what follows them is too long, or no stream.
+    /// Calls `each` for every unit completed by `bytes`. Returns false if the remaining input is too long or
+    /// malformed.
     pub(super) fn take(&mut self, bytes: &[u8], mut each: impl FnMut(Unit<'_>)) -> bool {
         self.input.extend_from_slice(bytes);
         if self.input.len() <= MOST_WAITING && self.stays_open() {

@@ -1,7 +1,7 @@
-//! Makes the client for the URL of a store.
+//! Builds the object store client for a URL.
 //!
-//! Without credentials, `object_store` would ask the metadata service of a cloud. So each builder begins empty, and gets either all that
-//! one way to log in needs, or is not built.
+//! Without credentials, `object_store` would query the cloud's metadata service. Each builder therefore
+//! starts empty, and a client is built only if one authentication method is fully configured.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +19,13 @@ use super::Secrets;
 use super::guard::Guard;
 use crate::error::{Error, Result};
 
-/// The time for one request. The largest objects have some tens of megabytes.
+/// Request timeout. The largest objects are a few tens of megabytes.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// For how long a store may be silent.
+/// Read timeout.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// The hosts at which a pod of GKE gets its tokens.
+/// The hosts from which a GKE pod obtains its tokens.
 const GOOGLE_METADATA: [&str; 2] = ["metadata.google.internal", "169.254.169.254"];
 
 /// The client, and the prefix of all objects.
@@ -33,14 +33,15 @@ pub(super) fn connect(settings: &StoreSettings, secrets: &Secrets) -> Result<(Ar
     let invalid = |why: &dyn std::fmt::Display| Error::Settings(format!("the store {}: {why}", settings.url));
     let url = Url::parse(&settings.url).map_err(|error| invalid(&error))?;
     if url.scheme() == "file" {
-        let folder = url.to_file_path().map_err(|()| invalid(&"a folder is written as file:///PATH"))?;
+        let folder =
+            url.to_file_path().map_err(|()| invalid(&"a directory must be given as file:///PATH"))?;
         std::fs::create_dir_all(&folder).map_err(Error::file(&folder))?;
         let files = LocalFileSystem::new_with_prefix(folder).map_err(|error| invalid(&error))?;
         return Ok((Arc::new(files.with_automatic_cleanup(true).with_fsync(true)), Path::default()));
     }
     let prefix = Path::from_url_path(url.path()).map_err(|error| invalid(&error))?;
     let bucket =
-        url.host_str().filter(|host| !host.is_empty()).ok_or_else(|| invalid(&"it names no bucket"))?;
+        url.host_str().filter(|host| !host.is_empty()).ok_or_else(|| invalid(&"no bucket is specified"))?;
     let endpoint = settings.endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'));
     let options = options(endpoint, secrets.authorities.as_deref())?;
     let cloud = Cloud { settings, secrets, bucket, endpoint, options };
@@ -57,7 +58,7 @@ fn options(endpoint: Option<&str>, authorities: Option<&str>) -> Result<ClientOp
     let options = ClientOptions::new().with_timeout(TIMEOUT).with_read_timeout(SILENCE);
     let options = options.with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")));
     let Some(authorities) = authorities else { return Ok(options) };
-    let invalid = |why: &dyn std::fmt::Display| Error::Settings(format!("ca.crt of the store: {why}"));
+    let invalid = |why: &dyn std::fmt::Display| Error::Settings(format!("the store's ca.crt: {why}"));
     let certificates = kv_tls::certificates(authorities).map_err(|error| invalid(&error))?;
     certificates.iter().try_fold(options, |options, certificate| {
         Ok(options
@@ -65,7 +66,7 @@ fn options(endpoint: Option<&str>, authorities: Option<&str>) -> Result<ClientOp
     })
 }
 
-/// Few tries, so that the status soon names a failure. The callers go on trying.
+/// Retries only a few times, so that failures appear in the status quickly. Callers retry on their own.
 fn retry() -> RetryConfig {
     RetryConfig { backoff: BackoffConfig::default(), max_retries: 4, retry_timeout: Duration::from_secs(15) }
 }
@@ -83,7 +84,7 @@ struct Cloud<'a> {
 }
 
 impl Cloud<'_> {
-    /// The first of these entries of the Secret.
+    /// Returns the value of the first of `names` that exists in the Secret.
     fn entry(&self, names: &[&str]) -> Option<String> {
         let file = names.iter().find_map(|name| self.secrets.credentials.get(*name))?;
         Some(kv_tls::text(file).ok()?.trim().to_owned()).filter(|text| !text.is_empty())
@@ -132,7 +133,7 @@ impl Cloud<'_> {
                 .with_config(Key::ContainerCredentialsFullUri, agent)
                 .with_config(Key::ContainerAuthorizationTokenFile, file))
         } else {
-            Err(self.lacks("the variables that IRSA or EKS Pod Identity give a pod"))
+            Err(self.lacks("the environment variables injected by IRSA or EKS Pod Identity"))
         }
     }
 
@@ -148,9 +149,8 @@ impl Cloud<'_> {
         }
         let name = self.secrets.credentials.keys().find(|name| name.ends_with(".json"));
         let key = name.and_then(|name| self.entry(&[name]));
-        let key = key.ok_or_else(|| {
-            self.lacks("the key of a service account, in an entry whose name ends in .json")
-        })?;
+        let key =
+            key.ok_or_else(|| self.lacks("a service account key in an entry whose name ends in .json"))?;
         Ok(builder.with_service_account_key(key).with_http_connector(Guard::new(self.endpoint, &[])?))
     }
 
@@ -169,7 +169,7 @@ impl Cloud<'_> {
             let names =
                 ["AZURE_CLIENT_ID", "AZURE_TENANT_ID", "AZURE_FEDERATED_TOKEN_FILE", "AZURE_AUTHORITY_HOST"];
             let [Some(client), Some(tenant), Some(file), Some(authority)] = names.map(variable) else {
-                return Err(self.lacks("the variables that Microsoft Entra Workload ID gives a pod"));
+                return Err(self.lacks("the environment variables injected by Microsoft Entra Workload ID"));
             };
             builder =
                 builder.with_account(account).with_http_connector(Guard::new(self.endpoint, &[&authority])?);

@@ -1,4 +1,4 @@
-//! Keeps the requests for a store with an endpoint to that host, and to the service of its workload identity.
+//! If a store has a custom endpoint, restricts requests to that host and the workload identity service.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use url::Url;
 
 use crate::error::{Error, Result};
 
-/// The hosts that may be asked; `None` for a cloud's own service, whose hosts the library knows.
+/// The allowed hosts. `None` for a cloud provider's default endpoint, where the library chooses the hosts.
 #[derive(Clone, Debug)]
 pub(super) struct Guard(Option<Arc<[String]>>);
 
@@ -21,9 +21,7 @@ impl Guard {
         let host = |url: &&str| {
             let parsed = Url::parse(url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
             let host = parsed.and_then(|url| url.host_str().map(str::to_owned));
-            host.ok_or_else(|| {
-                Error::Settings(format!("{url} is no URL that begins with https:// or http://"))
-            })
+            host.ok_or_else(|| Error::Settings(format!("{url} is not a valid https:// or http:// URL")))
         };
         Ok(Self(Some([endpoint].iter().chain(others).map(host).collect::<Result<_>>()?)))
     }

@@ -1,4 +1,4 @@
-//! An object store, below the prefix of its URL.
+//! Access to an object store. Object names are relative to the prefix in its URL.
 
 mod clouds;
 mod guard;
@@ -19,7 +19,7 @@ use crate::state::lock;
 /// The files of a Secret, by name.
 type Files = BTreeMap<String, Vec<u8>>;
 
-/// What gives access to a store, and can change while it is used.
+/// A store's credentials and CA certificates, which may be rotated at runtime.
 #[derive(PartialEq, Eq)]
 struct Secrets {
     credentials: Files,
@@ -42,7 +42,8 @@ impl Store {
         Ok(Arc::new(Self { settings: settings.clone(), prefix, client, keys }))
     }
 
-    /// Takes over credentials that have changed. Returns false if the keys for encryption have, which needs a new `Store`.
+    /// Reloads the credentials if they have changed. Returns false if the encryption keys have changed, which
+    /// requires a new `Store`.
     pub(crate) fn refresh(&self) -> Result<bool> {
         let secrets = Secrets::read(&self.settings)?;
         if secrets != lock(&self.client).0 {
@@ -89,7 +90,8 @@ impl Store {
         written.map(drop).map_err(self.failed("write", name))
     }
 
-    /// Writes an object unless it exists. It may exist with these bytes: the answer to an earlier try may have been lost.
+    /// Creates an object without overwriting. Also succeeds if an identical object exists, because the
+    /// response to an earlier attempt may have been lost.
     pub(crate) async fn create(&self, name: &str, bytes: PutPayload) -> Result<()> {
         match self.put(name, bytes.clone(), PutMode::Create).await {
             Err(Error::Taken(_)) if self.get(name).await?.iter().eq(bytes.iter().flatten()) => Ok(()),
@@ -97,7 +99,7 @@ impl Store {
         }
     }
 
-    /// The names of the folders, and of the objects, directly in a folder. Both are sorted.
+    /// Returns the sorted names of a directory's immediate subdirectories and objects.
     pub(crate) async fn list(&self, folder: &str) -> Result<(Vec<String>, Vec<String>)> {
         let found = self.client().list_with_delimiter(Some(&self.path(folder))).await;
         let found = found.map_err(self.failed("list", folder))?;
@@ -109,7 +111,7 @@ impl Store {
         Ok((folders, objects))
     }
 
-    /// Deletes objects of a folder, unless they are gone.
+    /// Deletes objects from a directory, ignoring those that do not exist.
     pub(crate) async fn delete(&self, folder: &str, objects: &[String]) -> Result<()> {
         let paths: Vec<_> =
             objects.iter().map(|object| Ok(self.path(&format!("{folder}/{object}")))).collect();
@@ -118,7 +120,7 @@ impl Store {
             Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
         });
-        outcomes.try_collect::<()>().await.map_err(self.failed("delete in", folder))
+        outcomes.try_collect::<()>().await.map_err(self.failed("delete from", folder))
     }
 }
 
@@ -145,7 +147,7 @@ fn read_files(folder: &FilePath) -> Result<Files> {
     for entry in std::fs::read_dir(folder).map_err(missing)? {
         let entry = entry.map_err(missing)?;
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        // Kubernetes has files of its own there, whose names begin with a dot.
+        // Skip the dotfiles that Kubernetes creates in Secret volumes.
         if !name.starts_with('.') && path.is_file() {
             files.insert(name, std::fs::read(&path).map_err(Error::file(&path))?);
         }

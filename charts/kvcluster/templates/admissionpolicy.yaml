@@ -2,7 +2,7 @@
 {{- if and $wanted (.Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy") }}
 {{- $account := include "kvcluster.name" . }}
 {{- $name := printf "%s-%s-secrets" $account .Release.Namespace }}
-# A role cannot limit the operator's writes of Secrets by label. This policy does.
+# Restricts the operator's Secret writes by label, which RBAC cannot do.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -21,7 +21,7 @@ spec:
   - name: by-the-operator
     expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:{{ $account }}'
   validations:
-  # The owner stands in for a label that somebody has removed.
+  # Falls back to the owner reference if the label was removed.
   - expression: >-
       [object, oldObject].all(secret, secret == null
         || (has(secret.metadata.labels) && 'kvcluster.io/cluster' in secret.metadata.labels
@@ -30,7 +30,7 @@ spec:
           owner.kind == 'KvCluster' && secret.metadata.name.startsWith(owner.name + '-'))))
     reason: Forbidden
     message: the operator writes only Secrets that have the label kvcluster.io/cluster=NAME, and whose names begin with NAME-
-  # Kubernetes would fill other types with the token of a ServiceAccount, or take them for one.
+  # Other Secret types could be used to obtain or forge tokens.
   - expression: oldObject != null || object.type == 'Opaque'
     reason: Forbidden
     message: the operator creates only Secrets of the type Opaque

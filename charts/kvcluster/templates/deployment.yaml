@@ -54,7 +54,7 @@ spec:
         labelSelector:
           matchLabels:
             {{- include "kvcluster.selector" . | nindent 12 }}
-      # A machine that is cut off takes its operator along; another one is up before Kubernetes would notice by itself.
+      # Replaces an operator on an unreachable Kubernetes node sooner than the default tolerations would.
       tolerations:
       - key: node.kubernetes.io/unreachable
         operator: Exists

@@ -1,7 +1,7 @@
 {{- if and .Values.flowSchema (not .Values.watchNamespace) }}
 {{- $name := include "kvcluster.name" . }}
-# Where the API server has more to do than it can, these requests come before those of other workloads: the lease of the operator,
-# its votes (StatefulSets), and the labels by which Services find a new master (pods).
+# Prioritizes the requests that failover depends on when the API server is overloaded: the operator's Lease, its witness votes
+# (StatefulSets), and the role labels that Services select (pods).
 apiVersion: flowcontrol.apiserver.k8s.io/v1
 kind: FlowSchema
 metadata:

@@ -23,7 +23,8 @@ spec:
     {{- with $monitor.interval }}
     interval: {{ . }}
     {{- end }}
-    # The role is no label: each failover would begin new series. `cluster` often names the Kubernetes cluster.
+    # There is no role label, because every failover would start new series. `cluster` is avoided because it often names the Kubernetes
+    # cluster.
     relabelings:
     - {action: replace, targetLabel: job, replacement: kvcluster-node}
     - {action: replace, targetLabel: kvcluster, sourceLabels: [__meta_kubernetes_pod_label_kvcluster_io_cluster]}

@@ -1,6 +1,6 @@
 {{- $name := include "kvcluster.name" . }}
 {{- $kind := ternary "Role" "ClusterRole" (ne .Values.watchNamespace "") }}
-# What the operator needs where KvClusters are. Each verb is one that it uses.
+# Permissions that the operator needs in the watched namespaces.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $kind }}
 metadata:
@@ -11,7 +11,7 @@ metadata:
   labels:
     {{- include "kvcluster.labels" . | nindent 4 }}
 rules:
-# patch: annotations, such as which operator takes care of it; and the finalizer that earlier releases gave to it.
+# patch: sets annotations, and removes the finalizer that earlier releases added.
 - apiGroups: [kvcluster.io]
   resources: [kvclusters]
   verbs: [get, list, watch, patch]
@@ -21,7 +21,7 @@ rules:
 - apiGroups: [kvcluster.io]
   resources: [kvbackups]
   verbs: [list, watch]
-# update: owner references that block the deletion of their owner ask for it, where that is enforced.
+# update: required to set blockOwnerDeletion where owner reference permissions are enforced.
 - apiGroups: [kvcluster.io]
   resources: [kvclusters/finalizers]
   verbs: [update]
@@ -37,8 +37,7 @@ rules:
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch, create, patch, delete]
-# delete: those for clients of a single server, once a cluster has several shards; external ones of removed nodes; those of proxies and of
-# kv-backup.
+# delete: single-shard Services after scaling out, and the Services of removed nodes, proxies and backup pods.
 - apiGroups: [""]
   resources: [services]
   verbs: [get, list, watch, create, patch, delete]
@@ -48,23 +47,23 @@ rules:
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
   verbs: [get, list, watch, create, patch, delete]
-# Whether pods differ from the present template only by labels, which they can get without a restart.
+# Detects template changes that affect only labels, which can be applied without a restart.
 - apiGroups: [apps]
   resources: [controllerrevisions]
   verbs: [get]
-# get, patch: the label of a pod's role, and labels that got lost. delete: pods that do not start and are outdated.
+# get, patch: sets role labels and repairs missing labels. delete: replaces outdated pods that cannot start.
 - apiGroups: [""]
   resources: [pods]
   verbs: [get, list, watch, patch, delete]
-# Pods that run and are outdated, as far as disruption budgets let them go.
+# Evicts outdated pods, subject to disruption budgets.
 - apiGroups: [""]
   resources: [pods/eviction]
   verbs: [create]
-# patch: volumes that grow. delete: the volume of a node that a user rebuilds.
+# patch: expands volumes. delete: rebuilds a node on request.
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
   verbs: [list, watch, patch, delete]
-# Whether a namespace says what pods get that ask for no resources.
+# Detects whether the namespace sets default resources.
 - apiGroups: [""]
   resources: [limitranges]
   verbs: [list]
@@ -77,11 +76,11 @@ rules:
 - apiGroups: [cert-manager.io]
   resources: [certificates]
   verbs: [get, create, patch, delete]
-# Why a certificate is not issued.
+# Explains why a certificate has not been issued.
 - apiGroups: [cert-manager.io]
   resources: [certificaterequests]
   verbs: [get]
-# list: why a pod is not made or does not start, which only events tell; asked for while one is missing.
+# list: finds out why a pod was not created or is not starting.
 - apiGroups: [events.k8s.io]
   resources: [events]
   verbs: [create, patch, list]
@@ -105,7 +104,7 @@ subjects:
   namespace: {{ .Release.Namespace }}
 {{- if .Values.crds.install }}
 ---
-# Whoever may look at a namespace (the roles view, edit and admin) sees its KvClusters and KvBackups, too.
+# Lets the built-in view, edit and admin roles read KvClusters and KvBackups.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -120,8 +119,8 @@ rules:
 {{- end }}
 {{- if .Values.watchNodes }}
 ---
-# Where pods run: the zone of a machine (spec.failover.preferred), and whether it is to be emptied, so that masters switch over
-# before they are evicted. Without it the operator does neither. Also the public addresses of machines (spec.service.external).
+# Reads Kubernetes nodes for their zones (spec.failover.preferred) and addresses (spec.service.external), and to detect drains so that
+# masters can switch over before eviction.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -149,7 +148,7 @@ subjects:
   namespace: {{ .Release.Namespace }}
 {{- end }}
 ---
-# Which operator acts: one lease, beside the operators. A lease cannot be created by name alone.
+# Leader election. RBAC cannot restrict `create` to a resource name.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -165,7 +164,7 @@ rules:
   resources: [leases]
   resourceNames: [{{ $name }}]
   verbs: [get, update]
-# Whether an operator that stops is the last one.
+# Lets a terminating operator check whether it is the last one.
 - apiGroups: [apps]
   resources: [deployments]
   resourceNames: [{{ $name }}]
@@ -187,8 +186,7 @@ subjects:
   name: {{ $name }}
   namespace: {{ .Release.Namespace }}
 ---
-# Any other installation of the operator can see whether this one acts, and leaves its clusters alone then. `kubectl kv` sees by it
-# whether a status is old.
+# Lets other installations see that this operator is active, and lets `kubectl kv` detect a stale status.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

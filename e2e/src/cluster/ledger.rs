@@ -1,4 +1,4 @@
-//! A run of the ledger beside a cluster, in this process or in a pod: the same questions to both.
+//! A common interface to a ledger session, whether it runs in this process or in a pod.
 
 use std::time::Duration;
 
@@ -6,19 +6,19 @@ use crate::ledger::outage::Outage;
 use crate::ledger::wire::{Remote, Reply, Request};
 use crate::ledger::{Error, Report, Session, Tally};
 
-/// A run of the ledger.
+/// A running ledger session.
 pub enum Ledger {
     /// In this process.
     Here(Box<Session>),
-    /// In another, driven over its standard input and output.
+    /// In another process, controlled through its standard input and output.
     There(Remote),
 }
 
 impl Ledger {
-    /// Now, on the run's clock, in microseconds of Unix time.
+    /// The current Unix time in microseconds, on the session's clock.
     ///
     /// # Errors
-    /// If the run is gone.
+    /// If the ledger process has exited.
     pub async fn now_us(&mut self) -> Result<u64, Error> {
         match self {
             Self::Here(session) => Ok(session.now_us()),
@@ -29,10 +29,10 @@ impl Ledger {
         }
     }
 
-    /// What was counted so far.
+    /// The write counts so far.
     ///
     /// # Errors
-    /// If the run is gone.
+    /// If the ledger process has exited.
     pub async fn tally(&mut self) -> Result<Tally, Error> {
         match self {
             Self::Here(session) => Ok(session.tally()),
@@ -43,10 +43,11 @@ impl Ledger {
         }
     }
 
-    /// The outages that ended after `since_us` and took at least `min`; of each shard the `most` longest.
+    /// The outages that ended after `since_us` and lasted at least `min`, limited to the `most` longest per
+    /// shard.
     ///
     /// # Errors
-    /// If the run is gone.
+    /// If the ledger process has exited.
     pub async fn outages(&mut self, since_us: u64, min: Duration, most: usize) -> Result<Vec<Outage>, Error> {
         let min_us = u64::try_from(min.as_micros()).unwrap_or(u64::MAX);
         match self {
@@ -58,16 +59,16 @@ impl Ledger {
         }
     }
 
-    /// The longest outage of one shard that ended after `since_us`, in milliseconds.
+    /// A shard's longest outage that ended after `since_us`, in milliseconds.
     ///
     /// # Errors
-    /// If the run is gone.
+    /// If the ledger process has exited.
     pub async fn longest_ms(&mut self, shard: usize, since_us: u64) -> Result<f64, Error> {
         let outages = self.outages(since_us, Duration::ZERO, 1).await?;
         Ok(outages.iter().find(|outage| outage.shard == Some(shard)).map_or(0.0, Outage::ms))
     }
 
-    /// Returns when each writer had a write acknowledged that was begun after now.
+    /// Waits until every writer has an acknowledged write that started after this call.
     ///
     /// # Errors
     /// If that takes longer than `within`.
@@ -85,10 +86,10 @@ impl Ledger {
         }
     }
 
-    /// Stops the writers; what they wrote can be read back later.
+    /// Stops the writers. Their writes can still be verified later.
     ///
     /// # Errors
-    /// If the run is gone.
+    /// If the ledger process has exited.
     pub async fn stop(&mut self) -> Result<(), Error> {
         match self {
             Self::Here(session) => {
@@ -102,10 +103,10 @@ impl Ledger {
         }
     }
 
-    /// Stops the writers if they still run, reads everything back and judges.
+    /// Stops the writers, then reads back and verifies all writes.
     ///
     /// # Errors
-    /// If what was written cannot be read back in time.
+    /// If the data cannot be read back in time.
     pub async fn finish(self, within: Duration) -> Result<Report, Error> {
         match self {
             Self::Here(session) => session.finish(within).await,
@@ -121,5 +122,5 @@ impl Ledger {
 }
 
 fn unexpected(reply: &Reply) -> Error {
-    Error::Wire(format!("an answer to another question: {reply:?}"))
+    Error::Wire(format!("unexpected reply: {reply:?}"))
 }

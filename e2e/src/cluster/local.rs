@@ -1,4 +1,4 @@
-//! A cluster of `kv-operator local`: the operator and the nodes are processes of this machine.
+//! A test cluster run by `kv-operator local`, with the operator and nodes as local processes.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -26,17 +26,18 @@ use crate::ledger::{Clock, Options, Session};
 use crate::scenario::SETTLE_WITHIN;
 use crate::stock;
 
-/// A bound on files that lets a node overwrite what is there, as on a full disk, and add nothing.
+/// A file size limit that simulates a full disk: a node can still overwrite small files, but cannot append
+/// data.
 pub const FULL: u64 = 16 * 1024;
 
-/// Ports to keep free from the base port on: more than any test has nodes. Health, the Sentinel protocol and the proxy are
-/// served this far above.
+/// Number of ports reserved from the base port, which exceeds any test's node count. The health, Sentinel and
+/// proxy ports are `OFFSETS` above these.
 const PORTS: u16 = 40;
 const OFFSETS: [u16; 4] = [0, 1500, 3000, 4500];
 const WATCH: Duration = Duration::from_millis(500);
 const STOP_WITHIN: Duration = Duration::from_secs(30);
 
-/// A cluster of local processes; it goes with its value, processes and files.
+/// A cluster of local processes. Its processes and files are removed on drop.
 pub struct Local {
     programs: Programs,
     folder: TempDir,
@@ -49,7 +50,7 @@ pub struct Local {
     alone: Arc<OwnedSemaphorePermit>,
 }
 
-/// `cargo test` runs the tests of one program beside each other, on few cores: one cluster at a time.
+/// Allows only one cluster at a time, because `cargo test` runs tests concurrently and cores are scarce.
 static ALONE: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(1)));
 
 /// What `kv-operator local status -o json` prints.
@@ -69,36 +70,38 @@ pub struct Process {
     pub pid: i32,
     /// Its data port.
     pub port: u16,
-    /// Its port of the Sentinel protocol.
+    /// Its Sentinel port.
     #[serde(rename = "sentinelPort")]
     pub sentinel_port: u16,
-    /// Where it keeps its data.
+    /// Its data directory.
     pub dir: String,
 }
 
 impl Local {
-    /// Starts the operator on a manifest, once no other cluster of this process is left; the nodes come up meanwhile.
+    /// Waits for this process's other clusters to be dropped, then starts the operator with a manifest. Does
+    /// not wait for the nodes.
     ///
     /// # Errors
-    /// If a program is missing or cannot be started.
+    /// If a binary is missing or cannot be started.
     pub async fn up(manifest: &Value) -> Result<Self> {
         Self::up_with(manifest, Vec::new()).await
     }
 
-    /// As [`Local::up`], with more variables in the operator's environment.
+    /// Like [`Local::up`], with extra environment variables for the operator.
     ///
     /// # Errors
-    /// If a program is missing or cannot be started.
+    /// If a binary is missing or cannot be started.
     pub async fn up_with(manifest: &Value, variables: Vec<(String, String)>) -> Result<Self> {
         let alone = ALONE.clone().acquire_owned().await;
         let alone = alone.map_err(|error| Error::Unexpected(error.to_string()))?;
         Self::start(manifest, variables, Arc::new(alone))
     }
 
-    /// Starts a second cluster. This one must have its nodes, so that their ports are taken.
+    /// Starts a second cluster. This cluster's nodes must already be running, so that their ports are not
+    /// reused.
     ///
     /// # Errors
-    /// If a program cannot be started.
+    /// If a binary cannot be started.
     pub fn beside(&self, manifest: &Value) -> Result<Self> {
         Self::start(manifest, self.variables.clone(), Arc::clone(&self.alone))
     }
@@ -122,7 +125,7 @@ impl Local {
         Ok(local)
     }
 
-    /// The folder of the cluster.
+    /// The cluster directory.
     #[must_use]
     pub fn dir(&self) -> PathBuf {
         self.folder.path().join("cluster")
@@ -132,10 +135,10 @@ impl Local {
         self.folder.path().join("manifest.json")
     }
 
-    /// Starts the operator, which takes running nodes over. Its output goes on at the end of its log.
+    /// Starts the operator, which adopts any running nodes. Its output is appended to the log.
     ///
     /// # Errors
-    /// If it cannot be started.
+    /// If the operator cannot be started.
     pub fn start_operator(&mut self) -> Result<()> {
         let log = File::options().create(true).append(true).open(self.folder.path().join("operator.log"))?;
         let child = Command::new(self.programs.path("kv-operator"))
@@ -153,10 +156,10 @@ impl Local {
         Ok(())
     }
 
-    /// Kills the operator as `kill -9` does; the nodes go on.
+    /// Kills the operator with SIGKILL. The nodes keep running.
     ///
     /// # Errors
-    /// If it cannot be killed.
+    /// If the operator cannot be killed.
     pub async fn kill_operator(&mut self) -> Result<()> {
         if let Some(mut operator) = self.operator.take() {
             operator.kill().await?;
@@ -164,7 +167,7 @@ impl Local {
         Ok(())
     }
 
-    /// Asks the operator to stop, and waits until it has; returns whether it ended well.
+    /// Stops the operator gracefully. Returns whether it exited successfully.
     ///
     /// # Errors
     /// If it does not stop in time.
@@ -190,10 +193,10 @@ impl Local {
         Ok(status(&self.programs, &self.dir()).await?.processes)
     }
 
-    /// The process of a node.
+    /// Looks up a node's process.
     ///
     /// # Errors
-    /// If it has none.
+    /// If the node is not running.
     pub async fn process(&self, node: &str) -> Result<Process> {
         let processes = self.processes().await?;
         let found = processes.into_iter().find(|process| process.node == node);
@@ -212,16 +215,16 @@ impl Local {
         })
     }
 
-    /// The address of the proxy, once that is ready.
+    /// Waits for the proxy to be ready, and returns its address.
     ///
     /// # Errors
-    /// If that takes too long.
+    /// On timeout.
     pub async fn proxy(&self) -> Result<String> {
         let view = self.wait("a proxy that is ready", SETTLE_WITHIN, |view| view.proxy(1).is_some()).await?;
         Ok(view.proxy(1).unwrap_or_default().to_owned())
     }
 
-    /// The port of the master of shard 0, as it changes; none while there is none.
+    /// Watches the port of shard 0's master. The value is `None` while there is no master.
     #[must_use]
     pub fn master_port(&self) -> watch::Receiver<Option<u16>> {
         self.master.clone()
@@ -235,18 +238,19 @@ impl Local {
         lines.get(lines.len().saturating_sub(60)..).unwrap_or_default().join("\n")
     }
 
-    /// Asks a node to stop, as a kubelet does: a master switches over first.
+    /// Sends SIGTERM to a node, as a kubelet would. A master switches over before exiting.
     ///
     /// # Errors
-    /// If it has no process.
+    /// If the node is not running.
     pub async fn terminate(&self, node: &str) -> Result<()> {
         self.signal(node, Signal::SIGTERM).await
     }
 
-    /// Lets no file of a node grow beyond so many bytes, as [`FULL`]: to the node its disk is full. `None` ends that.
+    /// Sets a node's file size limit, for example to [`FULL`] to simulate a full disk. `None` removes the
+    /// limit.
     ///
     /// # Errors
-    /// If it has no process, or that takes no limit.
+    /// If the node is not running or the limit cannot be set.
     pub async fn limit_files(&self, node: &str, bytes: Option<u64>) -> Result<()> {
         let limit = bytes.map_or_else(|| "unlimited".to_owned(), |bytes| bytes.to_string());
         let mut command = Command::new("prlimit");
@@ -256,18 +260,18 @@ impl Local {
         output(command).await.map(drop)
     }
 
-    /// Has a node lead its shard, or the best replica if none is named, by the command line; returns what that printed.
+    /// Runs the `switchover` command to promote `to`, or the best replica by default. Returns the output.
     ///
     /// # Errors
-    /// What it said, if it failed.
+    /// If the command fails.
     pub async fn switchover(&self, shard: usize, to: Option<&str>) -> Result<String> {
         self.switchover_within(shard, to, SETTLE_WITHIN.as_secs()).await
     }
 
-    /// As [`Local::switchover`], but gives up after so many seconds.
+    /// Like [`Local::switchover`], with a custom timeout.
     ///
     /// # Errors
-    /// What it said, if it failed.
+    /// If the command fails.
     pub async fn switchover_within(&self, shard: usize, to: Option<&str>, seconds: u64) -> Result<String> {
         let mut command = Command::new(self.programs.path("kv-operator"));
         command.args([
@@ -285,20 +289,20 @@ impl Local {
         output(command).await
     }
 
-    /// What `plan` prints for this number of shards.
+    /// Returns the output of `plan` for this number of shards.
     ///
     /// # Errors
-    /// What it said, if it failed.
+    /// If the command fails.
     pub async fn plan(&self, shards: usize) -> Result<String> {
         let mut command = Command::new(self.programs.path("kv-operator"));
         command.args(["local", "plan", "--shards", &shards.to_string(), "--dir"]).arg(self.dir());
         output(command).await
     }
 
-    /// What a command of `kv-operator local` prints with `-o json`.
+    /// Runs a `kv-operator local` subcommand with `-o json`, and parses its output.
     ///
     /// # Errors
-    /// What it said, if it failed.
+    /// If the command fails.
     pub async fn json(&self, word: &str) -> Result<Value> {
         let mut command = Command::new(self.programs.path("kv-operator"));
         command.args(["local", word, "-o", "json", "--dir"]).arg(self.dir());
@@ -306,10 +310,11 @@ impl Local {
         serde_json::from_str(&text).map_err(|error| Error::Unexpected(format!("{word} {text:?}: {error}")))
     }
 
-    /// Waits until the store has a moment that is later than now. Returns its time, in milliseconds since 1970.
+    /// Waits until the archive has a recovery point later than this call. Returns its Unix time in
+    /// milliseconds.
     ///
     /// # Errors
-    /// If that takes too long.
+    /// On timeout.
     pub async fn archived(&self) -> Result<u64> {
         let (now, began) = (Timestamp::now(), Instant::now());
         loop {
@@ -319,14 +324,15 @@ impl Local {
                 return Ok(until.as_millisecond().unsigned_abs());
             }
             if began.elapsed() > SETTLE_WITHIN {
-                let (what, last) = (format!("a moment after {now}"), format!("{said}\n{}", self.log()));
+                let (what, last) =
+                    (format!("a recovery point after {now}"), format!("{said}\n{}", self.log()));
                 return Err(Error::TooLate { what, waited_s: SETTLE_WITHIN.as_secs(), last });
             }
             tokio::time::sleep(WATCH).await;
         }
     }
 
-    /// The process id and the command line of the cluster's `kv-backup`, if that runs.
+    /// The PID and command line of the cluster's `kv-backup`, if it is running.
     #[must_use]
     pub fn backup_process(&self) -> Option<(i32, Vec<String>)> {
         let is_it = |words: &[String]| matches!(words, [program, run, ..] if program.ends_with("kv-backup") && run == "run");
@@ -339,14 +345,14 @@ impl Local {
         self.kill_all();
     }
 
-    /// Kills all processes at once. The files stay.
+    /// Kills all processes, but keeps their files.
     pub fn kill_all(&self) {
         for (pid, _) in processes_in(self.folder.path()) {
             let _gone = signal(pid, Signal::SIGKILL);
         }
     }
 
-    /// A connection to a node, which may have a lot to do or be about to start again.
+    /// Connects to a node, retrying in case it is busy or restarting.
     async fn connect(&self, node: &str) -> Result<MultiplexedConnection> {
         let until = Instant::now() + SETTLE_WITHIN;
         loop {
@@ -358,10 +364,10 @@ impl Local {
         }
     }
 
-    /// Runs a command at a node.
+    /// Runs a command on a node.
     ///
     /// # Errors
-    /// If the node has no process, or refuses.
+    /// If the node is not running or replies with an error.
     pub async fn run(&self, node: &str, args: &[&str]) -> Result<redis::Value> {
         let mut connection = self.connect(node).await?;
         let mut command = redis::Cmd::new();
@@ -372,7 +378,7 @@ impl Local {
     /// Sends a signal to a node's process.
     ///
     /// # Errors
-    /// If it has none.
+    /// If the node is not running.
     pub async fn signal(&self, node: &str, which: Signal) -> Result<()> {
         signal(self.process(node).await?.pid, which)
     }
@@ -389,7 +395,7 @@ impl Cluster for Local {
         let mut command = Command::new(self.programs.path("kv-operator"));
         command.args(["local", "apply", "-f"]).arg(&file).arg("--dir").arg(self.dir());
         output(command).await?;
-        // An operator that starts again reads the manifest that is in force.
+        // A restarted operator must read the current manifest.
         std::fs::rename(file, self.manifest_file())?;
         Ok(())
     }
@@ -447,23 +453,23 @@ impl Drop for Local {
             while stopped && Instant::now() < deadline && matches!(operator.try_wait(), Ok(None)) {
                 std::thread::sleep(POLL);
             }
-            // The process may be gone already, which is all that is wanted.
+            // The process may have exited already.
             let _gone = operator.start_kill();
         }
-        // What the operator left, or what outlived a killed one.
+        // Clean up anything that the operator left behind, for example because it was killed.
         let _down = std::process::Command::new(self.programs.path("kv-operator"))
             .args(["local", "down", "--purge", "--dir"])
             .arg(self.dir())
             .stdin(Stdio::null())
             .output();
         for (pid, words) in processes_in(self.folder.path()) {
-            eprintln!("kv-e2e: process {pid} was left over and is killed: {}", words.join(" "));
+            eprintln!("kv-e2e: killing leftover process {pid}: {}", words.join(" "));
             let _gone = signal(pid, Signal::SIGKILL);
         }
     }
 }
 
-/// The processes whose command line names `folder`, which is unique to one test, with their command lines.
+/// The PIDs and command lines of processes whose command line contains `folder`, which is unique to one test.
 fn processes_in(folder: &std::path::Path) -> Vec<(i32, Vec<String>)> {
     let naming = |process: std::fs::DirEntry| {
         let pid = process.file_name().to_str()?.parse().ok()?;
@@ -488,7 +494,7 @@ async fn status(programs: &Programs, dir: &std::path::Path) -> Result<LocalStatu
     serde_json::from_str(&text).map_err(|error| Error::Unexpected(format!("status {text:?}: {error}")))
 }
 
-/// Runs a command and returns what it printed; an error with all its output if it fails.
+/// Runs a command and returns its standard output. On failure, the error includes all output.
 pub(crate) async fn output(mut command: Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -506,7 +512,7 @@ impl LocalStatus {
     }
 }
 
-/// Writes down what the condition Ready says, and tells who is the master.
+/// Polls the status to record the Ready condition and publish the master's port.
 async fn look_on(
     programs: Programs,
     dir: PathBuf,
@@ -525,8 +531,9 @@ async fn look_on(
     }
 }
 
-/// A port from which on some are free. They may be taken until they are used, so tests that nextest runs at one time begin at
-/// different ports, and others at random ones that stay below those with every offset, and above those of the operator's tests.
+/// Finds the start of a free port range. Another process could take the ports before they are bound, so each
+/// concurrent nextest slot has its own range. The fallback is a random range that, with all offsets, lies
+/// below those ranges and above the ports of the operator's tests.
 fn free_base_port() -> Result<u16> {
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
     let own = slot.map(|slot| 26_000 + slot % 32 * PORTS);

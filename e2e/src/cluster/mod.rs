@@ -1,7 +1,7 @@
-//! Clusters under test, over both providers: what one can do to them, and what one can see of them.
+//! A common interface for controlling and observing test clusters on both providers.
 //!
-//! [`view`] and [`truth`] are pure; [`local`] runs `kv-operator local`, [`kind`] a Kubernetes made by
-//! `e2e/kind/cluster`; [`ledger`] is a run of the ledger beside either.
+//! [`local`] runs `kv-operator local`, and [`kind`] uses a Kubernetes cluster created by `e2e/kind/cluster`.
+//! [`ledger`] runs a ledger session against either. [`view`] and [`truth`] do no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -20,48 +20,48 @@ pub use programs::Programs;
 
 use view::View;
 
-/// Between two looks at a cluster. Each look at a local one starts a program.
+/// Status polling interval. Each poll of a local cluster spawns a process.
 pub(crate) const POLL: Duration = Duration::from_millis(150);
 
-/// Why something could not be done to a cluster, or did not come about.
+/// An error from operating on a test cluster, or from waiting for it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A program that must have been built is not there.
+    /// A required binary has not been built.
     #[error("{program} is not in {folder}: build it first (cargo build --workspace), or set KV_BIN_DIR")]
     NoProgram {
         /// Its name.
         program: String,
-        /// Where we looked.
+        /// The directory that was searched.
         folder: String,
     },
     /// A program failed.
     #[error("{command}: {output}")]
     Command {
-        /// What was run.
+        /// The command line.
         command: String,
-        /// What it said.
+        /// The command's output.
         output: String,
     },
-    /// Something did not come about in time.
-    #[error("{what} did not come within {waited_s} s; last seen: {last}")]
+    /// A wait timed out.
+    #[error("timed out after {waited_s} s waiting for: {what}; last seen: {last}")]
     TooLate {
-        /// What was waited for.
+        /// The awaited condition.
         what: String,
-        /// For how long.
+        /// Time waited, in seconds.
         waited_s: u64,
         /// The last state that was seen.
         last: String,
     },
-    /// The ledger could not be started, asked or judged.
+    /// The ledger could not be started, queried or verified.
     #[error(transparent)]
     Ledger(#[from] crate::ledger::Error),
-    /// A node did not answer.
+    /// A request to a node failed.
     #[error("node: {0}")]
     Node(#[from] redis::RedisError),
-    /// A file, process or pipe.
+    /// An I/O error on a file, process or pipe.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// The API server refused, or could not be reached.
+    /// The API server rejected a request or was unreachable.
     #[error("Kubernetes: {0}")]
     Kubernetes(#[from] kube::Error),
     /// The kubeconfig is missing or wrong.
@@ -69,21 +69,21 @@ pub enum Error {
         "no usable kubeconfig (e2e/kind/cluster up makes a cluster, e2e/kind/cluster env prints its settings): {0}"
     )]
     Kubeconfig(String),
-    /// Something is not as it must be to go on.
+    /// The cluster is in an unexpected state.
     #[error("{0}")]
     Unexpected(String),
 }
 
-/// A result of this module.
+/// The result type for cluster operations.
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// A KvCluster under test.
 #[allow(async_fn_in_trait, reason = "tests run on one task each and need no bounds on the futures")]
 pub trait Cluster {
-    /// What a user sees of it.
+    /// Fetches the KvCluster as a user sees it.
     async fn view(&self) -> Result<View>;
 
-    /// Applies a manifest as a user would; an error if it is refused.
+    /// Applies a manifest as a user would. Fails if it is rejected.
     async fn apply(&mut self, manifest: &Value) -> Result<()>;
 
     /// Kills the process of a node, as `kill -9` does.
@@ -92,28 +92,30 @@ pub trait Cluster {
     /// Freezes the process of a node.
     async fn freeze(&self, node: &str) -> Result<()>;
 
-    /// Lets a frozen process go on.
+    /// Resumes a frozen process.
     async fn thaw(&self, node: &str) -> Result<()>;
 
-    /// Starts a ledger whose writers leave a silent master after a second: for faults, and to measure.
+    /// Starts a ledger whose writers abandon an unresponsive master after one second. Used for fault tests
+    /// and measurements.
     async fn ledger(&self) -> Result<Ledger>;
 
-    /// Starts a ledger whose writers wait for their answers: for tests in which no write may go unanswered.
+    /// Starts a ledger with long reply timeouts, for tests in which every write must get a reply.
     async fn patient_ledger(&self) -> Result<Ledger>;
 
-    /// Looks at keys of every type ([`crate::stock`]), which are put there before if that is to be; returns their digest.
+    /// Verifies the sample keys of every type ([`crate::stock`]) and returns their digest. Writes them first
+    /// if `fill` is set.
     async fn stock(&self, fill: bool) -> Result<String>;
 
-    /// What a node answers to INFO.
+    /// Returns a node's `INFO` output.
     async fn info(&self, node: &str) -> Result<String>;
 
-    /// What was ready from when to when, since the cluster was made.
+    /// The history of the Ready condition since the cluster was created.
     fn said(&self) -> Vec<truth::Said>;
 
-    /// What its operator said lately, for a failed test's output.
+    /// Recent operator output, for diagnosing a failed test.
     fn history(&self) -> String;
 
-    /// Waits until what a user sees is as wanted, and returns it.
+    /// Waits until the cluster's view satisfies `wanted`, and returns that view.
     ///
     /// # Errors
     /// If that takes longer than `within`.
@@ -134,18 +136,19 @@ pub trait Cluster {
     }
 }
 
-/// The time between two writes of each writer of a cluster's ledger.
+/// The interval between writes for each ledger writer.
 fn ledger_pace() -> Result<Duration> {
     Ok(Duration::from_millis(crate::scenario::number("KV_E2E_PACE_MS", 2)?.max(1)))
 }
 
-/// The number of a field of INFO.
+/// Parses a numeric `INFO` field.
 #[must_use]
 pub fn info_number(info: &str, field: &str) -> Option<u64> {
     info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.trim().parse().ok())
 }
 
-/// A KvCluster to apply: so many shards and replicas, a volume for each node, and the rest of the spec.
+/// Builds a KvCluster manifest with the given shard and replica counts and a volume per node. `rest` adds or
+/// overrides spec fields.
 #[must_use]
 pub fn manifest(name: &str, shards: usize, replicas: usize, rest: &Value) -> Value {
     let mut spec = json!({
@@ -159,7 +162,8 @@ pub fn manifest(name: &str, shards: usize, replicas: usize, rest: &Value) -> Val
     json!({"apiVersion": "kvcluster.io/v1alpha1", "kind": "KvCluster", "metadata": {"name": name}, "spec": spec})
 }
 
-/// As [`manifest`], for tests in which no master falls silent: a node that is slow on a busy machine is not taken for lost.
+/// Like [`manifest`], with a long `downAfter` so that a slow node on a busy host is not marked down. For
+/// tests that do not rely on failure detection timeouts.
 #[must_use]
 pub fn patient_manifest(name: &str, shards: usize, replicas: usize, rest: &Value) -> Value {
     let mut rest = rest.clone();

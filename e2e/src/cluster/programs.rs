@@ -1,18 +1,18 @@
-//! Where the programs under test are.
+//! Locates the binaries under test.
 
 use std::path::{Path, PathBuf};
 
 use super::{Error, Result};
 
-/// The folder that holds `kv-operator` and `kv-node`.
+/// The directory that contains `kv-operator` and `kv-node`.
 #[derive(Clone, Debug)]
 pub struct Programs(PathBuf);
 
 impl Programs {
-    /// The folder named by KV_BIN_DIR, or the one that the running program was built into.
+    /// Uses `KV_BIN_DIR` if set, or else the build directory of the running binary.
     ///
     /// # Errors
-    /// If one of the programs is not there.
+    /// If a required binary is missing.
     pub fn find() -> Result<Self> {
         let folder = match std::env::var_os("KV_BIN_DIR") {
             Some(folder) => PathBuf::from(folder),
@@ -30,14 +30,14 @@ impl Programs {
         Ok(Self(folder))
     }
 
-    /// The path of a program.
+    /// The path to a binary.
     #[must_use]
     pub fn path(&self, program: &str) -> PathBuf {
         self.0.join(program)
     }
 }
 
-/// Test programs lie in a folder `deps` below the one of the programs.
+/// The build output directory. Test binaries are in its `deps` subdirectory.
 fn built_into() -> Result<PathBuf> {
     let me = std::env::current_exe()?;
     let folder = me.parent().unwrap_or(Path::new("."));

@@ -1,4 +1,4 @@
-//! What the Service `NAME-master` is to a cluster on Kubernetes, for a local one: a port whose connections go to the master.
+//! A local stand-in for the `NAME-master` Service: a port that forwards connections to the master.
 
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -8,18 +8,18 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::Result;
 use super::local::Local;
 
-/// The port; it goes with its value, and so do its connections.
+/// The forwarding listener. Dropping it also closes its connections.
 pub struct MasterService {
-    /// Where it listens.
+    /// The listen address.
     pub address: String,
     task: JoinHandle<()>,
 }
 
 impl MasterService {
-    /// Opens it.
+    /// Starts listening.
     ///
     /// # Errors
-    /// If there is no port.
+    /// If no port is available.
     pub async fn open(local: &Local) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let address = listener.local_addr()?.to_string();
@@ -34,7 +34,7 @@ impl Drop for MasterService {
     }
 }
 
-/// A connection stays with the node that it went to, whatever becomes of that.
+/// Forwards each new connection to the current master. Existing connections are not moved after a failover.
 async fn serve(listener: TcpListener, master: watch::Receiver<Option<u16>>) {
     let mut connections = JoinSet::new();
     while let Ok((mut client, _)) = listener.accept().await {
@@ -42,7 +42,7 @@ async fn serve(listener: TcpListener, master: watch::Receiver<Option<u16>>) {
         let Some(port) = *master.borrow() else { continue };
         connections.spawn(async move {
             if let Ok(mut node) = TcpStream::connect(("127.0.0.1", port)).await {
-                // However it ends, both sides are closed.
+                // Both sides are closed regardless of the result.
                 let _ended = copy_bidirectional(&mut client, &mut node).await;
             }
         });

@@ -1,25 +1,25 @@
-//! Invariant T: the condition Ready is never true while probe writes fail for over 5 s. Pure.
+//! Invariant T: the Ready condition is never true once probe writes have failed for more than 5 s.
 
 use crate::ledger::outage::Outage;
 
-/// For so long writes may fail until Ready must say so.
+/// How long writes may fail before Ready must become false.
 pub const GRACE_US: u64 = 5_000_000;
 
-/// Moments of an outage that don't count: what was said is read with a delay, and a writer may need so long until it
-/// notices that writes are possible again.
+/// The final part of an outage that is ignored, because the status is read with a delay and a writer may take
+/// this long to notice the recovery.
 const RESOLUTION_US: u64 = 1_000_000;
 
-/// What the condition said from a moment on.
+/// An observation of the Ready condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Said {
     /// When it was read, in microseconds of Unix time.
     pub at_us: u64,
-    /// Whether the condition Ready was true.
+    /// Whether the Ready condition was true.
     pub ready: bool,
 }
 
-/// The outages during which Ready was true after writes had failed for over 5 s. `said` is in order of time; what was
-/// said holds until the next word, and the last until `until_us`.
+/// Returns the outages during which Ready was true after writes had failed for more than 5 s. `said` must be
+/// in chronological order. Each observation applies until the next, and the last until `until_us`.
 #[must_use]
 pub fn lies(said: &[Said], outages: &[Outage], until_us: u64) -> Vec<Outage> {
     let ends = said.iter().skip(1).map(|next| next.at_us).chain([until_us]);

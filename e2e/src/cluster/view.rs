@@ -1,5 +1,5 @@
-//! A KvCluster as its users see it: the fields that they read, by the names that they know. It is made without the
-//! operator's own types, so that a renamed field breaks a test.
+//! A KvCluster as users see it. These types are deliberately independent of the operator's, so that renaming
+//! a field breaks a test.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use serde::Deserialize;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct View {
-    /// Name, generation, deletion.
+    /// The object metadata.
     pub metadata: Metadata,
-    /// What is known of it.
+    /// The observed status.
     pub status: Status,
 }
 
@@ -21,33 +21,33 @@ pub struct View {
 pub struct Metadata {
     /// Its name.
     pub name: String,
-    /// Counts changes of the spec.
+    /// Incremented on each spec change.
     pub generation: i64,
     /// Set once it is being deleted.
     pub deletion_timestamp: Option<String>,
-    /// Among them what users ask the operator for.
+    /// The annotations, which include user requests to the operator.
     pub annotations: BTreeMap<String, String>,
 }
 
-/// What is known of the cluster.
+/// The cluster status.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Status {
-    /// The generation that the status speaks of.
+    /// The generation that the status describes.
     pub observed_generation: i64,
     /// Ready, Progressing, Degraded.
     pub conditions: Vec<Condition>,
-    /// All conditions in one word.
+    /// A one-word summary of the conditions.
     pub state: String,
-    /// Such as `6/6`.
+    /// Ready nodes, such as `6/6`.
     pub ready: String,
-    /// Such as `3/3`.
+    /// Serving masters, such as `3/3`.
     pub masters: String,
     /// The shards.
     pub shards: Vec<Shard>,
-    /// How many slots have moved, of how many.
+    /// Migrated slots out of the total to migrate.
     pub moved: Option<String>,
-    /// Slots that move, and did.
+    /// Current and past slot migrations.
     pub moves: Vec<Move>,
     /// The proxies.
     pub proxy: Option<Proxies>,
@@ -59,7 +59,7 @@ pub struct Status {
 pub struct Proxies {
     /// Where clients connect.
     pub address: String,
-    /// Such as `2/2`.
+    /// Ready proxies, such as `2/2`.
     pub ready: String,
     /// Each proxy.
     pub instances: Vec<Proxy>,
@@ -69,23 +69,23 @@ pub struct Proxies {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Proxy {
-    /// Its name, its pod's.
+    /// The proxy's name, which is also its pod name.
     pub name: String,
     /// Why it is not ready.
     pub problem: Option<String>,
 }
 
-/// Slots that move, or did.
+/// A current or past slot migration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Move {
-    /// From which shard.
+    /// The source shard.
     pub from: u16,
-    /// To which shard.
+    /// The target shard.
     pub to: u16,
-    /// What is being done.
+    /// The current phase.
     pub state: String,
-    /// For how long writes waited, such as `12ms`.
+    /// How long writes were paused, such as `12ms`.
     pub pause: Option<String>,
 }
 
@@ -98,9 +98,9 @@ pub struct Condition {
     pub kind: String,
     /// True, False or Unknown.
     pub status: String,
-    /// For programs.
+    /// Machine-readable reason.
     pub reason: String,
-    /// For people.
+    /// Human-readable message.
     pub message: String,
 }
 
@@ -108,9 +108,9 @@ pub struct Condition {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Shard {
-    /// From 0.
+    /// Zero-based shard index.
     pub index: u16,
-    /// Grows with each change of the shard's config.
+    /// Increases with each change to the shard configuration.
     pub epoch: u64,
     /// Name of the master.
     pub master: Option<String>,
@@ -118,19 +118,19 @@ pub struct Shard {
     pub slots: Vec<String>,
     /// The nodes.
     pub nodes: Vec<Node>,
-    /// The server that it follows.
+    /// The external source, if any.
     pub source: Option<Source>,
 }
 
-/// A server that a shard follows.
+/// An external server that a shard replicates from.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Source {
-    /// Whether its data is here, and its stream flows.
+    /// Whether the initial sync is complete and replication is streaming.
     pub following: bool,
-    /// Bytes that are still to come.
+    /// Replication lag in bytes.
     pub lag_bytes: Option<u64>,
-    /// What is wrong.
+    /// The current error, if any.
     pub problem: Option<String>,
 }
 
@@ -138,15 +138,15 @@ pub struct Source {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Node {
-    /// Its name, its pod's.
+    /// The node's name, which is also its pod name.
     pub name: String,
     /// Its random id.
     pub id: Option<String>,
     /// Master or Replica.
     pub role: Option<String>,
-    /// Who feeds it.
+    /// The node's upstream.
     pub parent: Option<String>,
-    /// What it does.
+    /// The node's state, such as `Ready`.
     pub state: String,
 }
 
@@ -157,20 +157,20 @@ impl View {
         self.status.conditions.iter().find(|condition| condition.kind == kind)
     }
 
-    /// Whether the condition is there and True.
+    /// Whether the condition exists and is True.
     #[must_use]
     pub fn holds(&self, kind: &str) -> bool {
         self.condition(kind).is_some_and(|condition| condition.status == "True")
     }
 
-    /// Whether the condition Ready holds.
+    /// Whether the Ready condition is True.
     #[must_use]
     pub fn ready(&self) -> bool {
         self.holds("Ready")
     }
 
-    /// Whether the status speaks of the present spec, all is as specified, and `nodes` nodes of each of `shards` are
-    /// ready.
+    /// Whether the cluster has converged on the current spec, with `shards` shards of `nodes` ready nodes
+    /// each.
     #[must_use]
     pub fn settled(&self, shards: usize, nodes: usize) -> bool {
         let whole = |shard: &Shard| {
@@ -195,7 +195,7 @@ impl View {
         self.status.proxy.as_ref().filter(are_ready).map(|all| all.address.as_str())
     }
 
-    /// Name of the master of a shard.
+    /// The name of a shard's master.
     #[must_use]
     pub fn master(&self, shard: usize) -> Option<&str> {
         self.status.shards.get(shard)?.master.as_deref()
@@ -207,7 +207,7 @@ impl View {
         self.status.shards.get(shard).map_or(0, |shard| shard.epoch)
     }
 
-    /// Role of the node of this name.
+    /// The role of the named node.
     #[must_use]
     pub fn role(&self, node: &str) -> Option<&str> {
         self.nodes().find(|one| one.name == node)?.role.as_deref()
@@ -218,13 +218,13 @@ impl View {
         self.status.shards.iter().flat_map(|shard| &shard.nodes)
     }
 
-    /// For each node that is fed, the ordinals' names: who feeds it.
+    /// Maps each replica's name to its upstream's name.
     #[must_use]
     pub fn parents(&self) -> BTreeMap<&str, &str> {
         self.nodes().filter_map(|node| Some((node.name.as_str(), node.parent.as_deref()?))).collect()
     }
 
-    /// How many steps a shard's node is from its master, for each node in order of the steps.
+    /// The number of replication hops from the master to each node in a shard, sorted.
     #[must_use]
     pub fn depths(&self, shard: usize) -> Vec<usize> {
         let parents = self.parents();
@@ -240,7 +240,7 @@ impl View {
         depths
     }
 
-    /// What is known, in one line for a test's output.
+    /// A one-line summary for test output.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut text = format!(

@@ -1,4 +1,4 @@
-//! How often a healthy master is replaced while its cluster has a hard time.
+//! Measures false failovers: how often a healthy master is replaced under stress.
 
 use std::time::{Duration, Instant};
 
@@ -12,18 +12,18 @@ use crate::cluster::view::View;
 use crate::cluster::{Cluster, Error, Result};
 use crate::scenario::{self, Size};
 
-/// The slow command: it fills a set at its first turn, and sorts it at the others.
+/// A slow script that fills a set on its first run, and sorts it on later runs.
 const SLOW: &str = "if redis.call('exists', KEYS[1]) == 1 then return #redis.call('sort', KEYS[1], 'alpha') end \
                     for i = 1, 300000 do redis.call('sadd', KEYS[1], 'member:' .. i) end";
-/// The bytes of the collection that moves.
+/// Size in bytes of the collection to migrate.
 const COLLECTION: i64 = 500 << 20;
-/// How long one of its moves may take.
+/// Timeout for one migration of the collection.
 const MOVE_WITHIN: Duration = Duration::from_secs(600);
 
-/// A cluster whose nodes are throttled, and whose changes of master are counted.
+/// A cluster with CPU-throttled nodes, whose failovers are counted.
 struct Watched {
     local: Local,
-    /// Dropped after the cluster: a group can be removed only without its processes.
+    /// Dropped after the cluster, because only empty cgroups can be removed.
     throttle: Throttle,
     view: View,
     failovers: usize,
@@ -36,7 +36,7 @@ impl Watched {
         Ok(Self { local, throttle: Throttle::default(), view, failovers: 0 })
     }
 
-    /// Runs a command at the master of a shard.
+    /// Runs a command on a shard's master.
     async fn run(&self, shard: usize, args: &[&str]) -> Result<redis::Value> {
         self.local.run(self.view.master(shard).unwrap_or_default(), args).await
     }
@@ -58,7 +58,7 @@ impl Watched {
     }
 }
 
-/// Counts the changes of master while the shards take turns to run a slow command and to save.
+/// Counts failovers while the shards take turns running a slow command and saving a snapshot.
 pub(super) async fn with_slow_commands(Trial { size, minutes, spinners, .. }: Trial) -> Result<String> {
     let mut cluster = Watched::start(size).await?;
     let sets = (0..size.shards).map(|shard| key_of(&cluster.view, shard)).collect::<Result<Vec<_>>>()?;
@@ -88,7 +88,7 @@ pub(super) async fn with_slow_commands(Trial { size, minutes, spinners, .. }: Tr
     ))
 }
 
-/// Counts the changes of master while a large collection moves to and fro between two shards.
+/// Counts failovers while a large collection migrates back and forth between two shards.
 pub(super) async fn with_moves(Trial { size, moves, spinners, .. }: Trial) -> Result<String> {
     let mut cluster = Watched::start(Size { shards: 2, ..size }).await?;
     let key = fill_collection(&cluster).await?;
@@ -118,7 +118,7 @@ pub(super) async fn with_moves(Trial { size, moves, spinners, .. }: Trial) -> Re
     ))
 }
 
-/// Gives the second shard the collection, and returns its key.
+/// Creates the collection on the second shard, and returns its key.
 async fn fill_collection(cluster: &Watched) -> Result<String> {
     let fill = "local first = redis.call('zcard', KEYS[1]) \
                 for i = first, first + 10000 do redis.call('zadd', KEYS[1], i, string.rep('m', 90) .. i) end \

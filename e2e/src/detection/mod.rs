@@ -1,4 +1,5 @@
-//! Failure detection with `downAfter: 500ms`: how soon a silent master is replaced, and how often a healthy one is.
+//! Measures failure detection with `downAfter: 500ms`: how quickly an unresponsive master is replaced, and
+//! how often a healthy one is replaced by mistake.
 
 mod healthy;
 mod processor;
@@ -14,18 +15,19 @@ use crate::cluster::{Cluster, Error, Result, manifest};
 use crate::ledger::route::Access;
 use crate::scenario::{self, SETTLE_WITHIN, Size};
 
-/// What is measured. A part with a count of 0 is left out.
+/// Benchmark parameters. A count of 0 skips the corresponding part.
 #[derive(Clone, Copy, Debug)]
 pub struct Trial {
-    /// The size of the cluster whose masters are healthy.
+    /// Cluster size for the false failover test.
     pub size: Size,
-    /// For how long that cluster is under load.
+    /// Duration of the false failover test.
     pub minutes: u64,
-    /// How often a large collection moves between two healthy shards.
+    /// Number of times to migrate a large collection between two healthy shards.
     pub moves: usize,
-    /// The threads that keep the cores busy beside healthy masters. Their nodes are throttled, too.
+    /// Number of busy-loop threads that compete with the healthy masters for CPU. The nodes are also
+    /// throttled.
     pub spinners: usize,
-    /// How often a master is frozen, and how often one is cut off.
+    /// Number of times to freeze a master, and to partition one.
     pub rounds: usize,
 }
 
@@ -41,7 +43,7 @@ pub async fn measure(trial: Trial) -> Result<String> {
                 .to_owned();
         for (fault, times) in replacements(Size { shards: 1, ..trial.size }, trial.rounds).await? {
             let (median, longest) = (scenario::median(&times), times.iter().copied().fold(0.0, f64::max));
-            // Writing to a text cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(table, "\n| {fault} | {} | {median:.0} ms | {longest:.0} ms |", times.len());
         }
         parts.push(table);
@@ -66,7 +68,7 @@ async fn start(size: Size) -> Result<Local> {
     Ok(local)
 }
 
-/// For each fault, the milliseconds from it to the first write of another master.
+/// For each fault type, the times in milliseconds from injection to the first write on a new master.
 async fn replacements(size: Size, rounds: usize) -> Result<[(&'static str, Vec<f64>); 2]> {
     let local = start(size).await?;
     let (mut frozen, mut cut_off) = (Vec::new(), Vec::new());
@@ -89,7 +91,7 @@ async fn replacements(size: Size, rounds: usize) -> Result<[(&'static str, Vec<f
         let struck = Instant::now();
         'waiting: loop {
             for connection in &mut connections {
-                // A replica closes a client that writes to it.
+                // Check the role first, because a replica disconnects clients that write to it.
                 let info = redis::cmd("INFO").arg("replication").query_async::<String>(connection).await;
                 let leads = info.is_ok_and(|info| info.contains("role:master"));
                 if leads && redis::cmd("SET").arg("written").arg(round).exec_async(connection).await.is_ok() {

@@ -1,4 +1,4 @@
-//! Makes processor time scarce.
+//! Creates CPU contention.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,17 +32,17 @@ impl Drop for Spinners {
     }
 }
 
-/// Control groups with a CPU limit, as containers have them: one for each process.
+/// One cgroup per process, with a CPU limit like a container's.
 #[derive(Default)]
 pub(super) struct Throttle(BTreeMap<i32, PathBuf>);
 
 impl Throttle {
-    /// Limits a process to a quarter of a core, unless it has ended. This takes root.
+    /// Limits a process to a quarter of a core, unless it has exited. Requires root.
     pub(super) fn take(&mut self, pid: i32) -> io::Result<()> {
         if self.0.contains_key(&pid) {
             return Ok(());
         }
-        // Version 1 of the kernel's interface, or else version 2. Periods are 100 ms in both.
+        // Use cgroup v1 if available, or else v2. The period is 100 ms in both.
         let first = Path::new("/sys/fs/cgroup/cpu");
         let (top, limit) = if first.exists() {
             (first, "cpu.cfs_quota_us")
@@ -62,7 +62,7 @@ impl Throttle {
 
 impl Drop for Throttle {
     fn drop(&mut self) {
-        // An empty group that stays does no harm.
+        // A leftover empty cgroup is harmless.
         self.0.values().for_each(|group| _ = std::fs::remove_dir(group));
     }
 }

@@ -1,4 +1,4 @@
-//! Has nodes of a fleet fail as a user says, and tells how long their shards are without a master, and how often nodes are asked.
+//! Interactive commands that inject faults into a fleet, and report failover times and request counts.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use super::Fleet;
 
-/// How long a change of master may take.
+/// Timeout for a failover.
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Obeys lines of standard input until that ends: `end NODE`, `freeze NODE` and `thaw NODE`. Where a master goes it says after how long
-/// another one leads. `count`: says how many requests were answered.
+/// Executes commands from standard input until EOF: `end NODE`, `freeze NODE`, `thaw NODE` and `count`.
+/// Stopping a master prints the failover time. `count` prints the number of requests served.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If standard input cannot be read.
 pub fn obey_all(fleet: &Fleet) -> io::Result<()> {
     for line in io::stdin().lines() {
         obey(fleet, &line?);
@@ -21,18 +21,18 @@ pub fn obey_all(fleet: &Fleet) -> io::Result<()> {
     Ok(())
 }
 
-/// Does what a line says.
+/// Executes one command line.
 fn obey(fleet: &Fleet, line: &str) {
     if line == "count" {
         return println!("{} requests", fleet.answers.load(Ordering::Relaxed));
     }
-    let Some((command, name)) = line.split_once(' ') else { return eprintln!("which node?") };
+    let Some((command, name)) = line.split_once(' ') else { return eprintln!("missing node name") };
     let (before, began) = (fleet.leader(name), Instant::now());
     match command {
         "end" => fleet.end(name),
         "freeze" => fleet.freeze(name),
         "thaw" => return fleet.thaw(name),
-        _ => return eprintln!("end, freeze or thaw?"),
+        _ => return eprintln!("unknown command; expected end, freeze, thaw or count"),
     }
     if before.as_ref().is_none_or(|(leader, _)| leader != name) {
         return;

@@ -1,5 +1,6 @@
-//! Plays the StatefulSet controller and the kubelets of a Kubernetes that has only an API server: makes the pods that StatefulSets
-//! ask for, says that they run, and has a node of the fleet answer at the address of each.
+//! Simulates the StatefulSet controller and kubelets for a Kubernetes cluster that has only an API server.
+//! Creates the pods for each StatefulSet, marks them as running, and starts a simulated node at each pod's
+//! address.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,13 +18,13 @@ use serde_json::json;
 use super::node::Identity;
 use super::{Fleet, address};
 
-/// What StatefulSets of KvClusters carry.
+/// The label on StatefulSets that belong to a KvCluster.
 const CLUSTER: &str = "kvcluster.io/cluster";
 
-/// The port that the operator asks nodes at.
+/// The port on which the operator probes nodes.
 const PORT: u16 = 6379;
 
-/// StatefulSets that are seen to at a time.
+/// Number of StatefulSets reconciled concurrently.
 const AT_ONCE: usize = 16;
 
 /// The kubelets.
@@ -40,10 +41,10 @@ impl Kubelet {
         Self { client, fleet, pods: AtomicU32::new(0) }
     }
 
-    /// Works until the watch ends.
+    /// Runs until the watch ends.
     ///
     /// # Errors
-    /// If the API server cannot be asked.
+    /// If the watch fails.
     pub async fn run(&self) -> Result<(), watcher::Error> {
         let sets: Api<StatefulSet> = Api::all(self.client.clone());
         let changes = watcher(sets, watcher::Config::default().labels(CLUSTER)).default_backoff();
@@ -90,7 +91,7 @@ impl Kubelet {
         Ok(())
     }
 
-    /// Makes a pod, and starts its node, unless it is there.
+    /// Creates a pod and starts its node, unless the pod already exists.
     async fn start(
         &self,
         pods: &Api<Pod>,
@@ -141,7 +142,7 @@ fn owner(name: &str, uid: &str) -> serde_json::Value {
     json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "name": name, "uid": uid, "controller": true })
 }
 
-/// Who the node of a pod is, by its arguments.
+/// Derives a node's identity from its pod's arguments.
 fn identity(pod: &Pod, name: &str) -> Option<Identity> {
     let arguments = pod.spec.as_ref()?.containers.first()?.args.as_ref()?;
     let value = |flag: &str| {

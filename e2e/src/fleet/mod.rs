@@ -1,5 +1,6 @@
-//! Thousands of nodes in one process, without data: what an operator of many nodes costs is measured against them. Each listens at
-//! an address of its own of this machine, and answers the control protocol with the types and the rules of `kv-core`.
+//! A fleet of thousands of simulated, dataless nodes in one process, for measuring the operator's resource
+//! use at scale. Each node listens on its own loopback address, and implements the control protocol with the
+//! types and rules of `kv-core`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, BufRead, BufReader, Write};
@@ -18,13 +19,13 @@ pub mod node;
 
 use node::{Identity, Node, Silence};
 
-/// Nothing in these threads needs more.
+/// Thread stack size. The node threads need very little.
 const STACK: usize = 128 << 10;
 
-/// No argument is longer.
+/// Maximum argument length.
 const LONGEST: usize = 64 << 20;
 
-/// The nodes.
+/// A set of simulated nodes.
 #[derive(Clone, Default)]
 pub struct Fleet {
     by_name: Arc<RwLock<BTreeMap<String, Arc<Place>>>>,
@@ -33,7 +34,7 @@ pub struct Fleet {
     answers: Arc<AtomicU64>,
 }
 
-/// A node at its address.
+/// A simulated node and its network state.
 struct Place {
     address: SocketAddrV4,
     node: Mutex<Node>,
@@ -47,10 +48,10 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Fleet {
-    /// Starts a node with an empty volume. One of the same name is ended before.
+    /// Starts a node with an empty volume, replacing any node with the same name.
     ///
     /// # Errors
-    /// If nothing can listen at the address.
+    /// If the address cannot be bound.
     pub fn start(&self, identity: Identity, address: SocketAddrV4) -> io::Result<()> {
         self.end(&identity.name);
         let listener = listen(address)?;
@@ -71,23 +72,23 @@ impl Fleet {
         Ok(())
     }
 
-    /// Ends a node's process, as SIGKILL does. Its volume is lost.
+    /// Simulates SIGKILL. The node's volume is lost.
     pub fn end(&self, name: &str) {
         let Some(place) = self.place(name) else { return };
         place.fall_silent(true);
         place.thawed.notify_all();
         let connections = std::mem::take(&mut *lock(&place.connections));
         connections.iter().filter_map(Weak::upgrade).for_each(|stream| _ = stream.shutdown(Shutdown::Both));
-        // Whoever listens wakes up, and sees that it is over.
+        // Wake the listener thread so that it exits.
         let _ = TcpStream::connect(place.address);
     }
 
-    /// Has a node answer nothing any more, as SIGSTOP does.
+    /// Simulates SIGSTOP: the node stops responding.
     pub fn freeze(&self, name: &str) {
         self.place(name).iter().for_each(|place| place.fall_silent(false));
     }
 
-    /// Has a frozen node go on.
+    /// Resumes a frozen node.
     pub fn thaw(&self, name: &str) {
         if let Some(place) = self.place(name) {
             lock(&place.silence).take_if(|silence| !silence.ended);
@@ -95,7 +96,7 @@ impl Fleet {
         }
     }
 
-    /// The node that leads the shard of this one, and its epoch: the highest under which one that is not silent does.
+    /// The name and epoch of the responsive master with the highest epoch in this node's shard.
     #[must_use]
     pub fn leader(&self, name: &str) -> Option<(String, Epoch)> {
         let (shard, _) = name.rsplit_once('-')?;
@@ -128,10 +129,10 @@ impl Fleet {
             connections.push(Arc::downgrade(&stream));
             drop(connections);
             let (fleet, place) = (self.clone(), Arc::clone(place));
-            // Who asks has gone, or the node has ended.
+            // An error only means that the client disconnected or the node was killed.
             let serve = move || _ = fleet.serve(&place, &stream);
             if let Err(error) = thread::Builder::new().stack_size(STACK).spawn(serve) {
-                eprintln!("a connection is not served: {error}");
+                eprintln!("cannot serve a connection: {error}");
             }
         }
     }
@@ -176,7 +177,7 @@ impl Fleet {
 }
 
 impl Place {
-    /// Whether its process has ended; waits while it is frozen.
+    /// Whether the node was killed. Blocks while it is frozen.
     fn has_ended(&self) -> bool {
         let frozen = |silence: &mut Option<Silence>| silence.is_some_and(|silence| !silence.ended);
         let waited = self.thawed.wait_while(lock(&self.silence), frozen);
@@ -188,7 +189,7 @@ impl Place {
     }
 }
 
-/// Listens at an address, which who ended a moment ago may still have.
+/// Binds an address, retrying in case a recently killed node still holds it.
 fn listen(address: SocketAddrV4) -> io::Result<TcpListener> {
     let deadline = Instant::now() + Duration::from_secs(2);
     loop {
@@ -201,7 +202,7 @@ fn listen(address: SocketAddrV4) -> io::Result<TcpListener> {
     }
 }
 
-/// The next request; `None` if there is none any more.
+/// Reads the next request, or returns `None` at EOF.
 fn request(input: &mut impl BufRead) -> io::Result<Option<Vec<Vec<u8>>>> {
     let Some(count) = number(input, '*')? else { return Ok(None) };
     let mut words = Vec::new();
@@ -224,7 +225,7 @@ fn number(input: &mut impl BufRead, kind: char) -> io::Result<Option<usize>> {
     number.filter(|number| *number <= LONGEST).map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// The address of the node with this number, from 127.1.0.1 on: no two nodes share one.
+/// A unique address for the node with this number, starting at 127.1.0.1.
 #[must_use]
 pub fn address(number: u32, port: u16) -> SocketAddrV4 {
     let first = u32::from(Ipv4Addr::new(127, 1, 0, 0));

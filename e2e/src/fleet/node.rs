@@ -1,4 +1,5 @@
-//! A node that has no data: what it promises and accepts, and reports, is as a real one's in sync with its shard.
+//! A simulated node without data. It promises, accepts and reports like a real node that is in sync with its
+//! shard.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use kv_core::opinion::{Opinion, Trouble};
 use kv_core::shard::{Role, ShardConfig};
 use kv_core::standing::{Standing, Unaccepted};
 
-/// Who a node is.
+/// A node's identity.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// Its name, `NAME-SHARD-ORDINAL`.
@@ -22,12 +23,12 @@ pub struct Identity {
     pub shard: u16,
 }
 
-/// Since when a node has been silent, and whether its process has ended.
+/// The state of an unresponsive node.
 #[derive(Clone, Copy, Debug)]
 pub struct Silence {
-    /// Since when.
+    /// When the node stopped responding.
     pub since: Instant,
-    /// Whether its machine refuses connections.
+    /// Whether the process has exited, so that connections are refused.
     pub ended: bool,
 }
 
@@ -77,7 +78,7 @@ impl Node {
         self.id
     }
 
-    /// The epoch under which it leads, if it does.
+    /// The node's epoch, if it is the master.
     #[must_use]
     pub fn leads(&self) -> Option<Epoch> {
         (self.standing().state() == NodeState::Master).then(|| self.standing().epoch())
@@ -88,7 +89,7 @@ impl Node {
         Standing { id, promised, renewing, config: self.config.as_ref(), confirmed: true }
     }
 
-    /// Whether it votes against its master for nobody.
+    /// Whether the master's lease prevents this node from voting for another master.
     fn bound(&self, silent: impl Fn(NodeId) -> Option<Silence>) -> bool {
         let Some(config) = &self.config else { return false };
         let lease = Duration::from_millis(config.failover.lease_ms);
@@ -97,10 +98,11 @@ impl Node {
                 || silent(config.master).is_none_or(|silence| silence.since.elapsed() < lease))
     }
 
-    /// Does what a `KV` command asks, given its arguments after `KV`. `silent` tells who of the others is.
+    /// Executes a `KV` command, given the arguments after `KV`. `silent` reports which peers are
+    /// unresponsive.
     ///
     /// # Errors
-    /// Why not, as a node says it.
+    /// Returns the error reply to send.
     pub fn obey(
         &mut self,
         arguments: &[Vec<u8>],
@@ -158,12 +160,12 @@ impl Node {
         }
     }
 
-    /// What it says of itself.
+    /// Builds the node's report.
     pub fn report(&self, silent: impl Fn(NodeId) -> Option<Silence>) -> NodeReport {
         let (standing, config) = (self.standing(), self.config.as_ref());
         let (state, now) = (standing.state(), Instant::now());
         let uptime_ms = millis(now - self.started);
-        // What the master sends while nobody writes.
+        // Simulate the pings that an idle master adds to the stream.
         let offset = uptime_ms / 10_000 * 14;
         let members = || config.into_iter().flat_map(|config| &config.members);
         let parent = members().find(|member| member.id == self.id).and_then(|member| member.parent);

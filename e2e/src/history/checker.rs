@@ -13,14 +13,14 @@ pub fn is_available() -> bool {
     std::process::Command::new("go").arg("version").output().is_ok_and(|output| output.status.success())
 }
 
-/// The verdict on the history in a file, if it is linearizable.
+/// Checks that the history in a file is linearizable, and returns the checker's summary.
 ///
 /// # Errors
-/// If it is not, or if the checker cannot be built.
+/// If the history is not linearizable, or the checker cannot be built.
 pub async fn check(history: &Path) -> Result<String> {
     let mut command = Command::new("go");
     command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/checker"));
-    // With the flags of `e2e/clients/install`, the standard library is compiled once for both.
+    // Use the same flags as `e2e/clients/install`, so that the standard library is compiled only once.
     command.args(["run", "-mod=readonly", "-gcflags=all=-N -l -dwarf=false", "."]);
     command.arg(std::path::absolute(history)?);
     Ok(output(command).await?.trim_end().to_owned())

@@ -23,12 +23,12 @@ const OPERATIONS_PER_KEY: u64 = 400;
 
 const AFTER_ERROR: Duration = Duration::from_millis(20);
 
-/// What all clients share.
+/// State shared by all clients.
 pub(super) struct Shared {
     access: Access,
     proxy: String,
     began: Instant,
-    /// How many operations have got a result.
+    /// Number of completed operations.
     completed: AtomicU64,
     last_value: AtomicU64,
     pub(super) ends: AtomicBool,
@@ -40,7 +40,7 @@ impl Shared {
         Self { access, proxy, began: Instant::now(), completed, last_value, ends }
     }
 
-    /// Waits until at least `count` operations have got a result, and returns their number.
+    /// Waits until at least `count` operations have completed, and returns the actual count.
     pub(super) async fn complete(&self, count: u64) -> Result<u64> {
         let (mut completed, mut since) = (0, Instant::now());
         loop {
@@ -50,7 +50,7 @@ impl Shared {
             } else if completed > before {
                 since = Instant::now();
             } else if since.elapsed() > SETTLE_WITHIN {
-                return Err(Error::Unexpected(format!("no request has got a result for {SETTLE_WITHIN:?}")));
+                return Err(Error::Unexpected(format!("no request has completed for {SETTLE_WITHIN:?}")));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -65,14 +65,14 @@ impl Shared {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Proxied,
-    /// To the masters. It asks for them again after each error.
+    /// Connects to the masters, and refreshes the topology after each error.
     Direct,
-    /// To the masters, and only reads. It keeps asking one that is silent or cut off, as that one could show stale data.
+    /// Only reads from the masters. Stays with an unresponsive or partitioned master, to expose stale reads.
     Sticky,
 }
 
 impl Kind {
-    /// How long it waits for a reply.
+    /// The reply timeout.
     fn timeout(self) -> Duration {
         Duration::from_millis(match self {
             Self::Proxied => 10_000,
@@ -123,7 +123,7 @@ impl Client {
         self.history
     }
 
-    /// Reads every key that was ever in use, so that a write which is lost much later shows, too.
+    /// Reads every key that was ever used, to also detect writes that were lost much later.
     pub(super) async fn read_all(&mut self) -> Result<()> {
         let began = Instant::now();
         for key in 0..self.shared.oldest_key() + KEYS {
@@ -160,7 +160,8 @@ impl Client {
         (key, request)
     }
 
-    /// Makes a request and records it, unless it has neither shown nor changed anything. Returns whether it got a result.
+    /// Sends a request and records it, unless it failed with no possible effect. Returns whether it
+    /// completed.
     async fn ask(&mut self, key: u64, request: Request) -> bool {
         let name = format!("key:{key}");
         let Some((address, mut connection)) = self.connection(&name).await else {

@@ -1,4 +1,5 @@
-//! The faults of a history. In each round, the masters of the first two shards meet one each.
+//! Fault injection for linearizability tests. Each round injects one fault into each of the first two shards'
+//! masters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,26 +13,26 @@ use crate::cluster::view::View;
 use crate::cluster::{Cluster, Result, manifest};
 use crate::scenario::{self, Size};
 
-/// The cluster begins with this size, and has a shard more from time to time.
+/// The initial cluster size. One more shard is periodically added and removed.
 pub(super) const FIRST: Size = Size { shards: 2, nodes: 3 };
 
-/// The number of shards changes in the second of every so many rounds, so that faults meet moving slots.
+/// Reshard once per this many rounds, starting with the second, so that faults overlap with slot migrations.
 const RESHARD_EVERY: usize = 4;
 
-/// How long a master is cut off: long enough for its successor to take writes.
+/// Duration of a partition: long enough for the new master to accept writes.
 const CUT_OFF_MS: u64 = 2000;
 
-/// How long a master stays frozen after it was replaced, so that requests wait for it which must show newer writes.
+/// How long a replaced master stays frozen, so that it queues requests that must observe newer writes.
 const FROZEN_ON: Duration = Duration::from_millis(500);
 
-/// How long a fault may take to change the master. On a busy machine it may change none.
+/// How long to wait for a fault to cause a failover. On a busy host, it may not cause one.
 const CHANGE_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
     Kill,
     Freeze,
-    /// Neither nodes nor operator reach the master, and clients do.
+    /// The master is partitioned from other nodes and the operator, but still reachable by clients.
     Partition,
     Switchover,
 }
@@ -44,16 +45,16 @@ pub(super) fn cluster(shards: usize) -> Value {
     manifest("history", shards, FIRST.nodes - 1, &rest)
 }
 
-/// Draws faults and inflicts them.
+/// Picks and injects random faults.
 pub(super) struct Faults {
     random: Rng,
-    /// The next faults of masters. Each kind comes once before any comes again.
+    /// The upcoming faults. Every kind occurs once before any is repeated.
     next: Vec<Fault>,
     size: Size,
     rounds: usize,
     /// How often the number of shards has changed.
     pub(super) reshards: usize,
-    /// How often each fault of a master has happened.
+    /// Number of injected faults of each kind.
     pub(super) counts: BTreeMap<Fault, usize>,
 }
 
@@ -66,7 +67,7 @@ impl Faults {
         self.reshards + self.counts.values().sum::<usize>()
     }
 
-    /// Inflicts the faults of a round, and waits until the cluster is as specified again.
+    /// Injects one round of faults, and waits for the cluster to converge.
     pub(super) async fn round(&mut self, local: &mut Local) -> Result<()> {
         self.rounds += 1;
         let mut within_ms = 200;
@@ -98,14 +99,15 @@ impl Faults {
     }
 }
 
-/// Returns whether the fault has happened. A shard may have no master at the moment, or refuse a switchover.
+/// Returns whether the fault was injected. The shard may currently have no master, or may reject a
+/// switchover.
 async fn inflict(local: &Local, shard: usize, fault: Fault) -> Result<bool> {
     let before = local.view().await?;
     let Some(master) = before.master(shard) else { return Ok(false) };
     let changed = async |within| {
         let is_new =
             |view: &View| view.epoch(shard) > before.epoch(shard) && view.master(shard) != Some(master);
-        // Whether it comes in time is no matter of linearizability.
+        // A slow failover does not violate linearizability.
         drop(local.wait("another master", within, is_new).await);
     };
     match fault {

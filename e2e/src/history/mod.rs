@@ -1,4 +1,4 @@
-//! Records what clients see of a local cluster under Quorum while it meets faults, and checks that this history is
+//! Records client operations on a local cluster in Quorum mode under faults, and checks that the history is
 //! linearizable.
 
 pub mod checker;
@@ -25,12 +25,12 @@ use operation::Operation;
 /// How many clients there are of each kind.
 const CLIENTS: usize = 6;
 
-/// How long a history is, and what it is drawn from.
+/// The length and seed of a history.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// The least number of operations with a result.
+    /// Minimum number of completed operations.
     pub operations: u64,
-    /// The least number of faults.
+    /// Minimum number of faults.
     pub faults: usize,
     /// How long a client waits between two requests.
     pub pause: Duration,
@@ -38,13 +38,14 @@ pub struct Options {
     pub seed: u64,
 }
 
-/// Records a history and checks it. Returns the verdict, and what has happened.
+/// Records and checks a history. Returns the verdict and a summary of the faults.
 ///
 /// # Errors
-/// If the cluster does not recover, or if the history is not linearizable: then its file stays.
+/// If the cluster does not recover, or the history is not linearizable. In the latter case, the history file
+/// is kept.
 pub async fn run(options: Options) -> Result<String> {
     if !checker::is_available() {
-        return Err(Error::Unexpected("the checker of histories needs Go: install it".into()));
+        return Err(Error::Unexpected("the linearizability checker requires Go: install it".into()));
     }
     let began = Instant::now();
     let (history, faults) = record(options).await?;

@@ -1,4 +1,4 @@
-//! What clients ask, and how it is written down for the checker.
+//! Client operations, and their serialization for the checker.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ use redis::{ErrorKind, Pipeline, RedisError, RedisResult, Value};
 const COMPARE_AND_SET: &str =
     "if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end redis.call('set', KEYS[1], ARGV[2]) return 1";
 
-/// The errors which promise that nothing was changed.
+/// Error codes that guarantee that the request had no effect.
 const REFUSALS: [&str; 6] = ["MOVED", "CLUSTERDOWN", "TRYAGAIN", "NOREPLICAS", "LOADING", "READONLY"];
 
-/// A request about one key. No value is written twice, and 0 stands for a missing key.
+/// A single-key request. Written values are unique, and 0 represents a missing key.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Request {
     Get,
@@ -44,7 +44,7 @@ impl Request {
         pipeline
     }
 
-    /// Whether the request may have changed its key, though it ended with this error.
+    /// Whether the request may have modified its key despite this error.
     pub(super) fn is_uncertain_after(self, error: &RedisError) -> bool {
         let reads = matches!(self, Self::Get | Self::GetInScript | Self::GetInTransaction | Self::Exists);
         !reads && !error.code().is_some_and(|code| REFUSALS.contains(&code))
@@ -61,7 +61,7 @@ pub(super) fn result(replies: Vec<Value>) -> RedisResult<u64> {
     }
 }
 
-/// A line of the history. Times are nanoseconds since its beginning.
+/// One history entry. Times are in nanoseconds since the start of the history.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Operation {
     pub(super) key: u64,

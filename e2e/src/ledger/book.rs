@@ -1,11 +1,11 @@
-//! What a writer did: every attempt, its times and what became of it.
+//! A writer's log (its "book"): every write attempt, with timestamps and outcome.
 
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// A monotonic clock that counts microseconds of Unix time, so that the times of two processes on one machine compare.
+/// A monotonic clock in Unix microseconds, so that timestamps are comparable between processes on one host.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Instant,
@@ -13,7 +13,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that is set by the system's, now, and runs by itself from then on.
+    /// Creates a clock that starts at the current system time and then advances monotonically.
     #[must_use]
     pub fn start() -> Self {
         let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -31,61 +31,61 @@ fn micros(value: u128) -> u64 {
     u64::try_from(value).unwrap_or(u64::MAX)
 }
 
-/// What became of a write.
+/// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The server said OK: it must be there.
+    /// The server acknowledged the write, so it must be present.
     Acked,
-    /// The server said no, or refused the connection: it must not be there.
+    /// The server rejected the write or refused the connection, so the write must be absent.
     Refused,
-    /// No connection was made in time, which a busy machine causes as well as a lost node: it must not be there.
+    /// Connecting timed out, because of a failed node or a busy host. The write must be absent.
     NotSent,
-    /// It was sent, and no answer came: it may be there.
+    /// The write was sent but got no reply, so it may be present.
     Unknown,
 }
 
 impl Outcome {
-    /// Whether the write cannot have been carried out.
+    /// Whether the write definitely had no effect.
     pub(super) fn is_void(self) -> bool {
         matches!(self, Self::Refused | Self::NotSent)
     }
 }
 
-/// One write; its number is its place in the book.
+/// One write attempt. Its sequence number is its index in the book.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// When it was begun.
+    /// When the write started.
     pub began_us: u64,
     /// When its outcome was known.
     pub ended_us: u64,
-    /// What became of it.
+    /// The outcome of the write.
     pub outcome: Outcome,
 }
 
-/// How a writer writes.
+/// A writer's access pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// `RPUSH` of a unique element to one of these keys, in turn. Shows what is missing, double, and out of order.
-    /// Never retried by itself, for a retry is how a client doubles a write.
+    /// `RPUSH` of a unique element to these keys, round-robin. Detects missing, duplicated and reordered
+    /// writes. Never retried, because a retry could itself create a duplicate.
     Append(Vec<String>),
-    /// `SET` of a key that is used once, over all slots; its names start with this.
+    /// `SET` of a new key with this prefix, spread over all slots.
     Fresh(String),
-    /// `SET` of one of these keys, in turn, to a unique value. Shows what is missing and stale.
+    /// `SET` of a unique value to these keys, round-robin. Detects missing and stale writes.
     Register(Vec<String>),
 }
 
-/// All that one writer did.
+/// The log of one writer.
 #[derive(Clone, Debug)]
 pub struct Book {
     /// The writer's name; part of each value.
     pub lane: String,
-    /// Index of the shard, in order of the first slot, if it writes to one only.
+    /// The shard index, ordered by first slot, if the writer targets a single shard.
     pub shard: Option<usize>,
-    /// How it writes.
+    /// The access pattern.
     pub kind: Kind,
     /// Its writes in order.
     pub attempts: Vec<Attempt>,
-    /// How often each error came, by its code.
+    /// Error counts by error code.
     pub errors: BTreeMap<String, u64>,
 }
 
@@ -113,7 +113,7 @@ impl Book {
         format!("{}:{seq}", self.lane)
     }
 
-    /// Enters the next write's outcome, and the error's code if there was one.
+    /// Records the next write's outcome and any error code.
     pub fn enter(&mut self, attempt: Attempt, error: Option<String>) {
         self.attempts.push(attempt);
         if let Some(code) = error {

@@ -1,4 +1,4 @@
-//! Judges what was read back against the books. Pure.
+//! Verifies the data that was read back against the writers' logs. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use super::book::{Attempt, Book, Kind, Outcome};
 
-/// What was read back: for each key that exists its value, or its elements in order.
+/// The data that was read back: each existing key's value, or its list elements in order.
 pub type Found = HashMap<String, Vec<String>>;
 
-/// How many examples of each kind a verdict names.
+/// Maximum number of examples per anomaly type in a verdict.
 const EXAMPLES: usize = 20;
 
-/// A write that is not as it must be.
+/// An anomalous write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Suspect {
@@ -24,13 +24,13 @@ pub struct Suspect {
     pub ended_us: u64,
 }
 
-/// Faults of one kind: how many, and examples.
+/// The count and examples of one anomaly type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Suspects {
     /// How many there are.
     pub count: u64,
-    /// The first of them.
+    /// The first few occurrences.
     pub examples: Vec<Suspect>,
     /// Time of the oldest, in microseconds of Unix time.
     pub oldest_us: u64,
@@ -47,35 +47,36 @@ impl Suspects {
     }
 }
 
-/// What is wrong with the data.
+/// The anomalies found in the data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Verdict {
-    /// Acknowledged, and not there.
+    /// Acknowledged but absent.
     pub missing: Suspects,
-    /// There more than once.
+    /// Present more than once.
     pub double: Suspects,
     /// An older acknowledged value where a newer one must be, or elements out of order.
     pub stale: Suspects,
-    /// Refused or not sent, and there all the same; or written by nobody.
+    /// Present despite being rejected, not sent or never written.
     pub phantom: Suspects,
 }
 
 impl Verdict {
-    /// Whether all is as it must be but for lost writes, of which the caller knows how many may be lost.
+    /// Whether there are no anomalies other than lost writes, which the caller checks separately.
     #[must_use]
     pub fn clean_but_missing(&self) -> bool {
         self.double.count == 0 && self.stale.count == 0 && self.phantom.count == 0
     }
 
-    /// Whether all is as it must be.
+    /// Whether there are no anomalies.
     #[must_use]
     pub fn clean(&self) -> bool {
         self.missing.count == 0 && self.clean_but_missing()
     }
 }
 
-/// Judges what was found. `strays` are keys that were found on a node that does not own their slot, or on two.
+/// Verifies the data against the books. `strays` are keys found on a node that does not own their slot, or on
+/// two nodes.
 #[must_use]
 pub fn judge(books: &[Book], found: &Found, strays: &[String]) -> Verdict {
     let mut verdict = Verdict::default();
@@ -91,7 +92,7 @@ pub fn judge(books: &[Book], found: &Found, strays: &[String]) -> Verdict {
     verdict
 }
 
-/// By key, the numbers of the writes to it, in order.
+/// The sequence numbers of the writes to each key, in order.
 fn by_key(book: &Book) -> BTreeMap<String, Vec<usize>> {
     let mut writes: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for seq in 0..book.attempts.len() {
@@ -117,7 +118,7 @@ fn judge_lists(book: &Book, found: &Found, verdict: &mut Verdict) {
             } else if attempt.outcome.is_void() {
                 verdict.phantom.add(&key, element.clone(), Some(attempt));
             } else if attempt.outcome == Outcome::Acked {
-                // An unanswered write may be carried out late; an acknowledged one may not change places.
+                // An unanswered write may be applied late, but acknowledged writes must stay in order.
                 if newest > Some(seq) {
                     verdict.stale.add(&key, element.clone(), Some(attempt));
                 }
@@ -150,7 +151,7 @@ fn judge_values(book: &Book, found: &Found, verdict: &mut Verdict) {
                 verdict.phantom.add(&key, value.clone(), Some(attempt));
             }
             Some((seq, attempt)) if last_acked.is_some_and(|(acked, _)| seq < acked) => {
-                // An unanswered write that was carried out late lies over the newer one rightly.
+                // An unanswered write that was applied late may legitimately overwrite a newer one.
                 if attempt.outcome == Outcome::Acked {
                     verdict.stale.add(&key, value.clone(), Some(attempt));
                 }
@@ -160,7 +161,7 @@ fn judge_values(book: &Book, found: &Found, verdict: &mut Verdict) {
     }
 }
 
-/// The number of the write that made `value`; `None` if it is not one of this book's.
+/// The sequence number of the write that produced `value`, or `None` if it is not from this book.
 fn number(book: &Book, value: &str) -> Option<usize> {
     value.strip_prefix(book.lane.as_str())?.strip_prefix(':')?.parse().ok()
 }

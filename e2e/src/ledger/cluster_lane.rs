@@ -1,5 +1,5 @@
-//! A writer over all slots through the cluster client of the `redis` crate, as an application would use it: with its
-//! own redirections and retries. Each key is used once, for a repeated SET of a unique value changes nothing.
+//! A writer that covers all slots through the `redis` crate's cluster client, including its redirects and
+//! retries, as an application would. Each key is written once, so retries are idempotent.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,20 +12,20 @@ use super::book::{Attempt, Book, Outcome};
 use super::lane::{PATIENT_ANSWER, Shared, code, enter};
 use super::route::Access;
 
-/// For how long the nodes may not be found. The names of pods are known a while after they run, and after an outage of the API
-/// server later still.
+/// Timeout for the initial connection. Pod DNS names resolve only some time after the pods start, and later
+/// still after an API server outage.
 const FOUND_WITHIN: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// A connection to the whole cluster, with the library's defaults but for time limits.
+/// Connects to the cluster, using the library's defaults except for timeouts.
 ///
 /// # Errors
-/// If no seed can be asked for the slots.
+/// If no seed node returns the slot map.
 pub async fn connect(access: &Access) -> redis::RedisResult<ClusterConnection> {
     connect_as(access, true).await
 }
 
-/// As [`connect`]; a client that is not patient leaves a silent master after two seconds.
+/// Like [`connect`], but requests time out after two seconds unless `patient` is set.
 pub async fn connect_as(access: &Access, patient: bool) -> redis::RedisResult<ClusterConnection> {
     let urls: Vec<String> = access.seeds.iter().map(|seed| format!("redis://{seed}")).collect();
     let mut builder = ClusterClient::builder(urls)
@@ -57,7 +57,7 @@ pub async fn run(book: Arc<Mutex<Book>>, mut connection: ClusterConnection, shar
         let reply = redis::cmd("SET").arg(&key).arg(&value).query_async::<()>(&mut connection).await;
         let (outcome, error) = match reply {
             Ok(()) => (Outcome::Acked, None),
-            // An earlier try of the same write may have been carried out without an answer: the library does not tell.
+            // The library does not report whether an earlier, unanswered attempt may have been applied.
             Err(error) => (Outcome::Unknown, Some(code(&error))),
         };
         enter(&book, Attempt { began_us, ended_us: shared.clock.now_us(), outcome }, error);

@@ -1,5 +1,6 @@
-//! A writer to one shard over one plain connection. It follows MOVED by itself and never repeats a write, so that each
-//! outcome is known exactly and the time without an acknowledgement is the server's and not a client library's.
+//! A writer (or "lane") that targets one shard over a plain connection. It follows MOVED itself and never
+//! retries a write, so each outcome is exact, and measured outages reflect the server rather than a client
+//! library.
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -12,34 +13,35 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use super::book::{Attempt, Book, Clock, Outcome};
 use super::route::{Access, CONNECT, Routes};
 
-/// After this long without an answer a write counts as unanswered. Longer than a switchover may hold writes.
+/// Reply timeout for a write. Longer than the maximum write pause during a switchover.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// The same for a patient writer: no busy machine takes so long. Nor does it keep any writer from connecting for so long.
+/// Reply timeout for patient writers, long enough even for a busy host. Also how long any writer tolerates
+/// connection timeouts.
 pub const PATIENT_ANSWER: Duration = Duration::from_secs(10);
 
-/// How long a node may take to answer a PING before it gets a write: this bounds how exactly an outage is measured.
+/// Timeout for the PING sent on a new connection. This limits the precision of outage measurements.
 const GREETING: Duration = Duration::from_millis(100);
 
-/// What the writers of a run share.
+/// State shared by all writers in a session.
 #[derive(Clone)]
 pub struct Shared {
     /// How to reach the cluster.
     pub access: Access,
     /// The run's clock.
     pub clock: Clock,
-    /// Where nodes are, refreshed in the background.
+    /// The cluster topology, refreshed in the background.
     pub routes: Arc<RwLock<Routes>>,
-    /// Becomes true when writers are to stop.
+    /// Set to true to stop the writers.
     pub stop: watch::Receiver<bool>,
-    /// Pause between the beginnings of two writes of a writer.
+    /// Interval between the starts of a writer's consecutive writes.
     pub pace: Duration,
-    /// Whether writers wait long for an answer.
+    /// Whether writers use long reply timeouts.
     pub patient: bool,
 }
 
 impl Shared {
-    /// A metronome; late ticks are not caught up with.
+    /// A pacing timer that does not catch up on missed ticks.
     pub fn ticks(&self) -> Interval {
         let mut ticks = interval(self.pace);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -52,7 +54,7 @@ impl Shared {
     }
 }
 
-/// Enters an outcome into a book.
+/// Records an outcome in a book.
 pub fn enter(book: &Mutex<Book>, attempt: Attempt, error: Option<String>) {
     book.lock().unwrap_or_else(PoisonError::into_inner).enter(attempt, error);
 }
@@ -77,13 +79,13 @@ pub async fn run(book: Arc<Mutex<Book>>, shared: Shared) {
     }
 }
 
-/// The node that a writer talks to at present.
+/// The node that a writer currently targets.
 #[derive(Default)]
 struct Target {
     address: Option<String>,
     connection: Option<MultiplexedConnection>,
     next: usize,
-    /// Since when no connection could be made.
+    /// When connection attempts started failing.
     unconnected: Option<Instant>,
 }
 
@@ -124,7 +126,7 @@ impl Target {
         let reply = redis::cmd("RPUSH").arg(key).arg(value).query_async::<redis::Value>(connection).await;
         match reply {
             Ok(_) => (Outcome::Acked, None),
-            // Whether the write is kept is what the error says that nobody knows.
+            // This error means that the write's outcome is unknown.
             Err(error) if error.code() == Some(UNCERTAIN) => (Outcome::Unknown, Some(UNCERTAIN.to_owned())),
             Err(error) if error.code().is_some() => {
                 match error.redirect_node() {
@@ -147,7 +149,8 @@ impl Target {
         self.connection = None;
     }
 
-    /// Goes to another node of the shard: the master first, then the replicas, then any node, which will redirect.
+    /// Switches to the next candidate node: the shard's master, then its replicas, then any seed, which will
+    /// redirect.
     fn turn(&mut self, shared: &Shared, shard: usize) -> String {
         let routes = shared.routes();
         let of_shard = routes.shards.get(shard).into_iter();
@@ -161,10 +164,11 @@ impl Target {
     }
 }
 
-/// A node's error for a write that too few copies of are known.
+/// The error code for a write that too few replicas have confirmed.
 const UNCERTAIN: &str = "UNCERTAIN";
 
-/// A connection to a node that answers: a frozen process accepts connections, and would hold a write for long.
+/// Connects and checks that the node responds. A frozen process still accepts connections, and would stall
+/// the write.
 async fn greet(shared: &Shared, address: &str) -> Result<MultiplexedConnection, RedisError> {
     let (greeting, answer) =
         if shared.patient { (PATIENT_ANSWER, PATIENT_ANSWER) } else { (GREETING, ANSWER) };
@@ -177,7 +181,7 @@ async fn greet(shared: &Shared, address: &str) -> Result<MultiplexedConnection, 
     }
 }
 
-/// The first word of a server's error, or what sort of failure it was.
+/// The server's error code, or the category of a client-side failure.
 pub fn code(error: &RedisError) -> String {
     match error.code() {
         Some(code) => code.to_owned(),

@@ -1,9 +1,10 @@
-//! The ledger: writers put unique values into a cluster while it is being hurt, and record what became of each; a
-//! checker then reads everything back and says what is missing, double or stale, and for how long writes were refused.
+//! The ledger is a consistency checker. Writers send unique values to a cluster during faults, and record
+//! each outcome. The checker then reads everything back, and reports missing, duplicated and stale writes,
+//! and the duration of write outages.
 //!
-//! [`check`] and [`outage`] are pure. [`lane`] and [`cluster_lane`] are the two kinds of writers, [`route`] knows where
-//! they go, [`readback`] reads everything back, [`session`] holds one run together, and [`wire`] drives a run from
-//! another process, which is how a pod's run is driven from a test.
+//! [`lane`] and [`cluster_lane`] are the two kinds of writers, and [`route`] tracks the topology for them.
+//! [`readback`] fetches the data, and [`check`] and [`outage`] analyze the results without I/O. [`session`]
+//! coordinates a run, and [`wire`] lets a test control a run in another process, such as a pod.
 
 mod book;
 pub mod check;
@@ -21,15 +22,15 @@ pub use book::{Attempt, Book, Clock, Kind, Outcome};
 pub use report::{LaneReport, Report, Tally};
 pub use session::{Options, Session};
 
-/// Why a run could not be started or judged.
+/// An error starting or verifying a ledger session.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// No node answered with a slot map that covers all slots.
     #[error("no complete slot map from any of {seeds:?} within {waited_s} s; the last answer was: {last}")]
     NoSlotMap {
-        /// Whom we asked.
+        /// The nodes that were queried.
         seeds: Vec<String>,
-        /// For how long.
+        /// Time waited, in seconds.
         waited_s: u64,
         /// The last error or answer.
         last: String,
@@ -37,11 +38,11 @@ pub enum Error {
     /// Not every shard acknowledged a write in time.
     #[error("no write acknowledged within {waited_s} s by: {lanes}; tally: {tally}")]
     NoAcknowledgement {
-        /// For how long.
+        /// Time waited, in seconds.
         waited_s: u64,
-        /// The writers that wait.
+        /// The writers that are still waiting.
         lanes: String,
-        /// What was counted so far.
+        /// The write counts so far.
         tally: String,
     },
     /// What was written could not be read back.
@@ -49,15 +50,15 @@ pub enum Error {
     Unreadable {
         /// Keys that were not read.
         keys: usize,
-        /// For how long.
+        /// Time waited, in seconds.
         waited_s: u64,
         /// The last error.
         last: String,
     },
     /// The client library refused the options.
-    #[error("cannot make a client: {0}")]
+    #[error("cannot create a client: {0}")]
     Client(#[from] redis::RedisError),
-    /// The other process of a run broke the protocol of [`wire`].
+    /// The remote ledger process violated the [`wire`] protocol.
     #[error("the ledger process: {0}")]
     Wire(String),
 }

@@ -1,41 +1,41 @@
-//! For how long writes were refused: the times between two acknowledgements. Pure.
+//! Computes write outages from the gaps between acknowledgments.
 
 use serde::{Deserialize, Serialize};
 
 use super::book::{Book, Outcome};
 
-/// A time in which a shard acknowledged nothing, from its last acknowledgement before to its first one after.
+/// A gap between two consecutive acknowledgments from a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Outage {
     /// The shard, in order of the first slot; `None` for writers over all slots.
     pub shard: Option<usize>,
-    /// When the last write before was acknowledged, in microseconds of Unix time.
+    /// When the last write before the outage was acknowledged, in Unix microseconds.
     pub from_us: u64,
-    /// When the next one was; for an outage that is not over, the time of asking.
+    /// When the next write was acknowledged, or the current time if the outage is ongoing.
     pub to_us: u64,
     /// Whether it is over.
     pub over: bool,
 }
 
 impl Outage {
-    /// How long it took.
+    /// Duration in microseconds.
     #[must_use]
     pub fn us(&self) -> u64 {
         self.to_us.saturating_sub(self.from_us)
     }
 
-    /// How long it took, in milliseconds.
+    /// Duration in milliseconds.
     #[must_use]
     pub fn ms(&self) -> f64 {
         self.us() as f64 / 1000.0
     }
 }
 
-/// The outages of a shard that ended after `since_us` and took at least `min_us`, the longest first.
+/// Returns a shard's outages that ended after `since_us` and lasted at least `min_us`, longest first.
 ///
-/// All writers of the shard count together: one acknowledgement by any of them ends an outage. A shard whose writers
-/// pause (between two writes) has outages as long as the pause: choose `min_us` above it.
+/// An acknowledgment to any of the shard's writers ends an outage. The normal interval between writes also
+/// counts as a gap, so `min_us` should exceed it.
 #[must_use]
 pub fn outages(
     books: &[&Book],

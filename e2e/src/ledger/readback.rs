@@ -1,4 +1,4 @@
-//! Reads back all that was written, each key from the master that owns it, and looks for keys where they don't belong.
+//! Reads every written key back from the master that owns it, and scans for keys on the wrong shard.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const CHUNK: usize = 200;
 const ANSWER: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// All that was found.
+/// The data that was read back.
 pub struct ReadBack {
     /// The keys with their values.
     pub found: Found,
@@ -80,7 +80,7 @@ pub async fn read_back(
     Ok(ReadBack { found, strays })
 }
 
-/// The keys of all books, apart by whether they are lists.
+/// The keys of all books, grouped by whether they are lists.
 fn keys(books: &[Book]) -> HashMap<bool, Vec<String>> {
     let mut keys: HashMap<bool, BTreeSet<String>> = HashMap::new();
     for book in books {
@@ -124,7 +124,7 @@ async fn read_shard(
     Ok(())
 }
 
-/// Keys of this run that a master holds though their slot is another's.
+/// This run's keys that are on a master that does not own their slot.
 async fn strays(access: &Access, routes: &Routes, prefix: &str) -> RedisResult<Vec<String>> {
     let mut strays = Vec::new();
     for shard in &routes.shards {

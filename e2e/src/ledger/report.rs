@@ -1,4 +1,4 @@
-//! What a run came to.
+//! The results of a ledger session.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,21 +13,21 @@ use super::outage::Outage;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Tally {
-    /// The server said OK.
+    /// Acknowledged by the server.
     pub acked: u64,
-    /// The server said no, or refused the connection.
+    /// Rejected by the server, or the connection was refused.
     pub refused: u64,
-    /// No connection was made in time.
+    /// Not sent because connecting timed out.
     #[serde(default)]
     pub not_sent: u64,
     /// Sent, and never answered.
     pub unknown: u64,
-    /// How often each error came, by its code.
+    /// Error counts by error code.
     pub errors: BTreeMap<String, u64>,
 }
 
 impl Tally {
-    /// The sum over some books.
+    /// Sums the counts of several books.
     pub fn of<'a>(books: impl IntoIterator<Item = &'a Book>) -> Self {
         Self::sum(books.into_iter().map(|book| Self {
             acked: book.count(Outcome::Acked),
@@ -69,7 +69,7 @@ impl fmt::Display for Tally {
     }
 }
 
-/// What one writer came to.
+/// The results of one writer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LaneReport {
@@ -81,20 +81,20 @@ pub struct LaneReport {
     pub tally: Tally,
 }
 
-/// What a run came to.
+/// The results of a ledger session.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// By writer.
+    /// Per-writer results.
     pub lanes: Vec<LaneReport>,
-    /// The longest time without an acknowledgement, by shard; of the writers over all slots last.
+    /// The longest outage of each shard, followed by that of the cluster client writers.
     pub longest: Vec<Outage>,
-    /// What is wrong with the data.
+    /// The anomalies found in the data.
     pub verdict: Verdict,
 }
 
 impl Report {
-    /// The writes that failed for the writers that follow redirections, as cluster clients do.
+    /// Number of failed writes among the cluster client writers, which follow redirects.
     #[must_use]
     pub fn cluster_client_failures(&self) -> u64 {
         self.lanes

@@ -1,4 +1,4 @@
-//! Where writes go: the shards with their nodes, as `CLUSTER SLOTS` tells them, and connections to nodes.
+//! Topology discovery with `CLUSTER SLOTS`, and connections to nodes.
 
 use std::time::{Duration, Instant};
 
@@ -8,8 +8,8 @@ use redis::{AsyncConnectionConfig, Client, IntoConnectionInfo, RedisResult, Valu
 
 use super::Error;
 
-/// How long a writer's connection may take, its handshake included. A frozen process still accepts connections, so that this
-/// bounds how exactly an outage can be measured.
+/// A writer's connection timeout, including the handshake. A frozen process still accepts connections, so
+/// this limits the precision of outage measurements.
 pub(crate) const CONNECT: Duration = Duration::from_millis(200);
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -53,17 +53,17 @@ impl Routes {
 /// How to reach the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// Some addresses, `HOST:PORT`; a name with several addresses is fine.
+    /// Seed addresses, as `HOST:PORT`. A name may resolve to several addresses.
     pub seeds: Vec<String>,
     /// Password of the default user.
     pub password: Option<String>,
 }
 
 impl Access {
-    /// A connection to one node whose handshake and requests fail after `answer`.
+    /// Connects to one node. `answer` is the timeout for both the handshake and requests.
     ///
     /// # Errors
-    /// If the node cannot be reached, or refuses.
+    /// If the node is unreachable or rejects the connection.
     pub async fn connect(&self, address: &str, answer: Duration) -> RedisResult<MultiplexedConnection> {
         self.connect_within(address, answer, answer).await
     }
@@ -88,10 +88,10 @@ impl Access {
         Client::open(info)?.get_multiplexed_async_connection_with_config(&config).await
     }
 
-    /// The shards as one node tells them.
+    /// Fetches the topology from one node.
     ///
     /// # Errors
-    /// If the node cannot be asked.
+    /// If the request fails.
     pub async fn routes_from(&self, address: &str) -> RedisResult<Routes> {
         let mut connection = self.connect_within(address, CONNECT, Duration::from_secs(1)).await?;
         let reply: Value = redis::cmd("CLUSTER").arg("SLOTS").query_async(&mut connection).await?;
@@ -99,13 +99,13 @@ impl Access {
         Ok(parse_slots(&reply, host))
     }
 
-    /// The shards as the first node tells them that knows all slots, of those in `known` and of the seeds.
+    /// Returns the first topology that covers all slots, trying the `known` nodes and then the seeds.
     ///
     /// # Errors
-    /// If there is none before the deadline.
+    /// If no node reports full coverage before the deadline.
     pub async fn routes(&self, known: &[String], within: Duration) -> Result<Routes, Error> {
         let started = Instant::now();
-        let mut last = String::from("nobody was asked");
+        let mut last = String::from("no node was queried");
         loop {
             for address in known.iter().chain(&self.seeds) {
                 match self.routes_from(address).await {
@@ -125,7 +125,7 @@ impl Access {
     }
 }
 
-/// Reads the reply of `CLUSTER SLOTS`; `asked` stands in for a host that the node does not know.
+/// Parses a `CLUSTER SLOTS` reply. Missing host names default to `asked`, the queried host.
 fn parse_slots(reply: &Value, asked: &str) -> Routes {
     let mut routes = Routes::default();
     let Value::Array(entries) = reply else { return routes };
@@ -159,12 +159,12 @@ fn parse_node(node: &Value, asked: &str) -> Option<String> {
     Some(format!("{}:{port}", if host.is_empty() { asked } else { &host }))
 }
 
-/// For each shard up to `count` hash tags whose slots are the shard's, all of different slots.
+/// Finds up to `count` hash tags per shard, each mapping to a different slot in that shard.
 #[must_use]
 pub fn hash_tags(routes: &Routes, count: usize) -> Vec<Vec<String>> {
     let mut tags: Vec<Vec<String>> = vec![Vec::new(); routes.shards.len()];
     let mut used = SlotSet::default();
-    // Random slots are hit evenly: a hundred tries for each slot leave practically none out.
+    // Tags hash uniformly, so 100 attempts per slot cover practically all slots.
     for n in 0..u32::from(SLOT_COUNT) * 100 {
         let tag = format!("t{n}");
         let slot = kv_core::slot::key_slot(tag.as_bytes());

@@ -1,4 +1,5 @@
-//! One run of the ledger: starts the writers, answers while they write, stops them and judges.
+//! A ledger session: starts the writers, serves queries while they run, then stops them and verifies the
+//! data.
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -17,28 +18,29 @@ use super::{Error, cluster_lane};
 
 const REFRESH: Duration = Duration::from_millis(250);
 const POLL: Duration = Duration::from_millis(10);
-/// Keys, each in a slot of its own, that a writer to one shard uses in turn.
+/// Number of keys that a single-shard writer cycles through, each in a different slot.
 const KEYS_PER_LANE: usize = 16;
 
-/// What a run is to do.
+/// Options for a ledger session.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// How to reach the cluster.
     pub access: Access,
-    /// Pause between the beginnings of two writes of a writer.
+    /// Interval between the starts of a writer's consecutive writes.
     pub pace: Duration,
-    /// Writers for each shard.
+    /// Number of writers per shard.
     pub lanes_per_shard: usize,
-    /// Writers over all slots through the cluster client.
+    /// Number of cluster client writers, which cover all slots.
     pub cluster_lanes: usize,
     /// How long the cluster may take to acknowledge the first writes.
     pub start_within: Duration,
-    /// Whether writers wait long for an answer. If not, they leave a silent master after a second, and so measure an outage.
+    /// Whether writers use long reply timeouts. Otherwise they abandon an unresponsive master after one
+    /// second, which lets them measure outages.
     pub patient: bool,
 }
 
 impl Options {
-    /// One writer a shard and one over all slots, each with a write every 2 ms.
+    /// The defaults: one writer per shard and one cluster client writer, each writing every 2 ms.
     #[must_use]
     pub fn new(access: Access) -> Self {
         Self {
@@ -52,7 +54,7 @@ impl Options {
     }
 }
 
-/// A run that goes on.
+/// A running ledger session.
 pub struct Session {
     books: Vec<Arc<Mutex<Book>>>,
     shared: Shared,
@@ -64,10 +66,10 @@ pub struct Session {
 }
 
 impl Session {
-    /// Starts the writers and returns when each had a write acknowledged.
+    /// Starts the writers, and waits until each has an acknowledged write.
     ///
     /// # Errors
-    /// If there is no slot map, or some writer has no write acknowledged in time.
+    /// If there is no slot map, or a writer gets no acknowledgment in time.
     pub async fn start(options: Options) -> Result<Self, Error> {
         let routes = options.access.routes(&[], options.start_within).await?;
         let (stop, stopped) = watch::channel(false);
@@ -115,7 +117,7 @@ impl Session {
         book
     }
 
-    /// Now, on the run's clock, in microseconds of Unix time.
+    /// The current Unix time in microseconds, on the session's clock.
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.shared.clock.now_us()
@@ -126,7 +128,7 @@ impl Session {
         self.stopped_us.unwrap_or_else(|| self.now_us())
     }
 
-    /// Returns when each writer had a write acknowledged that was begun after `since_us`.
+    /// Waits until every writer has an acknowledged write that started after `since_us`.
     ///
     /// # Errors
     /// If that takes longer than `within`.
@@ -146,19 +148,20 @@ impl Session {
         }
     }
 
-    /// What was counted so far.
+    /// The write counts so far.
     #[must_use]
     pub fn tally(&self) -> Tally {
         Tally::sum(self.books.iter().map(|book| Tally::of([&*lock(book)])))
     }
 
-    /// The longest outage of each shard, and of the writers over all slots, that ended after `since_us`.
+    /// The longest outage that ended after `since_us`, for each shard and for the cluster client writers.
     #[must_use]
     pub fn longest_outages(&self, since_us: u64) -> Vec<Outage> {
         self.outages(since_us, 0, 1)
     }
 
-    /// The outages that ended after `since_us` and took at least `min_us`; of each shard the `most` longest.
+    /// The outages that ended after `since_us` and lasted at least `min_us`, limited to the `most` longest
+    /// per shard.
     #[must_use]
     pub fn outages(&self, since_us: u64, min_us: u64, most: usize) -> Vec<Outage> {
         let books: Vec<Book> = self.books.iter().map(|book| lock(book).clone()).collect();
@@ -170,15 +173,15 @@ impl Session {
         self.stopped_us.get_or_insert(self.shared.clock.now_us());
         self.stop.send_replace(true);
         for task in self.tasks.drain(..) {
-            // A writer that ended by itself has nothing more to write down.
+            // A writer that has already exited has nothing left to record.
             let _ended = task.await;
         }
     }
 
-    /// Stops the writers if they still run, reads everything back and judges.
+    /// Stops the writers, then reads back and verifies all writes.
     ///
     /// # Errors
-    /// If what was written cannot be read back in time.
+    /// If the data cannot be read back in time.
     pub async fn finish(mut self, within: Duration) -> Result<Report, Error> {
         self.stop().await;
         let now_us = self.end_us();
@@ -200,7 +203,7 @@ impl Drop for Session {
     }
 }
 
-/// Which outages are wanted.
+/// A filter for outages.
 struct Span {
     since_us: u64,
     min_us: u64,
@@ -232,7 +235,7 @@ fn waits(book: &Book, since_us: u64) -> Option<String> {
     (!acked).then(|| book.lane.clone())
 }
 
-/// Keeps the routes fresh, asking a known node or a seed in turn.
+/// Periodically refreshes the topology, cycling through the known nodes and seeds.
 async fn refresh(shared: Shared) {
     let mut turn = 0_usize;
     while !*shared.stop.borrow() {

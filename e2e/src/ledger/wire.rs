@@ -1,4 +1,4 @@
-//! Drives a run from another process: one request a line on standard input, one reply a line on standard output, JSON.
+//! Controls a ledger session in another process, using line-delimited JSON on standard input and output.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWrite
 use super::outage::Outage;
 use super::{Error, Options, Report, Session, Tally};
 
-/// Longer than any answer takes.
+/// Reply timeout, longer than any request should take.
 const SILENT: Duration = Duration::from_secs(180);
 
-/// What can be asked of a run.
+/// A request to a remote session.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Request {
@@ -19,36 +19,36 @@ pub enum Request {
     Now,
     /// The counts so far.
     Tally,
-    /// The outages that ended after `since_us` and took at least `min_us`; of each shard the `most` longest.
+    /// The outages that ended after `since_us` and lasted at least `min_us`.
     Outages {
         /// In microseconds of Unix time.
         since_us: u64,
         /// In microseconds.
         min_us: u64,
-        /// At most so many of a shard.
+        /// Maximum number of outages per shard, longest first.
         most: usize,
     },
-    /// Answered when each writer had a write acknowledged that was begun after `since_us`.
+    /// Wait until every writer has an acknowledged write that started after `since_us`.
     Acknowledged {
         /// In microseconds of Unix time.
         since_us: u64,
-        /// For how long to wait, in milliseconds.
+        /// Timeout in milliseconds.
         within_ms: u64,
     },
     /// Stop the writers.
     Stop,
-    /// Stop the writers if they still run, read back within so many milliseconds, and judge.
+    /// Stop the writers, then read back and verify all writes.
     Finish {
-        /// For how long to read back, in milliseconds.
+        /// Timeout for reading back, in milliseconds.
         within_ms: u64,
     },
 }
 
-/// What a run answers.
+/// A reply from a remote session.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Reply {
-    /// The run has started: each writer had a write acknowledged. Or what was waited for has come.
+    /// Every writer has its first acknowledged write, or the requested wait has completed.
     Ready,
     /// The time on the run's clock, in microseconds of Unix time.
     Now(u64),
@@ -56,9 +56,9 @@ pub enum Reply {
     Tally(Tally),
     /// Outages.
     Outages(Vec<Outage>),
-    /// The end.
+    /// The final report.
     Report(Box<Report>),
-    /// It could not be done.
+    /// The request failed.
     Failed(String),
 }
 
@@ -111,7 +111,7 @@ async fn answer(session: &Session, request: Request) -> Reply {
                 Err(error) => Reply::Failed(error.to_string()),
             }
         }
-        Request::Stop | Request::Finish { .. } => Reply::Failed("a run ends but once".into()),
+        Request::Stop | Request::Finish { .. } => Reply::Failed("the session has already finished".into()),
     }
 }
 
@@ -122,7 +122,7 @@ async fn send(output: &mut (impl AsyncWrite + Unpin), reply: &Reply) -> std::io:
     output.flush().await
 }
 
-/// A run in another process, seen from this one.
+/// A handle to a session in another process.
 pub struct Remote {
     input: Box<dyn AsyncWrite + Send + Unpin>,
     output: Box<dyn AsyncBufRead + Send + Unpin>,
@@ -130,10 +130,11 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Takes a process's standard input and output, and what keeps it alive; returns when its run has started.
+    /// Attaches to a process's standard input and output, and waits for its session to start. `process` is
+    /// held to keep it alive.
     ///
     /// # Errors
-    /// If it could not start.
+    /// If the session fails to start.
     pub async fn start(
         input: impl AsyncWrite + Send + Unpin + 'static,
         output: impl AsyncRead + Send + Unpin + 'static,
@@ -150,10 +151,10 @@ impl Remote {
         }
     }
 
-    /// Asks one thing.
+    /// Sends a request and returns the reply.
     ///
     /// # Errors
-    /// If the process is gone, or says that it could not be done.
+    /// If the process has exited or reports a failure.
     pub async fn ask(&mut self, request: &Request) -> Result<Reply, Error> {
         let wire = |error: std::io::Error| Error::Wire(error.to_string());
         let mut line = serde_json::to_vec(request).map_err(|error| Error::Wire(error.to_string()))?;
@@ -166,10 +167,10 @@ impl Remote {
     async fn reply(&mut self) -> Result<Reply, Error> {
         let mut line = String::new();
         let read = tokio::time::timeout(SILENT, self.output.read_line(&mut line)).await;
-        let read = read.map_err(|_| Error::Wire(format!("it was silent for {} s", SILENT.as_secs())))?;
+        let read = read.map_err(|_| Error::Wire(format!("no reply within {} s", SILENT.as_secs())))?;
         let read = read.map_err(|error| Error::Wire(error.to_string()))?;
         if read == 0 {
-            return Err(Error::Wire("it ended without an answer".into()));
+            return Err(Error::Wire("exited without replying".into()));
         }
         match serde_json::from_str(&line) {
             Ok(Reply::Failed(why)) => Err(Error::Wire(why)),

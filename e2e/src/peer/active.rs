@@ -1,4 +1,5 @@
-//! What an active-active site pays: a local one whose peer follows it, in turns with an ordinary cluster. Each has one node and no volume.
+//! Measures active-active overhead, by alternating runs between a local site with one peer and an ordinary
+//! cluster. Each has one node and no volume.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -17,10 +18,10 @@ use crate::scenario::{SETTLE_WITHIN, Size, settled};
 
 const ONE: Size = Size { shards: 1, nodes: 1 };
 
-/// Bytes of the values whose memory is measured.
+/// Value size for the memory measurement, in bytes.
 const VALUE: usize = 16;
 
-/// After so long a master no longer keeps the stream that its peer has read.
+/// Time for a master to release the part of the stream that its peer has read.
 const CALM: Duration = Duration::from_secs(6);
 
 struct Node {
@@ -39,7 +40,7 @@ impl Node {
         Ok(Self { local, pid: process.pid.unsigned_abs(), address, connection })
     }
 
-    /// The bytes that it counts, and those that are resident.
+    /// The node's `used_memory` and RSS, in bytes.
     fn memory(&mut self) -> Result<[f64; 2]> {
         let used = info_number(&client::info(&mut self.connection, "memory")?, "used_memory");
         Ok([used.unwrap_or_default() as f64, process::rss(self.pid)?])
@@ -72,10 +73,10 @@ fn cluster(site: Option<&str>, peer: Option<(&str, SocketAddr)>) -> Value {
     json!({"apiVersion": "v1", "kind": "List", "items": [secret, cluster]})
 }
 
-/// Measures memory once, and `SET` by so many pairs of runs. Returns the figures as Markdown.
+/// Measures memory once and `SET` throughput over `rounds` pairs of runs. Returns the results as Markdown.
 ///
 /// # Errors
-/// If a program is missing or fails.
+/// If a binary is missing or fails.
 pub async fn measure(scale: Scale, rounds: usize) -> Result<String> {
     let mut plain = Node::of(Local::up(&cluster(None, None)).await?).await?;
     let mut eu = Node::of(plain.local.beside(&cluster(Some("eu"), None))?).await?;

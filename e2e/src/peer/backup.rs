@@ -1,5 +1,6 @@
-//! Backup and restore of a local cluster, in turns with as many servers of the peer that save by `BGSAVE` and upload by curl. Both use
-//! one SeaweedFS, and share all cores with it and the clients.
+//! Compares backup and restore of a local cluster with the same number of peer servers, which use `BGSAVE`
+//! and upload with curl. Runs alternate. Both use one SeaweedFS instance, and share all cores with it and the
+//! clients.
 
 mod latency;
 mod load;
@@ -23,27 +24,28 @@ use crate::store::{Store, output};
 const SHARDS: u16 = 3;
 const SIZE: Size = Size { shards: SHARDS as usize, nodes: 1 };
 
-/// For how long latency is measured before a backup.
+/// Duration of the baseline latency measurement before a backup.
 const BEFORE: Duration = Duration::from_secs(3);
 
-/// Between two looks at a `BGSAVE`.
+/// Polling interval for `BGSAVE`.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// A table of the measurement.
+/// A part of the benchmark, which produces one table.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Part {
-    /// The times of backup and restore, beside those of the peer.
+    /// Backup and restore times, compared with the peer.
     Times,
-    /// Clients' p99 during a backup, with a core for the masters.
+    /// Client p99 latency during a backup, with a separate core for the masters.
     Latency,
-    /// What the stream costs a master.
+    /// Master overhead of continuous archiving.
     Stream,
 }
 
-/// Measures these parts, each by so many pairs of runs, and returns the figures as Markdown. The times are taken at each of the sizes.
+/// Measures each part over `rounds` pairs of runs, and returns the results as Markdown. Times are measured
+/// for every dataset size.
 ///
 /// # Errors
-/// If a program is missing or fails, or a restore lacks keys.
+/// If a binary is missing or fails, or a restore is missing keys.
 pub async fn measure(parts: &[Part], megabytes: &[usize], rounds: usize) -> Result<String> {
     let mut tables = Vec::new();
     for part in parts {
@@ -86,7 +88,7 @@ fn ratios(some: &[f64], others: &[f64]) -> Vec<f64> {
     some.iter().zip(others).map(|(one, other)| one / other).collect()
 }
 
-/// Medians, each with the least and the most. The ratios are those of the pairs.
+/// Formats a table row of medians and ranges. Ratios are computed per pair of runs.
 pub(super) fn row(name: &str, unit: &str, some: &[f64], others: &[f64]) -> String {
     let cell = |values: &[f64], unit: &str| {
         let Spread { median, min, max } = Spread::of(values);
@@ -109,7 +111,7 @@ fn cluster(store: &Store, size: Size, rest: &Value) -> Value {
     store.with_secrets(cluster)
 }
 
-/// The figures of some backups.
+/// The measurements from a series of backups.
 #[derive(Default)]
 struct Runs {
     seconds: Vec<f64>,
@@ -162,7 +164,7 @@ async fn restore(store: &Store, keys: usize) -> Result<f64> {
     let local =
         Local::up(&cluster(store, SIZE, &json!({"restore": store.spec(json!({"cluster": "bench"}))})))
             .await?;
-    // To ask for the status would take a process each time, and a twentieth of the cores.
+    // Watch the log, because polling the status spawns a process each time and would use 5% of the CPU.
     while !local.log().contains("bench is ready") && began.elapsed() < SETTLE_WITHIN {
         tokio::time::sleep(LOOK / 4).await;
     }
@@ -172,7 +174,7 @@ async fn restore(store: &Store, keys: usize) -> Result<f64> {
     Ok(seconds)
 }
 
-/// The seconds until all servers have fetched their files, and serve.
+/// The seconds until all servers have downloaded their snapshots and are serving.
 fn download_and_load(store: &Store, peer: &Program, keys: usize) -> Result<f64> {
     let began = Instant::now();
     let servers = Servers::start(peer, |shard, folder| {
@@ -183,7 +185,7 @@ fn download_and_load(store: &Store, peer: &Program, keys: usize) -> Result<f64> 
     Ok(seconds)
 }
 
-/// Does something for all shards at the same time.
+/// Runs `work` for all shards concurrently.
 fn each_shard<T: Send>(work: impl Fn(u16) -> Result<T> + Sync) -> Result<Vec<T>> {
     std::thread::scope(|scope| {
         let work = &work;
@@ -195,7 +197,7 @@ fn each_shard<T: Send>(work: impl Fn(u16) -> Result<T> + Sync) -> Result<Vec<T>>
     })
 }
 
-/// A server of the peer for each shard, with the folder of its snapshot.
+/// One peer server per shard, with its snapshot directory.
 struct Servers(Vec<(Server, TempDir)>);
 
 impl Servers {

@@ -1,5 +1,6 @@
-//! A full cache whose values change their size and type: our node beside Valkey, each with a replica, under the same load at the
-//! same time. Our nodes run in control groups of 1.25 × `maxmemory`, which takes root. Valkey would not live in one.
+//! Compares our node with Valkey as a full cache whose value sizes and types change. Each has a replica, and
+//! both get the same load at the same time. Our nodes run in cgroups limited to 1.25 × `maxmemory`, which
+//! requires root. Valkey would not survive that limit.
 
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -30,15 +31,15 @@ const PHASES: [(&str, usize); 10] = [
     ("XADD", 5000),
 ];
 
-/// The load in each second: requests for values of this many bytes, but not more than this many requests.
+/// The load per second, in value bytes. The request rate is capped at `REQUESTS`.
 const BYTES: usize = 24 << 20;
 const REQUESTS: usize = 25_000;
-/// Batches in each second.
+/// Batches per second.
 const BATCHES: usize = 50;
-/// The bytes of an element of a collection.
+/// Size of a collection element in bytes.
 const ELEMENT: usize = 200;
 
-/// An application that asks for keys, and writes those that are missing.
+/// A cache-aside client: it looks up keys, and writes the ones that miss.
 struct Application {
     connection: BufReader<TcpStream>,
     random: fastrand::Rng,
@@ -73,7 +74,7 @@ impl Application {
         (0..count).map(reply).collect()
     }
 
-    /// One batch of a phase. A tenth of its requests is for the favourite keys of the phase before it, which therefore stay.
+    /// Runs one batch. A tenth of the requests go to the previous phase's hot keys, which keeps them cached.
     fn batch(&mut self, phase: usize, expires: bool) -> Result<()> {
         let kind = |phase: usize| PHASES.get(phase % PHASES.len()).copied().unwrap_or_default();
         let count = (BYTES / kind(phase).1).min(REQUESTS).div_ceil(BATCHES);
@@ -90,7 +91,7 @@ impl Application {
         (self.asked, self.hits) = (self.asked + count, self.hits + count - missing.len());
         for ((phase, key), _) in &missing {
             let (command, mean) = kind(*phase);
-            // From the key, so that both servers get the same values, whatever they miss.
+            // Seed from the key, so that both servers get the same values regardless of which keys miss.
             let mut random = fastrand::Rng::with_seed(
                 key.bytes().fold(0, |seed, byte| u64::wrapping_mul(seed, 31) ^ u64::from(byte)),
             );
@@ -131,11 +132,11 @@ fn p99(server: &Server, ended: &AtomicBool) -> Result<f64> {
     Ok(stats::percentile(&times, 99.0))
 }
 
-/// Makes the replica ask for all data.
+/// Forces a full resync of the replica.
 fn synchronise(master: &Server, replica: &Server) -> Result<()> {
     let mut connection = replica.connect()?;
     redis::cmd("REPLICAOF").arg(&["NO", "ONE"]).exec(&mut connection)?;
-    // A write of its own, after which it cannot continue the master's history.
+    // A local write makes the replica diverge, which rules out a partial resync.
     redis::cmd("FUNCTION").arg("FLUSH").exec(&mut connection)?;
     Ok(redis::cmd("REPLICAOF").arg("127.0.0.1").arg(master.address.port()).exec(&mut connection)?)
 }
@@ -177,7 +178,7 @@ fn live(program: &Program, is_ours: bool, seconds: usize) -> Result<Vec<String>>
         redis::cmd("CONFIG").arg(&["SET", "maxmemory-policy", policy]).exec(&mut connection)?;
         let expires = policy == "noeviction";
         if expires {
-            // The old keys would stay for ever.
+            // Without eviction, the old keys would never be removed.
             redis::cmd("FLUSHALL").arg("ASYNC").exec(&mut connection)?;
         }
         (application.asked, application.hits, application.refused) = (0, 0, 0);
@@ -218,10 +219,10 @@ fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, Result<T>>) -> Result<T> 
 }
 
 impl Bench {
-    /// Loads both caches for so many seconds, and returns the table.
+    /// Runs the load against both caches for `seconds`, and returns the table.
     ///
     /// # Errors
-    /// If a server ends, or its memory cannot be limited.
+    /// If a server exits, or its memory cannot be limited.
     pub fn cache(&self, seconds: usize) -> Result<String> {
         let (ours, peers) = std::thread::scope(|scope| {
             let peers = scope.spawn(|| live(&self.peer, false, seconds));

@@ -2,7 +2,7 @@
 
 use crate::cluster::Result;
 
-/// Commands that are sent before their replies are read.
+/// Commands per pipeline.
 const BATCH: usize = 1000;
 
 /// The name of a key: 16 bytes, the same as the load generators'.
@@ -10,15 +10,15 @@ pub fn key(number: usize) -> String {
     format!("key:{number:012}")
 }
 
-/// A value of so many bytes that no server takes for a number.
+/// A value of the given size that no server will encode as an integer.
 pub fn value(bytes: usize) -> String {
     "x".repeat(bytes)
 }
 
-/// What a server answers to INFO.
+/// Returns a section of a server's `INFO`.
 ///
 /// # Errors
-/// If it does not answer.
+/// If the request fails.
 pub fn info(connection: &mut redis::Connection, section: &str) -> Result<String> {
     Ok(redis::cmd("INFO").arg(section).query(connection)?)
 }

@@ -1,4 +1,4 @@
-//! Commands of every group: how many requests a server answers in a second of its own processor time.
+//! Benchmarks commands from every group, in requests per server CPU-second.
 
 use super::floor::Floor;
 use super::link::encode_line;
@@ -9,28 +9,28 @@ use super::throughput::{Load, Target};
 use super::{Bench, Scale, client, fill};
 use crate::cluster::Result;
 
-/// Requests that a connection sends at once.
+/// Pipeline depth.
 pub const PIPELINE: usize = 16;
 
-/// Bytes of a large string.
+/// Size of a large string in bytes.
 const LARGE: usize = 10_000;
 
 /// Reads a key.
 const READ: &str = "return redis.call('get', KEYS[1])";
-/// Gives up a lock if it is still the caller's.
+/// Releases a lock if the caller still holds it.
 const UNLOCK: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
-/// Counts a request within a window of time.
+/// A fixed-window rate limiter.
 const LIMIT: &str = "local count = redis.call('incr', KEYS[1]) \
                      if count == 1 then redis.call('pexpire', KEYS[1], ARGV[1]) end \
                      return {count, redis.call('pttl', KEYS[1])}";
 
-/// What a server holds when the requests begin. `key:#` stands for many keys, and `e:#` for many elements of the key `key`.
+/// The initial dataset. `key:#` denotes a range of keys, and `e:#` a range of elements in the key `key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Data {
     /// Strings of 64 bytes at `key:#`.
     Strings,
-    /// Two million of them.
+    /// Two million 64-byte strings.
     Many,
     /// Strings of 10 kB at `key:#`.
     Large,
@@ -42,11 +42,11 @@ enum Data {
     Hash,
     /// A set with the members `e:#`, and the set `small` with 100 of them.
     Set,
-    /// A list with more elements than a run takes away.
+    /// A list with more elements than a run pops.
     List,
-    /// A sorted set with a million members `e:#`, whose scores are in another order.
+    /// A sorted set with a million members `e:#`, with shuffled scores.
     Sorted,
-    /// The places `e:#`, in rows and columns a thousandth of a degree apart.
+    /// Geo members `e:#`, on a grid with a spacing of 0.001 degrees.
     Places,
     /// A stream with entries of two fields.
     Stream,
@@ -55,7 +55,7 @@ enum Data {
 }
 
 impl Data {
-    /// How many different numbers `#` stands for.
+    /// The number of distinct values of `#`.
     fn count(self, scale: Scale) -> usize {
         match self {
             Self::Large => scale.served_keys / 100,
@@ -65,7 +65,7 @@ impl Data {
         }
     }
 
-    /// Starts a server that holds it.
+    /// Starts a server with this dataset.
     fn server(self, program: &Program, scale: Scale) -> Result<Server> {
         let (server, count) = (Server::start(program)?, self.count(scale));
         fill::with(&mut server.link()?, count, |number, out| encode_line(&self.command(number, count), out))?;
@@ -108,7 +108,7 @@ enum Effect {
     /// The next row can use the same servers.
     Reads,
     Writes,
-    /// It removes a key or an element. All turns together remove one in so many at most.
+    /// Removes a key or element. With `Removes(n)`, all runs together remove at most 1/n of the data.
     Removes(usize),
 }
 
@@ -118,15 +118,15 @@ struct Command {
     name: &'static str,
     data: Data,
     effect: Effect,
-    /// The words of the request. `#` is a random number, and [`word`] has the other abbreviations.
+    /// The request template. `#` is a random number; see [`word`] for other placeholders.
     request: &'static str,
-    /// About how many GETs the request costs. A run has so many times fewer requests.
+    /// Approximate cost relative to a GET. The request count is divided by this.
     cost: usize,
-    /// How many times as fast as the peer we mean to be.
+    /// Target speedup over the peer.
     goal: f64,
 }
 
-/// All that are measured.
+/// All benchmarked commands.
 fn all() -> Vec<Command> {
     use Data::{Hash, Hashes, Large, List, Many, Places, Rankings, Set, Sketch, Sorted, Stream, Strings};
     let row =
@@ -194,7 +194,7 @@ fn all() -> Vec<Command> {
     ]
 }
 
-/// The arguments that a word of a request stands for, as the load generator takes them.
+/// Expands one word of a request template into load generator arguments.
 fn word(word: &str) -> Vec<String> {
     let random = |word: &str| word.replace('#', "__rand_int__");
     match word.strip_prefix('$') {
@@ -214,7 +214,7 @@ impl Command {
         if matches!(self.request.split_once(' '), Some(("GET" | "SET", _))) { row.with_floor() } else { row }
     }
 
-    /// One of so many turns.
+    /// The load for one of `rounds` runs.
     fn turn(&self, scale: Scale, rounds: usize) -> Load {
         let (keys, usual) = (self.data.count(scale), scale.requests / self.cost);
         let requests = match self.effect {

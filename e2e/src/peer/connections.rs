@@ -1,4 +1,4 @@
-//! Many connections that do nothing: their memory, and what they cost those that do something.
+//! Measures the memory use of idle connections, and their effect on active clients.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,10 +11,10 @@ use super::throughput::Load;
 use super::{Bench, Scale, Scenario, client};
 use crate::cluster::{Error, Result};
 
-/// Files that a process needs beside the connections.
+/// File descriptors needed in addition to the connections.
 const OTHERS: u64 = 1000;
 
-/// So many connections that each sent one PING.
+/// A scenario with `count` idle connections that have each sent one PING.
 pub(super) struct Connections {
     count: usize,
 }
@@ -57,11 +57,11 @@ fn idle(server: &Server) -> Result<TcpStream> {
     stream.read_exact(&mut reply)?;
     match &reply {
         b"+PONG\r\n" => Ok(stream),
-        _ => Err(Error::Unexpected(format!("instead of a PONG: {}", String::from_utf8_lossy(&reply)))),
+        _ => Err(Error::Unexpected(format!("expected PONG, got {}", String::from_utf8_lossy(&reply)))),
     }
 }
 
-/// Lets this process, and what it starts, have so many files.
+/// Raises the open file limit of this process and its children to `count`.
 fn allow_files(count: u64) -> Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).map_err(std::io::Error::from)?;
     if soft >= count {

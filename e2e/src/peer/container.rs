@@ -1,14 +1,14 @@
-//! A control group with a memory limit, which counts the page cache of its processes, too. It takes root.
+//! A cgroup with a memory limit that includes the page cache. Requires root.
 
 use std::path::{Path, PathBuf};
 
 use crate::cluster::{Error, Result};
 
-/// It goes with this value, if its processes have ended before.
+/// The cgroup is removed on drop, provided that its processes have exited.
 pub(super) struct Container(PathBuf);
 
 impl Container {
-    /// Makes one of so many bytes, and puts a process into it.
+    /// Creates a cgroup limited to `bytes`, and moves a process into it.
     pub(super) fn around(pid: u32, bytes: usize) -> Result<Self> {
         let ways = [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
         let way = ways.into_iter().find(|(top, _)| Path::new(top).exists());
@@ -17,7 +17,7 @@ impl Container {
         let group = Self(Path::new(top).join(format!("kv-bench-{pid}")));
         std::fs::create_dir(&group.0)
             .and_then(|()| std::fs::write(group.0.join(limit), bytes.to_string()))
-            .map_err(|error| Error::Unexpected(format!("cannot limit memory, which takes root: {error}")))?;
+            .map_err(|error| Error::Unexpected(format!("cannot limit memory (requires root): {error}")))?;
         group.add(pid)?;
         Ok(group)
     }

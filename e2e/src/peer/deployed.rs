@@ -1,4 +1,5 @@
-//! A shard as the operator runs it, beside peers that are set up alike. The master has one core, and all else the other.
+//! Compares an operator-managed shard with equivalently configured peers. The master has one core, and
+//! everything else shares the other.
 
 mod alike;
 mod clients;
@@ -49,7 +50,7 @@ impl Mode {
         let both = |load, goal| [false, true].map(|through_proxy| Case { load, through_proxy, goal });
         let reads = |pipeline, requests| Load { requests, ..Load::strings("GET", pipeline, scale) };
         let small = both(writes(scale), Goal::Ratio(1.3));
-        // A turn writes three times as much as the data has, so none goes without a rewrite.
+        // Each run writes three times the dataset size, so it always includes an AOF rewrite.
         let large = Load { requests: 3 * scale.served_keys, bytes: 1000, ..writes(scale) };
         match self {
             Self::Quorum => small.into(),
@@ -70,7 +71,8 @@ impl Case {
         let proxy = if self.through_proxy { ", proxy" } else { "" };
         let name = format!("{mode:?}{tls}{proxy}: {command} of {bytes} bytes, {}", pipelining(pipeline));
         let row = Row::new(name, Unit::PerSecond, self.goal).among(Group::Deployed);
-        // A proxy joins the requests of many clients, so its master has fewer reads to do than the floor.
+        // Omit the floor: a proxy batches requests from many clients, so the master makes fewer read calls
+        // than the floor does.
         if self.through_proxy { row } else { row.with_floor() }
     }
 }
@@ -79,9 +81,9 @@ impl Case {
 struct Loaded {
     clients: Vec<Link>,
     clock: Clock,
-    /// None if a turn leaves no work behind.
+    /// The nodes to wait for after a run. `None` if runs cause no background work.
     nodes: Option<Nodes>,
-    /// The time on the clock at which the last turn with writes ended.
+    /// The CPU clock at the end of the last run with writes.
     counted_s: Option<f64>,
 }
 
@@ -97,15 +99,15 @@ impl Loaded {
         Ok(Self { clients: shard.clients(false)?, clock: floor.target.clock, nodes: None, counted_s: None })
     }
 
-    /// Requests in a second.
+    /// Requests per second.
     fn rate(&mut self, script: &Script) -> Result<f64> {
         let per_s = script.run(&mut self.clients)?;
         self.nodes.as_mut().map_or(Ok(()), Nodes::rest)?;
         Ok(per_s)
     }
 
-    /// Requests in a second of the master's processor time. A file may be synced after the turn that wrote it, so with writes the
-    /// time between two turns counts for the second.
+    /// Requests per master CPU-second. An fsync may happen after the run that caused it, so for writes, CPU
+    /// time between runs is charged to the next run.
     fn rate_by_processor(&mut self, script: &Script) -> Result<f64> {
         let before_s = self.counted_s.map_or_else(|| self.clock.seconds(), Ok)?;
         self.rate(script)?;
@@ -124,7 +126,7 @@ pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
     waiting(bench, rounds, report);
 }
 
-/// What requests cost the master of one kind of shard.
+/// Measures the master's CPU cost per request for one shard configuration.
 fn costs(bench: &Bench, mode: Mode, has_tls: bool, rounds: usize, report: &mut Report) {
     let cases = mode.cases(bench.scale);
     let rows: Vec<Row> = cases.iter().map(|case| case.row(mode, has_tls)).collect();
@@ -151,7 +153,7 @@ fn costs(bench: &Bench, mode: Mode, has_tls: bool, rounds: usize, report: &mut R
     });
 }
 
-/// What clients lose if their writes wait for a replica.
+/// Measures the throughput cost of waiting for a replica.
 fn waiting(bench: &Bench, rounds: usize, report: &mut Report) {
     let rows = [
         Row::new("Async with two replicas", Unit::PerSecond, Goal::None),

@@ -1,20 +1,20 @@
-//! What was measured of one row, at each server that took part.
+//! The measurements of one table row across all servers.
 
 use std::collections::BTreeMap;
 
 use super::stats::{Spread, ratio};
 use super::table::{Measured, Row};
 
-/// A server that takes part. Turns and columns are in this order.
+/// A server in the comparison. Runs and table columns follow this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Side {
     Ours,
-    /// Counted from 0.
+    /// A peer, by zero-based index.
     Peer(usize),
     Floor,
 }
 
-/// A row with a value for each turn of each side. A side that has failed has an entry without values.
+/// A row with one value per run for each side. A failed side has an empty entry.
 #[derive(Clone, Debug)]
 pub(super) struct Figures {
     pub row: Row,
@@ -34,7 +34,7 @@ impl Figures {
         ratio(self.median(Side::Ours)?, medians.into_iter().reduce(better)?)
     }
 
-    /// Our processor time divided by the floor's.
+    /// Our CPU time divided by the floor's.
     pub(super) fn over_floor(&self) -> Option<f64> {
         let (ours, floor) = (self.median(Side::Ours)?, self.median(Side::Floor)?);
         if self.row.unit.more_is_better() { ratio(floor, ours) } else { ratio(ours, floor) }

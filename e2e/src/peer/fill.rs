@@ -1,4 +1,4 @@
-//! Fills servers as fast as they take it.
+//! Bulk-loads servers as fast as possible.
 
 use std::io::{BufRead, BufReader};
 use std::sync::LazyLock;
@@ -10,10 +10,11 @@ use super::link::{Link, encode};
 use super::servers::Server;
 use crate::cluster::{Error, Result};
 
-/// Requests that are sent together.
+/// Requests per pipeline.
 const BATCH: usize = 1000;
 
-/// So many bytes of random words out of a thousand, which can be compressed about as well as text.
+/// Generates `bytes` bytes of random words from a 1,000-word vocabulary. This compresses about as well as
+/// real text.
 pub(super) fn text(seed: usize, bytes: usize) -> Vec<u8> {
     static WORDS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
         let letters = |seed| Rng::with_seed(seed).u64(..).to_le_bytes().map(|byte| b'a' + byte % 26);
@@ -54,7 +55,7 @@ pub(super) fn with(link: &mut Link, count: usize, request: impl Fn(usize, &mut V
         batch.clear();
         (from..to).for_each(|number| request(number, &mut batch));
         link.get_mut().send(&batch)?;
-        // The server has one batch to work on while the next is made.
+        // Keep one batch in flight while building the next.
         skip_replies(&mut link, std::mem::replace(&mut open, to - from))?;
     }
     skip_replies(&mut link, open)

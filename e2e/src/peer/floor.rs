@@ -1,7 +1,8 @@
-//! The least that a server can do: one read and one write for each connection that is ready, and fixed replies.
+//! The "floor" is a minimal server that gives a lower bound on CPU cost. It does one read and one write per
+//! ready connection, and sends fixed replies.
 //!
-//! It is a thread on the server's core. Its sockets block, so it is only for clients that read their replies, and that make one
-//! handshake of TLS at a time.
+//! It runs as a thread on the server's core. Its sockets are blocking, so clients must read their replies and
+//! perform TLS handshakes one at a time.
 
 mod replies;
 
@@ -23,17 +24,17 @@ use replies::Replies;
 
 const LISTENER: u64 = u64::MAX;
 const STOP: u64 = u64::MAX - 1;
-/// More bytes than any pipeline has, so that one read leaves nothing behind.
+/// Read buffer size. Larger than any pipeline, so that one read drains the socket.
 const ROOM: usize = 1 << 20;
 
-/// A running floor. It ends with this value.
+/// A running floor server, stopped on drop.
 pub(super) struct Floor {
     pub target: Target,
     _stop: UnixStream,
 }
 
 impl Floor {
-    /// Starts one whose values have so many bytes.
+    /// Starts a floor server that returns values of `bytes` bytes.
     pub(super) fn start(bytes: usize, tls: Option<Tls>) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
@@ -53,7 +54,7 @@ fn serve(listener: &TcpListener, stop: &UnixStream, replies: &Replies, tls: Opti
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
     epoll.add(listener, EpollEvent::new(EpollFlags::EPOLLIN, LISTENER))?;
     epoll.add(stop, EpollEvent::new(EpollFlags::EPOLLIN, STOP))?;
-    // Edges cost less, but TLS reads record by record.
+    // Edge triggering is cheaper, but TLS reads only one record at a time.
     let readable =
         if tls.is_some() { EpollFlags::EPOLLIN } else { EpollFlags::EPOLLIN | EpollFlags::EPOLLET };
     let (mut clients, mut room, mut out) = (Vec::new(), vec![0; ROOM], Vec::new());
@@ -83,7 +84,7 @@ fn serve(listener: &TcpListener, stop: &UnixStream, replies: &Replies, tls: Opti
 
 struct Client {
     link: Link,
-    /// The beginning of a request.
+    /// A partially received request.
     unfinished: Vec<u8>,
 }
 

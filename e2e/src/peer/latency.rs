@@ -1,5 +1,5 @@
-//! Latency at half of full load. Requests are due by a fixed schedule, whether or not earlier ones are answered, and
-//! their latency counts from then: what waits behind a slow one counts as slow too.
+//! Measures latency at half of the maximum load, using an open loop. Requests follow a fixed schedule, and
+//! latency is measured from the scheduled time to avoid coordinated omission.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -18,14 +18,14 @@ use super::throughput::{CONNECTIONS, Load};
 use super::{Bench, Scenario, client};
 use crate::cluster::{Error, Result};
 
-/// Bytes of a value.
+/// Value size in bytes.
 const VALUE: usize = 1024;
-/// How long the answers may take after the last request was due.
+/// Timeout for outstanding replies after the last request was due.
 const WITHIN: Duration = Duration::from_secs(10);
-/// One in so many requests, the first ones, does not count.
+/// The first 1/`WARM_UP` of the requests are not measured.
 const WARM_UP: usize = 10;
 
-/// SETs and GETs by turns at half of the rate that the peer can do.
+/// Alternating SETs and GETs at half of the peer's maximum rate.
 #[derive(Default)]
 pub(super) struct Latency {
     per_s: OnceCell<f64>,
@@ -84,7 +84,7 @@ struct Waiting {
     due: Instant,
     /// Bytes of the reply that are still to come.
     left: usize,
-    /// What the reply must begin with; none once it has.
+    /// The expected first byte of the reply, or `None` once it has arrived.
     begins_with: Option<u8>,
 }
 
@@ -99,19 +99,19 @@ struct Client {
 pub(super) struct Schedule {
     clients: Vec<Client>,
     epoll: Epoll,
-    /// Different keys.
+    /// Number of distinct keys.
     keys: usize,
     interval: Duration,
     count: usize,
-    /// The first ones do not count.
+    /// Number of initial requests that are not measured.
     warm_up: usize,
     value: String,
-    /// When the requests that were answered were due, and what they took.
+    /// The scheduled time and latency of each completed request.
     answered: Vec<(Instant, Duration)>,
 }
 
 impl Schedule {
-    /// For so many keys, with values of so many bytes.
+    /// Creates a schedule over `keys` keys with values of `bytes` bytes.
     pub(super) fn of(
         address: SocketAddr,
         (keys, bytes): (usize, usize),
@@ -132,13 +132,13 @@ impl Schedule {
         Ok(Self { clients, epoll, keys, interval, count, warm_up, value, answered: Vec::new() })
     }
 
-    /// The first ones do not count.
+    /// Excludes the warm-up requests from the results.
     pub(super) fn warmed_up(self) -> Self {
         Self { warm_up: self.count / WARM_UP, ..self }
     }
 
-    /// Sends what is due and takes what comes, without ever sleeping: this thread has a core of its own. Ends when all is
-    /// answered, or something else has `ended`. Returns the milliseconds that requests took.
+    /// Sends requests and reads replies in a busy loop, since this thread has its own core. Stops when all
+    /// replies have arrived or `ended` is set. Returns the latencies in milliseconds.
     pub(super) fn run_until(mut self, ended: &AtomicBool) -> Result<Vec<f64>> {
         let began = Instant::now();
         let interval = self.interval;
@@ -165,10 +165,11 @@ impl Schedule {
 
     fn send(&mut self, number: usize, due: Instant) -> Result<()> {
         let index = number % CONNECTIONS;
-        // Any order that is not the one of the keys in memory will do; odd, and no divisor of the number of keys.
+        // Scatter the keys so that they are not accessed in memory order. The multiplier is odd and does not
+        // divide the key count.
         let key = client::key(number.wrapping_mul(7919) % self.keys);
         let Some(client) = self.clients.get_mut(index) else { return Ok(()) };
-        // Each connection sends by turns, too.
+        // Alternate GET and SET on each connection too.
         let (reply, begins_with) = if (number / CONNECTIONS).is_multiple_of(2) {
             write!(client.unsent, "*2\r\n$3\r\nGET\r\n$16\r\n{key}\r\n")?;
             (format!("${}\r\n", self.value.len()).len() + self.value.len() + 2, b'$')
@@ -197,7 +198,7 @@ impl Schedule {
 }
 
 impl Client {
-    /// Sends as much as the kernel takes.
+    /// Writes as much as the socket accepts.
     fn flush(&mut self) -> Result<()> {
         match self.stream.write(&self.unsent) {
             Ok(sent) => drop(self.unsent.drain(..sent)),
@@ -207,7 +208,7 @@ impl Client {
         Ok(())
     }
 
-    /// Takes what has come, and tells of each request that is answered by it.
+    /// Reads the available data, and calls `answered` for each completed request.
     fn receive(&mut self, mut answered: impl FnMut(&Waiting, Instant)) -> Result<()> {
         let mut buffer = [0; 16 * 1024];
         let count = match self.stream.read(&mut buffer) {
@@ -221,12 +222,12 @@ impl Client {
     }
 }
 
-/// Counts `bytes` as replies to those who wait for them, the first one first.
+/// Matches `bytes` against the pending replies, in order.
 fn take(waiting: &mut VecDeque<Waiting>, mut bytes: &[u8], mut answered: impl FnMut(&Waiting)) -> Result<()> {
     while let Some(first) = bytes.first().copied() {
         let reply = waiting.front_mut().filter(|reply| reply.begins_with.is_none_or(|byte| byte == first));
         let Some(reply) = reply else {
-            return Err(Error::Unexpected(format!("not the reply: {}", String::from_utf8_lossy(bytes))));
+            return Err(Error::Unexpected(format!("unexpected reply: {}", String::from_utf8_lossy(bytes))));
         };
         reply.begins_with = None;
         let taken = reply.left.min(bytes.len());

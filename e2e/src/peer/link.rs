@@ -11,7 +11,7 @@ use redis::{FromRedisValue, RedisError};
 use super::tls::Tls;
 use crate::cluster::Result;
 
-/// How long the other end may be silent.
+/// Read and write timeout.
 const WITHIN: Duration = Duration::from_secs(60);
 
 pub(super) struct Link {
@@ -37,7 +37,7 @@ impl Link {
         if taken < bytes.len() || session.has_unsent() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
     }
 
-    /// The reply to a request whose words are separated by spaces.
+    /// Sends a space-separated command and returns the reply.
     pub(super) fn ask<T: FromRedisValue>(&mut self, request: &str) -> Result<T> {
         let mut bytes = Vec::new();
         encode_line(request, &mut bytes);
@@ -64,7 +64,7 @@ impl AsFd for Link {
 
 /// Appends a request.
 pub(super) fn encode(words: &[&[u8]], out: &mut Vec<u8>) {
-    // A vector takes all bytes.
+    // Writing to a `Vec` cannot fail.
     let _ = write!(out, "*{}\r\n", words.len());
     for word in words {
         let _ = write!(out, "${}\r\n", word.len());

@@ -1,4 +1,5 @@
-//! How long a shard lacks a copy: the load of a snapshot, and a full synchronisation with a real replica, on all cores.
+//! Measures how quickly a shard regains a copy of its data: by loading a snapshot, or by a full resync to a
+//! real replica. Uses all cores.
 
 use std::path::Path;
 use std::time::Instant;
@@ -9,7 +10,7 @@ use super::table::{Goal, Group, Row, Unit};
 use super::{Bench, fill};
 use crate::cluster::{Error, Result};
 
-/// Bytes that a key takes in memory beside its value, at the most: for the name of the row.
+/// Upper bound on per-key memory excluding the value. Only used for the row label.
 const KEY: usize = 49;
 
 pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
@@ -41,7 +42,7 @@ struct Master<'a> {
     program: Program,
     snapshot: &'a Path,
     keys: usize,
-    /// The last one that has loaded the snapshot.
+    /// The most recently started server.
     server: Option<Server>,
 }
 

@@ -1,24 +1,24 @@
-//! Bytes of resident memory that a key, or an element of a collection, costs.
+//! Measures resident memory per key and per collection element.
 
 use super::servers::{Program, Server};
 use super::table::{Goal, Row, Unit};
 use super::{Bench, Scale, Scenario, client};
 use crate::cluster::Result;
 
-/// Elements of a small collection.
+/// Number of elements in a small collection.
 const SMALL: usize = 100;
-/// Seconds that a key with a TTL lives: longer than any run.
+/// TTL in seconds, longer than any run.
 const TTL_S: u64 = 1_000_000;
 
 /// Strings of one size, with or without a TTL.
 pub(super) struct Keys {
     bytes: usize,
     ttl: bool,
-    /// Most bytes that a key should take.
+    /// Target maximum bytes per key.
     goal: f64,
 }
 
-/// Strings as in the table.
+/// The string scenarios.
 pub(super) fn keys() -> Vec<Keys> {
     vec![
         Keys { bytes: 16, ttl: false, goal: 51.0 },
@@ -120,7 +120,7 @@ impl Scenario for Collections {
     }
 }
 
-/// By how many bytes a new server grows for each of `things`, which so many `commands` add.
+/// Runs `commands` commands that add `things` items to a new server, and returns the RSS growth per item.
 fn growth(
     program: &Program,
     things: usize,

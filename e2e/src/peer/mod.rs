@@ -1,9 +1,11 @@
-//! Our node beside Valkey and Redis: throughput, memory, snapshots, latency and connections, measured in turns on one machine.
-//! The server has one core, what loads it another.
+//! Benchmarks our node against Valkey and Redis (the "peers") on one host: throughput, memory, snapshots,
+//! latency and connections. The servers are measured in alternating runs ("turns"). The server has one core,
+//! and the load generator another.
 //!
-//! [`stats`], [`table`], `figures` and `page` are pure, and a [`Report`] deals out the turns. [`servers`] starts servers, and `floor`
-//! is one that does nothing. [`process`] reads what the kernel tells of them; `client`, `fill`, `link` and `tls` talk to them. Most
-//! other modules measure one kind of rows. Clusters and faults are measured by [`crate::measure`].
+//! [`Report`] schedules the runs. [`stats`], [`table`], `figures` and `page` compute and format the results.
+//! [`servers`] starts servers, and `floor` is a no-op server used as a baseline. [`process`] reads kernel
+//! statistics. `client`, `fill`, `link` and `tls` are the clients. Most other modules implement one benchmark
+//! each. Failover is measured by [`crate::measure`].
 
 use std::path::PathBuf;
 
@@ -51,14 +53,14 @@ use servers::Program;
 use table::{Measured, Row};
 use throughput::Generator;
 
-/// The core of the server.
+/// The core that runs the server.
 pub const SERVER_CORE: usize = 0;
-/// The core of all that loads it.
+/// The core that runs the clients.
 pub const CLIENT_CORE: usize = 1;
-/// Those of both.
+/// Both cores.
 const ALL_CORES: [usize; 2] = [SERVER_CORE, CLIENT_CORE];
 
-/// The programs that take part, and how much they have to do.
+/// The servers to compare, and the workload size.
 pub struct Bench {
     ours: Program,
     peer: Program,
@@ -67,10 +69,10 @@ pub struct Bench {
     scale: Scale,
 }
 
-/// A [`Scenario`] gets one turn for so many of the other rows.
+/// Each [`Scenario`] runs once per this many runs of the other rows.
 const LONG: usize = 5;
 
-/// Something long that is done to a new server, and what it tells.
+/// A long-running benchmark that needs a fresh server.
 trait Scenario {
     /// The rows of the table that it fills.
     fn rows(&self) -> Vec<Row>;
@@ -80,7 +82,7 @@ trait Scenario {
         true
     }
 
-    /// Does it to a new server of `program`; one value for each row.
+    /// Runs against a fresh instance of `program`, and returns one value per row.
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>>;
 }
 
@@ -98,32 +100,35 @@ fn scenarios(scale: Scale) -> Vec<Box<dyn Scenario>> {
 }
 
 impl Bench {
-    /// Our node beside the server that KV_PEER names, and that of KV_PEER_REDIS if that is set.
+    /// Compares our node with the server in `KV_PEER` and, if set, `KV_PEER_REDIS`.
     ///
     /// # Errors
-    /// If one of them is missing.
+    /// If a binary is missing.
     pub fn find(scale: Scale) -> Result<Self> {
         let second = std::env::var_os("KV_PEER_REDIS").filter(|path| !path.is_empty());
         let second_peer = second.map(|path| Program::new(path.into())).transpose()?;
         Ok(Self { second_peer, ..Self::against(program()?, scale)? })
     }
 
-    /// Our node beside a server program; the load generator is the one beside that.
+    /// Compares our node with the `peer` binary, using the load generator from the same directory.
     ///
     /// # Errors
-    /// If one of them is missing.
+    /// If a binary is missing.
     pub fn against(peer: PathBuf, scale: Scale) -> Result<Self> {
         let generator = Generator::beside(&peer);
         let ours = Program::new(Programs::find()?.path("kv-node"))?;
         Ok(Self { ours, peer: Program::new(peer)?, second_peer: None, generator, scale })
     }
 
-    /// Measures the rows whose name contains `pattern`, in any case, by so many turns; the table `others` gets a fifth as many. The
-    /// patterns `bare`, `commands`, `deployed`, `waiting`, `loading` and `others` stand for whole tables. It blocks for minutes, and
-    /// keeps this thread on the core of the clients. A row that fails does not end it: see [`Report::complete`].
+    /// Measures the rows whose name contains `pattern` (case-insensitive) `rounds` times. The `others` table
+    /// gets a fifth as many runs. The patterns `bare`, `commands`, `deployed`, `waiting`, `loading` and
+    /// `others` select whole tables.
+    ///
+    /// Blocks for minutes, and pins this thread to the client core. A failed row does not abort the
+    /// benchmark; see [`Report::complete`].
     ///
     /// # Errors
-    /// If there are no two cores, or no row is so called.
+    /// If there are fewer than two cores, or no row matches.
     pub fn report(&self, pattern: &str, rounds: usize) -> Result<Report> {
         pin_to(&[CLIENT_CORE])?;
         let peers = self.peers().map(|(_, peer)| peer.version.clone()).collect();
@@ -141,22 +146,22 @@ impl Bench {
             });
         }
         if report.is_empty() {
-            return Err(Error::Unexpected(format!("no row is called like {pattern:?}")));
+            return Err(Error::Unexpected(format!("no row matches {pattern:?}")));
         }
         Ok(report)
     }
 
-    /// As [`Bench::report`], for the values of our node and of the first peer.
+    /// Like [`Bench::report`], but returns only the values for our node and the first peer.
     ///
     /// # Errors
-    /// If a program fails, or no row is so called.
+    /// If a server fails, or no row matches.
     pub fn run(&self, pattern: &str, rounds: usize) -> Result<Vec<Measured>> {
         let report = self.report(pattern, rounds)?;
         report.complete()?;
         Ok(report.figures.into_iter().map(Figures::into_pair).collect())
     }
 
-    /// The section of docs/performance.md.
+    /// The section of docs/reference/benchmarks.md.
     #[must_use]
     pub fn section(&self, measured: &[Measured]) -> String {
         table::section(&table::machine(), &self.ours.version, &self.peer.version, measured)
@@ -170,16 +175,16 @@ impl Bench {
         std::iter::once((Side::Ours, &self.ours)).chain(self.peers())
     }
 
-    /// What `start` makes of each program.
+    /// Calls `start` for each server binary.
     fn each<S>(&self, start: impl Fn(&Program) -> Result<S>) -> Result<Vec<(Side, S)>> {
         self.programs().map(|(side, program)| Ok((side, start(program)?))).collect()
     }
 }
 
-/// The server program that KV_PEER names.
+/// The server binary in `KV_PEER`.
 ///
 /// # Errors
-/// If it names none.
+/// If the variable is not set.
 pub fn program() -> Result<PathBuf> {
     std::env::var_os("KV_PEER").map(PathBuf::from).ok_or_else(|| {
         let text =
@@ -188,7 +193,7 @@ pub fn program() -> Result<PathBuf> {
     })
 }
 
-/// Keeps this thread, and all that it starts, on these cores.
+/// Pins this thread and its future children to these cores.
 pub(crate) fn pin_to(cores: &[usize]) -> Result<()> {
     let mut set = CpuSet::new();
     let all = cores.iter().try_for_each(|core| set.set(*core));

@@ -1,6 +1,6 @@
-//! Slots that go from one master to another while clients use them: how long that takes, and how long it holds them up.
-//! Ours are moved by the operator, when weights change; Valkey's by its atomic migration; what has none, such as Redis 7, moves
-//! key by key, as `redis-cli --cluster reshard` does.
+//! Measures slot migration speed and its effect on client latency. Our migration is triggered by changing
+//! shard weights in the operator. Valkey uses atomic slot migration. Servers without it, such as Redis 7,
+//! migrate key by key like `redis-cli --cluster reshard`.
 
 mod pair;
 mod probe;
@@ -17,20 +17,20 @@ use crate::cluster::{Error, Result, info_number};
 use pair::Pair;
 use probe::Prober;
 
-/// Bytes of a value.
+/// Value size in bytes.
 const VALUE: usize = 1000;
-/// The slots from here on are the second master's from the beginning.
+/// The first slot that the second master initially owns.
 const SECOND: u16 = 8192;
-/// How long a move may take.
+/// Migration timeout.
 const WITHIN: Duration = Duration::from_secs(600);
-/// Between two looks at how far it is.
+/// Polling interval for migration progress.
 const LOOK: Duration = Duration::from_millis(5);
-/// Between two looks at the memory, which may hold a server up.
+/// Memory sampling interval. Sampling can stall the server.
 const COUNT: Duration = Duration::from_millis(200);
-/// The most that the source may take beyond what it has, in parts of what is moved.
+/// Target limit on the source's extra memory, as a fraction of the migrated data.
 const EXTRA: f64 = 0.05;
 
-/// So many keys that go over.
+/// A migration of `keys` keys.
 pub(super) struct Moves {
     keys: usize,
     /// Whether both servers have append-only files.
@@ -68,7 +68,7 @@ impl Scenario for Moves {
     }
 
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
-        // Four processes or more take part: all have all cores.
+        // At least four processes are involved, so let them all use every core.
         pin_to(&ALL_CORES)?;
         let outcome = self.moved(bench, program);
         pin_to(&[CLIENT_CORE])?;
@@ -91,7 +91,7 @@ impl Moves {
             rests(&mut pair.connect(which)?)?;
         }
         let prober = Prober::start([pair.connect(0)?, pair.connect(1)?], keys, value)?;
-        std::thread::sleep(bench.scale.before_snapshot); // so long is measured, as a base
+        std::thread::sleep(bench.scale.before_snapshot); // measures the baseline latency
         let began = Instant::now();
         let extra_mb = watch(pair.as_mut())?;
         let ended = Instant::now();
@@ -102,7 +102,7 @@ impl Moves {
     }
 }
 
-/// Waits until a node does not rewrite its append-only file, which takes memory, and the disk.
+/// Waits for any AOF rewrite to finish, since it would use memory and disk bandwidth.
 fn rests(node: &mut redis::Connection) -> Result<()> {
     let began = Instant::now();
     loop {
@@ -118,7 +118,7 @@ fn rests(node: &mut redis::Connection) -> Result<()> {
     }
 }
 
-/// Moves the slots, and waits until they are over; what the source took meanwhile beyond what it had, in MB.
+/// Migrates the slots and waits for completion. Returns the source's peak extra memory in MB.
 fn watch(pair: &mut dyn Pair) -> Result<f64> {
     let pid = pair.source_pid();
     let memory_before = process::family_memory(pid)?;

@@ -1,4 +1,4 @@
-//! Figures as Markdown.
+//! Formats benchmark results as Markdown.
 
 use super::commands::PIPELINE;
 use super::figures::{Figures, Side};
@@ -26,7 +26,7 @@ impl Columns {
         }
     }
 
-    /// A row for whoever runs the benchmark: the figures, the goal, and whether it was reached.
+    /// A progress line with the results, the goal, and whether it was met.
     pub(super) fn progress(&self, figures: &Figures) -> String {
         let reached =
             figures.median(Side::Ours).map_or("", |ours| figures.row.reached(ours, figures.ratio()));

@@ -1,4 +1,4 @@
-//! What the kernel tells of a process.
+//! Per-process statistics from the kernel.
 
 use std::fs;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use nix::unistd::Pid;
 
 use crate::cluster::{Error, Result};
 
-/// Ticks in a second of the times in /proc/PID/stat: Linux has fixed what user space sees of them.
+/// Clock ticks per second in /proc/PID/stat. Linux keeps this constant for user space.
 const TICKS: f64 = 100.0;
 
-/// Seconds of processor time, of all threads in user and kernel mode.
+/// User and system CPU time of all threads, in seconds.
 ///
 /// # Errors
 /// If there is no such process.
@@ -21,7 +21,7 @@ pub fn cpu_s(pid: u32) -> Result<f64> {
     Ok(Duration::from(time).as_secs_f64())
 }
 
-/// Seconds of processor time of the thread that a process began with.
+/// CPU time of the main thread, in seconds.
 ///
 /// # Errors
 /// If there is no such process.
@@ -31,10 +31,10 @@ pub fn main_thread_cpu_s(pid: u32) -> Result<f64> {
     nanoseconds.map(|time| time / 1e9).ok_or_else(|| unreadable(pid, "task/schedstat"))
 }
 
-/// The processor time of a server.
+/// A server's CPU clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Clock {
-    /// Of all threads, and of the children that have ended. Only the children's time comes in ticks.
+    /// Covers all threads and exited children. Only the children's time is limited to tick resolution.
     Process(u32),
     Thread(u32),
 }
@@ -66,7 +66,7 @@ pub fn rss(pid: u32) -> Result<f64> {
     kilobytes(&text, "VmRSS").map(|kb| kb * 1024.0).ok_or_else(|| unreadable(pid, "status"))
 }
 
-/// The most resident bytes since the last call.
+/// Peak RSS in bytes since the last call.
 ///
 /// # Errors
 /// If there is no such process.
@@ -77,8 +77,8 @@ pub(super) fn take_peak_rss(pid: u32) -> Result<f64> {
     kilobytes(&text, "VmHWM").map(|kb| kb * 1024.0).ok_or_else(|| unreadable(pid, "status"))
 }
 
-/// Bytes of a process and its children together, in which a page that they share counts once. Children may end
-/// meanwhile. Without children it is the resident size, which costs the process nothing to tell.
+/// Total memory of a process and its children in bytes, counting shared pages once. Tolerates children that
+/// exit concurrently. Without children this is the RSS, which can be read without stalling the process.
 ///
 /// # Errors
 /// If there is no such process.
@@ -98,7 +98,7 @@ pub fn family_memory(pid: u32) -> Result<f64> {
 fn children(pid: u32) -> Result<Vec<u32>> {
     let mut all = Vec::new();
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
-        // A thread may end meanwhile.
+        // The thread may have exited.
         let text = fs::read_to_string(thread?.path().join("children")).unwrap_or_default();
         all.extend(text.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok()));
     }
@@ -106,7 +106,7 @@ fn children(pid: u32) -> Result<Vec<u32>> {
 }
 
 fn unreadable(pid: u32, file: &str) -> Error {
-    Error::Unexpected(format!("cannot make sense of /proc/{pid}/{file}"))
+    Error::Unexpected(format!("cannot parse /proc/{pid}/{file}"))
 }
 
 /// cutime + cstime of /proc/PID/stat. The name, the second field, may contain spaces and parentheses.

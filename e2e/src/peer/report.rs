@@ -1,4 +1,4 @@
-//! One run of the benchmark: lets servers take turns, and keeps their figures and failures.
+//! Alternates benchmark runs between the servers, and collects results and failures.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -8,10 +8,10 @@ use super::page::Columns;
 use super::table::{self, Row};
 use crate::cluster::{Error, Result};
 
-/// The rows that were measured, and what has failed.
+/// The measured rows and any failures.
 pub struct Report {
     columns: Columns,
-    /// Chooses the rows; in lower case.
+    /// The lowercase row filter.
     pattern: String,
     pub(super) figures: Vec<Figures>,
     failures: Vec<String>,
@@ -25,16 +25,16 @@ impl Report {
         Self { columns, pattern, figures: Vec::new(), failures: Vec::new(), began, last_row: began }
     }
 
-    /// The section of docs/performance.md.
+    /// The section of docs/reference/benchmarks.md.
     #[must_use]
     pub fn section(&self) -> String {
         self.columns.section(&table::machine(), &self.figures)
     }
 
-    /// Nothing, if all chosen rows were measured.
+    /// Checks that all selected rows were measured.
     ///
     /// # Errors
-    /// All that has failed.
+    /// Lists all failures.
     pub fn complete(&self) -> Result<()> {
         if self.failures.is_empty() { Ok(()) } else { Err(Error::Unexpected(self.failures.join("\n"))) }
     }
@@ -43,7 +43,7 @@ impl Report {
         self.figures.is_empty() && self.failures.is_empty()
     }
 
-    /// Runs what starts the servers for `rows` and measures them, if one of the rows is chosen.
+    /// Runs `work`, which starts servers and measures `rows`, if any of those rows is selected.
     pub(super) fn attempt(&mut self, rows: &[Row], work: impl FnOnce(&mut Self) -> Result<()>) {
         if let Some(row) = self.first_chosen(rows)
             && let Err(error) = work(self)
@@ -52,8 +52,8 @@ impl Report {
         }
     }
 
-    /// Gives each side so many turns, if one of the rows is chosen. A turn returns a value for each row. A side that fails
-    /// drops out.
+    /// Runs each side `rounds` times if any of the rows is selected. Each run returns one value per row. A
+    /// side that fails is skipped from then on.
     pub(super) fn turns<S>(
         &mut self,
         rows: &[Row],

@@ -1,26 +1,26 @@
-//! How much is done in one run.
+//! Benchmark workload sizes.
 
 use std::time::Duration;
 
-/// How much is done in one run.
+/// The size of the benchmark workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Scale {
-    /// Requests of a throughput run without pipelining; pipelined ones do [`Scale::PIPELINED`] times as many. Where servers
-    /// take turns, a turn is a part of that.
+    /// Requests in a throughput run without pipelining. Pipelined runs send [`Scale::PIPELINED`] times as
+    /// many. Alternating runs use a fraction of this.
     pub requests: usize,
-    /// Different keys, or elements of the one collection, of requests for throughput and latency.
+    /// Number of distinct keys or collection elements in the throughput and latency tests.
     pub served_keys: usize,
-    /// Keys that memory is measured with.
+    /// Number of keys in the memory test.
     pub keys: usize,
-    /// Small collections that memory is measured with.
+    /// Number of small collections in the memory test.
     pub collections: usize,
-    /// Elements of a big collection.
+    /// Number of elements in a large collection.
     pub elements: usize,
-    /// Keys of the snapshot, of 64-byte values.
+    /// Number of keys with 64-byte values in the snapshot tests.
     pub snapshot_keys: usize,
-    /// Keys that move from one master to another, or are in a snapshot, of 1000-byte values.
+    /// Number of keys with 1000-byte values in the migration and snapshot tests.
     pub moved_keys: usize,
-    /// How long the load of a snapshot is watched before it.
+    /// Duration of the baseline measurement before a snapshot.
     pub before_snapshot: Duration,
     /// How long latency is measured.
     pub latency: Duration,
@@ -29,10 +29,10 @@ pub struct Scale {
 }
 
 impl Scale {
-    /// Pipelined throughput runs do so many times more requests: they take about as long.
+    /// Request multiplier for pipelined runs, so that they take about as long as unpipelined ones.
     pub const PIPELINED: usize = 15;
 
-    /// For figures to publish.
+    /// The workload for published results.
     pub const FULL: Self = Self {
         requests: 200_000,
         served_keys: 100_000,
@@ -46,8 +46,8 @@ impl Scale {
         idle: 10_000,
     };
 
-    /// For a look: all rows in some minutes. A smaller snapshot than the full one's; keys and elements are as many,
-    /// because the fill of a table depends on their number.
+    /// A smaller workload that covers all rows in a few minutes. The snapshot is smaller, but key and element
+    /// counts are unchanged because they determine the hash table load factor.
     pub const QUICK: Self = Self {
         requests: 50_000,
         collections: 10_000,

@@ -1,4 +1,4 @@
-//! Servers under measurement: processes on a core of their own, with ports and folders of their own.
+//! Benchmark server processes, pinned to a core and given their own ports and directories.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -12,13 +12,13 @@ use super::link::Link;
 use super::{ALL_CORES, SERVER_CORE, process};
 use crate::cluster::{Error, Result};
 
-/// How long a server may take to serve; a big snapshot may have to be loaded.
+/// Startup timeout, which allows for loading a large snapshot.
 const START_WITHIN: Duration = Duration::from_secs(120);
-/// How long a request may take before a measurement is given up.
+/// Request timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-/// Between two looks at whether a server serves. Each takes time from a server that loads.
+/// Readiness polling interval. Each poll slows down a server that is loading.
 const POLL: Duration = Duration::from_millis(10);
-/// Settings of every server; room for the idle connections beside those that load it.
+/// Settings for all servers. `maxclients` allows for both the idle and the active connections.
 const SETTINGS: [&str; 10] = [
     "--bind",
     "127.0.0.1",
@@ -32,23 +32,23 @@ const SETTINGS: [&str; 10] = [
     "no",
 ];
 
-/// A server program.
+/// A server binary.
 #[derive(Clone, Debug)]
 pub struct Program {
     path: PathBuf,
     /// `io-threads`
     io_threads: usize,
-    /// What it may run on.
+    /// The cores that the server may use.
     cores: &'static [usize],
     /// Its name and version.
     pub version: String,
 }
 
 impl Program {
-    /// The program at `path`.
+    /// Inspects the binary at `path`.
     ///
     /// # Errors
-    /// If it does not run, or does not tell its version as Redis does.
+    /// If it cannot run, or its `--version` output is not in the Redis format.
     pub fn new(path: PathBuf) -> Result<Self> {
         let output = Command::new(&path).arg("--version").output().map_err(|error| failed(&path, &error))?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -56,21 +56,21 @@ impl Program {
         Ok(Self { path, io_threads: 1, cores: &[SERVER_CORE], version })
     }
 
-    /// This server on all cores.
+    /// Returns a copy that runs on all cores.
     #[must_use]
     pub fn everywhere(&self) -> Self {
         Self { cores: &ALL_CORES, ..self.clone() }
     }
 
-    /// This server with so many threads for clients, on all cores.
+    /// Returns a copy that runs on all cores with the given number of I/O threads.
     #[must_use]
     pub fn threaded(&self, io_threads: usize) -> Self {
         Self { io_threads, ..self.everywhere() }
     }
 }
 
-/// "Valkey 9.1.2" of what `--version` prints. Our node tells the version of Redis that it speaks like, and its own
-/// as the build.
+/// Extracts a name such as "Valkey 9.1.2" from `--version` output. Our node reports the compatible Redis
+/// version there, and its own version in the build field.
 fn version(text: &str) -> Option<String> {
     let (name, rest) = text.split_once(" server v=")?;
     let own = rest.split_whitespace().find_map(|word| word.strip_prefix("build=kv-"));
@@ -81,7 +81,7 @@ fn failed(program: &Path, problem: &dyn std::fmt::Display) -> Error {
     Error::Command { command: program.display().to_string(), output: problem.to_string() }
 }
 
-/// A process that ends with this value.
+/// A child process that is killed on drop.
 pub struct Process(Child);
 
 impl Process {
@@ -109,21 +109,21 @@ impl Process {
         self.0.id()
     }
 
-    /// Nothing, as long as it runs.
+    /// Checks that the process is still running.
     ///
     /// # Errors
-    /// If it has ended.
+    /// If it has exited.
     pub fn runs(&mut self) -> Result<()> {
         match self.0.try_wait()? {
             None => Ok(()),
-            Some(status) => Err(Error::Unexpected(format!("it ended: {status}"))),
+            Some(status) => Err(Error::Unexpected(format!("the process exited: {status}"))),
         }
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Both fail only where it has ended.
+        // These fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -137,27 +137,27 @@ pub fn on_cores(cores: &[usize], program: &Path) -> Command {
     command
 }
 
-/// A running server. It ends with this value, and its folder with it.
+/// A running server. Dropping it kills the process and removes its directory.
 pub struct Server {
     process: Process,
     folder: TempDir,
-    /// Where it listens.
+    /// The listen address.
     pub address: SocketAddr,
 }
 
 impl Server {
-    /// Starts an empty server, and waits until it serves.
+    /// Starts an empty server and waits until it is ready.
     ///
     /// # Errors
-    /// If it does not.
+    /// If the server does not become ready.
     pub fn start(program: &Program) -> Result<Self> {
         Self::start_with(program, &[])
     }
 
-    /// Starts a server with more settings.
+    /// Starts a server with additional settings.
     ///
     /// # Errors
-    /// If it does not.
+    /// If the server does not become ready.
     pub fn start_with(program: &Program, settings: &[&str]) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-peer-").tempdir()?;
         Self::start_in(program, folder, settings)
@@ -175,14 +175,14 @@ impl Server {
         Self::of(&program.path, process, folder, address)
     }
 
-    /// Waits until a process serves. Its output goes to the file `log` in its folder.
+    /// Waits until a process is ready. Its output is expected in the file `log` in `folder`.
     pub(super) fn of(program: &Path, process: Process, folder: TempDir, address: SocketAddr) -> Result<Self> {
         Self::once(program, process, folder, address, |server| {
             Ok(redis::cmd("PING").exec(&mut server.connect()?)?)
         })
     }
 
-    /// As [`Server::of`], for a process that serves once `probe` succeeds.
+    /// Like [`Server::of`], with a custom readiness probe.
     pub(super) fn once(
         program: &Path,
         process: Process,
@@ -194,15 +194,15 @@ impl Server {
         let mut server = Self { process, folder, address };
         server.serves(probe).map_err(|problem| {
             let said = std::fs::read_to_string(&log).unwrap_or_default();
-            failed(program, &format!("{problem}; it said: {said}"))
+            failed(program, &format!("{problem}; server log: {said}"))
         })?;
         Ok(server)
     }
 
-    /// Ends it as a crash does, and starts `program` on its files; how long it took until that served, in seconds.
+    /// Kills the server and starts `program` on its files. Also returns the seconds until it was ready.
     ///
     /// # Errors
-    /// If it does not serve.
+    /// If the server does not become ready.
     pub fn restart(self, program: &Program) -> Result<(Self, f64)> {
         let Self { process, folder, .. } = self;
         drop(process);
@@ -211,7 +211,7 @@ impl Server {
         Ok((server, began.elapsed().as_secs_f64()))
     }
 
-    /// Ends it, and returns a folder with its snapshot.
+    /// Saves a snapshot, stops the server and returns its directory.
     pub(super) fn into_snapshot(self) -> Result<TempDir> {
         let mut link = self.link()?;
         link.ask::<()>("BGSAVE")?;
@@ -219,7 +219,7 @@ impl Server {
         Ok(self.folder)
     }
 
-    /// Starts a server on the snapshot that is in another folder.
+    /// Starts a server from the snapshot in another directory.
     pub(super) fn load(program: &Program, from: &Path, settings: &[&str]) -> Result<Self> {
         const SNAPSHOT: &str = "dump.rdb";
         let folder = tempfile::Builder::new().prefix("kv-peer-").tempdir()?;
@@ -244,10 +244,10 @@ impl Server {
         }
     }
 
-    /// A connection.
+    /// Opens a connection.
     ///
     /// # Errors
-    /// If it is not accepted.
+    /// If connecting fails.
     pub fn connect(&self) -> Result<redis::Connection> {
         let client = redis::Client::open(format!("redis://{}", self.address))?;
         let connection = client.get_connection_with_timeout(ANSWER_WITHIN)?;
@@ -256,16 +256,16 @@ impl Server {
         Ok(connection)
     }
 
-    /// Its process.
+    /// The server's PID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.process.id()
     }
 
-    /// Resident bytes, as soon as they stay about the same.
+    /// Waits for the RSS to stabilize, and returns it in bytes.
     ///
     /// # Errors
-    /// If the process is gone.
+    /// If the process has exited.
     pub fn settled_rss(&self) -> Result<f64> {
         const CALM: Duration = Duration::from_millis(500);
         const AT_MOST: Duration = Duration::from_secs(5);
@@ -284,7 +284,7 @@ impl Server {
     }
 }
 
-/// Repeats a request until its reply is as wanted.
+/// Repeats a request until its reply satisfies `is_wanted`.
 pub(super) fn until(link: &mut Link, request: &str, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
     let began = Instant::now();
     loop {
@@ -300,7 +300,7 @@ pub(super) fn until(link: &mut Link, request: &str, is_wanted: impl Fn(&str) -> 
     }
 }
 
-/// Keeps all threads of a running process on one core.
+/// Pins all threads of a running process to one core.
 pub(super) fn move_to(core: usize, pid: u32) -> Result<()> {
     let output =
         Command::new("taskset").args(["-a", "-p", "-c", &core.to_string(), &pid.to_string()]).output()?;
@@ -315,7 +315,7 @@ pub(super) fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-/// A port that nobody has at the moment.
+/// Finds a currently unused port.
 ///
 /// # Errors
 /// If there is none.

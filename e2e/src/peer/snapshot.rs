@@ -1,4 +1,4 @@
-//! A snapshot while clients write as fast as they can: its memory, how long it takes, how long it holds others up.
+//! Measures a snapshot under full write load: its memory use, duration and effect on latency.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -14,20 +14,21 @@ use super::throughput::Load;
 use super::{Bench, Scale, Scenario, client, fill, process};
 use crate::cluster::{Error, Result, info_number};
 
-/// Bytes of a value.
+/// Value size in bytes.
 const VALUE: usize = 64;
-/// Bytes that a key takes at the most in either server: for the name of the row.
+/// Upper bound on per-key memory in either server. Only used for the row label.
 const KEY: usize = 113;
 /// How long a snapshot may take.
 const WITHIN: Duration = Duration::from_secs(300);
-/// Between two looks at the server's memory and state.
+/// Polling interval for the server's state.
 const LOOK: Duration = Duration::from_millis(20);
-/// Between two requests of the prober.
+/// Interval between probe requests.
 const PROBE: Duration = Duration::from_micros(500);
-/// Memory is looked at less often while there are children: counting shared pages costs processor time.
+/// Memory sampling interval. This is longer, because counting pages shared with child processes costs CPU
+/// time.
 const COUNT: Duration = Duration::from_millis(200);
 
-/// So many keys, all written again and again at random while the snapshot is made.
+/// A snapshot of `keys` keys that are continuously overwritten at random.
 pub(super) struct Snapshot {
     keys: usize,
 }
@@ -60,17 +61,17 @@ impl Scenario for Snapshot {
         let server = Server::start(program)?;
         fill::strings(&server, self.keys, VALUE)?;
         server.settled_rss()?;
-        // More requests than can be done: the generator is ended.
+        // Effectively unlimited: the generator is killed before it finishes.
         let load =
             Load { command: "SET", requests: 2_000_000_000, pipeline: 16, bytes: VALUE, keys: self.keys };
         let mut generator = bench.generator.start(&server, &load)?;
         let prober = Prober::start(server.address)?;
         std::thread::sleep(bench.scale.before_snapshot);
         let saved = save(&server)?;
-        generator.runs()?; // else this was no load
+        generator.runs()?; // the load must have lasted for the whole snapshot
         drop(generator);
         let (probes, steal) = prober.stop()?;
-        // The generator's start is no pause of the server.
+        // Skip the generator's startup, which would look like a server pause.
         let before = during(&probes, saved.began - bench.scale.before_snapshot / 2, saved.began - PROBE);
         let meanwhile = during(&probes, saved.began, saved.ended);
         let longest = |probes: &[Probe]| steal.times(probes).into_iter().fold(0.0, f64::max);
@@ -80,12 +81,12 @@ impl Scenario for Snapshot {
     }
 }
 
-/// What making a snapshot came to.
+/// The measurements of one snapshot.
 struct Saved {
     began: Instant,
     ended: Instant,
     extra_mb: f64,
-    /// Commands that were done meanwhile.
+    /// Commands processed during the snapshot.
     commands: f64,
 }
 
@@ -128,15 +129,15 @@ fn save(server: &Server) -> Result<Saved> {
     Ok(Saved { began, ended, extra_mb: (most - memory_before) / 1e6, commands })
 }
 
-/// A request that was answered: when it was sent, and what it took.
+/// The send time and latency of a completed request.
 type Probe = (Instant, Duration);
 
-/// Those that were under way between two times.
+/// The probes that were in flight between `from` and `to`.
 fn during(probes: &[Probe], from: Instant, to: Instant) -> Vec<Probe> {
     probes.iter().filter(|(sent, took)| *sent + *took >= from && *sent <= to).copied().collect()
 }
 
-/// A client that asks for a key, again and again.
+/// A client that repeatedly queries one key.
 struct Prober {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<std::io::Result<(Vec<Probe>, Steal)>>,
@@ -150,7 +151,8 @@ impl Prober {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            // It shares the core with the load, and is to see the server's pauses, not its own. Only root may do that.
+            // Raise the priority above the load generator's, so that the prober measures server pauses rather
+            // than its own scheduling delays. Requires root.
             let _ = rustix::process::setpriority_process(None, -20);
             let (mut probes, mut steal) = (Vec::new(), Steal::new(Instant::now()));
             let request = format!("EXISTS {}\r\n", client::key(0));

@@ -1,8 +1,8 @@
-//! What many figures come to.
+//! Summary statistics.
 
 use crate::scenario::median;
 
-/// The middle and the ends of some values.
+/// The median and range of a sample.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
     /// Their median.
@@ -14,7 +14,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Of values; all zero of none.
+    /// Summarizes `values`. All fields are zero for an empty sample.
     #[must_use]
     pub fn of(values: &[f64]) -> Self {
         Self {
@@ -25,14 +25,14 @@ impl Spread {
     }
 }
 
-/// How many times as much `ours` is as `peers`; none where there is nothing to compare with.
+/// `ours` divided by `peers`, or `None` if the result is not finite.
 #[must_use]
 pub fn ratio(ours: f64, peers: f64) -> Option<f64> {
     let ratio = ours / peers;
     ratio.is_finite().then_some(ratio)
 }
 
-/// The smallest of sorted values that `percent` of them do not exceed; zero of none.
+/// The nearest-rank percentile of a sorted sample, or zero if it is empty.
 #[must_use]
 pub fn percentile(sorted: &[f64], percent: f64) -> f64 {
     let rank = (sorted.len() as f64 * percent / 100.0).ceil() as usize;

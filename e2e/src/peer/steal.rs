@@ -1,15 +1,15 @@
-//! What the hypervisor takes: a virtual machine's core may stand still for tens of milliseconds, in which neither server nor
-//! client runs. Tails of latency would tell of nothing else, so requests of such moments are left out.
+//! Filters out CPU steal time. A hypervisor can pause a virtual core for tens of milliseconds, stopping both
+//! server and client. These pauses would dominate tail latencies, so requests that overlap them are excluded.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Error, Result};
 
-/// How often the kernel is asked. It counts in hundredths of a second.
+/// Sampling interval. The kernel counts steal time in hundredths of a second.
 const EVERY: Duration = Duration::from_millis(20);
 
-/// Moments in which the machine was not all there.
+/// The intervals in which CPU time was stolen.
 pub(super) struct Steal {
     ticks: u64,
     looked: Instant,
@@ -21,7 +21,7 @@ impl Steal {
         Self { ticks: ticks(), looked: now, moments: Vec::new() }
     }
 
-    /// Asks the kernel, if that is due.
+    /// Samples the steal counter if the interval has elapsed.
     pub(super) fn look(&mut self, now: Instant) {
         if now.duration_since(self.looked) >= EVERY {
             self.note(ticks(), now);
@@ -30,25 +30,26 @@ impl Steal {
 
     fn note(&mut self, ticks: u64, now: Instant) {
         if ticks > self.ticks {
-            // What was taken may have begun before the last look, and have been less than a tick then.
+            // The pause may have started before the previous sample, without yet amounting to a full tick.
             self.moments.push((self.looked.checked_sub(EVERY).unwrap_or(self.looked), now));
         }
         (self.ticks, self.looked) = (ticks, now);
     }
 
-    /// The milliseconds that requests took, [`without`](Self::without) those of such moments; where that is not enough to tell
-    /// anything, those of all, and it is printed that they tell of the machine as well.
+    /// Request latencies in milliseconds, filtered by [`without`](Self::without). If too few remain, prints a
+    /// warning and returns all of them.
     pub(super) fn times(&self, requests: &[(Instant, Duration)]) -> Vec<f64> {
         self.without(requests).unwrap_or_else(|error| {
-            eprintln!("latencies tell of the machine, too: {error}");
+            eprintln!("latencies include CPU steal time: {error}");
             requests.iter().map(|(_, took)| took.as_secs_f64() * 1e3).collect()
         })
     }
 
-    /// The milliseconds of the requests that were under way in no such moment, of those that were due then and took so long.
+    /// The latencies in milliseconds of the requests that overlap no steal interval. Each request is a start
+    /// time and a duration.
     ///
     /// # Errors
-    /// If that is less than half of them: the machine is too busy to measure on.
+    /// If fewer than half remain, which means that the host is too busy for benchmarking.
     fn without(&self, requests: &[(Instant, Duration)]) -> Result<Vec<f64>> {
         let is_whole = |&&(due, took): &&(Instant, Duration)| {
             let after = self.moments.partition_point(|(_, until)| *until < due);
@@ -64,7 +65,7 @@ impl Steal {
     }
 }
 
-/// Ticks that were taken from all cores so far; 0 where the kernel does not tell.
+/// Total steal ticks across all cores, or 0 if unavailable.
 fn ticks() -> u64 {
     stolen(&fs::read_to_string("/proc/stat").unwrap_or_default()).unwrap_or(0)
 }

@@ -1,5 +1,5 @@
-//! A full synchronisation while clients write and read: how long it takes, and how long it holds them up. What is
-//! synchronised does nothing but to read, so that the clients' core is theirs.
+//! Measures the duration of a full resync under load, and its effect on client latency. The fake replica only
+//! reads and discards data, so that it does not compete with the clients for their core.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -15,20 +15,20 @@ use super::table::{Goal, Row, Unit};
 use super::{Bench, Scale, Scenario, fill, process};
 use crate::cluster::{Error, Result};
 
-/// Bytes of a value.
+/// Value size in bytes.
 const VALUE: usize = 64;
-/// Bytes that a key takes at the most in either server: for the name of the row.
+/// Upper bound on per-key memory in either server. Only used for the row label.
 const KEY: usize = 113;
 /// Requests per second: a fraction of what either server can do.
 const RATE: f64 = 20_000.0;
 /// How long a synchronisation may take.
 const WITHIN: Duration = Duration::from_secs(300);
-/// Between two looks at what the server takes.
+/// Memory sampling interval.
 const LOOK: Duration = Duration::from_millis(200);
-/// The most that it may take beyond what it has, in parts of the data.
+/// Target limit on extra memory, as a fraction of the dataset.
 const EXTRA: f64 = 0.15;
 
-/// So many keys that are sent to a replica under a steady load.
+/// A full resync of `keys` keys under a steady load.
 pub(super) struct FullSync {
     keys: usize,
 }
@@ -71,7 +71,7 @@ impl Scenario for FullSync {
         let reader = Reader::start(&server)?;
         let meanwhile = self.load(&server, WITHIN, &reader.ended)?;
         let took_s = reader.join()?;
-        // Once more, as a look at a server with a child holds it up.
+        // Measure memory in a second run, because sampling stalls a server that has forked.
         let reader = Reader::start(&server)?;
         let most = std::thread::scope(|scope| {
             scope.spawn(|| self.load(&server, WITHIN, &reader.ended));
@@ -85,7 +85,7 @@ impl Scenario for FullSync {
 }
 
 impl FullSync {
-    /// What requests took, sorted, in milliseconds; for so long, or until `ended`.
+    /// Runs the load for `time` or until `ended` is set. Returns the sorted latencies in milliseconds.
     fn load(&self, server: &Server, time: Duration, ended: &AtomicBool) -> Result<Vec<f64>> {
         let count = (RATE * time.as_secs_f64()) as usize;
         let schedule =
@@ -96,7 +96,7 @@ impl FullSync {
     }
 }
 
-/// The most bytes that a process took with its children, until `ended`.
+/// Samples a process and its children until `ended` is set, and returns their peak memory in bytes.
 fn most_memory(pid: u32, ended: &AtomicBool) -> Result<f64> {
     let (began, mut most) = (Instant::now(), process::family_memory(pid)?);
     while !ended.load(Ordering::Relaxed) && began.elapsed() < WITHIN {
@@ -119,7 +119,7 @@ impl Reader {
         let ended = Arc::new(AtomicBool::new(false));
         let end = Arc::clone(&ended);
         let thread = std::thread::spawn(move || {
-            // It shares the clients' core, and must not hold them up: what they wait for is to be the server.
+            // Lower the priority, so that this thread adds no latency to the clients on the same core.
             rustix::process::setpriority_process(None, 19).map_err(std::io::Error::from)?;
             let began = Instant::now();
             let read = read_snapshot(stream);
@@ -143,11 +143,11 @@ fn read_snapshot(stream: TcpStream) -> Result<()> {
     let head = line(&mut stream)?;
     let Some(mark) = head.strip_prefix("$EOF:") else {
         let len = head.strip_prefix('$').and_then(|len| len.parse().ok());
-        let len = len.ok_or_else(|| Error::Unexpected(format!("no snapshot begins with {head:?}")))?;
+        let len = len.ok_or_else(|| Error::Unexpected(format!("invalid snapshot header {head:?}")))?;
         let read = std::io::copy(&mut (&mut stream).take(len), &mut std::io::sink())?;
         return if read == len { Ok(()) } else { Err(Error::Unexpected("the snapshot was cut off".into())) };
     };
-    // The mark is the last that comes until it is acknowledged.
+    // Nothing follows the EOF mark until the replica acknowledges it.
     let mut end = Vec::new();
     loop {
         let some = stream.fill_buf()?;

@@ -1,14 +1,14 @@
-//! The rows of the report, and its place in a document.
+//! Defines report rows, and inserts the report into a document.
 
 use super::figures::{Figures, Side};
 use super::page::Columns;
 
-/// What begins the section in a document that this module replaces.
+/// Start marker of the generated section.
 const BEGIN: &str = "<!-- `make bench` writes from here -->";
-/// What ends it.
+/// End marker of the generated section.
 const END: &str = "<!-- to here -->";
 
-/// What a value means.
+/// The unit of a measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
     /// Requests per second.
@@ -25,7 +25,7 @@ pub enum Unit {
     Megabytes,
     /// Millions of bytes per second.
     MegabytesPerSecond,
-    /// Parts of a hundred.
+    /// A percentage.
     Percent,
 }
 
@@ -49,14 +49,14 @@ impl Unit {
     }
 }
 
-/// What a row should come to at least, or at most, as its unit has it.
+/// A row's target, which is a minimum or a maximum depending on the unit.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Goal {
-    /// So many times the peer's.
+    /// A multiple of the peer's value.
     Ratio(f64),
-    /// This value.
+    /// An absolute value.
     Value(f64),
-    /// It is there to understand another row by.
+    /// No target; the row only provides context.
     None,
 }
 
@@ -99,7 +99,7 @@ impl Row {
         Self { name: name.into(), unit, goal, group: Group::Others, has_floor: false }
     }
 
-    /// This row, in the table of commands.
+    /// Places this row in the commands table.
     #[must_use]
     pub fn among_commands(self) -> Self {
         self.among(Group::Commands)
@@ -109,7 +109,7 @@ impl Row {
         Self { group, ..self }
     }
 
-    /// This row, which is of processor time, with the floor beside it.
+    /// Adds a floor column to this row, which must measure CPU time.
     pub(super) fn with_floor(self) -> Self {
         Self { has_floor: true, ..self }
     }
@@ -119,7 +119,7 @@ impl Row {
         side != Side::Floor || self.has_floor
     }
 
-    /// Whether a pattern in lower case asks for this row.
+    /// Whether a lowercase pattern selects this row.
     #[must_use]
     pub fn is_called(&self, pattern: &str) -> bool {
         self.name.to_lowercase().contains(pattern) || self.group.pattern() == pattern
@@ -152,14 +152,14 @@ pub(super) fn times(ratio: f64) -> String {
     format!("{ratio:.2} ×")
 }
 
-/// A row with what was measured of it, a value for each run.
+/// A row and its measurements, one per run.
 #[derive(Clone, Debug)]
 pub struct Measured {
     /// The row.
     pub row: Row,
-    /// Of our node.
+    /// Our node's values.
     pub ours: Vec<f64>,
-    /// Of the peer.
+    /// The peer's values.
     pub peer: Vec<f64>,
 }
 
@@ -170,30 +170,30 @@ impl Measured {
         Self { row, ours: Vec::new(), peer: Vec::new() }
     }
 
-    /// Its line for whoever runs the benchmark: the figures, the goal, and whether it was reached.
+    /// A progress line with the results, the goal, and whether it was met.
     #[must_use]
     pub fn line(&self) -> String {
         Columns::pair("", "").progress(&Figures::of_pair(self))
     }
 }
 
-/// The section of the document: on which machine what was measured, and the table.
+/// Renders the document section, with the host description and the results.
 #[must_use]
 pub fn section(machine: &str, ours: &str, peer: &str, measured: &[Measured]) -> String {
     Columns::pair(ours, peer).section(machine, &Vec::from_iter(measured.iter().map(Figures::of_pair)))
 }
 
-/// `document` with `section` in the place of the marked one.
+/// Replaces the marked section of `document` with `section`.
 ///
 /// # Errors
-/// If nothing is marked; the text says so.
+/// If the markers are missing.
 pub fn replace(document: &str, section: &str) -> Result<String, String> {
     let parts = document.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
     let (before, after) = parts.ok_or_else(|| format!("there is no section between {BEGIN} and {END}"))?;
     Ok(format!("{before}{BEGIN}\n{section}{END}{after}"))
 }
 
-/// This machine in a few words.
+/// A short description of this host.
 #[must_use]
 pub fn machine() -> String {
     let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();

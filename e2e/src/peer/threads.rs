@@ -1,7 +1,7 @@
-//! Threads for clients (`io-threads`): what is left for the one thread that executes, and what a request costs in all.
+//! Measures CPU time per request with `io-threads`, for the data thread and in total.
 //!
-//! The server may use the core of its clients, too: on a machine of two cores that shows what each thread has to do, and
-//! not how many requests a second there could be.
+//! The server also uses the clients' core. On a two-core host, this shows how work is divided between
+//! threads, not the achievable throughput.
 
 use super::servers::{Program, Server};
 use super::table::{Goal, Row, Unit};
@@ -9,13 +9,13 @@ use super::throughput::{Load, pipelining};
 use super::{Bench, Scenario, client};
 use crate::cluster::Result;
 
-/// SETs to a server with so many threads.
+/// A SET workload with `count` I/O threads.
 pub(super) struct Threads {
     count: usize,
     pipeline: usize,
 }
 
-/// All that are measured.
+/// All benchmarked configurations.
 pub(super) fn all() -> Vec<Threads> {
     [(1, 2), (1, 4), (16, 2), (16, 4)].map(|(pipeline, count)| Threads { count, pipeline }).into()
 }
@@ -32,7 +32,7 @@ impl Scenario for Threads {
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
         let server = Server::start(&program.threaded(self.count))?;
         let turn = Load::turn("SET", self.pipeline, bench.scale);
-        // Valkey wakes its threads only under a load that lasts.
+        // Valkey activates its I/O threads only under sustained load.
         let load = Load { requests: turn.requests * 5, ..turn };
         client::set(&mut server.connect()?, load.keys, load.bytes)?;
         let ran = bench.generator.run(&server, &load)?;

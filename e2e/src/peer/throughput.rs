@@ -1,4 +1,4 @@
-//! Requests per second, and what each costs the server: by Valkey's or Redis' own load generator.
+//! Measures throughput and server CPU time per request, using the Valkey or Redis load generator.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,18 +12,18 @@ use super::table::{Goal, Group, Row, Unit};
 use super::{Bench, CLIENT_CORE, Scale, fill};
 use crate::cluster::{Error, Result};
 
-/// Connections of a run.
+/// Number of client connections.
 pub const CONNECTIONS: usize = 50;
-/// Bytes of a string.
+/// String size in bytes.
 const STRING: usize = 64;
-/// Bytes of an element.
+/// Element size in bytes.
 const ELEMENT: usize = 8;
 
 /// A load generator.
 #[derive(Clone, Debug)]
 pub struct Generator(PathBuf);
 
-/// A server to load.
+/// The server under load.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     pub address: SocketAddr,
@@ -42,36 +42,36 @@ impl Target {
     }
 }
 
-/// What a generator is to do.
+/// A workload for the load generator.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     /// One of the generator's tests.
     pub command: &'static str,
-    /// Requests in all.
+    /// Total number of requests.
     pub requests: usize,
-    /// Requests that a connection sends at once.
+    /// Pipeline depth.
     pub pipeline: usize,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub bytes: usize,
-    /// Different keys or elements, chosen at random.
+    /// Number of distinct keys or elements to choose from at random.
     pub keys: usize,
 }
 
 impl Load {
-    /// SETs or GETs as in the table.
+    /// The standard SET or GET workload.
     #[must_use]
     pub fn strings(command: &'static str, pipeline: usize, scale: Scale) -> Self {
         let requests = scale.requests * if pipeline == 1 { 1 } else { Scale::PIPELINED };
         Self { command, requests, pipeline, bytes: STRING, keys: scale.served_keys }
     }
 
-    /// As [`Load::strings`], for some tenths of a second.
+    /// Like [`Load::strings`], but sized to take a few hundred milliseconds.
     pub(super) fn turn(command: &'static str, pipeline: usize, scale: Scale) -> Self {
         let requests = if pipeline == 1 { scale.requests / 10 } else { scale.requests };
         Self { requests, ..Self::strings(command, pipeline, scale) }
     }
 
-    /// The requests that are sent: the generator knows whole pipelines only.
+    /// The actual request count, since the generator sends only whole pipelines.
     fn requests(&self) -> usize {
         self.requests.next_multiple_of(CONNECTIONS * self.pipeline)
     }
@@ -97,29 +97,29 @@ impl Load {
     }
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Ran {
     /// Requests per second.
     pub per_s: f64,
-    /// Microseconds of the server's processor time for each.
+    /// Server CPU time per request, in microseconds.
     pub cpu_us: f64,
-    /// Microseconds of that which its main thread used.
+    /// Main thread CPU time per request, in microseconds.
     pub main_us: f64,
 }
 
 impl Generator {
-    /// The one beside the server program, else redis-benchmark on the PATH.
+    /// Uses the load generator in the server's directory, or else `redis-benchmark` from `PATH`.
     #[must_use]
     pub fn beside(server: &Path) -> Self {
         let beside = ["valkey-benchmark", "redis-benchmark"].map(|name| server.with_file_name(name));
         Self(beside.into_iter().find(|path| path.is_file()).unwrap_or_else(|| "redis-benchmark".into()))
     }
 
-    /// Loads a server until all requests are answered.
+    /// Runs a workload to completion.
     ///
     /// # Errors
-    /// If the generator fails, or says nothing that we understand.
+    /// If the generator fails, or its output cannot be parsed.
     pub fn run(&self, server: &Server, load: &Load) -> Result<Ran> {
         self.send(server, load, &load.test())
     }
@@ -132,7 +132,7 @@ impl Generator {
         self.send_to(Target::process(server.address, server.pid()), load, request)
     }
 
-    /// Like [`Generator::run`], at a server that something else has started.
+    /// Like [`Generator::run`], against a server that was started elsewhere.
     pub(super) fn run_at(&self, address: SocketAddr, pid: u32, load: &Load) -> Result<Ran> {
         self.send_to(Target::process(address, pid), load, &load.test())
     }
@@ -157,7 +157,7 @@ impl Generator {
         Ok(Ran { per_s, cpu_us: each_us(cpu_s), main_us: each_us(main_s) })
     }
 
-    /// Loads a server until the value returned is dropped. It gives way to others on its core.
+    /// Runs a workload at low priority until the returned process is dropped.
     ///
     /// # Errors
     /// If the generator cannot be started.
@@ -183,11 +183,11 @@ fn per_second(csv: &str) -> Option<f64> {
 struct Throughput {
     command: &'static str,
     pipeline: usize,
-    /// How many times as fast as the peer we mean to be.
+    /// Target speedup over the peer.
     goal: f64,
 }
 
-/// All that are measured.
+/// All benchmarked configurations.
 fn all() -> Vec<Throughput> {
     let strings = [(1, 1.1), (16, 1.3), (64, 1.3)]
         .into_iter()
@@ -231,7 +231,7 @@ pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
     }
 }
 
-/// The length of a pipeline, for the name of a row.
+/// Formats a pipeline depth for a row label.
 pub(super) fn pipelining(pipeline: usize) -> String {
     if pipeline == 1 { "no pipelining".into() } else { format!("pipeline {pipeline}") }
 }

@@ -1,5 +1,6 @@
-//! Ten times more data than memory: a local cluster with tiering beside Kvrocks. Each server is in a control group of 1.25 × `maxmemory`, so
-//! the page cache does not stand in for the disk. Servers and clients share all cores.
+//! Compares a tiered local cluster with Kvrocks on a dataset ten times the size of memory. Each server runs
+//! in a cgroup limited to 1.25 × `maxmemory`, so that the page cache cannot hide disk reads. Servers and
+//! clients share all cores.
 
 mod kvrocks;
 mod life;
@@ -15,20 +16,22 @@ use super::servers::{Program, Server};
 use super::{client, process};
 use crate::cluster::{Error, Programs, Result, info_number};
 
-/// A table of the measurement.
+/// A part of the benchmark, which produces one table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Part {
-    /// The memory of a key whose value is on disk.
+    /// Memory per key with a cold value.
     Keys,
-    /// Requests in a second of processor time beside Kvrocks, and the p99 of hot keys.
+    /// Requests per CPU-second compared with Kvrocks, and p99 latency of hot keys.
     Speed,
-    /// Memory, volume and times through a snapshot, overwrites, a restart, a full synchronisation and a move of slots.
+    /// Memory, disk usage and duration of a snapshot, overwrites, a restart, a full resync and a slot
+    /// migration.
     Life,
-    /// Single elements of a hash and of a sorted set that are three times the memory each, beside Kvrocks.
+    /// Single-element access to a hash and a sorted set, each three times the size of memory, compared with
+    /// Kvrocks.
     Collections,
 }
 
-/// The requests of the table of speed: nine reads to a write.
+/// The workloads for the speed table, each with 90% reads.
 const MIXES: [(&str, Choice, usize); 4] = [
     ("uniform keys", Choice::Uniform, 1),
     ("uniform keys, pipeline 16", Choice::Uniform, 16),
@@ -38,10 +41,11 @@ const MIXES: [(&str, Choice, usize); 4] = [
 
 const BESIDE_KVROCKS: &str = "| kvcluster | Kvrocks | ratio |\n|---|---|---|---|";
 
-/// Measures these parts with so many megabytes of values and a tenth of that as `maxmemory`, and returns the figures as Markdown.
+/// Measures these parts with `megabytes` of values and a tenth of that as `maxmemory`. Returns the results as
+/// Markdown.
 ///
 /// # Errors
-/// If a program is missing or fails, or a value is wrong.
+/// If a binary is missing or fails, or a value is wrong.
 pub async fn measure(parts: &[Part], megabytes: usize, kvrocks: &Path) -> Result<String> {
     let (memory, mut tables) = (megabytes * 100_000, Vec::new());
     if parts.contains(&Part::Keys) {
@@ -65,7 +69,7 @@ pub async fn measure(parts: &[Part], megabytes: usize, kvrocks: &Path) -> Result
     Ok(tables.join("\n\n"))
 }
 
-/// Shows a row at once, since the whole measurement is long.
+/// Prints a row immediately, since the full benchmark takes a long time.
 fn shown(row: String) -> String {
     eprintln!("{row}");
     row
@@ -75,7 +79,7 @@ fn ours() -> Result<Program> {
     Ok(Program::new(Programs::find()?.path("kv-node"))?.everywhere())
 }
 
-/// Fills a node until keys alone take its memory.
+/// Fills a node until the keys alone exhaust its memory.
 fn cold_keys() -> Result<String> {
     const BATCH: usize = 1000;
     let node = Server::start_with(&ours()?, &["--kv-tiering", "yes", "--maxmemory", "100mb"])?;
@@ -119,7 +123,7 @@ fn speed(ours: Target, kvrocks: &Kvrocks, data: load::Dataset) -> Result<String>
     Ok(rows.join("\n"))
 }
 
-/// The node that has all in memory has a hundredth of the keys.
+/// Compares hot key latency with an in-memory node that has 1% of the keys.
 fn hot_keys(tiered: Target, data: load::Dataset) -> Result<String> {
     let (node, few) = (Server::start(&ours()?)?, data.kind.of(data.bytes() / 100));
     let plain = Target { address: node.address, pid: node.pid() };

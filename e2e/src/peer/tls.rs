@@ -19,7 +19,7 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    /// Authority, certificate and key, as a Secret calls them.
+    /// The Secret key names for the CA, certificate and private key.
     pub(super) const FILES: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
 
     pub(super) fn new() -> io::Result<Self> {

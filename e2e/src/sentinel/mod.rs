@@ -1,4 +1,4 @@
-//! Failover beside that of Valkey with Sentinel: the same faults, the same client, processes of this machine.
+//! Compares failover with Valkey and Sentinel, using local processes, the same faults and the same client.
 
 mod ours;
 mod valkey;
@@ -17,29 +17,29 @@ use ours::Ours;
 use valkey::Valkey;
 use writer::{MASTER, Writer};
 
-/// Between two tries to ask for another master.
+/// Delay before retrying `SENTINEL FAILOVER`.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// Writes before a fault, and after it.
+/// Number of writes to wait for before and after a fault.
 const WRITES: usize = 200;
 
-/// Three servers of one data set, one of them the master, that something fails over.
+/// A master and two replicas with automatic failover.
 trait World {
-    /// Addresses at which the Sentinel protocol is spoken.
+    /// The Sentinel addresses.
     fn sentinels(&self) -> Vec<String>;
 
-    /// Waits until all servers run and are in sync; the address of the master.
+    /// Waits until all servers are running and in sync, and returns the master's address.
     async fn settled(&mut self) -> Result<String>;
 
     /// Sends a signal to the process of the master.
     async fn signal(&mut self, master: &str, signal: Signal) -> Result<()>;
 }
 
-/// What is done to a master.
+/// A fault to inject into the master.
 #[derive(Clone, Copy)]
 enum Fault {
     Signal(Signal),
-    /// Until another one leads.
+    /// Freeze the master until it is replaced.
     Freeze,
     /// `SENTINEL FAILOVER`.
     Switchover,
@@ -52,7 +52,7 @@ const FAULTS: [(&str, Fault); 4] = [
     ("`SENTINEL FAILOVER`", Fault::Switchover),
 ];
 
-/// What came of a fault.
+/// The results for one kind of fault.
 struct Series {
     refused: Vec<f64>,
     acknowledged: usize,
@@ -67,10 +67,11 @@ impl Series {
     }
 }
 
-/// Measures both, each fault `rounds` times; Valkey is the server program at `peer`, which can be a sentinel too.
+/// Runs each fault `rounds` times against both systems. `peer` is the Valkey server binary, which also runs
+/// the sentinels.
 ///
 /// # Errors
-/// If a program is missing, or one side does not recover.
+/// If a binary is missing, or either system does not recover.
 pub async fn compare(peer: &Path, rounds: usize) -> Result<String> {
     let version = Program::new(peer.to_owned())?.version;
     let quorum = json!({"replication": {"acknowledge": {"mode": "Quorum", "copies": 2}}});
@@ -135,7 +136,7 @@ async fn switch_over(sentinels: &[String]) -> Result<()> {
     loop {
         let answer = redis::cmd("SENTINEL").arg("FAILOVER").arg(MASTER).query_async(&mut sentinel).await;
         match answer {
-            // The last change is not long over, for either of them.
+            // Both systems reject a failover shortly after the previous one.
             Err(error) if error.code() == Some("INPROG") && began.elapsed() < SETTLE_WITHIN => {
                 tokio::time::sleep(AGAIN).await;
             }

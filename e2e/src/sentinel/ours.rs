@@ -1,4 +1,4 @@
-//! A local cluster of one shard, by its Sentinel port.
+//! A local single-shard cluster, accessed through its Sentinel ports.
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -11,7 +11,7 @@ use crate::scenario::{self, Size};
 
 const SIZE: Size = Size { shards: 1, nodes: 3 };
 
-/// The cluster; it ends with this value.
+/// The cluster, stopped on drop.
 pub struct Ours {
     local: Local,
     sentinels: Vec<String>,

@@ -1,4 +1,5 @@
-//! Valkey as its users run it without a cluster: three servers, three sentinels, and something that restarts who ends.
+//! A typical non-cluster Valkey deployment: three servers, three sentinels, and a supervisor that restarts
+//! exited servers.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -18,7 +19,7 @@ use crate::scenario::SETTLE_WITHIN;
 
 const SERVERS: usize = 3;
 const QUORUM: usize = 2;
-/// After this time a server is started again that has ended, as ours is.
+/// Delay before restarting an exited server, matching that of our nodes.
 const RESTART: Duration = Duration::from_secs(1);
 
 /// A server or sentinel.
@@ -29,7 +30,7 @@ struct Process {
     ended: Option<Instant>,
 }
 
-/// Servers and sentinels; they end with this value.
+/// Server and sentinel processes, killed on drop.
 pub struct Valkey {
     program: PathBuf,
     servers: Vec<Process>,
@@ -100,7 +101,7 @@ impl Valkey {
         Ok(())
     }
 
-    /// The master that all sentinels name, if it has all replicas in sync.
+    /// The master's address, if all sentinels agree on it and all replicas are in sync.
     async fn settled_now(&self) -> redis::RedisResult<Option<String>> {
         let mut named = Vec::new();
         for sentinel in self.sentinels() {

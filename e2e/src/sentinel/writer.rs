@@ -1,5 +1,5 @@
-//! A client of Sentinel, the same for both sides: it asks any sentinel for the master and writes numbers there, one after
-//! the other. After an error it asks again, and leaves the number: nobody knows what became of it.
+//! A Sentinel client used for both systems. It discovers the master and writes consecutive numbers to it.
+//! After an error it rediscovers the master and skips that number, whose outcome is unknown.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,20 +13,20 @@ use crate::ledger::route::{Access, CONNECT};
 
 /// The name that sentinels know the master by.
 pub const MASTER: &str = "shop";
-/// How long a write may take until the client asks for the master again.
+/// Write timeout, after which the client rediscovers the master.
 const ANSWER: Duration = Duration::from_millis(500);
-/// From the beginning of a write to that of the next.
+/// Interval between the starts of consecutive writes.
 const PACE: Duration = Duration::from_millis(2);
-/// Between two questions for a master that nobody can name.
+/// Retry interval when no sentinel reports a master.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
-/// How long a writer may take to write again.
+/// Timeout for writes to resume.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Keys that are read in one go.
+/// Keys per read pipeline.
 const CHUNK: usize = 500;
 
 type Acknowledged = Arc<Mutex<Vec<(u64, Instant)>>>;
 
-/// A writer; it ends with this value.
+/// A background writer, stopped on drop.
 pub struct Writer {
     sentinels: Vec<String>,
     acknowledged: Acknowledged,
@@ -34,7 +34,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts to write.
+    /// Starts writing.
     #[must_use]
     pub fn start(sentinels: Vec<String>) -> Self {
         let acknowledged = Acknowledged::default();
@@ -42,10 +42,10 @@ impl Writer {
         Self { sentinels, acknowledged, task }
     }
 
-    /// Waits until so many more writes were acknowledged.
+    /// Waits for `more` further acknowledged writes.
     ///
     /// # Errors
-    /// If that takes too long.
+    /// On timeout.
     pub async fn wait_for_more(&self, more: usize) -> Result<()> {
         let (wanted, began) = (lock(&self.acknowledged).len() + more, Instant::now());
         while lock(&self.acknowledged).len() < wanted {
@@ -62,7 +62,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The longest time from one acknowledged write to the next, of which the second came after `since`, in milliseconds.
+    /// The longest gap between acknowledged writes that ended after `since`, in milliseconds.
     #[must_use]
     pub fn longest_ms(&self, since: Instant) -> f64 {
         let acknowledged = lock(&self.acknowledged);
@@ -71,7 +71,7 @@ impl Writer {
         gaps.max().unwrap_or_default().as_secs_f64() * 1000.0
     }
 
-    /// Ends the writing; how many writes were acknowledged, and how many of these the master does not have.
+    /// Stops writing. Returns the number of acknowledged writes, and how many of them the master is missing.
     ///
     /// # Errors
     /// If the master cannot be read.
@@ -125,13 +125,13 @@ async fn write(sentinels: Vec<String>, acknowledged: Acknowledged) {
     }
 }
 
-/// A connection to the master that the first sentinel names whose word holds.
+/// Queries the sentinels in order, and connects to the first reported master that confirms its role.
 async fn master(sentinels: &[String]) -> std::result::Result<MultiplexedConnection, String> {
     let mut last = "there is no sentinel".to_owned();
     for sentinel in sentinels {
         match named_by(sentinel).await {
             Ok(Some(connection)) => return Ok(connection),
-            Ok(None) => last = format!("{sentinel} names nobody who says that it is the master"),
+            Ok(None) => last = format!("{sentinel} did not report a valid master"),
             Err(error) => last = format!("{sentinel}: {error}"),
         }
     }

@@ -1,4 +1,4 @@
-//! A local cluster takes over from a running Redis under writes.
+//! Live migration from a running Redis to a local cluster, under write load.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -22,14 +22,14 @@ const SIZE: Size = Size { shards: 1, nodes: NODES };
 const KEYS: u64 = 100_000;
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// A running Redis or Valkey, with its folder.
+/// A running Redis or Valkey server and its directory.
 struct Redis {
     process: Child,
     port: u16,
     _folder: TempDir,
 }
 
-/// Debian's Redis, and what `scripts/peer` has built.
+/// Debian's Redis, plus any servers built by `scripts/peer`.
 fn programs() -> Result<Vec<PathBuf>> {
     let ours = Programs::find()?.path("kv-node");
     let built = ours.ancestors().nth(2).expect("a target folder").join("peer/bin");
@@ -40,7 +40,7 @@ fn programs() -> Result<Vec<PathBuf>> {
             programs.push(program);
         } else {
             let text = format!("\nNOT RUN with {}: scripts/peer {name} builds it\n", program.display());
-            // Past the harness, which would keep it to itself.
+            // Write directly, to bypass the test harness's output capture.
             std::io::stderr().write_all(text.as_bytes())?;
         }
     }
@@ -68,14 +68,15 @@ impl Redis {
                 }
                 std::thread::sleep(Duration::from_millis(10));
             }
-            // Somebody else took the port.
+            // Another process took the port, so retry.
             assert!(begin.elapsed() < WITHIN, "{} does not answer", program.display());
         }
     }
 }
 
 impl Redis {
-    /// Gives a node of a cluster these slots, and waits until it serves them: it does not in its first two seconds.
+    /// Assigns slots to a Redis Cluster node and waits until it serves them, which takes at least two seconds
+    /// after startup.
     fn serve(&self, slots: &std::ops::Range<u16>) {
         let mut connection = connect(self.port, Some("closed")).unwrap();
         let mut add = redis::cmd("CLUSTER");
@@ -106,7 +107,7 @@ fn connect(port: u16, password: Option<&str>) -> redis::RedisResult<redis::Conne
     client.get_connection_with_timeout(WITHIN)
 }
 
-/// How the clients of a shard go from its source to its nodes.
+/// The cutover route from a source server to a shard's nodes.
 async fn route(source: &Redis, slots: SlotSet, local: &Local, shard: usize) -> Result<Route> {
     let address = |port: u16| format!("127.0.0.1:{port}");
     let source = Server { address: address(source.port), password: Some("closed".into()) };
@@ -128,7 +129,7 @@ fn alone(redis: &Redis) -> Value {
     json!({"host": "127.0.0.1", "port": redis.port, "secretRef": {"name": "old"}})
 }
 
-/// Gives the cluster the password of its source. It is missing at first, and that is told.
+/// Waits for the cluster to report that the source's password is missing, then provides it.
 async fn put_secret(local: &Local) -> Result<()> {
     let told = |view: &View| view.condition("Degraded").is_some_and(|it| it.message.contains("secretRef"));
     local.wait("the missing secret is named", WITHIN, told).await?;
@@ -137,7 +138,7 @@ async fn put_secret(local: &Local) -> Result<()> {
     Ok(std::fs::write(folder.join("password"), "closed\n")?)
 }
 
-/// Whether every shard follows its source closely.
+/// Whether every shard is replicating from its source with little lag.
 fn follows(view: &View) -> bool {
     let reason = view.condition("Adopting").map(|it| it.reason.as_str());
     let near = |shard: &Shard| {
@@ -147,7 +148,7 @@ fn follows(view: &View) -> bool {
     reason == Some("FollowingSource") && view.status.shards.iter().all(near)
 }
 
-/// Takes `spec.source` away, and looks at what all sides have acknowledged.
+/// Removes `spec.source`, and verifies the writes acknowledged by both sides.
 async fn cut_over(
     local: &mut Local,
     shards: usize,
@@ -178,7 +179,7 @@ async fn a_redis_is_taken_over_under_writes_and_nothing_is_lost() -> Result<()> 
         let view = local.wait("it follows", WITHIN, follows).await?;
         assert!(!view.ready() && !view.holds("Degraded"), "{}", view.summary());
 
-        // What a cluster refuses its clients is in the stream of a server that is none.
+        // A standalone server's stream can contain commands that a cluster would reject from clients.
         let mut connection = connect(redis.port, Some("closed")).unwrap();
         for line in
             ["RPUSH sorted:from 1 2", "MSET by:1 2 by:2 1", "SORT sorted:from BY by:* STORE sorted:to"]
@@ -190,7 +191,7 @@ async fn a_redis_is_taken_over_under_writes_and_nothing_is_lost() -> Result<()> 
                 .unwrap();
         }
 
-        // A master that dies takes nothing along: another node follows in its place.
+        // Killing the master loses nothing, because another node takes over replication from the source.
         let master = view.master(0).expect("a master").to_owned();
         local.kill(&master).await?;
         let moved = |view: &View| view.master(0).is_some_and(|now| now != master) && follows(view);
@@ -208,7 +209,7 @@ async fn a_redis_is_taken_over_under_writes_and_nothing_is_lost() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_masters_of_a_redis_cluster_are_taken_over_from_together() -> Result<()> {
-    /// Where the second one's slots begin. Even shares stay where they are.
+    /// The second master's first slot. An even split avoids rebalancing.
     const SECOND: u16 = SLOT_COUNT / 2;
     let args = ["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"];
     for program in programs()? {
@@ -240,7 +241,8 @@ async fn the_masters_of_a_redis_cluster_are_taken_over_from_together() -> Result
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_source_that_speaks_tls_is_taken_over_from() -> Result<()> {
-    // One that signed itself, as many have it, is trusted by itself; it serves as the node's, too.
+    // A self-signed certificate, which is common, acts as its own CA. It also serves as the node's
+    // certificate.
     let signed = rcgen::generate_simple_self_signed(["old.example".to_owned()]).expect("a certificate");
     let folder = tempfile::tempdir()?;
     let file = |name: &str| folder.path().join(name).display().to_string();

@@ -1,4 +1,5 @@
-//! Applications of a single Redis, unchanged, through the proxy of several shards. Their clusters have the lines that docs/proxy.md gives.
+//! Runs unmodified standalone Redis applications through the proxy of a multi-shard cluster, using the spec
+//! settings listed in docs/features/key-groups.md.
 
 use kv_e2e::clients::{self, Client, Program};
 use kv_e2e::cluster::local::Local;
@@ -11,12 +12,14 @@ type Application = (&'static str, Program);
 
 const NODES: usize = 3;
 
-/// A program uses all that it tests within so many numbers in a row.
+/// Each program exercises all of its features within this many consecutive sequence numbers.
 const CYCLE: u64 = 10;
 
-/// The rows of the table of frameworks: the name, and the cell with the lines.
+/// The rows of the frameworks table, as (name, spec settings).
 fn table() -> Vec<(String, String)> {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/proxy.md")).unwrap();
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/features/key-groups.md"))
+            .unwrap();
     let lines = page.lines().skip_while(|line| !line.starts_with("| framework | lines in `spec` |"));
     let rows = lines.skip(2).take_while(|line| line.starts_with('|'));
     rows.map(|row| row.split('|').map(str::trim).collect::<Vec<_>>())
@@ -24,11 +27,12 @@ fn table() -> Vec<(String, String)> {
         .collect()
 }
 
-/// The lines of these applications together.
+/// The combined spec settings of these applications.
 fn lines_of(applications: &[Application]) -> Map<String, Value> {
     let (table, mut spec) = (table(), Map::new());
     for (name, _) in applications {
-        let (_, cell) = table.iter().find(|(row, _)| row == name).expect("docs/proxy.md has a row");
+        let (_, cell) =
+            table.iter().find(|(row, _)| row == name).expect("docs/features/key-groups.md has a row");
         for line in cell.split('`').skip(1).step_by(2) {
             for (field, value) in serde_saphyr::from_str::<Map<String, Value>>(line).unwrap() {
                 match (spec.get_mut(&field), value) {
@@ -42,7 +46,7 @@ fn lines_of(applications: &[Application]) -> Map<String, Value> {
     spec
 }
 
-/// Waits until each program has done all that it tests once more.
+/// Waits until each program has completed another full cycle.
 async fn go_on(clients: &[Client]) -> Result<()> {
     let steps = clients.iter().flat_map(|client| {
         (0..CYCLE).map(move |step| client.wait_for_more_of(1, move |number| number % CYCLE == step))
@@ -50,7 +54,7 @@ async fn go_on(clients: &[Client]) -> Result<()> {
     futures::future::try_join_all(steps).await.map(drop)
 }
 
-/// The errors of all programs so far. A late answer is none: the machine may be slow.
+/// Each program's errors so far. Late replies are ignored, since the host may be slow.
 fn errors(clients: &[Client]) -> Vec<Vec<String>> {
     let of = |client: &Client| client.errors().into_iter().filter(|line| !line.starts_with("late")).collect();
     clients.iter().map(of).collect()
@@ -76,7 +80,7 @@ async fn outlive_masters_and_moves(applications: &[Application]) -> Result<()> {
     go_on(&clients).await?;
     let of_kills = errors(&clients);
 
-    // The slot of a group may be among those that stay. With these weights nearly none does.
+    // A key group's slot might not migrate. These weights make almost every slot migrate.
     for weights in short_or_long(vec![json!({})], vec![json!({}), json!({"4": 100})]) {
         spec["rebalance"] = json!({"weights": weights});
         local.apply(&patient_manifest("shop", 5, NODES - 1, &spec)).await?;
@@ -94,7 +98,8 @@ async fn outlive_masters_and_moves(applications: &[Application]) -> Result<()> {
     Ok(())
 }
 
-/// A constant for each application, and a test that runs it alone: the lines of another one could hide that its own are too few.
+/// Defines a constant for each application, and a test that runs it alone, since another application's
+/// settings could mask missing ones.
 macro_rules! applications {
     ($($constant:ident, $test:ident: $name:literal, $language:literal, $program:literal;)*) => {
         $(const $constant: Application = ($name, Program($language, $program));)*

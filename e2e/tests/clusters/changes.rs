@@ -1,4 +1,4 @@
-//! Local clusters whose spec changes under load, or is bad.
+//! Spec changes under load, and invalid specs, on local clusters.
 
 use std::time::Duration;
 

@@ -55,7 +55,7 @@ async fn databases_stay_apart_while_shards_and_masters_change() -> Result<()> {
                 assert_eq!(client.incr::<_, _, usize>(key, 1).unwrap(), round + 1);
                 assert!(redis::cmd("MOVE").arg(key).arg(5 - round % 2).query::<bool>(client).unwrap());
             }
-            std::thread::sleep(std::time::Duration::from_millis(5)); // the pace of the writes
+            std::thread::sleep(std::time::Duration::from_millis(5)); // paces the writes
         }
     });
     local.apply(&shop(2)).await?;

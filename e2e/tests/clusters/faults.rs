@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 const SIZE: Size = Size { shards: 3, nodes: 2 };
 const READ_WITHIN: Duration = Duration::from_secs(60);
 
-/// A cluster by `manifest` or `patient_manifest`.
+/// Starts a cluster using `manifest` or `patient_manifest`.
 async fn up(manifest: fn(&str, usize, usize, &Value) -> Value) -> Result<Local> {
     let local = Local::up(&manifest("faults", SIZE.shards, SIZE.nodes - 1, &json!({}))).await?;
     scenario::settled(&local, SIZE).await?;

@@ -6,7 +6,7 @@ use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
 use redis::{Connection, RedisResult, cmd, pipe};
 use serde_json::{Value, json};
 
-/// Uses a key that it has not named, as Dramatiq does.
+/// Runs a script that accesses an undeclared key, as Dramatiq does.
 fn append(connection: &mut Connection, named: &str, used: &str) -> RedisResult<()> {
     cmd("EVAL").arg("return redis.call('rpush', ARGV[1], 1)").arg(1).arg(named).arg(used).exec(connection)
 }
@@ -75,7 +75,7 @@ async fn transactions_that_would_be_split_are_listed_and_keys_with_hash_tags_get
 # Some keys ("cart:") have different hash tags"#;
     assert!(plan.contains(expected) && !plan.contains("page:"), "{plan}");
 
-    // None of them holds the move back.
+    // None of these findings blocks the slot migration.
     local.apply(&shop(2)).await?;
     settled(&local, Size { shards: 2, nodes: 1 }).await.map(drop)
 }

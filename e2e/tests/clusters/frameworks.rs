@@ -1,4 +1,5 @@
-//! Frameworks that know no cluster, unchanged, on a local cluster of one shard whose master is killed, or switches over.
+//! Runs unmodified, non-cluster-aware frameworks through failovers and switchovers of a local single-shard
+//! cluster.
 
 use kv_e2e::clients::{self, Program};
 use kv_e2e::cluster::local::Local;
@@ -10,10 +11,10 @@ use serde_json::json;
 
 const SIZE: Size = Size { shards: 1, nodes: 3 };
 
-/// What each has done before a master goes, and again after that.
+/// Number of operations that each program completes before and after the master changes.
 const ROUNDS: usize = 20;
 
-/// Runs the programs through the proxy; in a long run also by Sentinel, and through the Service of the master.
+/// Runs the programs through the proxy. Long runs also use Sentinel and the master Service.
 async fn outlive_their_master(programs: &[Program]) -> Result<()> {
     let quorum = json!({"replication": {"acknowledge": {"mode": "Quorum", "copies": 2}}});
     let local = Local::up(&patient_manifest("shop", SIZE.shards, SIZE.nodes - 1, &quorum)).await?;

@@ -1,4 +1,4 @@
-//! Under Quorum, what clients see of a local cluster is linearizable.
+//! A local cluster in Quorum mode is linearizable.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ async fn the_checker_finds_stale_reads_and_lost_writes() -> Result<()> {
     }
     let folder = tempfile::tempdir()?;
     let path = folder.path().join("history");
-    // The key gets the value 1, and between the times 30 and 40 the value 2.
+    // The key is set to 1, then to 2 between times 30 and 40.
     let writes = "k 0 swap 0 1 0 10 20\nk 0 swap 0 2 1 30 40\n";
     for (what, rest, is_linearizable) in [
         ("a read during the write", "k 1 get 0 0 1 35 60", true),

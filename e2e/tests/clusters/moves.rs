@@ -1,5 +1,5 @@
-//! Local clusters whose number of shards changes under load, also with faults in the middle of it. The faults and their
-//! moments come from a seed, which the output names: `SEED` replays it. `KV_E2E_MOVES` sets the number of rounds.
+//! Resharding local clusters under load, with and without faults. Set `SEED` to the printed seed to replay
+//! the faults and their timing. `KV_E2E_MOVES` sets the number of rounds.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ async fn shards_come_and_go_without_a_lost_or_a_refused_write() -> Result<()> {
     }
     let report = ledger.finish(Duration::from_secs(60)).await?;
     println!("moves: {report}");
-    // A writer may come to a node of a shard that has gone; what servers say is MOVED and nothing else.
+    // Connections to a removed shard may fail, but MOVED is the only error that servers may return.
     let tally = report.tally();
     let mut said = tally.errors.keys().filter(|code| code.chars().all(|c| c.is_ascii_uppercase()));
     assert!(said.all(|code| code == "MOVED"), "{report}");
@@ -56,7 +56,7 @@ async fn shards_come_and_go_without_a_lost_or_a_refused_write() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_wait_while_they_are_paused_and_then_run_beside_each_other() -> Result<()> {
     let rest = |paused: bool| {
-        // So slow that both are seen.
+        // Slow enough to observe both migrations at once.
         let pace = json!({"batchSlots": 1500, "maxConcurrentMoves": 2, "maxBytesPerSecond": "100Ki", "paused": paused});
         json!({ "rebalance": pace })
     };
@@ -98,7 +98,7 @@ async fn shards_get_their_shares_by_weight_and_by_memory() -> Result<()> {
     };
     let mut local = Local::up(&with(2, &json!({"rebalance": {"weights": {"1": 3}}}))).await?;
     assert_eq!(shares(&settled(&local, 2).await?), [4096, 12288]);
-    // Without data memory is shared as slots are.
+    // With no data, balancing by memory is the same as balancing by slots.
     local.apply(&with(2, &json!({"rebalance": {"strategy": "Memory"}}))).await?;
     let even = |view: &View| view.settled(2, 2) && shares(view) == [8192, 8192];
     let view = local.wait("even shares,", scenario::SETTLE_WITHIN, even).await?;

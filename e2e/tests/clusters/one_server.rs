@@ -1,4 +1,5 @@
-//! Through the proxy, messages and directives are those of one server, while masters and shards change.
+//! Through the proxy, pub/sub and configuration behave as on a single server, even while masters and shards
+//! change.
 
 use std::time::{Duration, Instant};
 
@@ -21,12 +22,12 @@ fn ask<T: FromRedisValue>(connection: &mut Connection, request: &str) -> redis::
     command.query(connection)
 }
 
-/// Waits until something holds.
+/// Polls until a condition is true.
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !holds().await {
         assert!(start.elapsed() < SETTLE_WITHIN, "waited in vain until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await; // the pace of polling
+        tokio::time::sleep(Duration::from_millis(20)).await; // polling interval
     }
 }
 
@@ -102,7 +103,7 @@ async fn subscribers_are_counted_and_messages_keep_their_order_under_each_master
             })
             .await;
         }
-        // A copy of either would come before one of the next messages.
+        // A duplicate of either message would show up ahead of a later one.
         for (request, text) in [("SET b 1", "set"), ("PUBLISH __keyspace@0__:b hi", "hi")] {
             ask::<()>(&mut client, request)?;
             let message: Vec<String> = redis::from_redis_value(subscribers[0].recv_response()?).unwrap();
@@ -110,7 +111,8 @@ async fn subscribers_are_counted_and_messages_keep_their_order_under_each_master
         }
         messages_keep_their_order(&mut client, &mut subscribers[0])?;
 
-        // The node holds the replies on a connection that has published, so other requests take another.
+        // The node delays replies on a connection that has published, so other requests use a separate
+        // connection.
         ask::<()>(&mut client, "EVAL return(redis.call('publish','c','')) 1 b")?;
         ask::<()>(&mut client, "STRLEN b")?;
         let links: String = ask(&mut master, "CLIENT LIST")?;
@@ -123,7 +125,7 @@ fn sessions(shards: usize, replicas: usize, config: &Value) -> Value {
     patient_manifest("sessions", shards, replicas, &json!({"proxy": {}, "config": config}))
 }
 
-/// Waits until each node has this value of a directive.
+/// Waits until a directive has this value on every node.
 async fn all_have(local: &Local, name: &str, value: &str) -> Result<()> {
     for process in local.processes().await? {
         until(&format!("{} has {name} {value}", process.node), async || {
@@ -174,7 +176,7 @@ async fn directives_functions_scripts_and_users_reach_later_nodes() -> Result<()
         local.apply(&sessions(2, replicas, &config)).await?;
         all_have(&local, "maxmemory-samples", samples).await?;
     }
-    // The value that the spec has ended stays away after a restart, and a new one counts.
+    // A value that the spec overrode does not come back after a restart, but a newly set value takes effect.
     local.kill("sessions-0-0").await?;
     all_have(&local, "notify-keyspace-events", "$E").await?;
     all_have(&local, "maxmemory-samples", "5").await?;

@@ -1,5 +1,5 @@
-//! The operator of a local cluster, killed at random moments of creation, scaling and failover. The moments come from
-//! a seed, which the output names: `SEED` replays it. `KV_E2E_KILLS` sets the number of rounds.
+//! Kills a local cluster's operator at random points during creation, scaling and failover. Set `SEED` to the
+//! printed seed to replay a run. `KV_E2E_KILLS` sets the number of rounds.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn with(replicas: usize) -> Value {
     patient_manifest("operator", SHARDS, replicas, &json!({}))
 }
 
-/// A random moment within so many milliseconds: the fault's time, not a wait for anything.
+/// Sleeps for up to `within_ms`, only to randomize the timing of a fault.
 async fn moment(random: &mut fastrand::Rng, within_ms: u64) {
     tokio::time::sleep(Duration::from_millis(random.u64(..within_ms))).await;
 }

@@ -1,4 +1,4 @@
-//! Clients of a cluster, with their defaults, while one shard of three is away for longer than they wait for it.
+//! Cluster clients with default settings, while one of three shards is down for longer than their timeouts.
 
 use std::time::Duration;
 
@@ -12,19 +12,19 @@ use tokio::time::{Instant, sleep};
 
 const SIZE: Size = Size { shards: 3, nodes: 1 };
 
-/// For how long the first shard has no master.
+/// How long the first shard has no master.
 const OUTAGE: Duration = Duration::from_secs(10);
 
-/// How often its node is killed meanwhile, as the operator starts it again.
+/// Interval between kills during the outage, since the operator keeps restarting the node.
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// Writes that show that slots are served.
 const WRITES: usize = 20;
 
-/// While a shard is away its `connect` waits, with a Redis Cluster as well.
+/// A client whose `connect` blocks while any shard is down, as it also does with Redis Cluster.
 const CONNECTS_TO_ALL: Program = Program("node", "node_redis_cluster");
 
-/// Whether what a program wrote under a number is the first shard's.
+/// Whether the key that a program writes for `number` belongs to the first shard.
 fn is_lost(program: Program, number: u64) -> bool {
     even_share(0, 3).contains(key_slot(format!("{}:{number}", program.1).as_bytes()))
 }
@@ -51,7 +51,7 @@ async fn outlast_an_outage(programs: &[Program]) -> Result<()> {
     let meanwhile = async {
         local.wait("an outage", OUTAGE, |view| !view.settled(SIZE.shards, SIZE.nodes)).await?;
         let new = clients::start(programs, &addresses, "").await?;
-        // Clients ask for a new map after some seconds.
+        // Clients refresh their slot map after a few seconds.
         tokio::time::sleep_until(back_at - OUTAGE / 5).await;
         for client in old.iter().chain(new.iter().filter(|client| client.program != CONNECTS_TO_ALL)) {
             served(client, false).await?;

@@ -1,4 +1,4 @@
-//! The measurements beside a peer run, with little to do, on what Debian has: so they are there when they are needed.
+//! Smoke tests that keep the comparison benchmarks working, using a tiny workload and Debian's Redis.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ const SCALE: Scale = Scale {
     idle: 50,
 };
 
-/// Runs the rows called so; the ones that must be more than nothing on either side, by what their names begin with.
+/// Runs the benchmark rows that match `rows`. Those whose name contains `more_than_nothing` must be positive
+/// for both servers.
 fn runs(rows: &str, count: usize, more_than_nothing: &str) {
     let bench = Bench::against("redis-server".into(), SCALE).unwrap();
     let measured = bench.run(rows, 1).unwrap();

@@ -1,4 +1,4 @@
-//! Clients that know no cluster, through the proxy of a local cluster whose masters and shards change.
+//! Non-cluster-aware clients use the proxy of a local cluster during failovers and resharding.
 
 use kv_core::slot::key_slot;
 use kv_e2e::cluster::local::Local;

@@ -1,5 +1,5 @@
-//! What the proxy and the nodes do together so that commands on keys mean what they mean at one server: scripts on several shards,
-//! blocked reads that are sent again, and reads at replicas.
+//! The proxy and nodes preserve single-server semantics for scripts on multi-shard clusters, retried blocking
+//! reads, and replica reads.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ fn text(value: Value) -> String {
     }
 }
 
-/// Sends commands, one a line, in one write.
+/// Sends commands, one per line, in a single write.
 fn send(connection: &mut Connection, commands: &str) {
     let words = commands.lines().map(|line| kv_core::directive::split_args(line.as_bytes()).unwrap());
     let bytes: Vec<u8> = words.flat_map(|words| redis::Cmd::new().arg(words).get_packed_command()).collect();
@@ -42,7 +42,7 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
         assert!(start.elapsed() < SETTLE_WITHIN, "waited in vain until {what}");
-        std::thread::sleep(Duration::from_millis(10)); // the pace of polling
+        std::thread::sleep(Duration::from_millis(10)); // polling interval
     }
 }
 
@@ -81,16 +81,16 @@ async fn a_script_reaches_the_shard_of_its_keys_and_never_takes_it_for_all() -> 
     let reply = ask(client, "EVAL \"redis.call('incr', 'a') return redis.call('incr', 'b')\" 0");
     assert!(
         reply.contains("non local key")
-            && reply.contains("one hash tag")
-            && reply.ends_with("earlier writes stay"),
+            && reply.contains("the same hash tag")
+            && reply.ends_with("earlier writes were not rolled back"),
         "{reply}"
     );
     assert_eq!(ask(client, "MGET a b c"), "[2 2 3]");
     let reply = ask(client, "EVAL \"return redis.call('set', KEYS[1], 1)\" 2 '' a");
-    assert!(reply.contains("the empty key is in another slot"), "{reply}");
+    assert!(reply.contains("the empty key is in a different slot"), "{reply}");
     assert_eq!(ask(client, "EVAL \"return redis.call('cluster', 'keyslot', 'a')\" 1 a"), "15495");
 
-    // The tags lead to the three shards. Only the script knows its key.
+    // The hash tags map to the three shards. The script does not declare its key.
     for tag in ["{a}", "{b}", "{c}", "blog:"] {
         let count = format!("\"return redis.pcall('incr', '{tag}n')\"");
         let pipeline =
@@ -106,13 +106,13 @@ async fn a_script_reaches_the_shard_of_its_keys_and_never_takes_it_for_all() -> 
     let forged = "EVAL \"redis.call('incr', KEYS[1]) return {err='MOVED 1'}\" 1 c\nGET c";
     assert!(ask(client, forged).ends_with(", 4"));
 
-    // Malformed requests get the error of one server.
+    // Malformed requests get the same error as on a single server.
     assert!(!ask(client, "OBJECT NOTHING a\nSET a 1").contains("TRYAGAIN"));
     assert!(!ask(client, "SCAN -0").starts_with('-'));
     assert!(ask(client, "XREAD STREAMS a b 0 0 0").starts_with("-ERR Unbalanced"));
     assert!(ask(client, "MULTI\nXGROUP NOTHING a\nDISCARD").starts_with("OK, -ERR unknown subcommand"));
 
-    // A client of the cluster asks each master for its own keys.
+    // A cluster-aware client still gets each master's own keys.
     let own = local.run(view.master(0).unwrap(), &["EVAL", "return redis.call('keys', '*')", "0"]).await?;
     assert_eq!(text(own), "[b]");
     Ok(())

@@ -1,4 +1,4 @@
-//! Local clusters under Quorum: whatever becomes of masters, no acknowledged write is lost.
+//! In Quorum mode, no master failure loses an acknowledged write.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde_json::json;
 
 const SIZE: Size = Size { shards: 2, nodes: 3 };
 
-/// Rounds of one kill and one freeze; `KV_E2E_ROUNDS` for more.
+/// Number of rounds, each with one kill and one freeze. Override with `KV_E2E_ROUNDS`.
 fn rounds() -> usize {
     scenario::number("KV_E2E_ROUNDS", scenario::short_or_long(1, 3)).unwrap().try_into().unwrap()
 }

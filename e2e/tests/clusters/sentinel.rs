@@ -1,4 +1,4 @@
-//! Clients of Redis Sentinel, unchanged, on a local cluster of one shard whose masters are taken away.
+//! Unmodified Redis Sentinel clients follow the failovers of a local single-shard cluster.
 
 use std::time::Duration;
 
@@ -11,23 +11,23 @@ use serde_json::json;
 
 const SIZE: Size = Size { shards: 1, nodes: 3 };
 
-/// What writes, each to the keys `LANGUAGE:NUMBER`.
+/// The writer programs. Each writes keys named `LANGUAGE:NUMBER`.
 const WRITERS: [Program; 3] =
     [Program("python", "follow"), Program("go", "follow"), Program("node", "follow")];
 
 /// Writes of each client between two faults.
 const WRITES: usize = 100;
 
-/// What is done to a master.
+/// A fault to inject into the master.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// Its connections end with it.
+    /// The master dies and its connections close.
     Kill,
-    /// Its connections stay, and nobody answers on them; then one that is no master.
+    /// Connections stay open but unresponsive. When the node resumes, it is no longer the master.
     Freeze,
-    /// It switches over and ends.
+    /// The master switches over and exits.
     Terminate,
-    /// It switches over and stays: connections to it are as good as before.
+    /// The master switches over but keeps running, so its connections stay open.
     FillDisk,
 }
 
@@ -37,7 +37,8 @@ async fn writers(local: &Local) -> Result<Vec<Client>> {
     clients::start(&WRITERS, &sentinels.join(","), "shop").await
 }
 
-/// Takes the master away, waits until every client writes again, and puts all right. Returns for how long each was held up.
+/// Fails the master, waits until every client writes again, and clears the fault. Returns each client's
+/// outage duration.
 async fn lose_master(local: &Local, writers: &[Client], fault: Fault) -> Result<Vec<f64>> {
     let before = settled(local, SIZE).await?;
     let (old, epoch) = (before.master(0).unwrap().to_owned(), before.epoch(0));

@@ -30,7 +30,7 @@ async fn each_command_runs_once_and_each_shard_gets_one_transaction() -> Result<
             keys.iter().for_each(|key| _ = pipe.incr(key, 1));
             let replies: Vec<redis::Value> = pipe.atomic().query(&mut writer).unwrap();
             assert_eq!(replies, vec![redis::Value::Int(round); keys.len()]);
-            std::thread::sleep(Duration::from_millis(5)); // the pace of the writes
+            std::thread::sleep(Duration::from_millis(5)); // paces the writes
         }
     });
     let changes = async {

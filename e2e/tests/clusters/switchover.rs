@@ -1,4 +1,4 @@
-//! Changes of master that a user asks for: clients see latency, and no error.
+//! User-requested switchovers add latency, but cause no client errors.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
         let master = view.master(shard).expect("a master").to_owned();
         let since = ledger.now_us().await?;
         if round % 3 == 2 {
-            // As tools for Redis Cluster ask for it.
+            // Request the switchover the way Redis Cluster tools do.
             let replica = view.nodes().find(|node| view.parents().get(&*node.name) == Some(&&*master));
             let replica = replica.expect("a replica").name.clone();
             local.run(&replica, &["CLUSTER", "FAILOVER"]).await?;
@@ -32,7 +32,7 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
             local.wait(&leads, SETTLE_WITHIN, |view| view.master(shard) == Some(&replica)).await?;
         } else {
             let printed = local.switchover(shard, None).await?;
-            assert!(printed.contains("leads") && !printed.contains(&master), "{printed}");
+            assert!(printed.contains("is the master") && !printed.contains(&master), "{printed}");
         }
         ledger.acknowledged(SETTLE_WITHIN).await?;
         held.push(ledger.longest_ms(shard, since).await?);
@@ -64,16 +64,16 @@ async fn who_cannot_lead_is_not_waited_for_and_writes_go_on() -> Result<()> {
     assert!(error.contains("there is no shard 7"), "{error}");
     let master = local.view().await?.master(0).expect("a master").to_owned();
     let printed = local.switchover(0, Some(&master)).await?;
-    assert!(printed.contains(&format!("{master} leads")), "{printed}");
+    assert!(printed.contains(&format!("{master} is the master")), "{printed}");
 
-    // It is there and frozen: the wish is taken back in the end, and never held up a write.
+    // With a frozen target, the request is eventually withdrawn and never pauses writes.
     let replica = if master == "shop-0-0" { "shop-0-1" } else { "shop-0-0" };
     let mut ledger = local.patient_ledger().await?;
     local.freeze(replica).await?;
     let error = local.switchover_within(0, Some(replica), 5).await.unwrap_err().to_string();
-    assert!(error.contains("does not lead shard 0 after 5 s"), "{error}");
+    assert!(error.contains("did not become master of shard 0 within 5 s"), "{error}");
     let asked = |view: &kv_e2e::cluster::view::View| {
-        view.condition("Ready").is_some_and(|ready| ready.message.contains("was asked to lead"))
+        view.condition("Ready").is_some_and(|ready| ready.message.contains("was asked to take over"))
     };
     local.wait("the operator has seen that", SETTLE_WITHIN, |view| !asked(view)).await?;
     local.thaw(replica).await?;

@@ -29,7 +29,7 @@ fn with_secrets(cluster: Value, secrets: &[(&str, &Value)]) -> Value {
     json!({"apiVersion": "v1", "kind": "List", "items": secrets.iter().map(secret).chain([cluster]).collect::<Vec<_>>()})
 }
 
-/// What redis-cli prints. Paths are below the folder of the Secrets.
+/// Runs redis-cli and returns its output. Paths are relative to the secrets directory.
 async fn cli(local: &Local, port: u16, words: &str) -> String {
     let mut command = tokio::process::Command::new("redis-cli");
     command
@@ -101,7 +101,7 @@ async fn a_cluster_moves_to_tls_and_back_without_a_refused_request() -> Result<(
     Ok(())
 }
 
-/// The Secrets of a server and of a client named `app`, both of one new CA.
+/// Creates Secrets for a server and for a client named `app`, both issued by one new CA.
 fn issue() -> [Value; 2] {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -1,4 +1,4 @@
-//! What one client of the proxy can do to others, in front of our own nodes.
+//! Isolation between proxy clients, with real nodes behind the proxy.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -36,7 +36,7 @@ async fn scripts_mislead_nobody_and_a_narrow_user_notices_no_switchover() -> Res
         redis::pipe().atomic().set("a", 1).rename("a", "b").exec(&mut admin)?;
     }
 
-    // An invalidation that a failed script causes is not taken for its reply.
+    // An invalidation caused by a failed script must not be mistaken for its reply.
     let mut tracking = connect(&format!("redis://{address}?protocol=resp3"))?;
     tracking.set_read_timeout(Some(kv_e2e::scenario::SETTLE_WITHIN))?;
     redis::pipe().cmd("CLIENT").arg(&["TRACKING", "ON"]).get("runs").exec(&mut tracking)?;

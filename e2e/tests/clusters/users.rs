@@ -1,4 +1,5 @@
-//! The users of a local cluster: passwords that change under load, users that clients make, and users of the spec.
+//! ACL users on a local cluster: password rotation under load, users created by clients, and users defined in
+//! the spec.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -25,7 +26,7 @@ fn with_password(password: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "List", "items": [secret, cluster]})
 }
 
-/// What the clients know, and what became of their requests.
+/// The clients' shared credentials and request results.
 #[derive(Default)]
 struct Clients {
     /// The passwords that applications got, in order.
@@ -35,7 +36,8 @@ struct Clients {
     stop: AtomicBool,
 }
 
-/// Logs in at every node anew, and writes at the master. `late` is how many passwords the application is behind.
+/// Repeatedly authenticates to every node and writes to the master. `late` is how many rotations behind the
+/// application's password is.
 async fn work(clients: Arc<Clients>, nodes: Vec<String>, master: String, late: usize) {
     while !clients.stop.load(Ordering::Relaxed) {
         let password = {
@@ -114,7 +116,7 @@ async fn nobody_is_refused_while_the_password_changes() -> Result<()> {
     Ok(())
 }
 
-/// The code of the error that a user gets at a node when it logs in and runs a command, or `OK`.
+/// Authenticates to a node and runs a command. Returns the error code, or `OK`.
 async fn outcome(port: u16, (user, password): (&str, &str), line: &str) -> String {
     let tried = async {
         let mut connection = Access::default().connect(&format!("127.0.0.1:{port}"), ANSWER).await?;
@@ -162,7 +164,8 @@ async fn users_that_a_client_makes_at_one_node_belong_to_the_cluster() -> Result
     scenario::settled(&local, size).await?;
     everywhere(&local, gone, "PING", "OK").await?;
 
-    // The node at which the users were made is replaced, misses a deletion, and returns with its old table.
+    // The node on which the users were created is replaced, misses a deletion, and returns with its old user
+    // table.
     local.freeze(first).await?;
     let replaced = |view: &View| view.master(0).is_some_and(|master| master != first);
     local.wait("another master", scenario::SETTLE_WITHIN, replaced).await?;
@@ -171,7 +174,7 @@ async fn users_that_a_client_makes_at_one_node_belong_to_the_cluster() -> Result
     scenario::settled(&local, size).await?;
     everywhere(&local, gone, "PING", "WRONGPASS").await?;
 
-    // After this, only the files of the nodes know the users.
+    // After this, the users exist only in the nodes' files.
     assert!(local.stop_operator().await?, "{}", local.log());
     local.start_operator()?;
     scenario::settled(&local, size).await?;

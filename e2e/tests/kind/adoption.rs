@@ -70,7 +70,7 @@ async fn a_redis_server_is_taken_over_from_under_load_and_nothing_is_lost() -> R
     };
     kind.wait("it follows", SETTLE_WITHIN, follows).await?;
 
-    // A client that writes to the old one, and goes over when that holds its writes.
+    // Start a client that writes to the old server, and switches over when that server pauses writes.
     let (from, keys) = (format!("{source}:6379"), KEYS.to_string());
     let nodes = [0, 1].map(|node| format!("{NAME}-0-{node}.{NAME}-nodes:6379"));
     let mut command = kind
@@ -108,7 +108,7 @@ async fn a_redis_server_is_taken_over_from_under_load_and_nothing_is_lost() -> R
     Ok(())
 }
 
-/// What the client says is wrong, once it has ended.
+/// Reads the client's standard error until it exits.
 async fn errors(mut client: tokio::process::Child) -> String {
     let mut text = String::new();
     if let Some(mut stderr) = client.stderr.take() {

@@ -1,4 +1,4 @@
-//! Load balancers that need a while. The test gives them their addresses, to which nobody connects.
+//! Slowly provisioned load balancers. The test assigns their addresses, and never connects to them.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Service;
@@ -53,8 +53,7 @@ async fn slots_wait_for_a_new_load_balancer_and_a_failover_does_not() -> Result<
     for behind in ["shop-1-0", "shop-1-1"] {
         balance(&kind, behind).await?;
     }
-    let is_waiting =
-        |view: &View| view.status.ready == "4/4" && tells(view, "clients from outside can reach");
+    let is_waiting = |view: &View| view.status.ready == "4/4" && tells(view, "external clients can reach");
     let view = kind.wait("slots that wait", SETTLE_WITHIN, is_waiting).await?;
     assert_eq!(view.status.shards[0].slots, ["0-16383"]);
 
@@ -65,12 +64,13 @@ async fn slots_wait_for_a_new_load_balancer_and_a_failover_does_not() -> Result<
     };
     let moved = kind.wait("slots at the new shard", SETTLE_WITHIN, has_moved).await?;
 
-    // Any new pod waits for 15 s. The move has shown that these are over, so only `settleTime` can hold the slots now.
+    // New pods have a 15 s delay. The completed migration shows that it has passed, so only `settleTime` can
+    // delay the next one.
     kind.apply(&shop(1, 1, "1h")).await?;
     let is_waiting = |view: &View| {
         assert_eq!(view.status.shards[1].slots, moved.status.shards[1].slots, "{}", view.summary());
         view.status.observed_generation == view.metadata.generation
-            && tells(view, "clients from outside can reach")
+            && tells(view, "external clients can reach")
     };
     kind.wait("slots that wait for old pods", SETTLE_WITHIN, is_waiting).await.map(drop)
 }

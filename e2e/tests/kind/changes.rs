@@ -1,4 +1,4 @@
-//! A KvCluster on Kubernetes whose spec changes, is bad, or is deleted.
+//! Spec changes, invalid specs and deletion of a KvCluster on Kubernetes.
 
 use std::time::Duration;
 
@@ -64,7 +64,8 @@ async fn replicas_and_topology_change_without_a_refused_write() -> Result<()> {
     Ok(())
 }
 
-/// A spec is refused by the API server, or shown in a condition; either names what is wrong with what.
+/// Asserts that the API server rejects an invalid spec or a condition reports it, with all of `words` in the
+/// message.
 async fn refused_or_shown(kind: &mut Kind, manifest: &Value, words: &[&str]) -> Result<()> {
     let named = |text: &str| words.iter().all(|word| text.contains(word));
     if let Err(refusal) = kind.apply(manifest).await {
@@ -142,7 +143,7 @@ async fn volumes_that_are_to_be_retained_are() -> Result<()> {
     let [first, second] = [0, 1].map(|node| format!("PersistentVolumeClaim/data-{NAME}-0-{node}"));
     only(&kind, &[first, second, format!("Secret/{NAME}-recovery")]).await?;
 
-    // One of the same name takes them up again.
+    // A new cluster with the same name reuses the retained objects.
     kind.apply(&patient_manifest(NAME, 1, 1, &retain)).await?;
     scenario::settled(&kind, size).await?;
     eventually("the data are there again", SETTLE_WITHIN, async || {

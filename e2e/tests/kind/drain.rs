@@ -1,4 +1,4 @@
-//! Machines of Kubernetes that are drained under load, and masters that come back to where they should live.
+//! Draining Kubernetes nodes under load, and failback of masters to their preferred location.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +17,7 @@ const NAME: &str = "shop";
 const SIZE: Size = Size { shards: 3, nodes: 3 };
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Where each pod of the cluster runs.
+/// The Kubernetes node and UID of each cluster pod.
 async fn places(kind: &Kind) -> Result<BTreeMap<String, (String, String)>> {
     let place = |pod: Pod| {
         let node = pod.spec.as_ref()?.node_name.clone()?;
@@ -26,13 +26,13 @@ async fn places(kind: &Kind) -> Result<BTreeMap<String, (String, String)>> {
     Ok(kind.pods().await?.into_iter().filter_map(place).collect())
 }
 
-/// How often the StatefulSet of the first shard was changed.
+/// The generation of the first shard's StatefulSet.
 async fn generation(kind: &Kind) -> Result<i64> {
     let set = kind.api::<StatefulSet>().get(&format!("{NAME}-0")).await?;
     Ok(set.metadata.generation.unwrap_or_default())
 }
 
-/// The machines on which masters run.
+/// The Kubernetes nodes that run masters.
 async fn homes(kind: &Kind) -> Result<BTreeSet<String>> {
     let (view, places) = (kind.view().await?, places(kind).await?);
     let masters = (0..SIZE.shards).filter_map(|shard| view.master(shard));
@@ -61,7 +61,7 @@ async fn a_machine_is_drained_without_a_refused_write() -> Result<()> {
     let left = places(&kind).await?;
     assert!(left.values().all(|(node, _)| *node != machine), "{left:?}");
     ledger.acknowledged(SETTLE_WITHIN).await?;
-    // Their volumes are that machine's: they come back with it.
+    // The evicted pods have local volumes, so they return only once the Kubernetes node is uncordoned.
     cordoned.end().await?;
     scenario::settled(&kind, SIZE).await?;
     ledger.acknowledged(SETTLE_WITHIN).await?;
@@ -121,7 +121,7 @@ async fn data_in_memory_survive_a_drain_during_an_update() -> Result<()> {
     let before = places(&kind).await?;
     let machine = &before[view.master(0).expect("a master")].0;
 
-    // The update takes the replica while the drain asks for the master.
+    // The update restarts the replica while the drain tries to evict the master.
     let update = json!({"storage": {}, "resources": {"requests": {"memory": "40Mi"}}});
     kind.apply(&patient_manifest(NAME, 1, 1, &update)).await?;
     let cordoned = Cordoned::begin(machine).await?;

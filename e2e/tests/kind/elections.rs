@@ -1,4 +1,4 @@
-//! Masters on Kubernetes that change without an operator, without an API server, or because a user wants it.
+//! Failovers on Kubernetes without an operator or API server, and user-requested switchovers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn quorum() -> Value {
     json!({"replication": {"acknowledge": {"mode": "Quorum", "copies": 2}}})
 }
 
-/// Loses the master of a shard, whose process that is, by `inflict`; returns for how long writes were refused.
+/// Runs `inflict` to kill a shard's master `process`. Returns the write outage in milliseconds.
 async fn lose(
     ledger: &mut Ledger,
     shard: usize,
@@ -50,7 +50,7 @@ async fn ended(whose: &str, process: &Process) -> Result<()> {
     .await
 }
 
-/// Waits until the nodes of a shard say that one of them leads the others, and returns its name.
+/// Waits until a shard has a master with all replicas connected, and returns its name.
 async fn elected(kind: &Kind, view: &View, shard: usize) -> Result<String> {
     let what = format!("shard {shard} has one master, and the others follow it");
     eventually(&what, SETTLE_WITHIN, async || {
@@ -65,7 +65,7 @@ async fn elected(kind: &Kind, view: &View, shard: usize) -> Result<String> {
     .await
 }
 
-/// Waits until the status tells of a later epoch of each shard than before, and of all as specified.
+/// Waits until the status shows a newer epoch for each of `shards`, and the cluster has converged.
 async fn caught_up(kind: &Kind, before: &View, shards: std::ops::Range<usize>) -> Result<View> {
     let newer = |view: &View| shards.clone().all(|shard| view.epoch(shard) > before.epoch(shard));
     let wanted = |view: &View| newer(view) && view.settled(SIZE.shards, SIZE.nodes);
@@ -126,7 +126,7 @@ async fn without_an_api_server_a_shard_gets_a_new_master_and_nothing_is_lost() -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_is_cut_off_with_the_operator_and_the_clients_loses_nothing() -> Result<()> {
     let (kind, before) = up("island", &quorum()).await?;
-    let mut ledger = kind.ledger().await?; // its pod is where the active operator is
+    let mut ledger = kind.ledger().await?; // runs on the active operator's Kubernetes node
     let (_, worker) = kind.active_operator().await?;
     let mut there = None;
     for node in &before.status.shards[0].nodes {
@@ -155,7 +155,7 @@ async fn a_worker_that_is_cut_off_with_the_operator_and_the_clients_loses_nothin
     Ok(())
 }
 
-/// Wishes for a master as `kubectl annotate` does, and waits until the wish is granted, and gone.
+/// Requests a switchover by annotation, and waits until it completes and the annotation is removed.
 async fn annotate(kind: &Kind, shard: usize, node: &str) -> Result<()> {
     let name = format!("kvcluster.io/switchover-{shard}");
     let wish = Patch::Merge(json!({"metadata": {"annotations": {&name: node}}}));
@@ -184,11 +184,11 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
         match round % 5 {
             0 => {
                 let printed = kind.switchover(shard, None).await?;
-                assert!(printed.contains("leads") && !printed.contains(master), "{printed}");
+                assert!(printed.contains("is the master") && !printed.contains(master), "{printed}");
             }
             1 => {
                 let printed = kind.switchover(shard, Some(replica)).await?;
-                assert_eq!(printed, format!("shard {shard}: {replica} leads\n"));
+                assert_eq!(printed, format!("shard {shard}: {replica} is the master\n"));
             }
             _ => annotate(&kind, shard, replica).await?,
         }

@@ -31,7 +31,7 @@ fn columns() -> Vec<Vec<String>> {
     text.lines().map(|line| line.split_whitespace().map(str::to_owned).collect()).collect()
 }
 
-/// The owned objects are exactly the expected ones, and what is the user's is there unchanged.
+/// Asserts that exactly the expected objects exist, and that the user's ConfigMap is unchanged.
 async fn only_expected_objects(kind: &Kind, mine: &ConfigMap) -> Result<()> {
     let mut expected = owned::expected(NAME, SIZE);
     expected.insert(format!("ConfigMap/{}", mine.name_any()));

@@ -1,4 +1,4 @@
-//! A game day on Kubernetes: refused where it is not allowed, and passed where it is.
+//! A game day on Kubernetes is rejected when forbidden, and passes when allowed.
 
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::{Cluster, Result, manifest};

@@ -1,4 +1,4 @@
-//! Whole clusters on the Kubernetes that `e2e/kind/cluster` makes.
+//! End-to-end tests on the Kubernetes cluster that `e2e/kind/cluster` creates.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod adoption;
@@ -13,6 +13,7 @@ mod drain;
 mod elections;
 mod faults;
 mod gameday;
+mod large_replies;
 mod monitoring;
 mod operator;
 mod outages;

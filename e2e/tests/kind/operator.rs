@@ -1,5 +1,5 @@
-//! The active operator, killed at random moments of creation, scaling and failover on Kubernetes. The moments come from
-//! a seed, which the output names: `SEED` replays it. `KV_E2E_KILLS` sets the number of kills.
+//! Kills the active operator at random points during creation, scaling and failover on Kubernetes. Set `SEED`
+//! to the printed seed to replay a run. `KV_E2E_KILLS` sets the number of kills.
 
 use std::time::{Duration, Instant};
 
@@ -10,13 +10,13 @@ use serde_json::json;
 
 const SHARDS: usize = 2;
 
-/// A random moment within so many milliseconds: the fault's time, not a wait for anything.
+/// Sleeps for up to `within_ms`, only to randomize the timing of a fault.
 async fn moment(random: &mut fastrand::Rng, within_ms: u64) {
     tokio::time::sleep(Duration::from_millis(random.u64(..within_ms))).await;
 }
 
-/// Kills a node's process. If that was done to it before, its pod is deleted by force instead: the kubelet waits ever
-/// longer, up to minutes, before it starts a container once more, and it is not the kubelet that is tested.
+/// Kills a node's process. If it has restarted before, force-deletes the pod instead, to avoid the kubelet's
+/// restart backoff of up to several minutes.
 async fn lose(kind: &Kind, node: &str) -> Result<()> {
     let containers = kind.pod(node).await?.status.and_then(|status| status.container_statuses);
     let restarts = containers.iter().flatten().map(|container| container.restart_count).sum::<i32>();

@@ -1,4 +1,4 @@
-//! What clients of the proxies and readers of the status see while a shard, a machine or the operator is away.
+//! Proxy behavior and cluster status while a shard, a Kubernetes node or the operator is down.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,10 +16,10 @@ use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-/// A key of each of two shards.
+/// One key in each of two shards.
 const KEYS: [&str; 2] = ["b", "a"];
 
-/// Waits until all is as specified, with two proxies.
+/// Waits until the cluster has converged with two ready proxies.
 async fn settled(kind: &Kind, shards: usize, nodes: usize) -> Result<View> {
     let is_settled = |view: &View| view.settled(shards, nodes) && view.proxy(2).is_some();
     kind.wait("nodes and proxies as specified", SETTLE_WITHIN, is_settled).await
@@ -40,7 +40,7 @@ fn machine(pod: &Pod) -> String {
 
 /// Sends a command over a new connection to the Service of the proxies. Returns the reply or the error.
 async fn ask_anew(kind: &Kind, command: &[&str]) -> Result<String> {
-    // By its address, since the DNS may be on a machine that is away.
+    // Connect by IP address, since DNS may be running on the failed Kubernetes node.
     let ip = kind.api::<Service>().get("shop-proxy").await?.spec.unwrap().cluster_ip.unwrap();
     let address = format!("{ip}:6379");
     let ask = ["/kv-e2e", "ask", "--address", &address, "--password-file", "/auth/password", "--"];
@@ -79,7 +79,8 @@ async fn new_clients_of_the_proxies_are_served_while_another_shard_is_cut_off() 
     until_written(&kind, KEYS[1]).await?;
     settled(&kind, 2, 1).await?;
 
-    // A proxy that alone misses the shard stays in the Service, too. Only the status can tell of it.
+    // A proxy also stays in the Service if it is the only one that cannot reach the shard. Only the status
+    // reveals the problem.
     let proxy = proxy_pods(&kind).await?.remove(0);
     let fault = Fault::cut_path(&proxy, &kind.pod("shop-1-0").await?).await?;
     let missed = format!("proxy {}: it reaches no master for 8192 slots", proxy.name_any());
@@ -119,7 +120,7 @@ async fn proxies_are_on_two_machines_after_each_update() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn alone_the_other_proxy_serves_new_clients_when_a_machine_freezes() -> Result<()> {
-    /// So many new connections in a row would not all miss the frozen proxy by chance.
+    /// Enough consecutive connections that they are unlikely to all avoid the frozen proxy by chance.
     const IN_A_ROW: usize = 12;
     let mut kind = Kind::new("frozen-machine").await?;
     kind.apply(&manifest("shop", 1, 2, &json!({"proxy": {}, "storage": {}}))).await?;
@@ -200,7 +201,10 @@ async fn alone_an_old_status_is_not_shown_as_the_present_one() -> Result<()> {
     let (shown, _) = as_user(&kind, &viewer, &["status"]).await?;
     assert!(shown.starts_with("NAME"), "{shown}");
     let (shown, _) = as_user(&kind, person, &["status"]).await?;
-    assert!(shown.starts_with("Warning: the status may be old") && shown.contains("leaseReaders"), "{shown}");
+    assert!(
+        shown.starts_with("Warning: the status may be stale") && shown.contains("leaseReaders"),
+        "{shown}"
+    );
 
     let absent = NoOperator::begin(&kind).await?;
     let scale = ["scale", "statefulset", "shop-0", "--replicas=0", "-n", kind.namespace()];
@@ -211,7 +215,7 @@ async fn alone_an_old_status_is_not_shown_as_the_present_one() -> Result<()> {
     .await?;
     let (shown, _) = as_user(&kind, &viewer, &["status"]).await?;
     println!("{shown}\n{}", kind.view().await?.summary());
-    assert!(shown.starts_with("Warning: no operator has acted since "), "{shown}");
+    assert!(shown.starts_with("Warning: no operator has been active since "), "{shown}");
     assert_eq!(kind.view().await?.condition("Ready").unwrap().status, "Unknown");
     let (json, _) = as_user(&kind, &viewer, &["status", "shop", "-o", "json"]).await?;
     let caveats = serde_json::from_str::<Value>(&json).unwrap()["caveats"].take();

@@ -1,4 +1,4 @@
-//! Clients outside of Kubernetes, and what a platform team adds to the objects of a cluster.
+//! External clients, and platform customizations of a cluster's objects.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -31,7 +31,7 @@ async fn exposed(kind: &Kind, shards: usize, nodes: usize) -> Result<View> {
     kind.wait("an exposed cluster", 2 * SETTLE_WITHIN, is).await
 }
 
-/// The address from which clients start, by the status. `port` names the field of the port.
+/// The bootstrap address in the status. `port` is the name of the port field.
 async fn start_address(kind: &Kind, port: &str) -> Result<String> {
     let external = &kind.kvclusters().get(NAME).await?.data["status"]["external"];
     Ok(format!("{}:{}", external["host"].as_str().unwrap(), external[port]))
@@ -75,7 +75,7 @@ async fn write_through_changes(writers: &[Program]) -> Result<()> {
         "tls": {},
         // No client is inside, so the update need not wait for DNS.
         "config": {"cluster-preferred-endpoint-type": "ip"},
-        // On a loaded machine, the usual time would take slow nodes for lost.
+        // On a busy host, the default timeout would mark slow nodes as down.
         "failover": {"downAfter": "15s"},
         "replication": {"acknowledge": {"mode": "SemiSync", "replicas": 1, "timeout": "2s"}},
         "users": [{"name": "app", "rules": rules, "passwordsFrom": [{"secretRef": {"name": "app"}}]}],
@@ -163,14 +163,14 @@ where
     .await
 }
 
-/// Gives a node's Service an address, as the controller of a cloud would. Nobody connects to it.
+/// Assigns an address to a node's Service, as a cloud controller would. Nothing connects to it.
 async fn balance(kind: &Kind, node: &str, ingress: Value) -> Result<()> {
     let patch = Patch::Merge(json!({"status": {"loadBalancer": {"ingress": [ingress]}}}));
     kind.api::<Service>().patch_status(&format!("{node}-external"), &PatchParams::default(), &patch).await?;
     Ok(())
 }
 
-/// Waits until a client from outside finds `wanted` in the answer to a question.
+/// Waits until an external client's reply to `question` contains `wanted`.
 async fn is_told(kind: &Kind, port: &str, question: [&str; 2], wanted: &str) -> Result<()> {
     let url = format!(
         "redis://:{}@{}",
@@ -185,7 +185,7 @@ async fn is_told(kind: &Kind, port: &str, question: [&str; 2], wanted: &str) -> 
     .await
 }
 
-/// A spec with all that a platform team can add. Pods, Services and claims get these labels.
+/// A spec with every platform customization. Pods, Services and PVCs get these labels.
 fn platform(labels: &Value) -> Value {
     let container = |name: &str, argument: &str| {
         json!({
@@ -218,7 +218,7 @@ fn platform(labels: &Value) -> Value {
     })
 }
 
-/// Waits until a pod, a Service and a claim have this value of a label.
+/// Waits until a label has this value on a pod, a Service and a PVC.
 async fn labelled(kind: &Kind, label: &str, value: Value) -> Result<()> {
     let pointer = format!("/metadata/labels/{label}");
     has::<Pod>(kind, "shop-0-0", &pointer, value.clone()).await?;

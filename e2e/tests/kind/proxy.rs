@@ -1,4 +1,4 @@
-//! Clients that know no cluster, through the proxies of the sample on Kubernetes.
+//! Non-cluster-aware clients use the proxy sample on Kubernetes.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -46,7 +46,7 @@ impl Clients {
     }
 }
 
-/// Waits until all is as specified, and returns the names of the two proxies.
+/// Waits for the cluster to converge, and returns the names of the two proxies.
 async fn proxies(kind: &Kind) -> Result<BTreeSet<String>> {
     let is_settled = |view: &View| view.settled(SIZE.shards, SIZE.nodes) && view.proxy(2).is_some();
     let view = kind.wait("nodes and proxies as specified", SETTLE_WITHIN, is_settled).await?;
@@ -60,7 +60,7 @@ async fn node_pods(kind: &Kind) -> Result<BTreeSet<Option<String>>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_during_a_drain_and_an_update_of_the_proxies() -> Result<()> {
     let mut sample: Value = serde_saphyr::from_str(include_str!("../../../samples/proxy.yaml")).unwrap();
-    sample["spec"]["failover"] = json!({"downAfter": "15s"}); // no master falls silent
+    sample["spec"]["failover"] = json!({"downAfter": "15s"}); // no master becomes unresponsive here
     let mut kind = Kind::new("proxy").await?;
     kind.apply(&sample).await?;
     let first = proxies(&kind).await?;

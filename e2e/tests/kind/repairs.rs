@@ -1,4 +1,4 @@
-//! A KvCluster on Kubernetes that somebody meddles with: a bad image, labels that are taken away, a name that is taken.
+//! Recovery from interference on Kubernetes: a bad image, removed labels and name conflicts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,7 +37,7 @@ async fn a_pod_that_loses_its_labels_gets_them_back_and_is_not_taken_for_gone() 
     for label in ["kvcluster.io/shard", "kvcluster.io/cluster"] {
         let removed = Patch::Merge(json!({"metadata": {"labels": {label: null}}}));
         kind.api::<Pod>().patch(&master, &PatchParams::default(), &removed).await?;
-        // Its StatefulSet gives up a pod that it does not select, and takes it back.
+        // The StatefulSet orphans a pod that no longer matches its selector, and later adopts it again.
         eventually(&format!("{label} is back, and the pod is its set's"), SETTLE_WITHIN, async || {
             let pod = kind.pod(&master).await?;
             let back = pod.labels().contains_key(label)

@@ -1,5 +1,5 @@
-//! KvClusters on Kubernetes whose number of shards changes under load, also with faults, which come from a seed that the output
-//! names: `SEED` replays them. `KV_E2E_MOVES` sets the number of rounds.
+//! Resharding on Kubernetes under load, with and without faults. Set `SEED` to the printed seed to replay the
+//! faults. `KV_E2E_MOVES` sets the number of rounds.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ async fn slots_move_to_new_shards_and_back_without_a_lost_or_a_refused_write() -
     assert!(lies.is_empty(), "Ready during {lies:?}");
     let report = ledger.finish(Duration::from_secs(60)).await?;
     println!("shards {FIRST} to {more} to {FIRST}: {report}");
-    // A writer may come to a node of a shard that has gone; what servers say is MOVED and nothing else.
+    // Connections to a removed shard may fail, but MOVED is the only error that servers may return.
     let tally = report.tally();
     let mut said = tally.errors.keys().filter(|code| code.chars().all(|c| c.is_ascii_uppercase()));
     assert!(said.all(|code| code == "MOVED"), "{report}");

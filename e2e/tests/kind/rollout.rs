@@ -1,4 +1,4 @@
-//! A KvCluster on Kubernetes whose pods are to be started from something else: image, resources, fixed directives.
+//! Rolling updates on Kubernetes after changes to the image, resources or directives that need a restart.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -23,12 +23,12 @@ fn uids(pods: &[Pod]) -> BTreeMap<String, String> {
     pods.iter().map(|pod| (pod.name_any(), pod.uid().unwrap_or_default())).collect()
 }
 
-/// As specified, and every pod started from what is specified.
+/// Whether the cluster has converged and every pod is up to date.
 fn renewed(view: &View) -> bool {
     view.settled(SIZE.shards, SIZE.nodes) && view.holds("UpToDate")
 }
 
-/// Every shard has all of its pods but one, at least.
+/// Asserts that at most one pod per shard is down.
 fn at_most_one_is_down(pods: &[Pod]) {
     for shard in 0..SIZE.shards {
         let of_shard = format!("{NAME}-{shard}-");

@@ -1,4 +1,4 @@
-//! The Secrets that the operator makes, and what a KvCluster gets from a former one of its name.
+//! Operator-generated Secrets, and what a KvCluster inherits from a predecessor with the same name.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -16,7 +16,7 @@ const NAME: &str = "shop";
 const ONE: Size = Size { shards: 1, nodes: 1 };
 const TWO: Size = Size { shards: 1, nodes: 2 };
 
-/// The texts in each Secret of the namespace, by its name and their keys.
+/// The values of the namespace's Secrets, by Secret name and key.
 type Contents = BTreeMap<String, BTreeMap<String, String>>;
 
 async fn contents(kind: &Kind) -> Result<Contents> {
@@ -58,7 +58,7 @@ async fn delete_secrets(kind: &Kind, names: impl IntoIterator<Item = impl AsRef<
     Ok(())
 }
 
-/// The UID of each pod of nodes and proxies.
+/// The UID of each node and proxy pod.
 async fn pods(kind: &Kind) -> Result<BTreeMap<String, Option<String>>> {
     let all = ListParams::default().labels("app.kubernetes.io/name=kvcluster");
     let pods = kind.api::<k8s_openapi::api::core::v1::Pod>().list(&all).await?.items;

@@ -13,7 +13,7 @@ use serde_json::json;
 const NAME: &str = "shop";
 const SIZE: Size = Size { shards: 1, nodes: 2 };
 
-/// Waits until an event of this reason is told of the KvCluster.
+/// Waits for an event with this reason.
 async fn told(kind: &Kind, reason: &str) -> Result<()> {
     eventually(&format!("an event {reason}"), SETTLE_WITHIN, async || {
         let events = kind.api::<Event>().list(&ListParams::default()).await?.items;

@@ -74,7 +74,7 @@ impl Site {
         Ok(())
     }
 
-    /// Waits until clients from outside can begin.
+    /// Waits until the site is reachable externally, and returns a client.
     async fn client(&self) -> Result<Client> {
         let is = |view: &View| view.settled(self.shards, 2) && view.holds("Exposed") && view.holds("Secure");
         self.kind.wait("an exposed cluster", 2 * SETTLE_WITHIN, is).await?;
@@ -117,14 +117,14 @@ impl Drop for Site {
     fn drop(&mut self) {
         println!("{}", self.log("kvcluster.io/backup-of"));
         println!("{}", self.log("app.kubernetes.io/component=operator"));
-        // Its rights to the machines would outlast the namespace.
+        // Uninstall the release, because its cluster-scoped permissions would outlive the namespace.
         if let Err(error) = run(&mut self.helm("uninstall")) {
             eprintln!("{error}");
         }
     }
 }
 
-/// A client of Redis Cluster with TLS.
+/// A Redis Cluster client with TLS.
 struct Client {
     start: String,
     credentials: Credentials,
@@ -164,7 +164,7 @@ impl Client {
     }
 }
 
-/// Offers each number to the sites in turn. Returns those that were acknowledged, each with its site.
+/// Writes numbers to the two sites alternately. Returns each acknowledged number and its site.
 async fn write(clients: &mut [Client; 2], count: &AtomicUsize, ends: &AtomicBool) -> Vec<(usize, usize)> {
     let mut acknowledged = Vec::new();
     for number in (0..).take_while(|_| !ends.load(Ordering::Relaxed)) {
@@ -195,7 +195,7 @@ async fn a_standby_follows_and_switches_over_and_back_without_a_lost_write() -> 
 
     let active = json!({"self": "eu", "mode": "ActiveActive", "primary": "eu", "peers": []});
     let refusal = sites[0].change(|spec| spec["sites"] = active).await.unwrap_err();
-    assert!(refusal.to_string().contains("cannot become ActiveActive"), "{refusal}");
+    assert!(refusal.to_string().contains("cannot be changed to or from ActiveActive"), "{refusal}");
 
     let pods = [sites[0].pod_uids().await?, sites[1].pod_uids().await?];
     for own in 0..2 {
@@ -253,16 +253,16 @@ async fn a_standby_follows_and_switches_over_and_back_without_a_lost_write() -> 
     common.end().await
 }
 
-/// Changes of an active-active cluster that the API server must refuse, each with the words of its refusal.
+/// Changes to an active-active cluster that the API server must reject, with the expected error text.
 fn forbidden_changes() -> [(&'static str, Value, &'static str); 8] {
     let alone = |own: &str| json!({"self": own, "mode": "ActiveActive", "primary": "eu", "peers": []});
     let peer = json!({"name": "us", "address": "us.example:6379", "secretRef": {"name": "us"}});
     [
-        ("sites", Value::Null, "spec.sites.mode cannot become"),
+        ("sites", Value::Null, "spec.sites.mode cannot be changed to or from"),
         (
             "sites",
             json!({"self": "eu", "mode": "Standby", "primary": "eu", "peers": [peer]}),
-            "spec.sites.mode cannot become",
+            "spec.sites.mode cannot be changed to or from",
         ),
         ("sites", alone("ap"), "spec.sites.self cannot be changed with"),
         ("keyGroups", json!([{"prefix": "rq:"}]), "spec.keyGroups cannot be changed with"),

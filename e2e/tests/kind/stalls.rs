@@ -1,4 +1,5 @@
-//! An API server that stalls, or is away. `KV_E2E_STALLS`, `KV_E2E_STALL_SECONDS` and `KV_E2E_AWAY_SECONDS` set the size.
+//! API server stalls and outages. `KV_E2E_STALLS`, `KV_E2E_STALL_SECONDS` and `KV_E2E_AWAY_SECONDS` set their
+//! count and duration.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -55,7 +56,7 @@ async fn no_operator_restarts_while_the_api_server_stalls_or_is_away() -> Result
         );
     }
     let absent = NoApiServer::begin(&kind).await?;
-    tokio::time::sleep(away).await; // the length of the fault
+    tokio::time::sleep(away).await; // the outage duration
     absent.end(&kind).await?;
     println!("away for {away:?}: a change was rolled out {:.1} s later", acts(&mut kind, stalls + 1).await?);
 

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 const NAME: &str = "shop";
 
-/// The UIDs of the objects of a kind whose names have that of the cluster.
+/// The UIDs of the objects of this kind whose names contain the cluster name.
 async fn uids<K>(kind: &Kind) -> Result<BTreeMap<String, String>>
 where
     K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
@@ -29,7 +29,7 @@ where
     Ok(own.map(|object| (object.name_any(), object.uid().unwrap_or_default())).collect())
 }
 
-/// Waits until a condition of the present spec has this reason, and returns its message.
+/// Waits until a condition has this reason for the current generation, and returns its message.
 async fn reason(kind: &Kind, condition: &str, reason: &str) -> Result<String> {
     let holds = |view: &View| {
         view.status.observed_generation == view.metadata.generation
@@ -61,7 +61,7 @@ async fn plan(kind: &Kind, manifest: &Value) -> Result<String> {
 async fn a_hibernated_cluster_wakes_with_its_data_password_and_ca_and_without_a_full_copy() -> Result<()> {
     const SIZE: Size = Size { shards: 3, nodes: 2 };
     let in_state = |state: &str| {
-        // The ledger speaks no TLS. The nodes and `kubectl kv cli` do.
+        // The ledger does not support TLS, but the nodes and `kubectl kv cli` use it.
         let tls = json!({"plaintext": "Allow"});
         let rest =
             json!({"state": state, "tls": tls, "proxy": {"replicas": 1}, "config": {"appendfsync": "no"}});
@@ -126,7 +126,7 @@ async fn a_paused_cluster_keeps_a_scaled_set_and_its_volumes_and_still_changes_i
     assert!(!kind.view().await?.holds("Ready"));
     let planned = plan(&kind, &with(json!({"state": "Paused", "config": {"tcp-backlog": 128}}))).await?;
     assert!(
-        planned.contains("no object would change") && planned.contains("the change of spec.config"),
+        planned.contains("no object would change") && planned.contains("the change to spec.config"),
         "{planned}"
     );
 
@@ -141,7 +141,7 @@ async fn a_paused_cluster_keeps_a_scaled_set_and_its_volumes_and_still_changes_i
         Ok(if now.len() == 2 && now.iter().any(leads) { Ok(()) } else { Err(view.summary()) })
     })
     .await?;
-    assert!(reason(&kind, "Paused", "PausedBySpec").await?.contains("the number of nodes of shard 0"));
+    assert!(reason(&kind, "Paused", "PausedBySpec").await?.contains("the scaling of shard 0"));
     assert!(uids::<Pod>(&kind).await?.iter().all(|(name, uid)| pods[name] == *uid));
 
     kind.apply(&with(json!({"config": {"tcp-backlog": 256}}))).await?;

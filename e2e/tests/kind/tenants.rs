@@ -1,4 +1,4 @@
-//! What a KvCluster and its operator can do to the objects and the traffic of others.
+//! Tenant isolation: a KvCluster and its operator must not affect other tenants' objects or traffic.
 
 use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -54,7 +54,7 @@ async fn a_cluster_gets_no_external_ips_and_the_operator_writes_only_its_own_sec
     Ok(())
 }
 
-/// Defines the kind Certificate, for which the test then acts as cert-manager, until it is dropped.
+/// Installs the Certificate CRD until dropped, so that the test can act as cert-manager.
 struct Certificates(Api<DynamicObject>);
 
 impl Certificates {
@@ -90,7 +90,7 @@ impl Drop for Certificates {
     }
 }
 
-/// Makes the Secret `shop-tls` anew, as cert-manager would for this host. Returns its certificate.
+/// Reissues the `shop-tls` Secret for this host, as cert-manager would. Returns the certificate.
 async fn issue(kind: &Kind, host: &str) -> Result<String> {
     let made = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
     let object = json!({
@@ -114,7 +114,7 @@ async fn cert_manager_overwrites_no_secret_of_others_and_no_old_certificate_is_s
     says(&kind, "Secure", "Secret shop-tls exists and does not belong to this cluster").await?;
     assert!(certificates.0.get("shop-tls").await.is_err());
 
-    // What a former cluster of this name has left.
+    // Simulate a Secret left by an earlier cluster with the same name.
     let nodes = format!("*.shop-nodes.{}.svc", kind.namespace());
     kind.api::<Secret>().delete("shop-tls", &DeleteParams::default()).await?;
     issue(&kind, &nodes).await?;

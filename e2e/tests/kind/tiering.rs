@@ -1,4 +1,4 @@
-//! The sample with `spec.storage.tiering`, and five times its memory limit of data.
+//! The `spec.storage.tiering` sample, with a dataset five times its memory limit.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -16,14 +16,15 @@ use serde_json::{Value, json};
 const SIZE: Size = Size { shards: 1, nodes: 3 };
 const LIMIT_MIB: usize = 256;
 
-/// Values of 16 kB. A script has all that it touches in memory, so each call takes only a batch.
+/// Number of 16 kB values. A script keeps every value that it touches in memory, so each call handles one
+/// batch.
 const KEYS: usize = 5 * LIMIT_MIB * 64;
 const BATCH: usize = 512;
 const VALUE: &str = "local function value(key) return string.rep(redis.sha1hex(key), 410) end";
 const WRITE: &str = "for _, key in ipairs(KEYS) do redis.call('SET', key, value(key)) end return #KEYS";
 const COUNT: &str = "local n = 0 for _, key in ipairs(KEYS) do if redis.call('GET', key) == value(key) then n = n + 1 end end return n";
 
-/// Runs a script on these keys, and gives the number that it returns. A node that refuses is asked again.
+/// Runs a script on these keys and returns its numeric result, retrying on errors.
 async fn run(kind: &Kind, node: &str, script: &str, keys: Range<usize>) -> Result<usize> {
     let mut words = vec!["EVAL".to_owned(), format!("{VALUE} {script}"), keys.len().to_string()];
     words.extend(keys.map(|key| format!("cold:{key}")));
@@ -35,7 +36,7 @@ async fn run(kind: &Kind, node: &str, script: &str, keys: Range<usize>) -> Resul
     .await
 }
 
-/// Writes so many values of 16 kB.
+/// Writes `keys` values of 16 kB.
 pub async fn fill(kind: &Kind, master: &str, keys: usize) -> Result<()> {
     for first in (0..keys).step_by(BATCH) {
         run(kind, master, WRITE, first..keys.min(first + BATCH)).await?;
@@ -43,7 +44,7 @@ pub async fn fill(kind: &Kind, master: &str, keys: usize) -> Result<()> {
     Ok(())
 }
 
-/// The restarts of the node of a pod, none of which may have been for memory.
+/// Returns a pod's restart count, and asserts that it was not OOM-killed.
 fn restarts(pod: &Pod) -> i32 {
     let statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
     assert!(!json!(pod.status).to_string().contains("OOMKilled"), "{}: {:?}", pod.name_any(), pod.status);
@@ -54,7 +55,7 @@ fn restarts(pod: &Pod) -> i32 {
 async fn five_times_the_memory_limit_outlasts_a_killed_master_and_an_update() -> Result<()> {
     let mut sample: Value = serde_saphyr::from_str(include_str!("../../../samples/tiering.yaml")).unwrap();
     assert_eq!(sample["spec"]["resources"]["limits"]["memory"], format!("{LIMIT_MIB}Mi"));
-    // The ledger's writes must outlast the master, too.
+    // The ledger's writes must also survive the failover.
     sample["spec"]["replication"] = json!({"acknowledge": {"mode": "Quorum"}});
     let mut kind = Kind::new("tiering").await?;
     kind.apply(&sample).await?;

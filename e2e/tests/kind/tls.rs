@@ -23,7 +23,7 @@ impl Secrets for Namespace {
     }
 }
 
-/// A way to a pod from here, with the name that clients within Kubernetes are told.
+/// Exposes a pod to the test, and returns its endpoint with the host name that in-cluster clients use.
 async fn target(kind: &Kind, pod: &Pod) -> Result<Target> {
     let name = pod.metadata.name.clone().unwrap();
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": format!("to-{name}")}, "spec": {

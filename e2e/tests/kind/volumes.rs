@@ -1,4 +1,4 @@
-//! Claims that are deleted or left over, nodes that are rebuilt, and memory limits that the data do not fit.
+//! Deleted and leftover PVCs, node rebuilds, and memory limits that are too small for the data.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
@@ -18,7 +18,7 @@ async fn told(kind: &Kind, condition: &str, reason: &str) -> Result<String> {
     Ok(kind.wait(reason, SETTLE_WITHIN, holds).await?.condition(condition).unwrap().message.clone())
 }
 
-/// Runs the command that a message has between backticks.
+/// Runs the command quoted in backticks in a message.
 async fn obey(message: &str) -> Result<()> {
     let words: Vec<_> = message.split('`').nth(1).unwrap().split(' ').collect();
     let output = match &words[..] {

@@ -5,9 +5,9 @@ use peak_alloc::PeakAlloc;
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// What the databases take whose first key is in the file, twice over.
+/// Fixed allowance: twice the memory that the databases allocate when they get their first key.
 const AT_FIRST: usize = 64 << 20;
-/// The most that a byte of the file may come to. The worst are compressed zeros.
+/// Maximum memory per input byte. Compressed zeros are the worst case.
 const PER_BYTE: usize = 1024;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

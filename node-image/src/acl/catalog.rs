@@ -1,4 +1,4 @@
-//! Numbers the commands, so that a selector can keep for each whether it is allowed.
+//! Assigns each command an id, so that a selector can store one permission flag per command.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -34,20 +34,20 @@ pub const CATEGORIES: [&str; 22] = [
     "bloom",
 ];
 
-/// The facts about a command or subcommand.
+/// ACL metadata for a command or subcommand.
 #[derive(Debug)]
 pub(super) struct Facts {
-    /// Its place in the catalog.
+    /// Index in the catalog.
     pub id: usize,
-    /// Its row in the table of commands.
+    /// The command table entry.
     pub spec: &'static CommandSpec,
-    /// The place of the command that it is a subcommand of.
+    /// For a subcommand, the index of its parent command.
     pub parent: Option<usize>,
-    /// The categories that it is in.
+    /// The command's ACL categories.
     pub categories: Categories,
-    /// The details of its row.
+    /// The details from the command table entry.
     pub details: &'static Details,
-    /// Whether it works on the selected database.
+    /// Whether the command operates on the selected database.
     pub uses_database: bool,
 }
 
@@ -83,18 +83,18 @@ pub(super) static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
 });
 
 impl Catalog {
-    /// Every command, in the order of the ids.
+    /// All commands, ordered by id.
     pub fn all(&self) -> &[Facts] {
         &self.all
     }
 
-    /// The command with this full name, in lower case.
+    /// Looks up a command by its full lowercase name.
     pub fn named(&self, name: &str) -> Option<&Facts> {
         self.all.get(*self.by_name.get(name)?)
     }
 }
 
-/// The names of the commands of the data port in a category. `None` if there is no such category.
+/// Returns the names of the data port commands in a category, or `None` if the category does not exist.
 #[must_use]
 pub fn commands_of(category: &str) -> Option<Vec<&'static str>> {
     let category = Categories::named(category)?;

@@ -1,4 +1,4 @@
-//! Which commands a selector allows.
+//! The command permissions of a selector.
 
 use kv_data::command::row::Categories;
 
@@ -9,18 +9,18 @@ use crate::command::{Args, Flags};
 /// The commands that a selector allows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Commands {
-    /// Whether the rules begin with all commands, or with none.
+    /// Whether the rules start from `+@all` rather than `-@all`.
     all: bool,
-    /// The rules after that, as they are shown: whether they allow, and a name.
+    /// The subsequent rules as (allow, name) pairs, kept for display.
     rules: Vec<(bool, String)>,
-    /// For each command of the catalog, whether it is allowed.
+    /// Whether each command is allowed, indexed by catalog id.
     allowed: Vec<bool>,
-    /// Commands that are allowed if they have this first argument.
+    /// Commands that are allowed with a specific first argument.
     firsts: Vec<(usize, String)>,
 }
 
 impl Commands {
-    /// All commands, or none.
+    /// Allows either all commands or none.
     pub fn new(all: bool) -> Self {
         let allowed = vec![all; CATALOG.all().len()];
         Self { all, rules: Vec::new(), allowed, firsts: Vec::new() }
@@ -46,7 +46,7 @@ impl Commands {
         Ok(())
     }
 
-    /// Allows or forbids the chosen commands, and the subcommands of those.
+    /// Allows or denies the chosen commands and their subcommands.
     fn set(&mut self, allow: bool, chosen: impl Fn(&Facts) -> bool) {
         let all = CATALOG.all();
         let parent = |facts: &Facts| facts.parent.and_then(|id| all.get(id));
@@ -58,7 +58,8 @@ impl Commands {
         self.firsts.retain(|(id, _)| !all.get(*id).is_some_and(&chosen));
     }
 
-    /// Allows a command without subcommands if it has this first argument: `select|0`.
+    /// Allows a command with a specific first argument, as in `select|0`. The command must not have
+    /// subcommands.
     fn allow_first(&mut self, command: &str, first: &str) -> Result<(), Problem> {
         let facts = CATALOG.named(command).ok_or(Problem::Unknown)?;
         if facts.parent.is_some() {
@@ -86,7 +87,7 @@ impl Commands {
         self.allowed.iter().all(|allowed| *allowed)
     }
 
-    /// The rules that allow the same.
+    /// Returns ACL rules that reproduce these permissions.
     pub fn words(&self) -> impl Iterator<Item = String> {
         let sign = |allow: bool| if allow { '+' } else { '-' };
         let first = format!("{}@all", sign(self.all));

@@ -1,8 +1,9 @@
-//! The users who may log in, and what they may do: those of `aclfile`, of the directive `user`, of `requirepass`, and of
+//! ACL users and their permissions, as defined by `aclfile`, the `user` and `requirepass` directives, and
 //! `ACL SETUSER`.
 //!
-//! Rules, their names and their errors are those of Valkey. Everything here is pure but for `stored.rs`, which reads and
-//! writes the `aclfile`. The server applies the decisions (`server/gate/rights.rs`).
+//! Rule syntax and errors match Valkey. In identifiers, a *right* is a permission and a *refusal* is a denied
+//! request. This module is pure except for `stored.rs`, which reads and writes the `aclfile`. The server
+//! enforces the decisions in `server/gate/rights.rs`.
 
 mod catalog;
 mod commands;
@@ -27,15 +28,15 @@ pub(crate) use stored::gives_channels;
 pub use user::User;
 pub use users::{UserError, Users};
 
-/// Why the node cannot use its configuration of users.
+/// An error in loading or saving the ACL configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum AclError {
     /// The file cannot be read.
-    #[error("cannot read the users of {} (aclfile): {error}", path.display())]
+    #[error("cannot read the users from {} (aclfile): {error}", path.display())]
     Unreadable {
-        /// The file.
+        /// The file path.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
     /// A line of the file is not valid.
@@ -43,34 +44,35 @@ pub enum AclError {
     Line {
         /// Name of the file.
         file: String,
-        /// Number of the line, from 1.
+        /// The 1-based line number.
         line: usize,
         /// The error.
         problem: LineError,
     },
-    /// A directive `user` is not valid.
-    #[error("the directive user: {0}")]
+    /// A `user` directive is invalid.
+    #[error("invalid user directive: {0}")]
     Directive(LineError),
     /// Users are defined in two places.
     #[error(
-        "there are users both in the file of aclfile and in the configuration (user): put them all in one place, or it is not \
-         clear who is let in"
+        "users are defined both in the aclfile and by user directives, which is ambiguous: define them \
+         all in one place"
     )]
     TwoPlaces,
     /// `ACL LOAD` and `ACL SAVE` need a file.
     #[error(
-        "This instance is not configured to use an ACL file: set aclfile, or keep the users by CONFIG REWRITE"
+        "This instance is not configured to use an ACL file: set aclfile, or persist the users with \
+         CONFIG REWRITE"
     )]
     NoFile,
     /// The file cannot be written.
     #[error("cannot write the users to {} (aclfile): {error}", path.display())]
     Unwritable {
-        /// The file.
+        /// The file path.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
-    /// A configuration file holds only text.
+    /// A user's rules are not UTF-8, so they cannot be written to a configuration file.
     #[error("the rules of the user '{0}' are not UTF-8: change them, or keep the users in an aclfile")]
     Binary(String),
 }
@@ -79,9 +81,9 @@ pub enum AclError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LineError {
     /// The line does not begin with `user` and a name.
-    #[error("a line is 'user NAME RULES...'")]
+    #[error("expected 'user NAME RULES...'")]
     NoUser,
-    /// The user was defined before.
+    /// The user is already defined.
     #[error("Duplicate user '{0}' found: put all of its rules on one line")]
     Twice(String),
     /// The name or a rule is not valid.
@@ -89,11 +91,11 @@ pub enum LineError {
     User(#[from] UserError),
 }
 
-/// Checks the form of a definition of the directive `user`: a name, then rules. Whether its commands exist is found out
-/// when the node starts.
+/// Checks the syntax of a `user` directive: a name followed by rules. Command names are not validated until
+/// the node starts.
 ///
 /// # Errors
-/// If a rule is not valid.
+/// Fails if a rule is invalid.
 pub fn check(line: &[String]) -> Result<(), LineError> {
     let words: Vec<_> = line.iter().map(String::as_bytes).collect();
     let (_, rules) = words.split_first().ok_or(LineError::NoUser)?;

@@ -1,20 +1,20 @@
-//! The log of refusals, which `ACL LOG` shows, and their number.
+//! The log of denied requests behind `ACL LOG`, and the denial counters.
 
 use std::collections::VecDeque;
 
 use super::Reason;
 
-/// A refusal that is repeated within this time is not a new entry.
+/// A denial that repeats within this interval is merged into the existing entry.
 const SAME_WITHIN_MS: u64 = 60_000;
-/// How many entries are compared with a new refusal.
+/// Number of recent entries that are searched for a duplicate.
 const COMPARED: usize = 10;
-/// The longest name of an object or of a user that is kept. Clients choose these names.
+/// Maximum stored length of an object name or username, since both are client-controlled.
 const MOST_BYTES: usize = 4096;
 
-/// Where a request was refused.
+/// The context in which a request was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Context {
-    /// When it arrived.
+    /// Outside a transaction or script.
     TopLevel,
     /// In a transaction.
     Transaction,
@@ -34,12 +34,12 @@ impl Context {
     }
 }
 
-/// What was refused, and to whom.
+/// A denied request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// What the user lacked.
+    /// The reason for the denial.
     pub reason: Reason,
-    /// Where.
+    /// The context of the request.
     pub context: Context,
     /// The command, the key, the channel or the database.
     pub object: Vec<u8>,
@@ -48,7 +48,7 @@ pub struct Refused {
 }
 
 impl Refused {
-    /// A refusal with the beginnings of these names.
+    /// Creates a denial, truncating overlong names.
     #[must_use]
     pub fn new(reason: Reason, context: Context, object: &[u8], user: &[u8]) -> Self {
         let kept = |name: &[u8]| name.get(..MOST_BYTES).unwrap_or(name).to_vec();
@@ -56,24 +56,24 @@ impl Refused {
     }
 }
 
-/// An entry of the log: a refusal, which may have been repeated.
+/// A log entry, which aggregates identical denials.
 #[derive(Clone, Debug)]
 pub struct Refusal {
-    /// What was refused.
+    /// The denied request.
     pub refused: Refused,
-    /// How often.
+    /// Number of occurrences.
     pub count: u64,
-    /// The number of the entry. It grows with each one.
+    /// Monotonically increasing entry id.
     pub id: u64,
-    /// When it was refused first, in Unix milliseconds.
+    /// Time of the first occurrence, in Unix milliseconds.
     pub first_ms: u64,
-    /// When it was refused last.
+    /// Time of the latest occurrence.
     pub last_ms: u64,
-    /// The description of the client to which it was refused last.
+    /// Description of the client that was denied most recently.
     pub client: String,
 }
 
-/// The log, with the latest refusals first, and the counters of `INFO`.
+/// The ACL log, newest entry first, and the denial counters for `INFO`.
 #[derive(Debug, Default)]
 pub struct Refusals {
     /// The entries.
@@ -83,7 +83,8 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// Adds a refusal, or counts it with the same one from shortly before. The log keeps `most` entries.
+    /// Records a denial, merging it into a recent identical entry if there is one. Keeps up to `most`
+    /// entries.
     pub fn note(&mut self, refused: Refused, client: String, now_ms: u64, most: usize) {
         if let Some(count) = self.counts.get_mut(refused.reason as usize) {
             *count += 1;
@@ -105,12 +106,12 @@ impl Refusals {
         self.entries.truncate(most);
     }
 
-    /// Sets the counters to zero. The entries stay.
+    /// Resets the counters but keeps the entries.
     pub fn reset_counts(&mut self) {
         self.counts.fill(0);
     }
 
-    /// How often something was refused for this reason.
+    /// Number of denials with this reason.
     #[must_use]
     pub fn count(&self, reason: Reason) -> u64 {
         self.counts.get(reason as usize).copied().unwrap_or_default()

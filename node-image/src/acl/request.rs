@@ -1,4 +1,4 @@
-//! What a request needs, and why it is refused.
+//! The permissions that a request requires, and the reasons for denying it.
 
 use std::ops::Range;
 
@@ -8,38 +8,39 @@ use super::catalog::{CATALOG, Facts};
 use super::rule::Access;
 use crate::command::{Args, CommandSpec, KeySpec};
 
-/// A request to decide on.
+/// A request to authorize.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     /// The command, or the subcommand.
     pub spec: &'a CommandSpec,
-    /// Its arguments, beginning with the name.
+    /// The arguments, including the command name.
     pub args: Args<'a>,
     /// The selected database.
     pub db: usize,
-    /// The number of databases of the node.
+    /// Number of databases on the node.
     pub databases: usize,
 }
 
-/// What a user lacks for a request. If several selectors refuse it, the greatest denial tells most.
+/// The reason for a denial. If several selectors deny a request, the one that sorts last is the most
+/// informative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// A database.
+    /// No permission for a database.
     Database,
-    /// The command.
+    /// No permission for the command.
     Command,
-    /// A key.
+    /// No permission for a key.
     Key,
-    /// The right password.
+    /// Authentication failed.
     Login,
-    /// A channel.
+    /// No permission for a channel.
     Channel,
-    /// A user with the name in its certificate.
+    /// No user matches the name in the client certificate.
     Certificate,
 }
 
 impl Reason {
-    /// All reasons, in their order.
+    /// All reasons, in declaration order.
     pub const ALL: [Self; 6] =
         [Self::Database, Self::Command, Self::Key, Self::Login, Self::Channel, Self::Certificate];
 
@@ -57,23 +58,23 @@ impl Reason {
     }
 }
 
-/// Why a request is refused.
+/// Why a request was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Denial {
-    /// What the user lacks.
+    /// The kind of permission that is missing.
     pub reason: Reason,
-    /// The index of the argument that is refused; 0 for the command itself.
+    /// Index of the denied argument, or 0 for the command itself.
     pub at: usize,
 }
 
 impl Denial {
-    /// What is refused: a name of a command, of a key or of a channel, or the number of a database.
+    /// The denied object: a command name, key, channel or database number.
     #[must_use]
     pub fn object<'a>(&self, request: &Request<'a>) -> &'a [u8] {
         if self.at == 0 { request.spec.full_name.as_bytes() } else { request.args.at(self.at) }
     }
 
-    /// The error for the client, without its code.
+    /// The error message for the client, without the error code.
     #[must_use]
     pub fn text(&self, user: &str, request: &Request<'_>) -> String {
         match self.reason {
@@ -84,7 +85,8 @@ impl Denial {
         }
     }
 
-    /// The error, without its code, for a command that was allowed when it was queued.
+    /// The error message, without the code, for a command that was allowed when queued but is denied at
+    /// `EXEC`.
     #[must_use]
     pub fn text_at_exec(&self) -> String {
         let what = match self.reason {
@@ -99,7 +101,7 @@ impl Denial {
         )
     }
 
-    /// The reply to `ACL DRYRUN`, which names what is refused.
+    /// The reply to `ACL DRYRUN`, which names the denied object.
     #[must_use]
     pub fn details(&self, user: &str, request: &Request<'_>) -> String {
         let object = String::from_utf8_lossy(self.object(request));
@@ -113,27 +115,28 @@ impl Denial {
     }
 }
 
-/// What a request needs.
+/// The permissions that a request requires.
 #[derive(Debug)]
 pub(super) struct Needs {
     /// The command. `None` if users can never be allowed to run it.
     pub facts: Option<&'static Facts>,
-    /// The arguments that are channels to publish or to subscribe to.
+    /// Indices of the arguments that name channels to publish or subscribe to.
     pub channels: Range<usize>,
     /// The channels are patterns.
     pub by_pattern: bool,
-    /// The arguments that are numbers of databases, and the numbers.
+    /// The databases named in the request, as (argument index, database number) pairs.
     pub databases: Vec<(usize, usize)>,
-    /// Whether it works on the selected database.
+    /// Whether the command operates on the selected database.
     pub selected_database: bool,
-    /// Whether it works on all databases.
+    /// Whether the command operates on all databases.
     pub all_databases: bool,
 }
 
 impl Needs {
     pub fn of(request: &Request<'_>) -> Self {
         let &Request { spec, args, .. } = request;
-        // Nodes without an operator talk by subcommands that are not described. Those are for whoever may join nodes.
+        // Unmanaged nodes talk to each other through subcommands that are not in the command table. These
+        // require the same permission as CLUSTER MEET.
         let facts = CATALOG.named(if spec.full_name == "cluster" { "cluster|meet" } else { spec.full_name });
         let scope = facts.map_or(Scope::Keys, |facts| facts.details.scope);
         Self {
@@ -154,7 +157,7 @@ impl Needs {
         }
     }
 
-    /// The arguments that are keys, and the rights that each needs.
+    /// Returns the index of each key argument with the access that it requires.
     pub fn keys(&self, request: &Request<'_>) -> impl Iterator<Item = (usize, Access)> {
         let &Request { spec, args, .. } = request;
         let places = match spec.keys {
@@ -174,15 +177,15 @@ impl Needs {
     }
 }
 
-/// The databases that a request names at these places. There are none if it names one that does not exist; the command
-/// itself reports the error.
+/// Parses the database numbers at these argument indices. Returns an empty list if any database does not
+/// exist, because the command itself reports that error.
 fn databases(request: &Request<'_>, places: Vec<usize>) -> Vec<(usize, usize)> {
     let &Request { args, databases, .. } = request;
     let number = |at: usize| usize::try_from(args.integer(at).ok()?).ok().filter(|db| *db < databases);
     places.into_iter().map(|at| Some((at, number(at)?))).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// The option by which a request reads keys that it does not name.
+/// Returns the option, if any, that makes the request look up keys by pattern.
 pub(super) fn looks_up(request: &Request<'_>) -> Option<&'static str> {
     let Scope::KeyPatterns(find) = CATALOG.named(request.spec.full_name)?.details.scope else { return None };
     find(request.args)

@@ -1,4 +1,4 @@
-//! The rules that define a user, as they are written.
+//! Parses ACL rules.
 
 use std::collections::BTreeSet;
 use std::num::IntErrorKind;
@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 pub(super) type Digest = [u8; 32];
 
 bitflags! {
-    /// What a command does with a key, or what a pattern of keys allows.
+    /// The access that a command requires to a key, or that a key pattern grants.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(super) struct Access: u8 {
         const READ = 1;
@@ -19,22 +19,22 @@ bitflags! {
     }
 }
 
-/// Why a rule is refused, in the words of Valkey.
+/// Why a rule was rejected. The messages match Valkey's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     /// There is no such command or category.
     #[error("Unknown command or category name in ACL")]
     Unknown,
-    /// There is no such rule, or a part of it is missing.
+    /// The rule is unknown or incomplete.
     #[error("Syntax error")]
     Syntax,
-    /// A pattern of keys after a rule that allows all keys.
+    /// A key pattern follows a rule that allows all keys.
     #[error(
         "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any effect. Try \
          'resetkeys' to start with an empty list of patterns"
     )]
     IdleKeys,
-    /// A pattern of channels after a rule that allows all channels.
+    /// A channel pattern follows a rule that allows all channels.
     #[error(
         "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not have any effect. Try \
          'resetchannels' to start with an empty list of channels"
@@ -48,22 +48,22 @@ pub enum Problem {
         "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
     )]
     Hash,
-    /// `+config|get|port`: a subcommand has no further rights.
+    /// A first-argument rule on a subcommand, such as `+config|get|port`.
     #[error("Allowing first-arg of a subcommand is not supported")]
     FirstOfSubcommand,
-    /// No database can have this number.
+    /// The database number is out of range.
     #[error("The provided database ID is out of range")]
     Database,
-    /// A selector is not closed.
+    /// A selector has no closing parenthesis.
     #[error("Unmatched parenthesis in acl selector")]
     Open,
 }
 
-/// A rule that is refused. The text contains no password.
+/// A rejected rule. The message never contains a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("'{rule}': {problem}")]
 pub struct RuleError {
-    /// The rule. In the place of a password there are dots.
+    /// The rule, with any password replaced by dots.
     pub rule: String,
     /// The reason.
     pub problem: Problem,
@@ -73,7 +73,7 @@ impl RuleError {
     pub(super) fn new(rule: &[u8], problem: Problem) -> Self {
         let mut words = Vec::new();
         for word in rule.split(u8::is_ascii_whitespace) {
-            // A password may have spaces, so nothing behind its beginning is shown.
+            // A password may contain spaces, so redact the rest of the rule as well.
             if let Some(sign @ (b'>' | b'<' | b'#' | b'!')) = word.iter().find(|byte| !b"(\"'".contains(byte))
             {
                 words.push(format!("{}...", char::from(*sign)));
@@ -85,10 +85,10 @@ impl RuleError {
     }
 }
 
-/// A rule about a user.
+/// A parsed ACL rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// A word that is accepted and changes nothing.
+    /// A rule that is accepted but has no effect.
     Nothing,
     /// `on`, `off`
     On(bool),
@@ -106,11 +106,11 @@ pub(super) enum Rule {
     Selector(Vec<Right>),
     /// `clearselectors`
     ClearSelectors,
-    /// A rule that can also be in a selector.
+    /// A rule that is also valid inside a selector.
     Right(Right),
 }
 
-/// A rule about what a user may do.
+/// A rule that grants or revokes a permission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Right {
     /// `+@all`, `-@all`
@@ -130,10 +130,10 @@ pub(super) enum Right {
 }
 
 impl Rule {
-    /// Reads a rule. Whether commands exist is not checked.
+    /// Parses a rule, without checking that the commands in it exist.
     pub fn parse(text: &[u8]) -> Result<Self, Problem> {
         Ok(match text.to_ascii_lowercase().as_slice() {
-            // Payloads of RESTORE are always checked.
+            // RESTORE payloads are always validated.
             b"" | b"sanitize-payload" | b"skip-sanitize-payload" => Self::Nothing,
             b"on" => Self::On(true),
             b"off" => Self::On(false),
@@ -177,7 +177,7 @@ impl Right {
                 [b'&', pattern @ ..] => Self::Channels(plain(pattern)?),
                 [b'~', pattern @ ..] => Self::keys(Access::all(), pattern)?,
                 [b'%', rest @ ..] => {
-                    // The sign ~ may be missing at the end.
+                    // A trailing ~ may be omitted.
                     let end = rest.iter().position(|byte| *byte == b'~').unwrap_or(rest.len());
                     let (letters, pattern) = rest.split_at_checked(end).ok_or(Problem::Syntax)?;
                     let access = match letters.to_ascii_lowercase().as_slice() {
@@ -201,12 +201,12 @@ impl Right {
     }
 }
 
-/// The text, if it can stand in a line of words.
+/// Copies the text, or fails if it cannot be written as a single token.
 fn plain(text: &[u8]) -> Result<Vec<u8>, Problem> {
     if has_space(text) { Err(Problem::Syntax) } else { Ok(text.to_vec()) }
 }
 
-/// Whether a text has white space or a zero byte, so that it could not be read again.
+/// Whether the text contains whitespace or a NUL byte, which would prevent parsing it back.
 pub(super) fn has_space(text: &[u8]) -> bool {
     text.iter().any(|byte| matches!(byte, b'\t'..=b'\r' | b' ' | 0))
 }
@@ -224,7 +224,7 @@ fn databases(list: &[u8]) -> Result<BTreeSet<usize>, Problem> {
     list.split(|byte| *byte == b',').map(one).collect()
 }
 
-/// Reads the hash in a rule.
+/// Decodes a hex password hash.
 fn digest(hex: &[u8]) -> Result<Digest, Problem> {
     let digit = |byte: &u8| match byte {
         b'0'..=b'9' => Ok(byte - b'0'),
@@ -237,7 +237,7 @@ fn digest(hex: &[u8]) -> Result<Digest, Problem> {
     bytes.try_into().ok().filter(|_| rest.is_empty()).ok_or(Problem::Hash)
 }
 
-/// Joins the words of selectors, which may be written as several: `(+get`, `~a)`.
+/// Joins selectors that span several arguments, such as `(+get`, `~a)`.
 pub(super) fn join_selectors(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, RuleError> {
     let (mut rules, mut start): (Vec<Vec<u8>>, Option<&[u8]>) = (Vec::new(), None);
     for word in words {
@@ -256,7 +256,7 @@ pub(super) fn join_selectors(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, RuleError>
     start.map_or(Ok(rules), |start| Err(RuleError::new(start, Problem::Open)))
 }
 
-/// Checks the form of rules.
+/// Checks the syntax of the rules.
 pub(super) fn check(words: &[&[u8]]) -> Result<(), RuleError> {
     let wrong = |rule: &Vec<u8>| Rule::parse(rule).err().map(|problem| RuleError::new(rule, problem));
     join_selectors(words)?.iter().find_map(wrong).map_or(Ok(()), Err)

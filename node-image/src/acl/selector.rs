@@ -1,4 +1,4 @@
-//! What a user may do: commands, keys, channels and databases that belong together.
+//! ACL selectors: sets of commands, keys, channels and databases that are permitted together.
 
 use std::collections::BTreeSet;
 
@@ -8,20 +8,20 @@ use super::rule::{Access, Problem, Right};
 use crate::command::Flags;
 use crate::command::glob::glob_match;
 
-/// A set of rights. A request needs all of its rights from one selector.
+/// A set of permissions. A single selector must grant everything that a request requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
     commands: Commands,
-    /// Patterns of keys. The one for all keys is the only one.
+    /// Key patterns. If the all-keys pattern is present, it is the only entry.
     keys: Vec<(Access, Vec<u8>)>,
-    /// Patterns of channels. The one for all channels is the only one.
+    /// Channel patterns. If the all-channels pattern is present, it is the only entry.
     channels: Vec<Vec<u8>>,
-    /// Numbers of databases. `None` means all.
+    /// Allowed database numbers. `None` means all.
     databases: Option<BTreeSet<usize>>,
 }
 
 impl Selector {
-    /// A selector that allows nothing. With `channels` it allows all channels.
+    /// Creates a selector that allows nothing, except all channels if `channels` is set.
     pub(super) fn new(channels: bool) -> Self {
         let channels = if channels { vec![b"*".to_vec()] } else { Vec::new() };
         Self { commands: Commands::new(false), keys: Vec::new(), channels, databases: None }
@@ -59,22 +59,22 @@ impl Selector {
         matches!(self.keys.as_slice(), [(access, pattern)] if access.is_all() && pattern == b"*")
     }
 
-    /// Whether it allows all channels.
+    /// Whether the selector allows all channels.
     pub(super) fn has_all_channels(&self) -> bool {
         matches!(self.channels.as_slice(), [pattern] if pattern == b"*")
     }
 
-    /// Whether it allows everything.
+    /// Whether the selector allows everything.
     pub(super) fn allows_all(&self) -> bool {
         self.commands.are_all() && self.has_all_keys() && self.has_all_channels() && self.databases.is_none()
     }
 
-    /// Whether it allows to read every key.
+    /// Whether the selector allows reading every key.
     pub(super) fn reads_all(&self) -> bool {
         self.keys.iter().any(|(access, pattern)| access.contains(Access::READ) && pattern == b"*")
     }
 
-    /// Decides on a request.
+    /// Authorizes a request.
     pub(super) fn check(&self, request: &Request<'_>, needs: &Needs) -> Result<(), Denial> {
         let deny = |reason, at| Err(Denial { reason, at });
         if let Some(allowed) = &self.databases {
@@ -109,7 +109,8 @@ impl Selector {
         self.keys.iter().any(|(known, pattern)| known.contains(access) && fits(pattern))
     }
 
-    /// Whether a client may use a channel, or subscribe to a pattern of channels. The pattern itself must be allowed.
+    /// Whether a client may use a channel or subscribe to a channel pattern. A pattern must match an allowed
+    /// pattern literally.
     pub(super) fn allows_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.has_all_channels()
             || self
@@ -135,7 +136,7 @@ impl Selector {
         self.channels.iter().map(|pattern| [b"&", pattern.as_slice()].concat()).collect()
     }
 
-    /// The rule for databases. It is empty if there are none.
+    /// The database rule, or an empty string if no database is allowed.
     #[must_use]
     pub fn databases(&self) -> String {
         match &self.databases {

@@ -1,4 +1,4 @@
-//! The places in which a node on its own keeps its users: the `aclfile`, or the directive `user`.
+//! Loads and saves the users of an unmanaged node, in the `aclfile` or as `user` directives.
 
 use std::fs;
 use std::path::PathBuf;
@@ -33,18 +33,18 @@ impl Users {
         }
     }
 
-    /// Reads the users of the `aclfile`.
+    /// Reads the users from the `aclfile`.
     pub(crate) fn load(config: &Config) -> Result<Self, AclError> {
         let (path, password) = (path(config)?, config.settings.text("requirepass"));
         let text = fs::read(&path).map_err(|error| AclError::Unreadable { path: path.clone(), error })?;
         let users = Self::of_file(text, &path.display().to_string(), gives_channels(config), password)?;
         if !password.is_empty() && !users.default_user().lets_in(password.as_bytes()) {
-            crate::warning!("requirepass does not count: {} says who the user default is", path.display());
+            crate::warning!("requirepass is ignored because {} defines the default user", path.display());
         }
         Ok(users)
     }
 
-    /// Replaces the `aclfile`, which keeps its permissions. After an error it is unchanged.
+    /// Replaces the `aclfile`, preserving its permissions. On error, the file is unchanged.
     pub(crate) fn save(&self, config: &Config) -> Result<(), AclError> {
         let path = path(config)?;
         let text: Vec<u8> = self.all().flat_map(|user| user.line().into_iter().chain([b'\n'])).collect();
@@ -59,13 +59,14 @@ impl Users {
         replace().map_err(|error| AclError::Unwritable { path, error })
     }
 
-    /// The lines of the directive `user` that `CONFIG REWRITE` has to write. `None` if the configuration already gives these
-    /// users, or has an `aclfile`.
+    /// Returns the `user` directives for `CONFIG REWRITE` to write, or `None` if the configuration already
+    /// defines these users or uses an `aclfile`.
     pub(crate) fn directives(&self, config: &Config) -> Result<Option<Vec<Vec<String>>>, AclError> {
         if path(config).is_ok() || Self::new(config).is_ok_and(|given| given.all().eq(self.all())) {
             return Ok(None);
         }
-        // A line for the usual default user would override later changes of `requirepass` in the file.
+        // Skip an unmodified default user, whose directive would override later edits to `requirepass` in the
+        // file.
         let usual = User::default_with(config.settings.text("requirepass"));
         let line = |user: &User| {
             let words = std::iter::once(user.name().into()).chain(user.words()).map(String::from_utf8);

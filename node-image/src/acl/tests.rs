@@ -1,4 +1,4 @@
-//! Tests of the rules and of the decisions.
+//! Tests for rule parsing and authorization.
 
 use proptest::prelude::*;
 
@@ -12,7 +12,7 @@ fn user(rules: &str) -> Result<User, RuleError> {
     User::parse("u", &rules.split(' ').collect::<Vec<_>>(), false)
 }
 
-/// What the user lacks for this request: the reason, and the argument.
+/// Returns the reason and the offending argument if the request is denied.
 fn denial(user: &User, db: usize, line: &str) -> Option<(Reason, String)> {
     let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     let args = Args::new(&words);
@@ -22,7 +22,7 @@ fn denial(user: &User, db: usize, line: &str) -> Option<(Reason, String)> {
     Some((denial.reason, String::from_utf8_lossy(denial.object(&request)).into_owned()))
 }
 
-/// Checks requests: each is followed by what is refused, or by nothing.
+/// Checks each request against its expected denial. An empty string means that the request is allowed.
 fn decides(rules: &str, cases: &[(&str, &str)]) {
     let user = user(rules).unwrap();
     for (line, expected) in cases {
@@ -329,8 +329,8 @@ fn what_a_file_says_of_the_default_user_counts_before_requirepass() {
 #[test]
 fn errors_name_file_and_line() {
     for (text, expected) in [
-        ("\nuser", "users.acl:2: a line is 'user NAME RULES...'"),
-        ("default on", "users.acl:1: a line is 'user NAME RULES...'"),
+        ("\nuser", "users.acl:2: expected 'user NAME RULES...'"),
+        ("default on", "users.acl:1: expected 'user NAME RULES...'"),
         ("user a on\nuser a off", "users.acl:2: Duplicate user 'a' found"),
         ("user a on +nonesuch", "users.acl:1: Error in the rule '+nonesuch': Unknown command"),
         ("user a on >two words", "users.acl:1: Error in the rule '...': Syntax error"),
@@ -343,7 +343,7 @@ fn errors_name_file_and_line() {
     assert!(check(&line).is_ok(), "the commands are not known yet");
     assert!(check(&line[..1]).is_ok() && check(&["a".to_owned(), "x".to_owned()]).is_err());
     let error = Users::of_lines(&[line], false, "").unwrap_err().to_string();
-    assert!(error.starts_with("the directive user: Error in the rule '+nonesuch'"), "{error}");
+    assert!(error.starts_with("invalid user directive: Error in the rule '+nonesuch'"), "{error}");
 }
 
 #[test]
@@ -369,7 +369,7 @@ fn refusals_that_repeat_are_one_entry() {
     assert!(log.entries.is_empty(), "the log is off");
 }
 
-/// Words that are rules, or nearly.
+/// Generates valid and almost valid rules.
 fn word() -> impl Strategy<Value = String> {
     let name = prop::sample::select(vec![
         "get",
@@ -414,7 +414,7 @@ fn rule() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    /// What `ACL LIST` and files show of a user defines the same user again.
+    /// A user survives a round trip through the `ACL LIST` and file formats.
     #[test]
     fn a_definition_is_read_as_the_same_user(rules in prop::collection::vec(rule(), 0..20)) {
         let mut user = User::new("u", false);
@@ -430,7 +430,7 @@ proptest! {
         prop_assert_eq!(&**users.get(b"u").unwrap(), &user);
     }
 
-    /// Whoever is not limited is refused nothing.
+    /// An unrestricted user is never denied.
     #[test]
     fn only_a_limited_user_is_refused_anything(rules in prop::collection::vec(rule(), 0..12)) {
         let rules = [vec!["+@all".to_owned(), "~*".to_owned(), "&*".to_owned()], rules].concat();

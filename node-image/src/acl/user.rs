@@ -1,4 +1,4 @@
-//! One user: who may log in as it, and what it may do.
+//! An ACL user's credentials and permissions.
 
 use sha2::{Digest as _, Sha256};
 
@@ -14,16 +14,16 @@ pub struct User {
     /// The user can log in with any password, or without one.
     nopass: bool,
     passwords: Vec<Digest>,
-    /// What the rules outside of parentheses allow.
+    /// The root selector, built from the rules outside parentheses.
     root: Selector,
-    /// What the rules in parentheses allow besides.
+    /// Additional selectors, built from the rules in parentheses.
     others: Vec<Selector>,
-    /// No selector allows everything. It is stored, since every request asks for it.
+    /// True if no selector allows everything. Cached because every request checks it.
     limited: bool,
 }
 
 impl User {
-    /// A user without permissions. With `channels` it may use all channels.
+    /// Creates a user with no permissions, except for all channels if `channels` is set.
     #[must_use]
     pub fn new(name: &str, channels: bool) -> Self {
         Self {
@@ -37,8 +37,8 @@ impl User {
         }
     }
 
-    /// The user `default` if the configuration does not define it. It may do everything, and needs this password if
-    /// there is one.
+    /// Creates the `default` user for a configuration that does not define it. The user has all permissions
+    /// and requires `password` unless it is empty.
     #[must_use]
     pub fn default_with(password: &str) -> Self {
         let rules: [&[u8]; 4] = [b"on", b"~*", b"&*", b"+@all"];
@@ -48,7 +48,7 @@ impl User {
         user
     }
 
-    /// Sets the only password of the user. An empty one means that no password is needed.
+    /// Replaces all of the user's passwords. An empty string means that no password is required.
     pub fn set_password(&mut self, password: &str) {
         self.nopass = password.is_empty();
         self.passwords.clear();
@@ -57,19 +57,20 @@ impl User {
         }
     }
 
-    /// Creates a user from all its rules.
+    /// Creates a user from a complete list of rules.
     ///
     /// # Errors
-    /// The first rule that is not valid.
+    /// Fails on the first invalid rule.
     pub fn parse(name: &str, rules: &[&str], channels: bool) -> Result<Self, RuleError> {
         let rules: Vec<_> = rules.iter().map(|rule| rule.as_bytes()).collect();
         Self::new(name, channels).changed(&rules, channels)
     }
 
-    /// The user after these rules. With `channels` new selectors allow all channels (`acl-pubsub-default`).
+    /// Returns a copy of the user with these rules applied. If `channels` is set, new selectors allow all
+    /// channels (`acl-pubsub-default`).
     ///
     /// # Errors
-    /// The first rule that is not valid.
+    /// Fails on the first invalid rule.
     pub fn changed(&self, rules: &[&[u8]], channels: bool) -> Result<Self, RuleError> {
         let mut user = self.clone();
         for rule in join_selectors(rules)? {
@@ -114,13 +115,13 @@ impl User {
         &self.name
     }
 
-    /// What the rules outside of parentheses allow.
+    /// The root selector, built from the rules outside parentheses.
     #[must_use]
     pub fn root(&self) -> &Selector {
         &self.root
     }
 
-    /// What the rules in parentheses allow besides.
+    /// Additional selectors, built from the rules in parentheses.
     #[must_use]
     pub fn selectors(&self) -> &[Selector] {
         &self.others
@@ -130,20 +131,20 @@ impl User {
         std::iter::once(&self.root).chain(&self.others)
     }
 
-    /// The rules that say who may log in, without passwords.
+    /// The authentication flags: `on` or `off`, and `nopass` if set.
     #[must_use]
     pub fn flags(&self) -> Vec<&'static str> {
         let nopass = self.nopass.then_some("nopass");
         std::iter::once(if self.on { "on" } else { "off" }).chain(nopass).collect()
     }
 
-    /// The hashes of the passwords, in hexadecimal digits.
+    /// The hex-encoded password hashes.
     pub fn passwords(&self) -> impl ExactSizeIterator<Item = String> {
         let hex = |hash: &Digest| hash.iter().map(|byte| format!("{byte:02x}")).collect();
         self.passwords.iter().map(hex)
     }
 
-    /// The rules that define the user, each selector as one word.
+    /// The rules that define the user. Each selector is a single item.
     #[must_use]
     pub fn words(&self) -> Vec<Vec<u8>> {
         let mut words: Vec<_> = self.flags().into_iter().map(|flag| flag.as_bytes().to_vec()).collect();
@@ -169,31 +170,32 @@ impl User {
         [b"user ", self.name.as_bytes(), b" ", &self.definition()].concat()
     }
 
-    /// Whether the user may use a channel, or subscribe to a pattern of channels.
+    /// Whether the user may use a channel or subscribe to a channel pattern.
     #[must_use]
     pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.all_selectors().any(|selector| selector.allows_channel(channel, is_pattern))
     }
 
-    /// Whether anything is forbidden to the user. If not, its requests need no check.
+    /// Whether the user has any restrictions. If not, permission checks can be skipped.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         self.limited
     }
 
-    /// Whether anybody can log in as the user.
+    /// Whether the user is enabled.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.on
     }
 
-    /// Whether clients are this user without logging in, if it is the user `default`.
+    /// Whether the user is enabled and needs no password. For `default`, this means that clients need not
+    /// authenticate.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.on && self.nopass
     }
 
-    /// Whether the user can log in with this password. The time does not depend on where the password is wrong.
+    /// Whether the user can authenticate with this password. The comparison is constant-time.
     #[must_use]
     pub fn lets_in(&self, password: &[u8]) -> bool {
         let given: Digest = Sha256::digest(password).into();
@@ -202,10 +204,10 @@ impl User {
         self.on && (self.nopass || known)
     }
 
-    /// Decides on a request. One selector must allow all of it.
+    /// Authorizes a request. A single selector must allow the whole request.
     ///
     /// # Errors
-    /// What the user lacks.
+    /// Returns the missing permission.
     pub fn check(&self, request: &Request<'_>) -> Result<(), Denial> {
         let needs = Needs::of(request);
         let mut worst = Denial { reason: Reason::Database, at: 0 };
@@ -218,10 +220,10 @@ impl User {
         Err(worst)
     }
 
-    /// Whether SORT may look up keys by patterns. For that a user must be allowed to read all keys.
+    /// Checks that SORT may look up keys by pattern, which requires read access to all keys.
     ///
     /// # Errors
-    /// The name of the option that is refused.
+    /// Returns the name of the denied option.
     pub fn check_lookups(&self, request: &Request<'_>) -> Result<(), &'static str> {
         let Some(option) = looks_up(request) else { return Ok(()) };
         let needs = Needs::of(request);
@@ -230,7 +232,7 @@ impl User {
     }
 }
 
-/// A word of a selector. It is in quotes if it could otherwise not be read again.
+/// Quotes a selector token if it could not otherwise be parsed back.
 fn quoted(word: &[u8]) -> Vec<u8> {
     if !word.ends_with(b")") && !word.iter().any(|byte| b"\"'".contains(byte)) {
         return word.to_vec();

@@ -1,4 +1,4 @@
-//! The table of users.
+//! The user table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,34 +8,34 @@ use kv_core::users::{DEFAULT, MOST_USERS};
 use super::rule::{Problem, RuleError, has_space};
 use super::{AclError, LineError, User};
 
-/// The most bytes that `ACL SETUSER` lets the name and the rules of a user have.
+/// Maximum combined size of a user's name and rules in `ACL SETUSER`, in bytes.
 const MOST_BYTES: usize = 256 << 10;
 
-/// The longest name of a user that `ACL SETUSER` makes. A cluster remembers the names of deleted users, too.
+/// Maximum length of a new username in `ACL SETUSER`. A cluster also retains the names of deleted users.
 const MOST_NAME: usize = 256;
 
 /// Why a user cannot be created or changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UserError {
-    /// The name could not be read again from a file.
+    /// The name could not be parsed back from a file.
     #[error("Usernames can't contain spaces or null characters")]
     Name,
-    /// The name belongs to the operator or to nodes, which are no ACL users.
+    /// The name is reserved for the operator or the nodes, which are not ACL users.
     #[error("The name '{0}' is reserved for the operator and the nodes of a cluster")]
     Reserved(String),
     /// A rule is not valid.
     #[error("Error in the rule {0}")]
     Rule(#[from] RuleError),
     /// The name or the rules are too long.
-    #[error("A user can have a name of {MOST_NAME} bytes and rules of {} kB at most", MOST_BYTES >> 10)]
+    #[error("A username is limited to {MOST_NAME} bytes, and a user's rules to {} kB", MOST_BYTES >> 10)]
     Long,
     /// There are too many users.
-    #[error("There are {MOST_USERS} users, and there can be no more: delete some with ACL DELUSER")]
+    #[error("The limit of {MOST_USERS} users has been reached: delete some with ACL DELUSER")]
     Many,
 }
 
 impl UserError {
-    /// The error without a word that is no rule. In a file, that may be a password without its `>`.
+    /// Redacts an unparsable rule. In a file, it may be a password that is missing its `>`.
     pub(super) fn for_log(mut self) -> Self {
         if let Self::Rule(RuleError { rule, problem: Problem::Syntax }) = &mut self {
             "...".clone_into(rule);
@@ -44,9 +44,9 @@ impl UserError {
     }
 }
 
-/// All users that are people and programs. The operator and nodes have a separate password.
+/// All ACL users. The operator and the nodes authenticate with a separate password.
 ///
-/// Clients hold the [`User`] that they are. After a change the server gives them the new one.
+/// Each client holds a reference to its [`User`], which the server replaces when the user changes.
 #[derive(Clone, Debug)]
 pub struct Users {
     default: Arc<User>,
@@ -56,17 +56,17 @@ pub struct Users {
 }
 
 impl Users {
-    /// Only the user `default`, with this password. An empty one means that no password is needed.
+    /// Creates a table with only the `default` user. An empty password means that none is required.
     #[must_use]
     pub fn with_password(password: &str) -> Self {
         Self { default: Arc::new(User::default_with(password)), others: BTreeMap::new(), channels: false }
     }
 
-    /// Reads the users of a file. `channels` says whether new users may use all channels (`acl-pubsub-default`). If the
-    /// file does not define the user `default`, its password is `password`.
+    /// Parses an ACL file. `channels` controls whether new users may use all channels (`acl-pubsub-default`).
+    /// `password` applies to the `default` user unless the file defines that user.
     ///
     /// # Errors
-    /// The first line that is not valid.
+    /// Fails on the first invalid line.
     pub fn of_file(
         text: impl AsRef<[u8]>,
         file: &str,
@@ -78,7 +78,7 @@ impl Users {
         let text = kv_tls::decoded(text.as_ref());
         let end = if text.contains(&b'\n') { b'\n' } else { b'\r' };
         for (line, number) in text.split(|byte| *byte == end).zip(1..) {
-            // Each of several joined files may have a byte order mark.
+            // Concatenated files may each start with a byte order mark.
             let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
             let words = line.split(|byte| *byte == b' ').map(<[u8]>::trim_ascii);
             let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
@@ -93,10 +93,10 @@ impl Users {
         Ok(users)
     }
 
-    /// Reads the users of the directive `user`. Each line has a name and rules.
+    /// Parses `user` directives. Each line is a name followed by rules.
     ///
     /// # Errors
-    /// The first line that is not valid.
+    /// Fails on the first invalid line.
     pub fn of_lines(lines: &[Vec<String>], channels: bool, password: &str) -> Result<Self, AclError> {
         let mut users = Self { channels, ..Self::with_password(password) };
         let mut names = BTreeSet::new();
@@ -108,7 +108,7 @@ impl Users {
         Ok(users)
     }
 
-    /// Adds the user of a line. `names` are those of the lines before it.
+    /// Adds the user defined by one line. `names` contains the names from earlier lines.
     fn add(&mut self, names: &mut BTreeSet<String>, name: &[u8], rules: &[&[u8]]) -> Result<(), LineError> {
         let name = str::from_utf8(name).map_err(|_| LineError::User(UserError::Name))?;
         if !names.insert(name.to_owned()) {
@@ -118,10 +118,10 @@ impl Users {
         Ok(())
     }
 
-    /// What `ACL SETUSER` makes of the user with this name, or of a new one. The table stays as it is.
+    /// Returns the new or updated user that `ACL SETUSER` would produce, without modifying the table.
     ///
     /// # Errors
-    /// If the name or a rule is not valid, or if there is no room.
+    /// Fails if the name or a rule is invalid, or if a limit is exceeded.
     pub fn changed(&self, name: &str, rules: &[&[u8]]) -> Result<User, UserError> {
         if rules.iter().map(|rule| rule.len() + 1).sum::<usize>() > MOST_BYTES {
             return Err(UserError::Long);
@@ -135,11 +135,11 @@ impl Users {
         if user.line().len() > MOST_BYTES { Err(UserError::Long) } else { Ok(user) }
     }
 
-    /// The user that these rules alone define. [`User::definition`] and [`User::words`] are such rules. With `channels` it
-    /// begins with all channels.
+    /// Creates a user from a complete list of rules, such as [`User::definition`] or [`User::words`] returns.
+    /// If `channels` is set, the user starts with access to all channels.
     ///
     /// # Errors
-    /// If the name or a rule is not valid.
+    /// Fails if the name or a rule is invalid.
     pub fn create(name: &str, rules: &[&[u8]], channels: bool) -> Result<User, UserError> {
         if name.is_empty() || has_space(name.as_bytes()) {
             return Err(UserError::Name);
@@ -150,7 +150,7 @@ impl Users {
         Ok(User::new(name, channels).changed(rules, channels)?)
     }
 
-    /// Adds a user, in the place of the one with its name if there is one.
+    /// Inserts a user, replacing any user with the same name.
     pub(crate) fn put(&mut self, user: User) {
         if user.name() == DEFAULT {
             self.default = Arc::new(user);
@@ -159,7 +159,7 @@ impl Users {
         }
     }
 
-    /// Removes a user. Returns whether there was one. The user `default` always stays.
+    /// Removes a user and returns whether it existed. The `default` user is never removed.
     pub fn remove(&mut self, name: &str) -> bool {
         self.others.remove(name).is_some()
     }
@@ -173,7 +173,7 @@ impl Users {
         self.others.get(str::from_utf8(name).ok()?)
     }
 
-    /// All users, by their names.
+    /// All users, sorted by name.
     pub fn all(&self) -> impl Iterator<Item = &Arc<User>> {
         let others = self.others.values();
         let before = others.clone().take_while(|user| user.name() < DEFAULT);
@@ -187,14 +187,14 @@ impl Users {
         self.default.is_open()
     }
 
-    /// The user of clients that have not logged in.
+    /// The user that unauthenticated clients run as.
     #[must_use]
     pub fn default_user(&self) -> &Arc<User> {
         &self.default
     }
 
-    /// `CONFIG SET requirepass`: changes the password of the user `default`. An empty one means that no password is
-    /// needed.
+    /// `CONFIG SET requirepass`: changes the `default` user's password. An empty string means that no
+    /// password is required.
     pub fn set_password(&mut self, password: &str) {
         Arc::make_mut(&mut self.default).set_password(password);
     }

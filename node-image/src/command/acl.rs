@@ -1,4 +1,4 @@
-//! `ACL`: makes, shows and tries users, and shows what was refused to them.
+//! `ACL`: creates, inspects and tests users, and reports denied requests.
 
 use std::fmt::Display;
 
@@ -12,11 +12,11 @@ use crate::server::{ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
     "acl" -2 [LOADING STALE PLAIN NOSCRIPT] => run, keys: None, acl: [], proxy: Forward,
-        summary: "A container for commands on users and their rights.", usage: "", since: "6.0.0",
+        summary: "A container for commands that manage users and permissions.", usage: "", since: "6.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "acl|cat" -2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
-                summary: "Names the categories, or the commands in one.", usage: "[category]", since: "6.0.0",
+                summary: "Lists the categories, or the commands in a category.", usage: "[category]", since: "6.0.0",
                 complexity: "O(N) for N commands.";
             "acl|deluser" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
                 summary: "Deletes users, and closes their connections.", usage: "username...", since: "6.0.0",
@@ -29,71 +29,71 @@ kv_data::commands! { ServerHandler, Server;
                 summary: "Returns a random password.", usage: "[bits]", since: "6.0.0", complexity: "O(1)";
             "acl|getuser" 3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Describes a user.", usage: "username", since: "6.0.0", complexity: "O(N) for N rules.",
-                history: ["6.2.0" "Users have rights to channels.",
-                    "7.0.0" "The reply has selectors, and shows patterns as rules.",
-                    "9.1.0" "Users have rights to databases."];
+                history: ["6.2.0" "Added channel permissions.",
+                    "7.0.0" "The reply includes selectors and shows patterns as rules.",
+                    "9.1.0" "Added database permissions."];
             "acl|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "6.0.0", complexity: "O(1)";
             "acl|list" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Returns all users with their rules.", usage: "", since: "6.0.0",
                 complexity: "O(N) for N users, with their rules and connections.";
             "acl|load" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
-                summary: "Replaces all users by those of the aclfile.", usage: "", since: "6.0.0",
+                summary: "Replaces all users with those in the aclfile.", usage: "", since: "6.0.0",
                 complexity: "O(N) for N users, with their rules and connections.";
             "acl|log" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns what was refused of late.", usage: "[count | RESET]", since: "6.0.0",
-                complexity: "O(N) for N entries of the log.",
+                summary: "Returns recently denied requests.", usage: "[count | RESET]", since: "6.0.0",
+                complexity: "O(N) for N log entries.",
                 history: ["7.2.0" "Entries have an id, and the times of their first and last occurrence."];
             "acl|save" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
                 summary: "Writes all users to the aclfile.", usage: "", since: "6.0.0",
                 complexity: "O(N) for N users, with their rules and connections.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
             "acl|setuser" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
-                summary: "Makes or changes a user.", usage: "username [rule]...", since: "6.0.0",
+                summary: "Creates or modifies a user.", usage: "username [rule]...", since: "6.0.0",
                 complexity: "O(N) for N rules.", tips: "request_policy:all_nodes response_policy:all_succeeded",
-                history: ["6.2.0" "Users have rights to channels.",
-                    "7.0.0" "New rules: selectors, and rights to only read or only write keys.",
-                    "9.1.0" "Users have rights to databases."];
+                history: ["6.2.0" "Added channel permissions.",
+                    "7.0.0" "Added selectors, and read-only and write-only key permissions.",
+                    "9.1.0" "Added database permissions."];
             "acl|users" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Names all users.", usage: "", since: "6.0.0",
+                summary: "Lists all usernames.", usage: "", since: "6.0.0",
                 complexity: "O(N) for N users, with their rules and connections.";
             "acl|whoami" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
-                summary: "Names the user of the connection.", usage: "", since: "6.0.0", complexity: "O(1)";
+                summary: "Returns the connection's username.", usage: "", since: "6.0.0", complexity: "O(1)";
         };
 }
 
 const HELP: &[&str] = &[
     "ACL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CAT [<category>]",
-    "    Name the categories, or the commands in one of them.",
+    "    List the categories, or the commands in a category.",
     "DELUSER <username> [<username> ...]",
     "    Delete users, and close their connections.",
     "DRYRUN <username> <command> [<arg> ...]",
-    "    Say whether a user may run a command. The command does not run.",
+    "    Check whether a user may run a command, without running it.",
     "GENPASS [<bits>]",
-    "    Return a random password in hexadecimal digits (default: 256 bits).",
+    "    Return a random hexadecimal password (default: 256 bits).",
     "GETUSER <username>",
     "    Describe a user.",
     "LIST",
     "    Return all users as lines of an aclfile.",
     "LOAD",
-    "    Replace all users by those of the aclfile.",
+    "    Replace all users with those in the aclfile.",
     "LOG [<count> | RESET]",
-    "    Return the latest refusals (default: 10), or forget them.",
+    "    Return the latest denied requests (default: 10), or clear the log.",
     "SAVE",
     "    Write all users to the aclfile.",
     "SETUSER <username> [<rule> ...]",
-    "    Apply rules to a user, which is made if it does not exist.",
+    "    Apply rules to a user, creating the user if necessary.",
     "USERS",
-    "    Name all users.",
+    "    List all usernames.",
     "WHOAMI",
-    "    Name the user of this connection.",
+    "    Return this connection's username.",
 ];
 
-/// The longest password of GENPASS.
+/// Maximum GENPASS password size, in bits.
 const MOST_BITS: usize = 4096;
 
-/// The table of subcommands has checked the least number of arguments.
+/// The minimum argument count has already been checked against the subcommand table.
 fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     match args.at(1).to_ascii_lowercase().as_slice() {
         b"cat" | b"genpass" | b"log" if args.len() > 3 => {
@@ -130,7 +130,7 @@ fn failed(why: impl Display) -> CommandError {
     CommandError::text(format!("ERR {why}"))
 }
 
-/// The beginning of an argument, for an error.
+/// Truncates an argument for use in an error message.
 fn shown(word: &[u8]) -> impl Display {
     String::from_utf8_lossy(word.get(..128).unwrap_or(word))
 }
@@ -223,7 +223,7 @@ fn password(args: Args<'_>) -> Result<String, CommandError> {
     })?;
     let mut random = vec![0_u8; bits.div_ceil(4)];
     getrandom::fill(&mut random)
-        .map_err(|error| failed(format!("the system gives no random numbers: {error}")))?;
+        .map_err(|error| failed(format!("cannot get random bytes from the system: {error}")))?;
     Ok(random.iter().filter_map(|byte| char::from_digit(u32::from(byte % 16), 16)).collect())
 }
 
@@ -259,7 +259,8 @@ fn log_entry(reply: &mut Reply<'_>, entry: &Refusal, now_ms: u64) {
 fn load(server: &mut Server, key: ClientKey) -> CommandResult {
     if server.routing.is_managed() {
         return Err(failed(
-            "ACL LOAD not allowed: this node has its users from its KvCluster (spec.users) and from ACL SETUSER",
+            "ACL LOAD not allowed: this node gets its users from its KvCluster (spec.users) and from ACL \
+             SETUSER",
         ));
     }
     server.users =
@@ -273,7 +274,7 @@ fn save(server: &mut Server, key: ClientKey) -> CommandResult {
     if !server.routing.is_managed() {
         server.users.save(&server.config).map_err(failed)?;
     } else if !server.accounts.are_written() {
-        return Err(failed("cannot write the users: the log of the node says why"));
+        return Err(failed("cannot write the users: see the node's log for details"));
     }
     server.reply(key).ok();
     Ok(())

@@ -19,26 +19,26 @@ kv_data::commands! { ServerHandler, Server;
             "config|get" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Returns directives and their values.", usage: "parameter...", since: "2.0.0",
                 complexity: "O(N) for N directives.",
-                history: ["7.0.0" "One call takes several directives."];
+                history: ["7.0.0" "Accepts multiple directives."];
             "config|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "config|resetstat" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
-                summary: "Begins to count anew what INFO tells.", usage: "", since: "2.0.0",
+                summary: "Resets the statistics that INFO reports.", usage: "", since: "2.0.0",
                 complexity: "O(N) for N commands.", tips: "request_policy:all_nodes response_policy:all_succeeded";
             "config|rewrite" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
                 summary: "Writes the directives to the file that the server was started with.", usage: "",
                 since: "2.8.0", complexity: "O(N) for N directives.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
             "config|set" -4 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
-                summary: "Sets directives of the running server.", usage: "<parameter value>...", since: "2.0.0",
+                summary: "Changes directives at run time.", usage: "<parameter value>...", since: "2.0.0",
                 complexity: "O(N) for N arguments.", tips: "request_policy:all_nodes response_policy:all_succeeded",
-                history: ["7.0.0" "One call takes several directives."];
+                history: ["7.0.0" "Accepts multiple directives."];
         };
     "info" -1 [LOADING STALE PLAIN] => info::info, keys: None, acl: [DANGEROUS], proxy: Masters(Info),
         summary: "Returns information and statistics about the server.", usage: "[section...]", since: "1.0.0",
         complexity: "O(N) for N connections.",
         tips: "nondeterministic_output request_policy:all_shards response_policy:special",
-        history: ["7.0.0" "One call takes several sections."];
+        history: ["7.0.0" "Accepts multiple sections."];
     "command" -1 [LOADING STALE PLAIN] => introspect::command, keys: None, acl: [CONNECTION], proxy: Forward,
         summary: "Returns detailed information about all commands.", usage: "", since: "2.8.13",
         complexity: "O(N) for N commands.", tips: "nondeterministic_output_order",
@@ -46,20 +46,20 @@ kv_data::commands! { ServerHandler, Server;
             "command|count" 2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Returns the number of commands.", usage: "", since: "2.8.13", complexity: "O(1)";
             "command|docs" -2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
-                summary: "Returns what commands do, and how they are written.", usage: "[command-name...]",
+                summary: "Returns the description and syntax of commands.", usage: "[command-name...]",
                 since: "7.0.0", complexity: "O(N) for N commands.", tips: "nondeterministic_output_order";
             "command|getkeys" -3 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
-                summary: "Returns the keys that a command names.", usage: "command [arg...]", since: "2.8.13",
+                summary: "Returns the key arguments of a command.", usage: "command [arg...]", since: "2.8.13",
                 complexity: "O(N) for N arguments.";
             "command|getkeysandflags" -3 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
-                summary: "Returns the keys that a command names, and what it does with each.",
+                summary: "Returns the key arguments of a command with their access flags.",
                 usage: "command [arg...]", since: "7.0.0", complexity: "O(N) for N arguments.";
             "command|help" 2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "command|info" -2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Returns arity, flags, keys and categories of commands.", usage: "[command-name...]",
                 since: "2.8.13", complexity: "O(N) for N commands.", tips: "nondeterministic_output_order",
-                history: ["7.0.0" "Without a name the reply has all commands."];
+                history: ["7.0.0" "Returns all commands if no name is given."];
             "command|list" -2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Returns the names of commands.",
                 usage: "[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]", since: "7.0.0",
@@ -70,18 +70,19 @@ kv_data::commands! { ServerHandler, Server;
         usage: "[[NOSAVE | SAVE] [NOW] [FORCE] [SAFE] | ABORT]", since: "1.0.0",
         complexity: "O(N) for N keys if a snapshot is saved; O(1) otherwise.",
         history: ["7.0.0" "New options: NOW, FORCE and ABORT.", "9.0.0" "New options: SAFE and FAILOVER."];
-    // A transaction's changes go to the append-only file as one piece. In the middle of it no such file may begin, and no
-    // snapshot may be made. So SAVE is refused there, and BGSAVE and BGREWRITEAOF begin afterwards.
+    // A transaction is written to the AOF atomically, so neither a new AOF nor a snapshot may start in the
+    // middle of one. Inside a transaction, SAVE is rejected, and BGSAVE and BGREWRITEAOF are deferred until
+    // it ends.
     "save" 1 [ADMIN NO_MULTI PLAIN] => save, keys: None, acl: [], proxy: Masters(First),
         summary: "Synchronously saves the database(s) to disk.", usage: "", since: "1.0.0",
-        complexity: "O(N) for N keys, while clients wait.";
+        complexity: "O(N) for N keys; blocks all clients.";
     "bgsave" -1 [ADMIN PLAIN] => bgsave, keys: None, acl: [], proxy: Masters(First),
         summary: "Asynchronously saves the database(s) to disk.", usage: "[SCHEDULE | CANCEL]", since: "1.0.0",
-        complexity: "O(1); the keys are handled in small steps afterwards.",
+        complexity: "O(1); the keys are then processed incrementally.",
         history: ["3.2.2" "New option: SCHEDULE.", "8.1.0" "New option: CANCEL."];
     "bgrewriteaof" 1 [ADMIN PLAIN] => bgrewriteaof, keys: None, acl: [], proxy: Masters(First),
         summary: "Asynchronously rewrites the append-only file to disk.", usage: "", since: "1.0.0",
-        complexity: "O(1); the keys are handled in small steps afterwards.";
+        complexity: "O(1); the keys are then processed incrementally.";
     "lastsave" 1 [FAST LOADING STALE PLAIN] => lastsave, keys: None, acl: [ADMIN DANGEROUS], proxy: Masters(Info),
         summary: "Returns the Unix timestamp of the last successful save to disk.", usage: "", since: "1.0.0",
         complexity: "O(1)", tips: "nondeterministic_output";
@@ -92,7 +93,7 @@ kv_data::commands! { ServerHandler, Server;
         summary: "Returns a picture and the version.", usage: "[VERSION version]", since: "5.0.0", complexity: "O(1)";
 }
 
-/// The reply to SHUTDOWN if the process does not end.
+/// The reply to SHUTDOWN if the process does not exit.
 pub(crate) const NO_SHUTDOWN: &str = "ERR Errors trying to SHUTDOWN. Check logs.";
 
 fn shutdown(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {

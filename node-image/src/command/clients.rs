@@ -1,4 +1,4 @@
-//! CLIENT LIST, INFO, KILL, PAUSE, UNBLOCK and REPLY: what clients can see of each other, and do to each other.
+//! CLIENT LIST, INFO, KILL, PAUSE, UNBLOCK and REPLY: inspecting and controlling client connections.
 
 use std::time::{Duration, Instant};
 
@@ -124,10 +124,10 @@ pub(super) fn replies(server: &mut Server, key: ClientKey, args: Args<'_>) -> Co
     Ok(())
 }
 
-/// The letters of all flags that a client of Valkey can have.
+/// All client flag letters that Valkey defines.
 const FLAGS: &[u8] = b"OSMPxbtRBdcuAUreTIiEN";
 
-/// A property by which CLIENT LIST and CLIENT KILL choose clients.
+/// A filter for CLIENT LIST and CLIENT KILL.
 enum Filter<'a> {
     Ids(Vec<u64>),
     Address(&'a [u8]),
@@ -137,9 +137,9 @@ enum Filter<'a> {
     Name(&'a [u8]),
     LibName(&'a [u8]),
     LibVersion(&'a [u8]),
-    /// The letters of capabilities, all of which the client has.
+    /// Capability letters. The client must have all of them.
     Capabilities(&'a [u8]),
-    /// The letters of flags, all of which the client has.
+    /// Flag letters. The client must have all of them.
     Flags(&'a [u8]),
     Type(Type),
     /// At least this many seconds old.
@@ -149,7 +149,7 @@ enum Filter<'a> {
     Db(usize),
 }
 
-/// A type of clients.
+/// A client type.
 enum Type {
     Normal,
     Replica,
@@ -202,7 +202,7 @@ impl<'a> Filters<'a> {
             let filter = match name {
                 b"id" => {
                     let mut ids = vec![id(value)?];
-                    // More ids may follow. The next word that is not a number begins another filter.
+                    // More ids may follow. The next non-numeric argument starts another filter.
                     while let Some(more) = args.get(index + 2).filter(|word| parse_i64(word).is_some()) {
                         ids.push(id(more)?);
                         index += 1;
@@ -251,7 +251,7 @@ impl<'a> Filters<'a> {
         Ok(filters)
     }
 
-    /// Adds a filter. A later filter replaces an earlier one of the same kind, but ids add up.
+    /// Adds a filter. A later filter replaces an earlier one of the same kind, except that ids accumulate.
     fn add(&mut self, not: bool, filter: Filter<'a>) {
         let kind = std::mem::discriminant(&filter);
         let same =

@@ -1,4 +1,4 @@
-//! CLUSTER commands, by which clients find the node that serves a slot.
+//! CLUSTER commands, which clients use to find the node that serves a slot.
 
 use kv_core::id::NodeId;
 use kv_core::shard::ShardConfig;
@@ -14,47 +14,47 @@ kv_data::commands! { ServerHandler, Cluster;
         complexity: "Depends on the subcommand.",
         subcommands: {
             "cluster|addslots" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Gives slots to the node.", usage: "slot...", since: "3.0.0",
+                summary: "Assigns slots to the node.", usage: "slot...", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|addslotsrange" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Gives ranges of slots to the node.", usage: "<start-slot end-slot>...", since: "7.0.0",
+                summary: "Assigns slot ranges to the node.", usage: "<start-slot end-slot>...", since: "7.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|bumpepoch" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Gives the node a higher config epoch than all others have.", usage: "", since: "3.0.0",
+                summary: "Raises the node's config epoch above that of all other nodes.", usage: "", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
             "cluster|cancelslotmigrations" 2 [ADMIN STALE PLAIN], keys: None, scope: AllDatabases, acl: [],
                 proxy: Refuse(NoCluster),
-                summary: "Ends the moves of slots away from the node.", usage: "", since: "9.0.0",
+                summary: "Cancels the node's outgoing slot migrations.", usage: "", since: "9.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|count-failure-reports" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Returns how many nodes report that a node fails.", usage: "node-id", since: "3.0.0",
+                summary: "Returns how many nodes report a node as failing.", usage: "node-id", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
             "cluster|countkeysinslot" 3 [STALE], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Returns the number of keys in a slot.", usage: "slot", since: "3.0.0", complexity: "O(1)";
             "cluster|delslots" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Takes slots from whoever has them.", usage: "slot...", since: "3.0.0",
+                summary: "Unassigns slots from their current owners.", usage: "slot...", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|delslotsrange" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Takes ranges of slots from whoever has them.", usage: "<start-slot end-slot>...",
+                summary: "Unassigns slot ranges from their current owners.", usage: "<start-slot end-slot>...",
                 since: "7.0.0", complexity: "O(N + S) for N nodes and S slots.";
             "cluster|failover" -2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Has the replica take the place of its master.", usage: "[FORCE | TAKEOVER]", since: "3.0.0",
+                summary: "Makes the replica take over from its master.", usage: "[FORCE | TAKEOVER]", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|flushslot" -3 [WRITE ADMIN], keys: None, scope: AllDatabases, acl: [KEYSPACE],
                 proxy: Refuse(NoCluster), merge: Never(NO_KEYS),
-                summary: "Deletes all keys of a slot.", usage: "slot [ASYNC | SYNC]", since: "9.0.0",
+                summary: "Deletes all keys in a slot.", usage: "slot [ASYNC | SYNC]", since: "9.0.0",
                 complexity: "O(N) for N keys; with ASYNC another thread frees them.";
             "cluster|flushslots" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Takes all slots from the node.", usage: "", since: "3.0.0",
+                summary: "Unassigns all of the node's slots.", usage: "", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|forget" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Takes a node out of the cluster.", usage: "node-id", since: "3.0.0",
+                summary: "Removes a node from the cluster.", usage: "node-id", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|getkeysinslot" 4 [STALE], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Returns keys of a slot.", usage: "slot count", since: "3.0.0",
+                summary: "Returns the keys in a slot.", usage: "slot count", since: "3.0.0",
                 complexity: "O(N) for N keys in the reply.", tips: "nondeterministic_output";
             "cluster|getslotmigrations" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Describes the moves of slots between shards.", usage: "", since: "9.0.0",
+                summary: "Describes slot migrations between shards.", usage: "", since: "9.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
@@ -63,17 +63,17 @@ kv_data::commands! { ServerHandler, Cluster;
                 complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
             "cluster|keyslot" 3 [STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Returns the slot of a key.", usage: "key", since: "3.0.0",
-                complexity: "O(N) for N bytes of the key or the string.";
+                complexity: "O(N) for a key of N bytes.";
             "cluster|links" 2 [STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Describes the connections to other nodes.", usage: "", since: "7.0.0",
                 complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
             "cluster|meet" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Joins the node and another one.", usage: "ip port [cluster-bus-port]", since: "3.0.0",
+                summary: "Connects the node to another node to form a cluster.", usage: "ip port [cluster-bus-port]", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.",
-                history: ["4.0.0" "New argument: the port of the bus."];
+                history: ["4.0.0" "New argument: the cluster bus port."];
             "cluster|migrateslots" -4 [ADMIN STALE PLAIN], keys: None, scope: AllDatabases, acl: [],
                 proxy: Refuse(NoCluster),
-                summary: "Moves slots with all their keys to other masters.",
+                summary: "Migrates slots and their keys to other masters.",
                 usage: "<SLOTSRANGE <start-slot end-slot>... NODE node-id>...", since: "9.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|myid" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
@@ -92,37 +92,37 @@ kv_data::commands! { ServerHandler, Cluster;
                 complexity: "O(N + S) for N nodes and S slots.",
                 history: ["9.0.0" "NO ONE makes a replica a master without slots."];
             "cluster|reset" -2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Takes the node out of its cluster.", usage: "[HARD | SOFT]", since: "3.0.0",
+                summary: "Removes the node from its cluster.", usage: "[HARD | SOFT]", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|saveconfig" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Writes what the node knows of the cluster to its disk.", usage: "", since: "3.0.0",
+                summary: "Writes the node's view of the cluster to disk.", usage: "", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|set-config-epoch" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Sets the config epoch of a new node.", usage: "config-epoch", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|setslot" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Says who has a slot, or where its keys move.",
+                summary: "Sets the owner or migration state of a slot.",
                 usage: "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE> [TIMEOUT timeout]",
                 since: "3.0.0", complexity: "O(N + S) for N nodes and S slots.",
                 history: ["8.0.0" "New option: TIMEOUT."];
             "cluster|shards" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Returns the shards with their slots and nodes.", usage: "", since: "7.0.0",
                 complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output",
-                history: ["9.1.0" "Shards come with their ids.", "9.1.0" "Nodes come with their availability zones."];
+                history: ["9.1.0" "The reply includes shard ids.", "9.1.0" "The reply includes availability zones."];
             "cluster|slaves" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Describes the replicas of a master.", usage: "node-id", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
             "cluster|slot-stats" -4 [LOADING STALE], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Returns what slots of the node take.",
+                summary: "Returns resource usage for the node's slots.",
                 usage: "<SLOTSRANGE start-slot end-slot | ORDERBY metric [LIMIT limit] [ASC | DESC]>", since: "8.0.0",
                 complexity: "O(S log S) for S slots.", tips: "nondeterministic_output request_policy:all_shards";
             "cluster|slots" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Returns which nodes serve which slots.", usage: "", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output",
-                history: ["4.0.0" "Nodes come with their ids.", "7.0.0" "Nodes come with their other addresses.",
-                    "9.1.0" "Nodes come with their availability zones."];
+                history: ["4.0.0" "The reply includes node ids.", "7.0.0" "The reply includes additional node addresses.",
+                    "9.1.0" "The reply includes availability zones."];
             "cluster|syncslots" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Refuses slots that a Valkey server sends.", usage: "", since: "9.0.0",
+                summary: "Rejects slot migrations from a Valkey server.", usage: "", since: "9.0.0",
                 complexity: "Depends on the subcommand.";
         };
     "asking" 1 [FAST PLAIN] => asking, keys: None, acl: [CONNECTION], proxy: Refuse(NoCluster),
@@ -132,7 +132,7 @@ kv_data::commands! { ServerHandler, Cluster;
         proxy: Refuse(NoCluster),
         summary: "Iterates over the key names of all shards.",
         usage: "cursor [MATCH match-pattern] [COUNT count] [TYPE type] [SLOT slot]", since: "9.1.0",
-        complexity: "O(N) for a COUNT of N; a whole pass looks at every element.",
+        complexity: "O(N) for a COUNT of N; a full iteration visits every element.",
         tips: "nondeterministic_output request_policy:special response_policy:special";
 }
 
@@ -205,15 +205,16 @@ fn cluster(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
     Ok(())
 }
 
-/// `CLUSTER FAILOVER [FORCE]`: asks for this replica to become the master. Source: "CLUSTER FAILOVER" of Redis. As
-/// there, the reply only confirms the request. FORCE works even if the master cannot be reached; the nodes then elect
-/// the one with the newest data.
+/// `CLUSTER FAILOVER [FORCE]`: requests that this replica become the master. As with `CLUSTER FAILOVER` in
+/// Redis, the reply only acknowledges the request. FORCE works even if the master is unreachable, in which
+/// case the node with the newest data is elected.
 fn failover(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let force = args.len() == 3 && args.is(2, "force");
     if args.len() == 3 && args.is(2, "takeover") {
         return Err(CommandError::text(
-            "ERR TAKEOVER not allowed: without a majority of the shard's nodes there could be two masters; use CLUSTER FAILOVER or FORCE, \
-             and if most of them are gone for good spec.failover.onQuorumLoss",
+            "ERR TAKEOVER not allowed: without a majority of the shard's nodes there could be two \
+             masters; use CLUSTER FAILOVER [FORCE], or spec.failover.onQuorumLoss if the majority is \
+             permanently lost",
         ));
     }
     if args.len() == 3 && !force {
@@ -229,7 +230,7 @@ fn shard_of(server: &Server, node: NodeId) -> Option<&ShardConfig> {
     server.routing.shards().find(|config| config.member(node).is_some())
 }
 
-/// The node that the second argument names.
+/// Looks up the node whose id is the second argument.
 fn node_of<'a, 'b>(nodes: &'b [Node<'a>], args: Args<'_>) -> Result<&'b Node<'a>, CommandError> {
     let wanted = args.text(2)?;
     nodes

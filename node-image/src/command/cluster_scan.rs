@@ -1,10 +1,10 @@
-//! CLUSTERSCAN: a scan of all keys of the cluster.
+//! CLUSTERSCAN: iterates over all keys in the cluster.
 //!
-//! A cursor is `FINGERPRINT-{TAG}-NUMBER`. The hash tag leads clients to the node of a slot, as that of a key does. The
-//! number is a cursor of SCAN, and counts only in the process that the fingerprint names: another one begins the slot
-//! again.
+//! A cursor has the form `FINGERPRINT-{TAG}-NUMBER`. The hash tag routes the request to the slot's node, just
+//! as it does for a key. The number is a SCAN cursor, valid only in the process identified by the
+//! fingerprint. Any other process restarts the slot from the beginning.
 //!
-//! Source: "CLUSTERSCAN" of Valkey 9.1.
+//! Modeled on `CLUSTERSCAN` in Valkey 9.1.
 
 use std::sync::LazyLock;
 
@@ -17,10 +17,10 @@ use super::{Args, CommandError, CommandResult};
 use crate::keyspace::At;
 use crate::server::{ClientKey, Server};
 
-/// The names of the types of values.
+/// The value type names.
 const TYPES: [&str; 7] = ["string", "list", "set", "zset", "hash", "stream", "bloomfltr"];
 
-/// For each slot the shortest hash tag of digits and letters, and of these the first one.
+/// The shortest alphanumeric hash tag for each slot. Ties go to the first one found.
 static TAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let letters = || ('0'..='9').chain('a'..='z').chain('A'..='Z');
     let mut tags = vec![String::new(); usize::from(SLOT_COUNT)];
@@ -44,13 +44,13 @@ static TAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
     tags
 });
 
-/// Where a scan goes on.
+/// Where a scan continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     End,
-    /// At the beginning of a slot, on whichever node has it.
+    /// At the start of a slot, on whichever node owns it.
     Slot(Slot),
-    /// At this cursor of SCAN.
+    /// At this SCAN cursor.
     Within(u64),
 }
 
@@ -90,7 +90,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// The slot of all keys that a pattern matches, if they must be in one.
+/// Returns the slot if all keys that match the pattern must hash to the same one.
 fn slot_of_pattern(pattern: &[u8], groups: &KeyGroups) -> Option<Slot> {
     match pattern.iter().position(|byte| b"*?[\\".contains(byte)) {
         Some(special) => groups.slot_of_all(pattern.get(..special)?),
@@ -98,7 +98,7 @@ fn slot_of_pattern(pattern: &[u8], groups: &KeyGroups) -> Option<Slot> {
     }
 }
 
-/// The slot of a cursor, and the cursor of SCAN to go on with.
+/// Parses a cursor into its slot and the SCAN cursor to resume from.
 fn parse_cursor(cursor: &[u8], own: &str) -> Option<(Slot, u64)> {
     let mut parts = cursor.splitn(3, |byte| *byte == b'-');
     let (fingerprint, _, number) = (parts.next()?, parts.next()?, parts.next()?);
@@ -109,7 +109,7 @@ fn parse_cursor(cursor: &[u8], own: &str) -> Option<(Slot, u64)> {
     Some((slot, if goes_on { number } else { u64::from(slot) }))
 }
 
-/// The slot that a cursor of SCAN is in.
+/// The slot that a SCAN cursor points into.
 fn slot_of(cursor: u64) -> Slot {
     Slot::try_from(cursor % u64::from(SLOT_COUNT)).unwrap_or_default()
 }
@@ -132,7 +132,7 @@ pub(super) fn clusterscan(server: &mut Server, key: ClientKey, args: Args<'_>) -
         client.db
     });
     let options = Options::parse(args)?;
-    // Each process, and each full copy of a master's data, has its own order of keys.
+    // Key order differs between processes and changes with every full resync.
     let own = format!("{}{}", server.run_id.get(..8).unwrap_or_default(), server.stats.full_syncs);
     let matched = options.pattern.and_then(|pattern| slot_of_pattern(pattern, server.keyspace.groups()));
     let only = options.slot.or(matched);
@@ -171,7 +171,8 @@ pub(super) fn clusterscan(server: &mut Server, key: ClientKey, args: Args<'_>) -
     Ok(())
 }
 
-/// Collects keys from `cursor` on: of its slot `alone`, or also of the next slots as long as this shard has them.
+/// Collects keys starting at `cursor`. Stays within the cursor's slot if `alone` is set, and otherwise
+/// continues through consecutive slots owned by this shard.
 fn scan(
     server: &Server,
     at: At,

@@ -14,7 +14,7 @@ use super::{CommandError, CommandResult};
 use crate::resp::Reply;
 use crate::server::{ClientKey, Routing, Server};
 
-/// Refuses a command outside of a cluster.
+/// Rejects the command unless cluster mode is enabled.
 pub(super) fn check_enabled(server: &Server) -> CommandResult {
     if server.tunables.cluster_enabled {
         Ok(())
@@ -23,19 +23,19 @@ pub(super) fn check_enabled(server: &Server) -> CommandResult {
     }
 }
 
-/// What this node knows of another one.
+/// This node's view of a cluster member.
 pub(super) struct Node<'a> {
     pub(super) config: &'a ShardConfig,
     pub(super) member: &'a Member,
-    /// Its address on the side of the client that asks.
+    /// The node's address as seen from the requesting client's network.
     address: Option<Cow<'a, NodeAddress>>,
-    /// Whether the node counts as down, because the operator or a quorum of its shard says so.
+    /// Whether the operator or a quorum of the node's shard has declared it down.
     down: bool,
-    /// Whether only this node takes it for down.
+    /// Whether this node alone suspects that it is down.
     suspected: bool,
     /// When this node last heard from it, in Unix milliseconds.
     heard_ms: u64,
-    /// Whether it has said that it is loading data, in a cluster without an operator.
+    /// Whether the node has reported that it is loading data. Unmanaged clusters only.
     loading: bool,
 }
 
@@ -133,7 +133,7 @@ impl Node<'_> {
         line
     }
 
-    /// Writes the node's entry of `CLUSTER SLOTS`: the address to connect to, and other known addresses.
+    /// Writes the node's `CLUSTER SLOTS` entry: the preferred endpoint and any other known addresses.
     fn entry(&self, reply: &mut Reply<'_>, routing: &Routing) {
         let Some(address) = self.address.as_deref() else { return };
         let endpoint = routing.endpoint(address);
@@ -172,8 +172,8 @@ pub(super) fn info_text(server: &Server, key: ClientKey) -> String {
     let (highest, own) = routing.config_epochs();
     let epoch = routing.shards().map(|config| config.epoch).fold(highest, Ord::max);
     let mine = routing.config().map_or(own, |config| config.epoch).0;
-    // Assigned slots are served even if others are not assigned. But scripts wait for `ok` until all slots are
-    // assigned.
+    // Assigned slots are served even while others are unassigned, but setup scripts rely on `ok` to mean that
+    // all slots are assigned.
     let complete = assigned == usize::from(SLOT_COUNT) || !server.tunables.full_coverage;
     let is_up = if server.is_strict() { !server.is_cluster_down() } else { complete && size > 0 };
     let ok = is_up && server.can_serve();
@@ -213,8 +213,9 @@ pub(super) fn info_text(server: &Server, key: ClientKey) -> String {
     text
 }
 
-/// The nodes of each shard that clients are told about. The master comes first, whatever its state, because clients
-/// would take the slots of a missing shard for unassigned. The usable replicas follow, unless they are loading.
+/// The nodes to advertise for each shard. The master is always listed first, whatever its state, because
+/// clients would treat the slots of a missing shard as unassigned. It is followed by the usable replicas that
+/// are not loading.
 fn listed_shards<'a>(nodes: &'a [Node<'a>]) -> impl Iterator<Item = (&'a Node<'a>, Vec<&'a Node<'a>>)> {
     nodes.iter().filter(|node| node.is_master() && node.address.is_some()).map(|master| {
         let same = |node: &&Node<'_>| {
@@ -251,8 +252,8 @@ pub(super) fn slots(server: &mut Server, key: ClientKey) {
     server.reply(key).raw(&out);
 }
 
-/// The id of a shard, as clients see it. With an operator it consists of 40 hex digits, which depend only on the
-/// cluster and the shard's index. Without an operator shards have no number, so it is the id of the first master.
+/// The shard id shown to clients. In a managed cluster, it is 40 hex digits derived from the cluster UID and
+/// the shard index. Unmanaged shards have no index, so they use the id of their first master.
 pub(super) fn shard_id(server: &Server, config: &ShardConfig) -> String {
     let Some(identity) = server.routing.identity() else {
         return server.routing.shard_id_of(config.master).to_string();
@@ -264,8 +265,8 @@ pub(super) fn shard_id(server: &Server, config: &ShardConfig) -> String {
     id
 }
 
-/// The shards with their ids. Without an operator, a replaced master has a config of its own until it is back. It stays
-/// in its shard, behind its successor.
+/// Groups shard configurations by shard id. In an unmanaged cluster, a replaced master has a separate
+/// configuration until it rejoins. It is still listed in its shard, after its successor.
 fn by_shard_id(server: &Server) -> Vec<(String, Vec<&ShardConfig>)> {
     let (mut shards, mut places) = (Vec::<(String, Vec<&ShardConfig>)>::new(), BTreeMap::new());
     for config in server.routing.shards() {
@@ -342,7 +343,7 @@ fn describe(reply: &mut Reply<'_>, node: &Node<'_>, server: &Server) {
     }
 }
 
-/// `CLUSTER LINKS`: the connections by which this node asks others, in a cluster without an operator. They have no
+/// `CLUSTER LINKS`: this node's outgoing connections to its peers in an unmanaged cluster. They have no
 /// buffers.
 pub(super) fn links(server: &mut Server, key: ClientKey) {
     let links = server.links();

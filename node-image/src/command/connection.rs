@@ -16,12 +16,12 @@ kv_data::commands! { ServerHandler, Connection;
         summary: "Returns the given string.", usage: "message", since: "1.0.0", complexity: "O(1)";
     "auth" -2 [FAST LOADING STALE NO_AUTH PLAIN NOSCRIPT] => auth, keys: None, acl: [CONNECTION], proxy: Local(Auth),
         summary: "Authenticates the connection.", usage: "[username] password", since: "1.0.0",
-        complexity: "O(N) for N passwords of the user.",
-        history: ["6.0.0" "A user can be named."];
+        complexity: "O(N) for a user with N passwords.",
+        history: ["6.0.0" "Accepts a username."];
     "hello" -1 [FAST LOADING STALE NO_AUTH PLAIN NOSCRIPT] => hello, keys: None, acl: [CONNECTION], proxy: Local(Hello),
         summary: "Handshakes with the Redis server.", usage: "[protover [AUTH username password] [SETNAME clientname]]",
         since: "6.0.0", complexity: "O(1)",
-        history: ["6.2.0" "The version of the protocol can be left out.",
+        history: ["6.2.0" "The protocol version is optional.",
             "8.1.0" "New field: availability_zone, if the node has one."];
     "select" 2 [FAST LOADING STALE PLAIN] => select, keys: None, scope: Databases(|_| vec![1]), acl: [CONNECTION],
         proxy: Local(Select),
@@ -31,13 +31,13 @@ kv_data::commands! { ServerHandler, Connection;
         complexity: "Depends on the subcommand.",
         subcommands: {
             "client|caching" 3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Says whether the keys of the next command are tracked.", usage: "<YES | NO>", since: "6.0.0",
+                summary: "Controls whether the keys of the next command are tracked.", usage: "<YES | NO>", since: "6.0.0",
                 complexity: "O(1)";
             "client|capa" -3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Says what the client is able to do.", usage: "capability...", since: "8.0.0",
+                summary: "Declares the client's capabilities.", usage: "capability...", since: "8.0.0",
                 complexity: "O(N) for N arguments.";
             "client|getname" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Returns the name that the connection was given.", usage: "", since: "2.6.9",
+                summary: "Returns the connection's name.", usage: "", since: "2.6.9",
                 complexity: "O(1)";
             "client|getredir" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Returns the id of the client that gets the invalidations.", usage: "", since: "6.0.0",
@@ -45,11 +45,11 @@ kv_data::commands! { ServerHandler, Connection;
             "client|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "client|id" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Returns the number of the connection, which no other one ever has.", usage: "",
+                summary: "Returns the connection's unique id.", usage: "",
                 since: "5.0.0", complexity: "O(1)";
             "client|import-source" 3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION],
                 proxy: Local(Client),
-                summary: "Lets the connection see expired keys while import-mode is on, or not.", usage: "<ON | OFF>",
+                summary: "Controls whether the connection sees expired keys while import-mode is on.", usage: "<ON | OFF>",
                 since: "8.1.0", complexity: "O(1)";
             "client|info" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Describes the connection.", usage: "", since: "6.2.0", complexity: "O(1)",
@@ -58,11 +58,12 @@ kv_data::commands! { ServerHandler, Connection;
                 summary: "Closes connections.",
                 usage: "<ip:port | <[ID client-id...] | [TYPE <NORMAL | MASTER | PRIMARY | SLAVE | REPLICA | PUBSUB>] | [USER username] | [ADDR ip:port] | [LADDR ip:port] | [SKIPME <YES | NO>] | [MAXAGE maxage] | [NAME name] | [IDLE idle] | [FLAGS flags] | [LIB-NAME lib-name] | [LIB-VER lib-ver] | [DB db] | [IP ip] | [CAPA capa] | [NOT-CAPA not-capa] | [NOT-TYPE <NORMAL | MASTER | PRIMARY | SLAVE | REPLICA | PUBSUB>] | [NOT-ID not-client-id...] | [NOT-USER not-username] | [NOT-ADDR ip:port] | [NOT-LADDR ip:port] | [NOT-NAME not-name] | [NOT-FLAGS not-flags] | [NOT-LIB-NAME not-lib-name] | [NOT-LIB-VER not-lib-ver] | [NOT-DB not-db] | [NOT-IP not-ip]>...>",
                 since: "2.4.0", complexity: "O(N) for N connections.",
-                history: ["2.8.12" "Filters choose the clients, among them ID.", "3.2.0" "TYPE can be master.",
+                history: ["2.8.12" "Added filters, including ID.", "3.2.0" "TYPE can be master.",
                     "5.0.0" "TYPE replica means the same as slave.", "6.2.0" "New filter: LADDR.",
                     "8.0.0" "New filter: MAXAGE.", "8.0.0" "TYPE primary means the same as master.",
                     "8.1.0" "ID takes several ids.",
-                    "9.0.0" "New filters: NAME, IDLE, FLAGS, LIB-NAME, LIB-VER, DB, CAPA, IP, and those with NOT-."];
+                    "9.0.0" "New filters: NAME, IDLE, FLAGS, LIB-NAME, LIB-VER, DB, CAPA, IP, and the NOT- \
+                         variants."];
             "client|list" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Describes the connections.",
                 usage: "[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id...] [USER username] [ADDR ip:port] [LADDR ip:port] [SKIPME <YES | NO>] [MAXAGE maxage] [NAME name] [IDLE idle] [FLAGS flags] [LIB-NAME lib-name] [LIB-VER lib-ver] [DB db] [IP ip] [CAPA capa] [NOT-CAPA not-capa] [NOT-TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [NOT-ID not-client-id...] [NOT-USER not-username] [NOT-ADDR ip:port] [NOT-LADDR ip:port] [NOT-NAME not-name] [NOT-FLAGS not-flags] [NOT-LIB-NAME not-lib-name] [NOT-LIB-VER not-lib-ver] [NOT-DB not-db] [NOT-IP not-ip]",
@@ -72,38 +73,39 @@ kv_data::commands! { ServerHandler, Connection;
                     "7.0.0" "New fields: resp, multi-mem, rbs and rbp.", "7.0.3" "New field: ssub.",
                     "8.0.0" "TYPE primary means the same as master.",
                     "8.1.0" "New filters: USER, ADDR, LADDR, SKIPME and MAXAGE.",
-                    "9.0.0" "New filters: NAME, IDLE, FLAGS, LIB-NAME, LIB-VER, DB, CAPA, IP, and those with NOT-."];
+                    "9.0.0" "New filters: NAME, IDLE, FLAGS, LIB-NAME, LIB-VER, DB, CAPA, IP, and the NOT- \
+                         variants."];
             "client|no-evict" 3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Spares the connection when clients take too much memory, or does not.", usage: "<ON | OFF>",
+                summary: "Controls whether the connection is exempt from client eviction.", usage: "<ON | OFF>",
                 since: "7.0.0", complexity: "O(1)";
             "client|no-touch" 3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Has the commands of the connection leave it unnoticed that keys are used, or not.",
+                summary: "Controls whether the connection's commands count as key accesses for LRU and LFU.",
                 usage: "<ON | OFF>", since: "7.2.0", complexity: "O(1)";
             "client|pause" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Urgent(First),
-                summary: "Holds the commands of all clients for a while.", usage: "timeout [WRITE | ALL]",
+                summary: "Pauses commands from all clients for a given time.", usage: "timeout [WRITE | ALL]",
                 since: "3.0.0", complexity: "O(1)",
-                history: ["6.2.0" "WRITE holds only the commands that write."];
+                history: ["6.2.0" "WRITE pauses only write commands."];
             "client|reply" 3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Says which commands of the connection are answered.", usage: "<ON | OFF | SKIP>",
+                summary: "Controls which commands on the connection get a reply.", usage: "<ON | OFF | SKIP>",
                 since: "3.2.0", complexity: "O(1)";
             "client|setinfo" 4 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Says which library the client uses.", usage: "<LIB-NAME libname | LIB-VER libver>",
+                summary: "Sets the name or version of the client library.", usage: "<LIB-NAME libname | LIB-VER libver>",
                 since: "7.2.0", complexity: "O(1)", tips: "request_policy:all_nodes response_policy:all_succeeded";
             "client|setname" 3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Names the connection.", usage: "connection-name", since: "2.6.9", complexity: "O(1)",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
             "client|tracking" -3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Has the server tell when cached keys change, or not.",
+                summary: "Turns invalidation messages for client-side caching on or off.",
                 usage: "<ON | OFF> [REDIRECT client-id] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
                 since: "6.0.0", complexity: "O(N * N) at most, for N prefixes.";
             "client|trackinginfo" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Describes the tracking of keys for the connection.", usage: "", since: "6.2.0",
+                summary: "Returns the connection's key tracking settings.", usage: "", since: "6.2.0",
                 complexity: "O(N) for N prefixes.";
             "client|unblock" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Ends the waiting of another client.", usage: "client-id [TIMEOUT | ERROR]", since: "5.0.0",
+                summary: "Unblocks another client.", usage: "client-id [TIMEOUT | ERROR]", since: "5.0.0",
                 complexity: "O(N) for N connections.";
             "client|unpause" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Urgent(First),
-                summary: "Lets clients go on that CLIENT PAUSE holds.", usage: "", since: "6.2.0",
+                summary: "Resumes clients paused by CLIENT PAUSE.", usage: "", since: "6.2.0",
                 complexity: "O(N) for N connections.";
         };
     "quit" -1 [FAST LOADING STALE NO_AUTH WHILE_SUBSCRIBED PLAIN NOSCRIPT] => quit, keys: None, acl: [CONNECTION],
@@ -119,12 +121,12 @@ kv_data::commands! { ServerHandler, Connection;
         since: "3.0.0", complexity: "O(1)";
     "readwrite" 1 [FAST LOADING STALE PLAIN] => |server, key, _| set_readonly(server, key, false),
         keys: None, acl: [CONNECTION], proxy: Local(Preference),
-        summary: "Enables read-write queries for a connection to a Reids Cluster replica node.", usage: "",
+        summary: "Enables read-write queries for a connection to a Redis Cluster replica node.", usage: "",
         since: "3.0.0", complexity: "O(1)";
 }
 
 fn ping(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    // A Sentinel learns by this error that it must replace the master. Clusters have no Sentinels.
+    // This error tells a Sentinel that it must replace the master. Clusters do not use Sentinels.
     if !server.tunables.cluster_enabled
         && !server.routing.is_managed()
         && let Some(error) = server.disk_error()
@@ -148,7 +150,7 @@ fn echo(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Compares two texts. The time does not depend on the position of the first difference.
+/// Compares two secrets in constant time, regardless of where they first differ.
 fn same_secret(a: &[u8], b: &[u8]) -> bool {
     let differing = a.iter().zip(b).fold(0, |sum, (x, y)| sum | (x ^ y));
     differing == 0 && a.len() == b.len()
@@ -247,7 +249,7 @@ fn hello(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     }
     client.protocol = protocol.unwrap_or(client.protocol);
     client.crosses_slots |= crosses_slots && server.routing.is_managed();
-    // A proxy says this here, because every user has the right to HELLO.
+    // The proxy identifies itself through HELLO because every user is allowed to run it.
     client.is_proxy |= is_proxy;
     client.listens_elsewhere = listens_elsewhere.unwrap_or(client.listens_elsewhere);
     client.follows_redirects |= is_proxy && server.tunables.cluster_enabled;
@@ -325,7 +327,7 @@ fn reset(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
 fn set_readonly(server: &mut Server, key: ClientKey, readonly: bool) -> CommandResult {
     if let Some(client) = server.clients.get_mut(key) {
         client.readonly = readonly;
-        // A client that follows redirections also sends this to a replica of a single server.
+        // A client that follows redirects also sends this command to standalone replicas.
         client.knows_cluster |= !client.follows_redirects;
     }
     server.reply(key).ok();
@@ -351,7 +353,7 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
     let sentinel = server.clients.get(key).is_some_and(|client| client.sentinel);
     match subcommand.as_slice() {
         b"pause" | b"unpause" | b"unblock" if sentinel => {
-            return Err(CommandError::text("ERR only the data port's clients can be paused and blocked"));
+            return Err(CommandError::text("ERR only clients of the data port can be paused or unblocked"));
         }
         b"id" => {
             arity(args.len() == 2)?;
@@ -373,7 +375,7 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
             server.reply(key).ok();
         }
         b"capa" => {
-            // Unknown capabilities are ignored, so that newer clients can name theirs.
+            // Unknown capabilities are ignored for compatibility with newer clients.
             let redirect = (2..args.len()).any(|index| args.is(index, "redirect"));
             if let Some(client) = server.clients.get_mut(key) {
                 client.follows_redirects |= redirect;

@@ -18,7 +18,7 @@ use crate::server::{ClientKey, Refusal, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Cluster;
     "kv" -2 [ADMIN STALE NO_MULTI PLAIN] => kv, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "Reports and sets the node's place in its shard; for the operator.", usage: "", since: "7.2.0",
+        summary: "Reports and sets the node's role in its shard. Used by the operator.", usage: "", since: "7.2.0",
         complexity: "Depends on the subcommand.";
 }
 
@@ -42,7 +42,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"hold" if args.len() == 8 => hold(server, args),
         b"publish" if matches!(args.len(), 4 | 5) => {
             server.hear_message(args);
-            return Ok(()); // who sends these does not read
+            return Ok(()); // the sender does not read replies
         }
         b"export" if matches!(args.len(), 6 | 7) => return export(server, key, args),
         b"stream" => return super::stream::stream(server, key, args),
@@ -98,8 +98,8 @@ fn prepare(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
         return Err(Refusal::Sticky { silent_ms }.into());
     }
     let present = server.routing.config().map(|config| config.epoch);
-    // Replies of this tick belong to the present epoch. They are held now, so that they are treated like the other
-    // replies that wait.
+    // This tick's replies belong to the current epoch. Hold them now, so that they are treated like all other
+    // pending replies.
     server.hold_replies();
     server.routing.promise(epoch, present.is_some_and(|present| consent.renews(present)))?;
     crate::notice!("Promised epoch {epoch}");
@@ -120,7 +120,8 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     if server.routing.accept(config)? {
         crate::notice!("Accepted config of epoch {epoch}");
         if before != Some(master) {
-            // The parent may be the same, but still send the stream of the old master. So the connection is closed.
+            // Close the link even if the upstream is unchanged, because it may still be sending the old
+            // master's stream.
             server.drop_link();
             if before.is_some() {
                 server.note_new_master();
@@ -156,7 +157,7 @@ fn ping(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
 }
 
 fn pause(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
-    /// A master never holds writes for longer than this, whatever the request says.
+    /// Upper bound on a write pause, regardless of the requested duration.
     const LONGEST: u64 = 10_000;
     present_target(server, args)?;
     let milliseconds = unsigned(args, 5)?;
@@ -164,8 +165,8 @@ fn pause(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// `KV PERSIST`: replies with the offset if all data is on the disk, and with `null` while it is being put there. `CANCEL`
-/// says that the cluster does not hibernate after all.
+/// `KV PERSIST`: replies with the offset once all data is on disk, or `null` while saving is in progress.
+/// `CANCEL` signals that hibernation was called off.
 fn persist(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let shard = server.routing.identity().ok_or(Refusal::Unmanaged)?.shard;
     server.routing.check_target(&ClusterUid(args.text(2)?.to_owned()), shard)?;
@@ -179,7 +180,7 @@ fn persist(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
     Ok(())
 }
 
-/// Checks that the request is for this shard, under its present epoch.
+/// Checks that the request targets this shard at its current epoch.
 fn present_epoch(server: &Server, args: Args<'_>) -> Result<(), CommandError> {
     let asked = target(server, args)?;
     if asked != server.routing.config().map_or(Epoch(0), |config| config.epoch) {
@@ -188,7 +189,7 @@ fn present_epoch(server: &Server, args: Args<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Checks that the request is for the serving master, under its present epoch.
+/// Checks that this node is the serving master and that the request targets its current epoch.
 fn present_target(server: &Server, args: Args<'_>) -> Result<(), CommandError> {
     present_epoch(server, args)?;
     if !server.routing.may_write() {
@@ -235,7 +236,7 @@ fn map(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// `KV LEARN`: the master of another shard tells who leads there.
+/// `KV LEARN`: another shard's master announces who is master of that shard.
 fn learn(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     if server.routing.learn(json(args.at(2), "map")?)? {
         server.after_map();
@@ -243,8 +244,8 @@ fn learn(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// `KV CONFIG`: sets all of the directives, or none if one is wrong. A directive that was given before but is missing
-/// now gets its earlier value back.
+/// `KV CONFIG`: applies the operator's directives atomically. A directive that the operator no longer sends
+/// reverts to its earlier value.
 fn config(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let directives: BTreeMap<String, String> = json(args.at(2), "directives")?;
     let named: BTreeSet<_> =
@@ -266,11 +267,12 @@ fn config(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     shared::end_given(server);
     server.take_site_wish();
     crate::persist::tiering::store(&server.config.dir(), &server.config.settings).map_err(|error| {
-        CommandError::text(format!("ERR cannot store the directives of tiering for the next start: {error}"))
+        CommandError::text(format!("ERR cannot store the tiering directives for the next start: {error}"))
     })?;
     server.config_digest = digest(args.at(2));
     if directives.contains_key("requirepass") && server.accounts.have_default() {
-        // An operator of an earlier release knows no table of users. What it says counts until a later one comes.
+        // Older operators do not support the user table, so their `requirepass` applies until a newer
+        // operator takes over.
         let mut user = server.users.default_user().as_ref().clone();
         user.set_password(&server.tunables.requirepass);
         server.put_user(user).map_err(|error| CommandError::text(format!("ERR {error}")))?;
@@ -278,7 +280,7 @@ fn config(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// `KV CONFIG SHARED table`: takes over what is newer in the table, and replies with the table of this node.
+/// `KV CONFIG SHARED table`: merges the table's newer entries and replies with this node's table.
 fn share_directives(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     shared::merge(server, json(args.at(3), "directives")?);
     let text = serde_json::to_vec(&server.shared_directives);
@@ -287,7 +289,7 @@ fn share_directives(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comm
     Ok(())
 }
 
-/// `KV GROUPS`: takes a step in a change of key groups, and replies with a report on them.
+/// `KV GROUPS`: performs one step of a key group change and replies with the key group report.
 fn groups(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let shard = server.routing.identity().ok_or(Refusal::Unmanaged)?.shard;
     server.routing.check_target(&ClusterUid(args.text(2)?.to_owned()), shard)?;
@@ -297,7 +299,7 @@ fn groups(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
     Ok(())
 }
 
-/// `KV COMBINED`: replies with the prefixes that clients have combined.
+/// `KV COMBINED`: replies with the key prefixes that clients have used together.
 fn tell_combined(server: &mut Server, key: ClientKey) -> CommandResult {
     let text = serde_json::to_vec(&server.combinations())
         .map_err(|error| CommandError::text(format!("ERR {error}")))?;
@@ -305,21 +307,22 @@ fn tell_combined(server: &mut Server, key: ClientKey) -> CommandResult {
     Ok(())
 }
 
-/// `KV DAMAGE`: replies with a sentence on the files that were set aside at the start; it is empty if there were none.
+/// `KV DAMAGE`: replies with a description of the damaged files that were set aside at startup, or an empty
+/// string if there were none.
 fn tell_damage(server: &mut Server, key: ClientKey) -> CommandResult {
     let text = server.storage.damage().unwrap_or_default().to_owned();
     server.reply(key).bulk(text.as_bytes());
     Ok(())
 }
 
-/// `KV USERS table`: takes over what is newer in the table.
+/// `KV USERS table`: merges the table's newer entries.
 fn users(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     server.merge_users(table(args.at(2))?);
     Ok(())
 }
 
-/// `KV USERS`: replies with the table of this node. `KV USERS CHECK table`: replies with what is wrong with the rules in the
-/// table.
+/// `KV USERS`: replies with this node's user table. `KV USERS CHECK table`: replies with the errors in the
+/// table's rules.
 fn tell_users(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let text = match args.get(3) {
         None => serde_json::to_vec(server.accounts.table()),
@@ -330,13 +333,13 @@ fn tell_users(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandRes
     Ok(())
 }
 
-/// Reads a table of users. The error does not repeat any of it, since it has hashes of passwords.
+/// Parses a user table. The error never quotes the input, which contains password hashes.
 fn table(text: &[u8]) -> Result<Table, CommandError> {
-    serde_json::from_slice(text).map_err(|_| CommandError::text("ERR invalid table of users"))
+    serde_json::from_slice(text).map_err(|_| CommandError::text("ERR invalid user table"))
 }
 
-/// Replies with the report. If the client names the digest of its last report, and only counters have grown since, the
-/// reply is short.
+/// Replies with the node report. The reply is abbreviated if the client passes the digest of its last report
+/// and only counters have changed since.
 fn report_since(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let (rest, since) = match args.len().checked_sub(2) {
         Some(at @ (2 | 5)) if args.at(at).eq_ignore_ascii_case(b"since") => (at, Some(args.text(at + 1)?)),

@@ -1,4 +1,4 @@
-//! DEBUG, for tests of failovers and of copies.
+//! DEBUG, for testing failover and replication.
 
 mod protocol;
 
@@ -16,7 +16,7 @@ kv_data::commands! { ServerHandler, Server;
         complexity: "Depends on the subcommand.";
 }
 
-/// The longest time for which the node may stop, in seconds.
+/// Maximum sleep or restart delay, in seconds.
 const MOST_SECONDS: f64 = 86_400.0;
 
 fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -36,13 +36,14 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     match name.as_slice() {
         b"sleep" if args.len() == 3 => {
             let seconds = args.float(2)?.clamp(0.0, MOST_SECONDS);
-            std::thread::sleep(Duration::from_secs_f64(seconds)); // that nobody is served meanwhile is what it is for
+            std::thread::sleep(Duration::from_secs_f64(seconds)); // blocking the data thread is the whole point
         }
         b"reload" => reload(server, args)?,
         b"restart" if args.len() <= 3 => {
             let delay = if args.len() == 3 { u64::try_from(args.integer(2)?).unwrap_or(0) } else { 0 };
             let delay = Duration::from_millis(delay).min(Duration::from_secs_f64(MOST_SECONDS));
-            // The data are saved where the present directives say, and the password is the present one.
+            // Persist the current directives, so that the restarted node finds the saved data and keeps the
+            // current password.
             if server.config.file.is_some() || server.routing.is_managed() {
                 super::admin::config::rewrite(server)?;
             }
@@ -100,10 +101,11 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// How many bytes DUMP adds to a value: its type, the version of the format, and a checksum.
+/// The overhead of a DUMP payload in bytes: type, format version and checksum.
 const AROUND: usize = 1 + 2 + 8;
 
-/// Describes the value of a key, also of one that has expired and is still stored. The length is the one in a snapshot.
+/// Describes a key's value, even if the key has expired but is still stored. The length is the serialized
+/// length in an RDB snapshot.
 fn describe(server: &Server, key: ClientKey, name: &[u8]) -> Result<String, CommandError> {
     let at = At { db: server.clients.get(key).map_or(0, |client| client.db), now: server.clock.unix_ms };
     let entry = server.keyspace.peek(At { now: 0, ..at }, name).ok_or(CommandError::NoSuchKey)?;
@@ -135,7 +137,7 @@ fn reload(server: &mut Server, args: Args<'_>) -> CommandResult {
     loaded.map_err(|error| CommandError::text(format!("ERR Error trying to load the RDB dump: {error}")))
 }
 
-/// `POPULATE count [prefix] [size]`: creates strings. Existing keys stay as they are.
+/// `POPULATE count [prefix] [size]`: creates string keys. Existing keys are left unchanged.
 fn populate(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     if (!server.may_originate() || server.is_standby()) && !server.is_writable_replica() {
         return Err(CommandError::text("READONLY You can't write against a read only replica."));

@@ -1,5 +1,4 @@
-//! The events that clients get when keys change (`notify-keyspace-events`): their names, and the letters that enable
-//! them.
+//! Keyspace notifications (`notify-keyspace-events`): the event names and the flag letters that enable them.
 //!
 //! Source: <https://redis.io/docs/latest/develop/pubsub/keyspace-notifications/>
 
@@ -11,7 +10,7 @@ pub use guessed::{first_told, of_removed, of_stream, of_written, read_keys};
 use kv_data::command::Event as Recorded;
 
 bitflags! {
-    /// The letters of `notify-keyspace-events`.
+    /// The `notify-keyspace-events` flags.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Events: u16 {
         /// `K`: the name of the event is published to `__keyspace@DB__:KEY`.
@@ -71,7 +70,7 @@ impl Events {
 /// An event: the letter that enables it, and its name.
 pub type Event = (Events, &'static str);
 
-/// The letter and the name of an event that a handler has recorded.
+/// Converts an event recorded by a handler to its flag and name.
 pub(crate) fn of(event: Recorded) -> Event {
     match event {
         Recorded::Generic(name) => (Events::GENERIC, name),

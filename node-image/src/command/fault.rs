@@ -1,4 +1,5 @@
-//! `KVFAULT`: inflicts the faults of a game day. Unlike `KV`, ordinary clients can use it, if they have the permission for it.
+//! `KVFAULT`: fault injection for game days. Unlike `KV`, it is available to ordinary clients that have the
+//! permission.
 
 use std::time::Duration;
 
@@ -7,13 +8,14 @@ use crate::server::{ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
     "kvfault" -2 [ADMIN STALE NO_MULTI PLAIN] => fault, keys: None, acl: [], proxy: Forward,
-        summary: "Inflicts a fault on this node, for game days.", usage: "", since: "7.2.0", complexity: "O(1)";
+        summary: "Injects a fault into this node, for game days.", usage: "", since: "7.2.0", complexity: "O(1)";
 }
 
 fn fault(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     if !server.tunables.game_days {
         return Err(CommandError::text(
-            "ERR game days are not allowed here; the KvCluster allows them by spec.failover.gameDays: Allowed",
+            "ERR game days are not allowed here; to allow them, set spec.failover.gameDays: Allowed in \
+             the KvCluster",
         ));
     }
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {

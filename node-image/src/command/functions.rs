@@ -28,7 +28,7 @@ kv_data::commands! { ServerHandler, Scripting;
                 complexity: "O(N) for N scripts or functions.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|dump" 2 [NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
-                summary: "Returns all libraries in a form for FUNCTION RESTORE.", usage: "", since: "7.0.0",
+                summary: "Serializes all libraries for FUNCTION RESTORE.", usage: "", since: "7.0.0",
                 complexity: "O(N) for N bytes of source.";
             "function|flush" -2 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
                 summary: "Deletes all libraries.", usage: "[ASYNC | SYNC]", since: "7.0.0",
@@ -37,7 +37,7 @@ kv_data::commands! { ServerHandler, Scripting;
             "function|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "7.0.0", complexity: "O(1)";
             "function|kill" 2 [PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Urgent(AnySuccess),
-                summary: "Ends the function that runs.", usage: "", since: "7.0.0", complexity: "O(1)",
+                summary: "Terminates the running function.", usage: "", since: "7.0.0", complexity: "O(1)",
                 tips: "request_policy:all_shards response_policy:one_succeeded";
             "function|list" -2 [NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
                 summary: "Describes the libraries.", usage: "[LIBRARYNAME library-name-pattern] [WITHCODE]",
@@ -49,12 +49,12 @@ kv_data::commands! { ServerHandler, Scripting;
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|restore" -3 [WRITE DENYOOM NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
                 merge: Primary,
-                summary: "Creates the libraries that FUNCTION DUMP returned.",
+                summary: "Restores the libraries serialized by FUNCTION DUMP.",
                 usage: "serialized-value [FLUSH | APPEND | REPLACE]", since: "7.0.0",
                 complexity: "O(N) for N bytes of source.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|stats" 2 [NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(Info),
-                summary: "Describes the function that runs, and the engines.", usage: "", since: "7.0.0",
+                summary: "Describes the running function and the engines.", usage: "", since: "7.0.0",
                 complexity: "O(1)", tips: "nondeterministic_output request_policy:all_shards response_policy:special";
         };
 }
@@ -106,7 +106,7 @@ fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     Ok(())
 }
 
-/// The error for a subcommand that does not exist, or that has other arguments.
+/// The error for an unknown subcommand or a wrong number of arguments.
 fn wrong(args: Args<'_>) -> CommandError {
     let name = String::from_utf8_lossy(args.at(1)).to_lowercase();
     match name.as_str() {
@@ -118,11 +118,11 @@ fn wrong(args: Args<'_>) -> CommandError {
     }
 }
 
-/// Runs a command that changes libraries: FUNCTION LOAD, DELETE, FLUSH or RESTORE. `until` is the time limit for
-/// loading. Returns the name of the library that was loaded.
+/// Runs FUNCTION LOAD, DELETE, FLUSH or RESTORE. `until` is the deadline for loading. Returns the name of the
+/// loaded library, if any.
 ///
 /// # Errors
-/// If the command fails. The libraries are then unchanged.
+/// Returns the command's error, leaving the libraries unchanged.
 pub fn change(
     functions: &mut Functions,
     args: Args<'_>,

@@ -1,16 +1,16 @@
-//! The form of the command table.
+//! The types that make up the command table.
 
 use super::DataHandler;
 
-/// What runs a command.
+/// The function that implements a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
-    /// A function that runs a command on data.
+    /// The handler of a data command.
     Data(DataHandler),
-    /// For a command on the server: the place of its function in `registry::handlers`. Most of the node reads the table, and
-    /// would depend on all these functions if they were in it.
+    /// For a server command, the index of its handler in `registry::handlers`. Most modules read the table,
+    /// so storing the functions in it would make those modules depend on every handler.
     Server(usize),
 }
 
-/// A row of the command table.
+/// A command table entry.
 pub type CommandSpec = kv_data::command::CommandSpec<Handler>;

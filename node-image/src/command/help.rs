@@ -1,12 +1,13 @@
-//! The replies to HELP of commands on the server with subcommands. The texts are those of Redis, without subcommands
-//! that do not exist here.
+//! The HELP replies of server commands that have subcommands. The text is that of Redis, minus the
+//! unsupported subcommands.
 
 pub(crate) use kv_data::command::help::{malformed, reply, unknown};
 
 pub(super) const CLIENT: &[&str] = &[
     "CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CAPA <capability> [<capability> ...]",
-    "    Say what the client is able to do. With REDIRECT it is sent to the master, and not closed.",
+    "    Declare client capabilities. With REDIRECT, the client is redirected to the master instead of \
+     disconnected.",
     "GETNAME",
     "    Return the name of the current connection.",
     "ID",
@@ -34,10 +35,10 @@ pub(super) const CLIENT: &[&str] = &[
     "    * FLAGS <letters> | CAPA <letters>",
     "      Kill connections that have all of these flags or capabilities.",
     "    * NAME <name> | LIB-NAME <name> | LIB-VER <version> | DB <db> | IP <ip> | IDLE <seconds>",
-    "      Kill connections with this property. NOT- before an option chooses the others.",
+    "      Kill connections with this property. Prefix an option with NOT- to negate it.",
     "LIST [options ...]",
     "    Return information about client connections. Options:",
-    "    The same as those of KILL.",
+    "    The same as for KILL.",
     "UNPAUSE",
     "    Stop the current client pause, resuming traffic.",
     "PAUSE <timeout> [WRITE|ALL]",
@@ -51,13 +52,13 @@ pub(super) const CLIENT: &[&str] = &[
     "    * LIB-NAME: the client lib name.",
     "    * LIB-VER: the client lib version.",
     "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]] [OPTIN] [OPTOUT] [NOLOOP]",
-    "    Have the server tell when keys change that the client may have cached.",
+    "    Send invalidation messages for keys that the client may have cached.",
     "TRACKINGINFO",
-    "    Describe the tracking of keys for this connection.",
+    "    Return this connection's key tracking settings.",
     "CACHING (YES|NO)",
     "    Track the keys of the next command (OPTIN), or leave them out (OPTOUT).",
     "GETREDIR",
-    "    Return the ID of the client that gets the invalidations of this one.",
+    "    Return the ID of the client that receives this connection's invalidation messages.",
     "UNBLOCK <clientid> [TIMEOUT|ERROR]",
     "    Unblock the specified blocked client.",
     "NO-EVICT (ON|OFF)",
@@ -77,7 +78,7 @@ pub(super) const CLUSTER: &[&str] = &[
     "BUMPEPOCH",
     "    Advance the cluster config epoch.",
     "CANCELSLOTMIGRATIONS",
-    "    End all moves of slots away from this node that are not decided yet.",
+    "    Cancel all outgoing slot migrations that are not yet committed.",
     "COUNT-FAILURE-REPORTS <node-id>",
     "    Return number of failure reports for <node-id>.",
     "COUNTKEYSINSLOT <slot>",
@@ -89,7 +90,7 @@ pub(super) const CLUSTER: &[&str] = &[
     "FAILOVER [FORCE|TAKEOVER]",
     "    Promote current replica node to being a master.",
     "FLUSHSLOT <slot> [ASYNC|SYNC]",
-    "    Delete all keys of <slot>.",
+    "    Delete all keys in <slot>.",
     "FORGET <node-id>",
     "    Remove a node from the cluster.",
     "GETKEYSINSLOT <slot> <count>",
@@ -103,7 +104,7 @@ pub(super) const CLUSTER: &[&str] = &[
     "MEET <ip> <port> [<bus-port>]",
     "    Connect nodes into a working cluster.",
     "MIGRATESLOTS SLOTSRANGE <start slot> <end slot> [...] NODE <node-id> [SLOTSRANGE ...]",
-    "    Move slots with all their keys to other masters.",
+    "    Migrate slots and their keys to other masters.",
     "MYID",
     "    Return the node id.",
     "MYSHARDID",
@@ -165,12 +166,12 @@ pub(super) const CONFIG: &[&str] = &[
 pub(super) const COMMANDLOG: &[&str] = &[
     "COMMANDLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "GET <count> (SLOW|LARGE-REQUEST|LARGE-REPLY)",
-    "    Return the latest <count> entries of a log (-1 for all). They are those of SLOWLOG,",
+    "    Return the latest <count> entries of a log (-1 for all), in the SLOWLOG format,",
     "    with bytes in place of microseconds for large requests and replies.",
     "LEN (SLOW|LARGE-REQUEST|LARGE-REPLY)",
-    "    Return the number of entries of a log.",
+    "    Return the number of entries in a log.",
     "RESET (SLOW|LARGE-REQUEST|LARGE-REPLY)",
-    "    Empty a log.",
+    "    Clear a log.",
 ];
 
 pub(super) const SLOWLOG: &[&str] = &[
@@ -189,11 +190,11 @@ pub(super) const SLOWLOG: &[&str] = &[
 pub(super) const LATENCY: &[&str] = &[
     "LATENCY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "DOCTOR",
-    "    Explain what took long, and what helps.",
+    "    Analyze latency spikes and suggest remedies.",
     "GRAPH <event>",
-    "    Draw how long the <event> class took of late.",
+    "    Draw a graph of recent latency for the <event> class.",
     "HISTOGRAM [<command> ...]",
-    "    Return how many calls of the commands took how long (default: all commands).",
+    "    Return a latency histogram for each command (default: all commands).",
     "HISTORY <event>",
     "    Return time-latency samples for the <event> class.",
     "LATEST",
@@ -206,13 +207,13 @@ pub(super) const LATENCY: &[&str] = &[
 pub(super) const MEMORY: &[&str] = &[
     "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "DOCTOR",
-    "    Explain what is unusual about the memory that is used.",
+    "    Report anything unusual about memory usage.",
     "MALLOC-STATS",
-    "    Return what the allocator tells of itself.",
+    "    Return allocator statistics.",
     "PURGE",
     "    Attempt to purge dirty pages for reclamation by the allocator.",
     "STATS",
-    "    Return what takes memory.",
+    "    Return a breakdown of memory usage.",
     "USAGE <key> [SAMPLES <count>]",
     "    Return memory in bytes used by <key> and its value. Nested values are",
     "    sampled up to <count> times (default: 5, 0 means sample all).",
@@ -221,7 +222,7 @@ pub(super) const MEMORY: &[&str] = &[
 pub(super) const MODULE: &[&str] = &[
     "MODULE <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "LIST",
-    "    Return the modules, of which there are none.",
+    "    Return the list of modules, which is always empty.",
 ];
 
 pub(super) const DEBUG: &[&str] = &[
@@ -243,7 +244,7 @@ pub(super) const DEBUG: &[&str] = &[
     "OBJECT <key>",
     "    Show low level info about `key` and associated value.",
     "PAUSE-CRON <0|1>",
-    "    Stop the periodic work of the node, or let it go on.",
+    "    Pause or resume the node's periodic tasks.",
     "POPULATE <count> [<prefix>] [<size>]",
     "    Create <count> string keys named key:<num>. If <prefix> is specified then",
     "    it is used instead of the 'key' prefix.",
@@ -251,11 +252,11 @@ pub(super) const DEBUG: &[&str] = &[
     "    Reply with a sample of a type: string, integer, double, bignum, null, array,",
     "    set, map, attrib, push, verbatim, true or false.",
     "RELOAD [NOSAVE] [NOFLUSH] [MERGE]",
-    "    Save the RDB on disk and reload it back to memory; with NOSAVE, the RDB that",
-    "    is there. NOFLUSH keeps the present data; with MERGE the RDB may replace keys",
-    "    and libraries of the same name. Replicas and the AOF are not told.",
+    "    Save the RDB on disk and reload it back to memory. NOSAVE loads the existing",
+    "    RDB. NOFLUSH keeps the current data; with MERGE the RDB may replace keys",
+    "    and libraries of the same name. Nothing is propagated to replicas or the AOF.",
     "RESTART [<milliseconds>]",
-    "    Do CONFIG REWRITE if there is a file, end as SHUTDOWN NOW does, and after",
+    "    Run CONFIG REWRITE if there is a file, exit as with SHUTDOWN NOW, and after",
     "    <milliseconds> start again with the same arguments.",
     "SET-ACTIVE-EXPIRE <0|1>",
     "    Setting it to 0 disables expiring keys in background when they are not",
@@ -266,9 +267,9 @@ pub(super) const DEBUG: &[&str] = &[
     "SLEEP <seconds>",
     "    Stop the server for <seconds>. Decimals allowed.",
     "SLOTMIGRATION PREVENT-FAILOVER <0|1>",
-    "    Have CLUSTER MIGRATESLOTS stop before it gives up the slots, or go on.",
+    "    With 1, stall CLUSTER MIGRATESLOTS before it hands over the slots.",
     "SLOTMIGRATION PREVENT-PAUSE <0|1>",
-    "    Have CLUSTER MIGRATESLOTS stop before it holds writes, or go on.",
+    "    With 1, stall CLUSTER MIGRATESLOTS before it pauses writes.",
 ];
 
 pub(super) const PUBSUB: &[&str] = &[
@@ -328,5 +329,5 @@ pub(super) const SCRIPT: &[&str] = &[
     "LOAD <script>",
     "    Load a script into the scripts cache without executing it.",
     "SHOW <sha1>",
-    "    Return the text of a script in the cache.",
+    "    Return the source of a cached script.",
 ];

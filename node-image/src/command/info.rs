@@ -1,7 +1,7 @@
-//! INFO: all that monitoring tools ask for, as text.
+//! INFO: server state and statistics for monitoring tools.
 //!
-//! Fields have the names of Redis and Valkey, in the same sections. A field about something that does not exist here,
-//! such as a fork, is 0. A field whose value would be misleading is left out.
+//! Field and section names match Redis and Valkey. Fields for features that do not exist here, such as
+//! forking, are 0. Fields whose values would be misleading are omitted.
 
 mod memory;
 mod process;
@@ -20,7 +20,7 @@ use self::Shown::{ByName, Usually, WithAll};
 use super::{Args, CommandResult, cluster_view};
 use crate::server::{ClientKey, Kind, Server, Side};
 
-/// How the lines of a section are written.
+/// The function that renders a section.
 #[derive(Clone, Copy)]
 enum Section {
     /// The same text for all clients.
@@ -36,11 +36,11 @@ enum Shown {
     Usually,
     /// `INFO all` and `INFO everything`.
     WithAll,
-    /// None.
+    /// The section must be requested by name.
     ByName,
 }
 
-/// A section: its title, the words that select it, which other requests include it, and its lines.
+/// A section's title, the arguments that select it, when it is included implicitly, and its renderer.
 type Row = (&'static str, &'static [&'static str], Shown, Section);
 
 const SECTIONS: [Row; 18] = [
@@ -64,7 +64,7 @@ const SECTIONS: [Row; 18] = [
     ("Debug", &["debug"], ByName, Text(stats::event_loop)),
 ];
 
-/// The sections of clients on the Sentinel port of one side.
+/// The sections shown on the internal or external Sentinel port.
 fn sentinel_sections(side: Side) -> [Row; 5] {
     let masters = match side {
         Side::Internal => Text(|server, text| crate::sentinel::info(server, Side::Internal, text)),
@@ -89,7 +89,7 @@ pub(super) fn info(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
     let of_sentinel = sentinel_sections(server.clients.side(key));
     let sections = if sentinel { &of_sentinel[..] } else { &SECTIONS };
     for (name, words, shown, section) in sections {
-        // A node without a certificate shows the section TLS only when it is asked for.
+        // Without a certificate, the TLS section is shown only on request.
         let applies = *name != "TLS" || server.tls.context().certificate.is_some();
         let is_included = (all && *shown != ByName) || (applies && usual && *shown == Usually);
         if is_included || words.iter().any(|word| says(word)) {
@@ -118,7 +118,7 @@ use line;
 
 fn clients(server: &Server, text: &mut String) {
     let normal = server.clients.iter().filter(|(_, client)| matches!(client.kind, Kind::Normal)).count();
-    // A client that waits for a value on disk has no place in the queue of a key yet.
+    // A client that is waiting for a cold value is not blocked on a key yet.
     let waiting = server.clients.iter().filter(|(_, client)| client.blocked.is_some());
     let blocked = waiting.filter(|(_, client)| !client.fetching.holds_requests()).count();
     line!(text, "connected_clients:{normal}");
@@ -149,7 +149,7 @@ fn clients(server: &Server, text: &mut String) {
 fn persistence(server: &Server, text: &mut String) {
     line!(text, "loading:{}", u8::from(server.storage.loading().is_some()));
     line!(text, "async_loading:{}", u8::from(server.replication.loads_beside()));
-    // Snapshots are made without a fork, so no memory is copied on write.
+    // Snapshots do not fork, so there is no copy-on-write memory.
     line!(text, "current_cow_peak:0");
     line!(text, "current_cow_size:0");
     line!(text, "current_cow_size_age:0");
@@ -192,7 +192,7 @@ fn cluster(server: &Server, text: &mut String) {
     }
 }
 
-/// The lines of `CLUSTER INFO`, without the one that the section Cluster has.
+/// The `CLUSTER INFO` fields, except `cluster_enabled`, which is already in the Cluster section.
 fn cluster_info(server: &Server, key: ClientKey, bytes: &mut Vec<u8>) {
     if server.tunables.cluster_enabled {
         let text = cluster_view::info_text(server, key);

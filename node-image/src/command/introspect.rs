@@ -78,7 +78,7 @@ fn named(table: &Table, name: &[u8]) -> Option<&'static CommandSpec> {
     words.next().map_or(Some(spec), |word| table::subcommand(spec, word))
 }
 
-/// The command of the request that follows the subcommand of COMMAND, and the number of its keys.
+/// Resolves the command passed to `COMMAND GETKEYS` or `GETKEYSANDFLAGS`, and counts its keys.
 fn keys_of(table: &Table, inner: Args<'_>) -> Result<(&'static CommandSpec, usize), CommandError> {
     let spec = table.lookup(inner.at(0));
     let spec =
@@ -91,7 +91,7 @@ fn keys_of(table: &Table, inner: Args<'_>) -> Result<(&'static CommandSpec, usiz
         return Err(CommandError::text("ERR Invalid number of arguments specified for command"));
     }
     let keys = spec.keys.indices(inner).count();
-    // Scripts need no keys.
+    // A script may have no keys.
     if keys == 0 && spec.group != Group::Scripting {
         return Err(CommandError::text("ERR Invalid arguments specified for command"));
     }
@@ -100,7 +100,7 @@ fn keys_of(table: &Table, inner: Args<'_>) -> Result<(&'static CommandSpec, usiz
 
 fn flag_names(spec: &CommandSpec) -> Vec<&'static str> {
     if spec.needs_subcommand() {
-        return Vec::new(); // its subcommands say what they are
+        return Vec::new(); // the flags are on its subcommands
     }
     [
         (Flags::WRITE, "write"),
@@ -125,7 +125,7 @@ fn flag_names(spec: &CommandSpec) -> Vec<&'static str> {
     .collect()
 }
 
-/// Writes a row of the table in the form of `COMMAND INFO`.
+/// Writes a command table entry in the `COMMAND INFO` format.
 fn describe(reply: &mut Reply<'_>, spec: &CommandSpec) {
     reply.array(10);
     reply.bulk(spec.full_name.as_bytes());
@@ -148,7 +148,7 @@ fn describe(reply: &mut Reply<'_>, spec: &CommandSpec) {
     subcommands.for_each(|spec| describe(reply, spec));
 }
 
-/// The option `FILTERBY` of `COMMAND LIST`.
+/// The `FILTERBY` option of `COMMAND LIST`.
 enum Filter<'a> {
     None,
     Module,
@@ -171,7 +171,7 @@ impl<'a> Filter<'a> {
     fn lets(&self, spec: &CommandSpec) -> bool {
         match self {
             Self::None => true,
-            Self::Module => false, // there are none
+            Self::Module => false, // there are no modules
             Self::Category(name) => Categories::named(&String::from_utf8_lossy(name))
                 .is_some_and(|category| table::details(spec).acl.with_implied(spec).contains(category)),
             Self::Pattern(pattern) => glob_match(&pattern.to_ascii_lowercase(), spec.full_name.as_bytes()),

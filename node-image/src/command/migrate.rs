@@ -17,7 +17,7 @@ kv_data::commands! { ServerHandler, Generic;
             "6.0.0" "New option: AUTH2."];
 }
 
-/// The time limit for each step if the client sets none.
+/// Per-step timeout if the client does not set one.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 fn migrate(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {

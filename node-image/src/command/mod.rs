@@ -1,6 +1,6 @@
-//! Commands. One table describes every command (see `kv_data::command::row`), and the rest of the node uses that
-//! table. Each module here holds a group of commands on the server, and their rows of the table. The commands
-//! on data are in kv-data.
+//! Server commands. A single table describes every command (see `kv_data::command::row`) and is used
+//! throughout the node. Each submodule contains a group of server commands and their table entries. Data
+//! commands are in kv-data.
 
 mod acl;
 pub(crate) mod admin;

@@ -1,4 +1,4 @@
-//! Commands that show what a node does and holds: SLOWLOG, COMMANDLOG, LATENCY, MONITOR, MEMORY, MODULE.
+//! Diagnostic commands: SLOWLOG, COMMANDLOG, LATENCY, MONITOR, MEMORY, MODULE.
 
 mod latency;
 mod memory;
@@ -12,25 +12,25 @@ kv_data::commands! { ServerHandler, Server;
         complexity: "Depends on the subcommand.",
         subcommands: {
             "slowlog|get" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns the commands that took long.", usage: "[count]", since: "2.2.12",
-                complexity: "O(N) for N entries of the log.", tips: "request_policy:all_nodes nondeterministic_output",
-                history: ["4.0.0" "Entries have the address and the name of their client."];
+                summary: "Returns the most recent slow commands.", usage: "[count]", since: "2.2.12",
+                complexity: "O(N) for N log entries.", tips: "request_policy:all_nodes nondeterministic_output",
+                history: ["4.0.0" "Entries include the client's address and name."];
             "slowlog|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "6.2.0", complexity: "O(1)";
             "slowlog|len" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Sum),
                 summary: "Returns how many commands are in the log.", usage: "", since: "2.2.12", complexity: "O(1)",
                 tips: "request_policy:all_nodes response_policy:agg_sum nondeterministic_output";
             "slowlog|reset" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(First),
-                summary: "Empties the log.", usage: "", since: "2.2.12", complexity: "O(N) for N entries of the log.",
+                summary: "Clears the log.", usage: "", since: "2.2.12", complexity: "O(N) for N log entries.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
         };
     "commandlog" -2 [ADMIN LOADING STALE PLAIN] => commandlog, keys: None, acl: [], proxy: Forward,
-        summary: "A container for the logs of slow and of large commands.", usage: "", since: "8.1.0",
+        summary: "A container for the logs of slow commands, large requests and large replies.", usage: "", since: "8.1.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "commandlog|get" 4 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns the latest commands of a log.", usage: "count <SLOW | LARGE-REQUEST | LARGE-REPLY>",
-                since: "8.1.0", complexity: "O(N) for N entries of the log.",
+                summary: "Returns the latest entries in a log.", usage: "count <SLOW | LARGE-REQUEST | LARGE-REPLY>",
+                since: "8.1.0", complexity: "O(N) for N log entries.",
                 tips: "request_policy:all_nodes nondeterministic_output";
             "commandlog|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "8.1.0", complexity: "O(1)";
@@ -39,8 +39,8 @@ kv_data::commands! { ServerHandler, Server;
                 since: "8.1.0", complexity: "O(1)",
                 tips: "request_policy:all_nodes response_policy:agg_sum nondeterministic_output";
             "commandlog|reset" 3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(First),
-                summary: "Empties a log.", usage: "<SLOW | LARGE-REQUEST | LARGE-REPLY>", since: "8.1.0",
-                complexity: "O(N) for N entries of the log.",
+                summary: "Clears a log.", usage: "<SLOW | LARGE-REQUEST | LARGE-REPLY>", since: "8.1.0",
+                complexity: "O(N) for N log entries.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
         };
     "latency" -2 [ADMIN LOADING STALE PLAIN] => latency::latency, keys: None, acl: [], proxy: Forward,
@@ -48,58 +48,58 @@ kv_data::commands! { ServerHandler, Server;
         complexity: "Depends on the subcommand.",
         subcommands: {
             "latency|doctor" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Explains what held the server up.", usage: "", since: "2.8.13",
+                summary: "Analyzes recent latency spikes.", usage: "", since: "2.8.13",
                 complexity: "O(N) for N kinds of events.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|graph" 3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Draws how long an event took of late.", usage: "event", since: "2.8.13",
+                summary: "Draws a graph of an event's recent latency.", usage: "event", since: "2.8.13",
                 complexity: "O(N) for N kinds of events.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "2.8.13", complexity: "O(1)";
             "latency|histogram" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns how often commands took how long.", usage: "[command...]", since: "7.0.0",
+                summary: "Returns a latency histogram for each command.", usage: "[command...]", since: "7.0.0",
                 complexity: "O(N) for N commands.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|history" 3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns when an event took long, and how long.", usage: "event", since: "2.8.13",
+                summary: "Returns the time and duration of an event's latency spikes.", usage: "event", since: "2.8.13",
                 complexity: "O(N) for N kinds of events.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|latest" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns how long each event took the last time.", usage: "", since: "2.8.13",
+                summary: "Returns each event's most recent latency spike.", usage: "", since: "2.8.13",
                 complexity: "O(N) for N kinds of events.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|reset" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Sum),
-                summary: "Forgets how long events took.", usage: "[event...]", since: "2.8.13",
+                summary: "Discards the recorded latency samples.", usage: "[event...]", since: "2.8.13",
                 complexity: "O(N) for N kinds of events.", tips: "request_policy:all_nodes response_policy:agg_sum";
         };
     "monitor" 1 [ADMIN LOADING STALE NO_MULTI PLAIN] => monitor, keys: None, acl: [], proxy: Local(Monitor),
         summary: "Listens for all requests received by the server in real-time.", usage: "", since: "1.0.0",
         complexity: "O(1)";
     "memory" -2 [READONLY] => memory::memory, keys: SECOND, acl: [], proxy: AtMaster,
-        summary: "A container for commands about memory.", usage: "", since: "4.0.0",
+        summary: "A container for memory commands.", usage: "", since: "4.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "memory|doctor" 2 [PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Explains what takes memory.", usage: "", since: "4.0.0",
+                summary: "Reports anything unusual about memory usage.", usage: "", since: "4.0.0",
                 complexity: "O(N) for N connections.",
                 tips: "nondeterministic_output request_policy:all_shards response_policy:special";
             "memory|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: AtMaster,
                 summary: "Lists the subcommands.", usage: "", since: "4.0.0", complexity: "O(1)";
             "memory|malloc-stats" 2 [LOADING PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns what the allocator tells of itself.", usage: "", since: "4.0.0",
-                complexity: "Depends on the allocator of the system.",
+                summary: "Returns allocator statistics.", usage: "", since: "4.0.0",
+                complexity: "Depends on the system allocator.",
                 tips: "nondeterministic_output request_policy:all_shards response_policy:special";
             "memory|purge" 2 [LOADING PLAIN], keys: None, acl: [], proxy: Masters(First),
-                summary: "Has the allocator give memory back.", usage: "", since: "4.0.0",
-                complexity: "Depends on the allocator of the system.",
+                summary: "Releases unused memory to the operating system.", usage: "", since: "4.0.0",
+                complexity: "Depends on the system allocator.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "memory|stats" 2 [PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns what takes memory.", usage: "", since: "4.0.0", complexity: "O(N) for N connections.",
+                summary: "Returns a breakdown of memory usage.", usage: "", since: "4.0.0", complexity: "O(N) for N connections.",
                 tips: "nondeterministic_output request_policy:all_shards response_policy:special";
             "memory|usage" -3 [READONLY], keys: SECOND [Value(RO)], acl: [], proxy: AtMaster,
-                summary: "Estimates the memory that a key takes.", usage: "key [SAMPLES count]", since: "4.0.0",
-                complexity: "O(1), and the time to look at the samples.";
+                summary: "Estimates how much memory a key uses.", usage: "key [SAMPLES count]", since: "4.0.0",
+                complexity: "O(1), plus the time to inspect the samples.";
         };
     "module" -2 [ADMIN LOADING STALE PLAIN] => module, keys: None, acl: [], proxy: Forward,
         summary: "A container for module commands.", usage: "", since: "4.0.0",
@@ -108,15 +108,15 @@ kv_data::commands! { ServerHandler, Server;
             "module|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "module|list" 2 [ADMIN PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Returns the modules, of which there are none.", usage: "", since: "4.0.0", complexity: "O(1)",
+                summary: "Returns the list of modules, which is always empty.", usage: "", since: "4.0.0", complexity: "O(1)",
                 tips: "nondeterministic_output_order";
             "module|load" -3 [ADMIN PLAIN], keys: None, acl: [], proxy: Refuse(OneNode),
-                summary: "Refuses to load a module.", usage: "path [arg...]", since: "4.0.0", complexity: "O(1)";
+                summary: "Always fails, because modules are not supported.", usage: "path [arg...]", since: "4.0.0", complexity: "O(1)";
             "module|loadex" -3 [ADMIN PLAIN], keys: None, acl: [], proxy: Refuse(OneNode),
-                summary: "Refuses to load a module.", usage: "path [CONFIG name value]... [ARGS args...]",
+                summary: "Always fails, because modules are not supported.", usage: "path [CONFIG name value]... [ARGS args...]",
                 since: "7.0.0", complexity: "O(1)";
             "module|unload" 3 [ADMIN PLAIN], keys: None, acl: [], proxy: Refuse(OneNode),
-                summary: "Refuses to unload a module.", usage: "name", since: "4.0.0", complexity: "O(1)";
+                summary: "Always fails, because modules are not supported.", usage: "name", since: "4.0.0", complexity: "O(1)";
         };
 }
 
@@ -204,7 +204,8 @@ fn monitor(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// MODULE: some clients and tools ask for modules. There are none, and none can be loaded.
+/// MODULE exists because some clients and tools query it. The list is always empty, and no module can be
+/// loaded.
 fn module(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     match args.at(1).to_ascii_lowercase().as_slice() {
         b"list" => server.reply(key).array(0),

@@ -1,4 +1,5 @@
-//! Publish and subscribe: SUBSCRIBE, PSUBSCRIBE, SSUBSCRIBE, their opposites, PUBLISH, SPUBLISH, PUBSUB.
+//! Pub/Sub commands: SUBSCRIBE, PSUBSCRIBE, SSUBSCRIBE, the matching unsubscribe commands, PUBLISH, SPUBLISH,
+//! PUBSUB.
 
 use super::glob::glob_match;
 use super::{Args, CommandError, CommandResult, help};
@@ -58,13 +59,13 @@ kv_data::commands! { ServerHandler, PubSub;
                 summary: "Returns the number of patterns that have subscribers.", usage: "", since: "2.8.0",
                 complexity: "O(1)";
             "pubsub|numsub" -2 [PUBSUB LOADING STALE PLAIN], keys: None, acl: [], proxy: AtMaster,
-                summary: "Returns the number of subscribers of channels.", usage: "[channel...]", since: "2.8.0",
+                summary: "Returns the number of subscribers for each channel.", usage: "[channel...]", since: "2.8.0",
                 complexity: "O(N) for N arguments.";
             "pubsub|shardchannels" -2 [PUBSUB LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Concat),
                 summary: "Returns the shard channels that have subscribers.", usage: "[pattern]", since: "7.0.0",
                 complexity: "O(N) for N channels or patterns.";
             "pubsub|shardnumsub" -2 [PUBSUB LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(SumPairs),
-                summary: "Returns the number of subscribers of shard channels.", usage: "[shardchannel...]",
+                summary: "Returns the number of subscribers for each shard channel.", usage: "[shardchannel...]",
                 since: "7.0.0", complexity: "O(N) for N arguments.";
         };
 }

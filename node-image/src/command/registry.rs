@@ -1,5 +1,5 @@
-//! The list of all commands on the server. Only the start of the node uses it, so the readers of the command table do
-//! not depend on the handlers.
+//! The list of all server commands. It is used only at startup, so that modules that read the command table
+//! do not depend on the handlers.
 
 use kv_data::command::row::Row;
 
@@ -10,7 +10,7 @@ use super::{
 use crate::sentinel;
 use crate::server::ServerHandler;
 
-/// The commands on the server, by groups.
+/// The server commands, by group.
 const ON_SERVER: &[&[Row<ServerHandler>]] = &[
     migrate::COMMANDS,
     connection::COMMANDS,
@@ -29,13 +29,13 @@ const ON_SERVER: &[&[Row<ServerHandler>]] = &[
     pubsub::COMMANDS,
 ];
 
-/// The commands on the server, also those that only `sentinel-port` has.
+/// All server commands, including those specific to `sentinel-port`.
 fn on_server() -> impl Iterator<Item = &'static Row<ServerHandler>> {
     ON_SERVER.iter().copied().flatten().chain(sentinel::ROWS)
 }
 
-/// Adds the commands on the server to the tables, which have only commands on data until then. A program calls this first
-/// of all: even its configuration can name commands.
+/// Registers the server commands. Until then, the tables contain only data commands. Call this first in
+/// `main`, because even the configuration can refer to commands.
 pub fn complete_tables() {
     let place = |(place, command): (usize, &Row<ServerHandler>)| command.run_by(Handler::Server(place));
     let mut node: Vec<_> = on_server().enumerate().map(place).collect();
@@ -43,7 +43,7 @@ pub fn complete_tables() {
     table::complete(table::OnServer { node, sentinel });
 }
 
-/// The functions of the commands on the server, in the order of [`Handler::Server`].
+/// The server command handlers, indexed by [`Handler::Server`].
 pub(crate) fn handlers() -> Vec<ServerHandler> {
     on_server().map(|command| command.spec.handler).collect()
 }

@@ -7,28 +7,28 @@ use super::{Args, CommandError, CommandResult};
 use crate::replication::{LINEAGE, Mark, Stage};
 use crate::server::{Client, ClientKey, Server, ServerHandler, User};
 
-// The purpose of a connection cannot change within a transaction. Only REPLICAOF is allowed there, if the transaction
-// writes nothing, because Sentinel sends it like that.
+// A connection cannot change its role inside a transaction. REPLICAOF is the exception, provided that the
+// transaction writes nothing, because Sentinel sends it that way.
 
 kv_data::commands! { ServerHandler, Server;
     "replicaof" 3 [ADMIN STALE PLAIN] => replicaof, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "Configures a server as replica of another, or promotes it to a master.",
         usage: "<host port | NO ONE>", since: "5.0.0",
-        complexity: "O(1); the keys are handled in small steps afterwards.";
+        complexity: "O(1); the keys are then processed incrementally.";
     "slaveof" 3 [ADMIN STALE PLAIN] => replicaof, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "Sets a Redis server as a replica of another, or promotes it to being a master.",
         usage: "<host port | NO ONE>", since: "1.0.0",
-        complexity: "O(1); the keys are handled in small steps afterwards.";
+        complexity: "O(1); the keys are then processed incrementally.";
     "failover" -1 [ADMIN STALE PLAIN] => failover, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "Starts a coordinated failover from a server to one of its replicas.",
         usage: "[TO host port [FORCE]] [ABORT] [TIMEOUT milliseconds]", since: "6.2.0",
         complexity: "O(N) for N replicas.";
     "psync" -3 [ADMIN STALE NO_MULTI PLAIN] => psync, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "An internal command used in replication.", usage: "replicationid offset", since: "2.8.0",
-        complexity: "O(1); the keys are handled in small steps afterwards.";
+        complexity: "O(1); the keys are then processed incrementally.";
     "sync" 1 [ADMIN STALE NO_MULTI PLAIN] => sync, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "An internal command used in replication.", usage: "", since: "1.0.0",
-        complexity: "O(1); the keys are handled in small steps afterwards.";
+        complexity: "O(1); the keys are then processed incrementally.";
     "replconf" -1 [ADMIN LOADING STALE NO_MULTI PLAIN] => replconf, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "An internal command for configuring the replication stream.", usage: "", since: "3.0.0",
         complexity: "O(1)";
@@ -43,7 +43,7 @@ kv_data::commands! { ServerHandler, Server;
         usage: "numlocal numreplicas timeout", since: "7.2.0", complexity: "O(N) for N replicas.",
         tips: "request_policy:all_shards response_policy:agg_min";
     "waitoffset" 4 [STALE PLAIN] => waitoffset, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "Blocks until a replica has all that there was at an offset of its master's history.", usage: "",
+        summary: "Blocks until the replica has caught up to an offset in its master's replication stream.", usage: "",
         since: "7.2.0", complexity: "O(1)";
 }
 
@@ -91,7 +91,7 @@ fn failover(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
 
 fn psync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let replid = args.text(1)?.to_owned();
-    // A replica asks for the byte after its last one, and Redis counts bytes from 1.
+    // A replica requests the offset of the next byte it needs, and Redis counts bytes from 1.
     let offset = args.integer(2)?;
     let offset = u64::try_from(offset.saturating_sub(1)).unwrap_or(0);
     if server.routing.is_managed() && !server.routing.may_feed() {
@@ -112,7 +112,7 @@ fn sync(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-const UNPLACED: &str = "NOMASTERLINK Can't SYNC: this node waits for its place in the shard";
+const UNPLACED: &str = "NOMASTERLINK Can't SYNC: this node is waiting for its role in the shard";
 
 fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     if args.is(1, "kv-peer") {
@@ -127,7 +127,7 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     let now = server.clock.instant;
     let acks = args.is(1, "ack");
     if acks && server.clients.get(key).is_some_and(|client| client.feed().is_none()) {
-        return Ok(()); // of no replica
+        return Ok(()); // ignore an ACK from a client that is not a replica
     }
     let Some(feed) = server.clients.make_replica(key, now) else { return Ok(()) };
     for index in (1..args.len()).step_by(2) {
@@ -149,7 +149,7 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
                 feed.is_server |= args.is(index + 1, "psync2");
             }
             b"rdb-only" => feed.snapshot_only = args.integer(index + 1)? == 1,
-            // A snapshot without data is not a base for the stream, so the stream does not follow.
+            // The replication stream cannot be applied to a snapshot without keys, so send only the snapshot.
             b"rdb-filter-only" if args.is(index + 1, "functions") => {
                 (feed.libraries_only, feed.snapshot_only) = (true, true);
             }
@@ -178,7 +178,7 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
                 server.answer_waits();
                 server.end_if_drained();
                 server.tend_failover();
-                return Ok(()); // an acknowledgement is not answered
+                return Ok(()); // an ACK gets no reply
             }
             b"version" => feed.dialect = crate::persist::rdb::Dialect::Valkey,
             b"getack" => {}
@@ -192,17 +192,19 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     Ok(())
 }
 
-/// `REPLCONF kv-peer uid shard id epoch`: a node of a managed shard says who it is. The reply contains the id of this
-/// node, and the history that its own history continues.
+/// `REPLCONF kv-peer uid shard id epoch`: identifies a node of a managed shard. The reply contains this
+/// node's id, and its previous replication ID with the offset at which that ID was replaced.
 fn peer(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     if args.len() != 6 {
         return Err(CommandError::Syntax);
     }
-    // Acknowledgements of a node count as copies. So an ordinary client must not be able to pass for a node.
+    // A node's acknowledgements count towards write durability, so an ordinary client must not be able to
+    // impersonate a node.
     let user = server.clients.get(key).map_or(User::Nobody, |client| client.user);
     if server.config.control_password.is_some() && !user.is_peer() {
         return Err(CommandError::text(format!(
-            "NOPERM User {} has no permissions to run 'replconf|kv-peer'; nodes of a cluster are the user {REPLICATION_USER}",
+            "NOPERM User {} has no permissions to run 'replconf|kv-peer'; cluster nodes authenticate as \
+             {REPLICATION_USER}",
             user.name()
         )));
     }
@@ -218,13 +220,15 @@ fn peer(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         )));
     }
     if epoch == present && !server.routing.feeds(id) {
-        return Err(CommandError::text("NOMASTERLINK the config of this epoch names another parent for you"));
+        return Err(CommandError::text(
+            "NOMASTERLINK the config of this epoch assigns you a different upstream",
+        ));
     }
     if !server.routing.may_feed() {
-        return Err(CommandError::text("NOMASTERLINK this node waits for its place in the shard"));
+        return Err(CommandError::text("NOMASTERLINK this node is waiting for its role in the shard"));
     }
-    // A node has only one connection. An earlier one must be hanging, and its old acknowledgements would hide the new
-    // ones.
+    // A node has only one replication connection. Any earlier one must be dead, and its stale
+    // acknowledgements would mask the new ones.
     let earlier = |client: &Client| client.feed().is_some_and(|feed| feed.node == Some(id));
     for other in server.clients.keys_where(earlier).into_iter().filter(|other| *other != key) {
         server.clients.doom(other);
@@ -242,8 +246,7 @@ fn peer(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// `REPLCONF kv-lineage ?`: replies with the run ids of this node and of all nodes above it, from which it gets its
-/// data.
+/// `REPLCONF kv-lineage ?`: replies with the run ids of this node and of every node upstream of it.
 fn lineage(server: &mut Server, key: ClientKey) -> CommandResult {
     let ancestors = server.replication.link().map_or(&[][..], |link| &link.lineage);
     let runs: Vec<&str> = std::iter::once(&server.run_id).chain(ancestors).map(String::as_str).collect();
@@ -306,7 +309,7 @@ fn wait(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The time limit of a wait, in milliseconds.
+/// Parses a timeout in milliseconds.
 fn wait_timeout(args: Args<'_>, index: usize) -> Result<u64, CommandError> {
     let timeout = args
         .integer(index)
@@ -338,12 +341,12 @@ fn waitaof(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
     Ok(())
 }
 
-/// `WAITOFFSET replid offset timeout`. The master's `INFO replication` shows the first two.
+/// `WAITOFFSET replid offset timeout`. `replid` and `offset` come from the master's `INFO replication`.
 fn waitoffset(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let replid = args.at(1).try_into();
     let replid = replid.map_err(|_| {
         CommandError::text(
-            "ERR replid is not the 40 characters of master_replid in the master's INFO replication",
+            "ERR replid must be the 40-character master_replid from the master's INFO replication",
         )
     })?;
     let offset = u64::try_from(args.integer(2)?)

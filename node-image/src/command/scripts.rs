@@ -6,7 +6,7 @@ use crate::script::{Digest, unknown};
 use crate::server::{ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Scripting;
-    // What a script does is not known before it runs, so it has neither `WRITE` nor `READONLY`.
+    // Neither `WRITE` nor `READONLY`, because a script's effects are unknown until it runs.
     "eval" -3 [STALE MOVABLE_KEYS MAY_REPLICATE PLAIN NOSCRIPT] => |server, key, args| eval(server, key, args, false),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS UPDATE)], acl: [SCRIPTING], proxy: Script,
         summary: "Executes a server-side Lua script.", usage: "script numkeys [key...] [arg...]", since: "2.6.0",
@@ -28,27 +28,27 @@ kv_data::commands! { ServerHandler, Scripting;
         complexity: "Depends on the subcommand.",
         subcommands: {
             "script|debug" 3 [PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Refuse(OneNode),
-                summary: "Accepts NO, and refuses to debug scripts.", usage: "<YES | SYNC | NO>", since: "3.2.0",
+                summary: "Accepts only NO, because script debugging is not supported.", usage: "<YES | SYNC | NO>", since: "3.2.0",
                 complexity: "O(1)";
             "script|exists" -3 [STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(And),
-                summary: "Returns which scripts are known.", usage: "sha1...", since: "2.6.0",
+                summary: "Returns whether each script is cached.", usage: "sha1...", since: "2.6.0",
                 complexity: "O(N) for N arguments.", tips: "request_policy:all_shards response_policy:agg_logical_and";
             "script|flush" -2 [STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
-                summary: "Forgets all scripts.", usage: "[ASYNC | SYNC]", since: "2.6.0",
+                summary: "Clears the script cache.", usage: "[ASYNC | SYNC]", since: "2.6.0",
                 complexity: "O(N) for N scripts or functions.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded",
                 history: ["6.2.0" "New options: ASYNC and SYNC."];
             "script|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "script|kill" 2 [PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Urgent(AnySuccess),
-                summary: "Ends the script that runs.", usage: "", since: "2.6.0", complexity: "O(1)",
+                summary: "Terminates the running script.", usage: "", since: "2.6.0", complexity: "O(1)",
                 tips: "request_policy:all_shards response_policy:one_succeeded";
             "script|load" 3 [STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
-                summary: "Keeps a script for EVALSHA.", usage: "script", since: "2.6.0",
+                summary: "Caches a script for EVALSHA.", usage: "script", since: "2.6.0",
                 complexity: "O(N) for N bytes of source.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
             "script|show" 3 [STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: AtMaster,
-                summary: "Returns the text of a script.", usage: "sha1", since: "8.0.0",
+                summary: "Returns the source of a cached script.", usage: "sha1", since: "8.0.0",
                 complexity: "O(N) for N bytes of source.";
         };
 }
@@ -111,7 +111,7 @@ fn script(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
         (b"kill", 2) => server.kill_script(key, false)?,
         (b"kill", _) => return arity("kill"),
         (b"debug", 3) if args.is(2, "no") => server.reply(key).ok(),
-        (b"debug", _) => return Err(CommandError::text("ERR there is no debugger for scripts here")),
+        (b"debug", _) => return Err(CommandError::text("ERR script debugging is not supported")),
         (b"help", count) => help::reply(&mut server.reply(key), count, help::SCRIPT)?,
         _ => return Err(help::unknown(args)),
     }

@@ -1,4 +1,5 @@
-//! `SITESYNC` for the link of the other site, and `KV SITE` for that of this one. See [`kv_core::sites`] and [`kv_crdt::protocol`].
+//! Commands for cross-site replicators: `SITESYNC` serves the remote site's replicator, and `KV SITE` serves
+//! the local one. See [`kv_core::sites`] and [`kv_crdt::protocol`].
 
 use std::cell::RefCell;
 
@@ -12,21 +13,22 @@ use super::{Args, CommandError, CommandResult};
 use crate::persist::rdb::dump::dump_libraries;
 use crate::server::{ClientKey, Server, ServerHandler};
 
-/// The level of zstd. It runs on the data thread.
+/// The zstd compression level. Kept low because compression runs on the data thread.
 const LEVEL: i32 = 1;
 
-/// The level for the stream of an active-active site, which is compressed once for each peer. It takes half the time.
+/// The compression level for an active-active site's stream, which is compressed once per peer. This level is
+/// twice as fast.
 const UPDATES_LEVEL: i32 = -4;
 
 kv_data::commands! { ServerHandler, Server;
     "sitesync" -2 [ADMIN STALE NO_MULTI PLAIN] => sitesync, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "An internal command by which the other site reads this one.", usage: "", since: "7.2.0",
+        summary: "An internal command that another site uses to replicate from this one.", usage: "", since: "7.2.0",
         complexity: "O(N) for N bytes, at most 256 kB at a time.";
 }
 
 fn compressed(bytes: &[u8], level: i32) -> Result<Vec<u8>, CommandError> {
     thread_local! {
-        /// A new one for each answer would have to get its tables from the kernel.
+        /// Reused because a new compressor per reply would have to allocate its tables from the kernel.
         static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
     }
     COMPRESSOR
@@ -34,7 +36,7 @@ fn compressed(bytes: &[u8], level: i32) -> Result<Vec<u8>, CommandError> {
         .map_err(|error| CommandError::text(format!("ERR {error}")))
 }
 
-/// Replies with a message and with compressed bytes.
+/// Replies with a JSON message and a compressed payload.
 fn reply_with_bytes(
     server: &mut Server,
     key: ClientKey,
@@ -50,7 +52,7 @@ fn reply_with_bytes(
     Ok(())
 }
 
-/// Fails if a subcommand is for the other mode of `spec.sites`.
+/// Fails if the subcommand is not valid in the current `spec.sites` mode.
 fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
     let is_for_active = match name {
         b"state" | b"updates" | b"contexts" | b"copy" | b"conflicts" | b"update" | b"wanted" | b"merge"
@@ -65,7 +67,7 @@ fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
     }
 }
 
-/// Checks that the UID and the shard from this argument on are those of this node.
+/// Checks that the cluster UID and shard arguments starting at `index` match this node.
 fn check_target(server: &Server, args: Args<'_>, index: usize) -> CommandResult {
     let uid = ClusterUid(args.text(index)?.to_owned());
     Ok(server.routing.check_target(&uid, shard_index(args, index + 1)?)?)
@@ -136,7 +138,7 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
     Ok(())
 }
 
-/// The subcommands of `KV SITE` that have no answer.
+/// Runs the `KV SITE` subcommands that return no data.
 fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
     match (name, args.len()) {
         (b"merge", 7) => server.merge_copies(args.text(5)?, args.at(6))?,

@@ -1,6 +1,6 @@
-//! CLUSTER GETSLOTMIGRATIONS, which lists the slots that are moving to or from this node, and the last moves that ended.
+//! CLUSTER GETSLOTMIGRATIONS: lists this node's active and recently finished slot migrations.
 //!
-//! Source: this command of Valkey 9.
+//! Modeled on the same command in Valkey 9.
 
 use kv_core::id::NodeId;
 
@@ -30,17 +30,16 @@ fn write(reply: &mut Reply<'_>, record: &MoveRecord) {
     reply.field("source_node").bulk(node(record.source).as_bytes());
     reply.field("create_time").unsigned(record.begun);
     reply.field("last_update_time").unsigned(record.updated);
-    // There is no separate time for the last acknowledgement of the other side. The time of the last update stands for
-    // it.
+    // The peer's last acknowledgement is not tracked separately, so report the last update time instead.
     reply.field("last_ack_time").unsigned(record.updated);
     reply.field("state").bulk(state(record).as_bytes());
     reply.field("message").bulk(record.message.as_bytes());
-    // There is no fork, so no memory is copied on write.
+    // The node does not fork, so there is no copy-on-write memory.
     reply.field("cow_size").count(0);
     reply.field("remaining_repl_size").count(record.pending);
 }
 
-/// Valkey's word for the state.
+/// Valkey's name for the state.
 fn state(record: &MoveRecord) -> &'static str {
     match (record.state, record.part) {
         (MoveState::Connecting, _) => "connecting",

@@ -1,6 +1,6 @@
-//! CLUSTER SLOT-STATS: for each slot of this node, the number of keys, how many commands use them, and what these cost.
+//! CLUSTER SLOT-STATS: the key count, command rate and resource usage of each of this node's slots.
 //!
-//! Source: "CLUSTER SLOT-STATS" of Valkey 8. `commands-per-minute` and `memory-bytes` are our own.
+//! Modeled on the same command in Valkey 8. `commands-per-minute` and `memory-bytes` are extensions.
 
 use std::cmp::Reverse;
 
@@ -17,10 +17,10 @@ enum Filter {
     Order { by: Measure, most: usize, ascending: bool },
 }
 
-/// Finds a number of a slot.
+/// Computes a metric for a slot.
 type Measure = fn(&Server, &SlotSizes<'_>, Slot) -> u64;
 
-/// The name of a number, how it is found, and whether it needs `cluster-slot-stats-enabled`.
+/// A metric's name, the function that computes it, and whether it requires `cluster-slot-stats-enabled`.
 type Metric = (&'static str, Measure, bool);
 
 const METRICS: &[Metric] = &[
@@ -43,7 +43,7 @@ const METRICS: &[Metric] = &[
     ("commands-per-minute", |server, _, slot| server.commands_per_minute(slot), false),
 ];
 
-/// Only a reply that is ordered by this number has it, since clients of Valkey expect no other fields.
+/// Included only when the reply is ordered by this metric, because Valkey clients do not expect extra fields.
 const MEMORY: Metric = ("memory-bytes", |_, sizes, slot| sizes.memory(slot) as u64, false);
 
 fn parse(args: Args<'_>, metrics: &[&Metric]) -> Result<Filter, CommandError> {

@@ -1,4 +1,5 @@
-//! `KV STREAM`: stream, marks and snapshots for a program that is no replica. See [`kv_core::backup::stream`].
+//! `KV STREAM`: gives a backup reader the replication stream, marks and snapshots without registering it as a
+//! replica. See [`kv_core::backup::stream`].
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The table of all commands, and look-ups in it.
+//! The command table and its lookup functions.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -8,7 +8,7 @@ use kv_data::command::row::{Details, Row};
 
 use super::{Args, CommandSpec, Flags, Handler};
 
-/// Commands of `sentinel-port` that work as on the data port.
+/// Commands that work the same on `sentinel-port` as on the data port.
 const SHARED: [&str; 10] = [
     "auth",
     "client",
@@ -22,58 +22,58 @@ const SHARED: [&str; 10] = [
     "unsubscribe",
 ];
 
-/// The longest name that is looked up. `rename-command` can give commands long names that nobody guesses.
+/// Maximum length of a command name. `rename-command` can assign long, unguessable names.
 pub(crate) const NAME_MAX: usize = 128;
 
-/// The commands that one port of the node accepts, in order and by name.
+/// The commands accepted on one port, as an ordered list and an index by name.
 #[derive(Debug)]
 pub struct Table {
     all: Vec<&'static CommandSpec>,
     by_name: HashMap<Cow<'static, [u8]>, &'static CommandSpec, hashbrown::DefaultHashBuilder>,
 }
 
-/// The commands of the data port.
+/// The commands accepted on the data port.
 pub static NODE: LazyLock<Table> =
     LazyLock::new(|| Table::new(rows().map(with_subcommands).collect::<Vec<_>>().leak().iter()));
 
-/// The commands of `sentinel-port`.
+/// The commands accepted on `sentinel-port`.
 pub static SENTINEL: LazyLock<Table> = LazyLock::new(|| {
-    // Clients need a Sentinel most while its node has lost the master.
+    // Clients need a Sentinel most when its node has lost the link to the master.
     let without_link = |spec: &CommandSpec| CommandSpec { flags: spec.flags.union(Flags::STALE), ..*spec };
     let shared = NODE.all().filter(|spec| SHARED.contains(&spec.name)).map(without_link);
     let all: Vec<_> = on_server().sentinel.iter().copied().map(with_subcommands).chain(shared).collect();
     Table::new(all.leak().iter())
 });
 
-/// The commands on the server.
+/// The server commands.
 #[derive(Debug, Default)]
 pub(super) struct OnServer {
-    /// Those of the data port.
+    /// Commands on the data port.
     pub node: Vec<Row<Handler>>,
-    /// Those that only `sentinel-port` has.
+    /// Commands specific to `sentinel-port`.
     pub sentinel: Vec<Row<Handler>>,
 }
 
 static ON_SERVER: OnceLock<OnServer> = OnceLock::new();
 
-/// Adds the commands on the server, once.
+/// Registers the server commands. Later calls have no effect.
 pub(super) fn complete(commands: OnServer) {
     let _ = ON_SERVER.set(commands);
 }
 
 fn on_server() -> &'static OnServer {
     #[cfg(test)]
-    super::complete_tables(); // tests of single functions do not start a server
+    super::complete_tables(); // unit tests do not start a server
     ON_SERVER.get_or_init(OnServer::default)
 }
 
-/// The rows of the commands of the data port.
+/// The table entries for the data port.
 pub(super) fn rows() -> impl Iterator<Item = Row<Handler>> {
     let on_data = kv_data::command::ROWS.iter().copied().flatten();
     on_data.map(|row| row.run_by(Handler::Data(row.spec.handler))).chain(on_server().node.iter().copied())
 }
 
-/// The command of a row, with its subcommands. They have its name and its handler.
+/// Builds the spec for a table entry and its subcommands, which inherit its name and handler.
 fn with_subcommands(Row { spec, subcommands, .. }: Row<Handler>) -> CommandSpec {
     if subcommands.is_empty() {
         return spec;
@@ -83,7 +83,7 @@ fn with_subcommands(Row { spec, subcommands, .. }: Row<Handler>) -> CommandSpec 
     CommandSpec { flags: spec.flags.union(Flags::CONTAINER), subcommands, ..spec }
 }
 
-/// The rest of the row of a command or subcommand.
+/// The remaining metadata from the table entry of a command or subcommand.
 pub(crate) fn details(spec: &CommandSpec) -> &'static Details {
     static BY_NAME: LazyLock<HashMap<&str, &Details, hashbrown::DefaultHashBuilder>> = LazyLock::new(|| {
         let all = on_server().sentinel.iter().copied().chain(rows());
@@ -93,24 +93,25 @@ pub(crate) fn details(spec: &CommandSpec) -> &'static Details {
     BY_NAME.get(spec.full_name).copied().unwrap_or(&Details::NONE)
 }
 
-/// Whether a script may run a command. Blocking commands are allowed, but do not wait.
+/// Whether a script may run the command. Blocking commands are allowed but return immediately.
 #[must_use]
 pub fn may_run_in_scripts(spec: &CommandSpec) -> bool {
     !spec.flags.intersects(Flags::NOSCRIPT | Flags::ADMIN | Flags::NO_MULTI)
 }
 
-/// The subcommand with this name, if it is described. Case does not matter.
+/// Looks up a subcommand by name, ignoring case.
 #[must_use]
 pub fn subcommand(spec: &CommandSpec, word: &[u8]) -> Option<&'static CommandSpec> {
     spec.subcommand(word)
 }
 
-/// The subcommands of a command, in the order of the table.
+/// A command's subcommands, in table order.
 pub fn subcommands_of(spec: &CommandSpec) -> impl Iterator<Item = &'static CommandSpec> + Clone + use<> {
     spec.subcommands.iter()
 }
 
-/// The command of a request. If the second word names a subcommand that is described, that subcommand.
+/// Resolves a request to its subcommand if the table has an entry for it, and otherwise to the command
+/// itself.
 #[inline]
 #[must_use]
 pub fn as_asked(spec: &'static CommandSpec, args: Args<'_>) -> &'static CommandSpec {
@@ -121,7 +122,7 @@ pub fn as_asked(spec: &'static CommandSpec, args: Args<'_>) -> &'static CommandS
 }
 
 impl Table {
-    /// A table of these commands.
+    /// Builds a table from these commands.
     #[must_use]
     pub fn new(specs: impl Iterator<Item = &'static CommandSpec>) -> Self {
         let all: Vec<_> = specs.collect();
@@ -129,7 +130,7 @@ impl Table {
         Self { all, by_name }
     }
 
-    /// A table with these names, which must be in lower case. Commands without a name are left out.
+    /// Returns a table that uses these lowercase names. Commands that are given no name are omitted.
     #[must_use]
     pub fn renamed(&self, names: HashMap<Vec<u8>, &'static CommandSpec>) -> Self {
         let has_name = |spec: &&CommandSpec| names.values().any(|named| named.name == spec.name);
@@ -142,7 +143,7 @@ impl Table {
         self.all.iter().copied()
     }
 
-    /// The command with this name. Case does not matter.
+    /// Looks up a command by name, ignoring case.
     #[must_use]
     pub fn lookup(&self, name: &[u8]) -> Option<&'static CommandSpec> {
         let mut buffer = [0; NAME_MAX];
@@ -153,7 +154,7 @@ impl Table {
     }
 }
 
-/// The command of the data port with this name. Case does not matter.
+/// Looks up a data port command by name, ignoring case.
 #[must_use]
 pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
     NODE.lookup(name)
@@ -178,8 +179,8 @@ mod tests {
         assert!(lookup(&[b'x'; 1000]).is_none());
     }
 
-    /// Health checks, clients that look for the master, the operator, and elections need replies at any time. So only
-    /// the commands in this list may wait.
+    /// Health checks, master discovery, the operator and elections must always get a reply, so only the
+    /// listed commands may wait for replication.
     #[test]
     fn of_the_commands_on_the_server_these_wait_until_the_data_are_confirmed() {
         let waits = |spec: &&CommandSpec| {

@@ -50,14 +50,14 @@ fn tracker(server: &Server, key: ClientKey) -> Option<&Tracker> {
     server.clients.get(key)?.tracker()
 }
 
-/// The client that `REDIRECT` names.
+/// Looks up the `REDIRECT` target.
 fn receiver(server: &Server, id: i64) -> Result<(u64, ClientKey), CommandError> {
     let is = |client: &Client| u64::try_from(id) == Ok(client.id) && client.takes_invalidations();
     let found = server.clients.iter().find(|(_, client)| is(client)).map(|(key, client)| (client.id, key));
     found.ok_or(CommandError::text("ERR The client ID you want redirect to does not exist"))
 }
 
-/// The mode that the options choose for a client that has the mode `before`.
+/// Returns the tracking mode that the options select. `before` is the client's current mode.
 fn mode(before: Option<Mode>, broadcast: bool, opt_in: bool, opt_out: bool) -> Result<Mode, CommandError> {
     let switch = |what: &str| {
         CommandError::text(format!(

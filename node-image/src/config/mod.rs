@@ -16,7 +16,7 @@ use crate::persist::fs::NewFile;
 pub use timing::Timing;
 pub use tunables::Tunables;
 
-/// What the command line requests.
+/// The action requested on the command line.
 #[derive(Debug)]
 pub enum CommandLine {
     /// `--version` or `-v`.
@@ -27,49 +27,50 @@ pub enum CommandLine {
     Run(Box<Config>),
 }
 
-/// The highest `cluster-databases`, which is that of `databases`. Each one takes memory from the start.
+/// Upper limit for `cluster-databases`, the same as for `databases`. Every database uses memory from startup.
 const MOST_DATABASES: u64 = 1_000_000;
 
 /// All directives of a node, and where they come from.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The values.
+    /// The directive values.
     pub settings: Settings,
     /// The configuration file, if one was given.
     pub file: Option<PathBuf>,
-    /// The password for the operator and other nodes. `None` unless the node has an operator.
+    /// The password for the operator and other nodes. `None` on unmanaged nodes.
     pub control_password: Option<String>,
-    /// The directory in which the process was started. Relative paths in the file are relative to it.
+    /// The working directory at startup, against which relative paths in the file are resolved.
     started_in: PathBuf,
 }
 
-/// Why a node cannot start with its configuration.
+/// An error in loading or rewriting the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A directive is not valid.
     #[error(transparent)]
     Directive(#[from] DirectiveError),
-    /// An argument is not valid text.
+    /// An argument is not valid UTF-8.
     #[error("*** FATAL CONFIG ERROR *** the argument {} is not UTF-8", .0.display())]
     Argument(OsString),
     /// A file cannot be read.
     #[error("*** FATAL CONFIG FILE ERROR *** cannot read {path} ({what}): {error}")]
     Unreadable {
-        /// The file.
+        /// The file path.
         path: PathBuf,
         /// The purpose of the file.
         what: &'static str,
-        /// The error of the system.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
     /// The directory in `dir` cannot be used.
     #[error(
-        "*** FATAL CONFIG FILE ERROR *** cannot go to {path} (dir): {error}; make the folder, or name another one"
+        "*** FATAL CONFIG FILE ERROR *** cannot change to {path} (dir): {error}; create the directory, or \
+         specify another one"
     )]
     NoFolder {
         /// The directory.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
     /// The password file is empty, so anybody could log in.
@@ -78,13 +79,14 @@ pub enum ConfigError {
         .0.display()
     )]
     NoPassword(PathBuf),
-    /// Files include each other too deeply.
-    #[error("*** FATAL CONFIG FILE ERROR *** {0}: files include each other more than 16 deep")]
+    /// Includes are nested too deeply.
+    #[error("*** FATAL CONFIG FILE ERROR *** {0}: includes are nested more than 16 deep")]
     IncludeDepth(PathBuf),
     /// CONFIG REWRITE needs a file, but there is none.
     #[error("The server is running without a config file")]
     NoFile,
-    /// CONFIG REWRITE changes no included file, and a user that is defined twice would keep the node from starting.
+    /// CONFIG REWRITE does not modify included files, and a duplicate user would prevent the node from
+    /// starting.
     #[error(
         "Users have changed, and an included file defines some: move them to the main file, or to an aclfile"
     )]
@@ -92,21 +94,21 @@ pub enum ConfigError {
     /// CONFIG REWRITE cannot write the file.
     #[error("Rewriting config file {path}: {error}")]
     Unwritable {
-        /// The file.
+        /// The file path.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
-    /// Some directives exclude or need each other.
+    /// Directives conflict, or one requires another that is missing.
     #[error("*** FATAL CONFIG ERROR *** {0}")]
     Contradiction(String),
 }
 
-/// Reads `[CONFIG-FILE] [-] [--directive value ...]`. `-` means standard input, and may also be the last word. Later
-/// directives replace earlier ones, and flags replace all others.
+/// Parses `[CONFIG-FILE] [-] [--directive value ...]`. `-` means standard input, and may also be the last
+/// argument. Later directives override earlier ones, and flags override everything else.
 ///
 /// # Errors
-/// If a file cannot be read, or if a directive is not valid.
+/// Fails if a file cannot be read or a directive is invalid.
 pub fn parse(args: &[String]) -> Result<CommandLine, ConfigError> {
     match args.first().map(String::as_str) {
         Some("-v" | "--version") => return Ok(CommandLine::Version),
@@ -135,7 +137,7 @@ pub fn parse(args: &[String]) -> Result<CommandLine, ConfigError> {
     Ok(CommandLine::Run(Box::new(config.finish()?)))
 }
 
-/// The content of a file of directives. Its comments may be in any encoding.
+/// Reads a configuration file as bytes, because its comments may be in any encoding.
 fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
     let text = fs::read(path).map(|file| kv_tls::decoded(&file).into_owned());
     text.map_err(|error| ConfigError::Unreadable { path: path.to_owned(), what: "configuration", error })
@@ -152,7 +154,7 @@ fn set(settings: &mut Settings, name: &str, text: &str) -> Result<(), ConfigErro
 }
 
 impl Config {
-    /// Reads the password files, and checks that the directives fit together.
+    /// Reads the password files and checks that the directives are consistent.
     fn finish(mut self) -> Result<Self, ConfigError> {
         if let Some(text) = self.password("kv-password-file")? {
             if text.is_empty() {
@@ -173,7 +175,8 @@ impl Config {
                 return lacks("cluster-enabled yes");
             }
         } else if self.settings.number("sentinel-port") > 0 {
-            let text = "sentinel-port needs kv-cluster-uid: only a node of a cluster knows who its master is";
+            let text =
+                "sentinel-port needs kv-cluster-uid: only a node in a managed cluster knows its master";
             return Err(ConfigError::Contradiction(text.into()));
         } else if let Some(name) = ["kv-external-port", "kv-external-sentinel-port"]
             .iter()
@@ -187,7 +190,8 @@ impl Config {
             let refuse = |text: &str| Err(ConfigError::Contradiction(text.to_owned()));
             if matches!(self.settings.get("replicaof"), Some(Value::HostPort(Some(_)))) {
                 return refuse(
-                    "replicaof is not for nodes of a cluster: remove it, and send CLUSTER REPLICATE to the node",
+                    "replicaof is not allowed in cluster mode: remove it, and send CLUSTER REPLICATE to \
+                     the node",
                 );
             }
             if self.settings.number("cluster-databases") > MOST_DATABASES {
@@ -204,7 +208,8 @@ impl Config {
         usize::try_from(self.settings.number(name)).unwrap_or(1)
     }
 
-    /// How many databases the data of files and parents may use. A node can join a cluster that has more than it offers.
+    /// Number of databases allowed in data loaded from files or an upstream. A node can join a cluster that
+    /// uses more databases than the node offers to clients.
     pub(crate) fn stored_databases(&self) -> usize {
         self.databases().max(usize::try_from(self.settings.number("databases")).unwrap_or(1))
     }
@@ -219,9 +224,9 @@ impl Config {
         password.map(Some).map_err(|error| ConfigError::Unreadable { path, what: name, error })
     }
 
-    /// Writes the present directives to the file with which the node was started. `parent` is the node that it follows.
-    /// `users` are the lines of the directive `user`, if clients have changed the users.
-    /// Fails if there is no such file, or if it has become invalid or cannot be written. It is then unchanged.
+    /// Writes the current directives to the node's configuration file. `parent` is the current upstream.
+    /// `users` contains the `user` directives if clients have changed any users. Fails, leaving the file
+    /// unchanged, if there is no file or it is invalid or unwritable.
     pub(crate) fn rewrite(
         &self,
         parent: Option<(String, u16)>,
@@ -240,11 +245,12 @@ impl Config {
         put("user", users.map(Value::Lines));
         put("replicaof", Some(Value::HostPort(parent)));
         if !self.settings.text("kv-password-file").is_empty() {
-            put("requirepass", written.get("requirepass").cloned()); // it is in a file of its own
+            put("requirepass", written.get("requirepass").cloned()); // the password lives in a separate file
             let kept = self.password("kv-password-file").ok().flatten();
             if kept.is_some_and(|kept| kept != self.settings.text("requirepass")) {
                 crate::warning!(
-                    "CONFIG REWRITE does not keep requirepass: the next start reads kv-password-file"
+                    "CONFIG REWRITE does not keep requirepass: the password is read from kv-password-file \
+                     at startup"
                 );
             }
         }
@@ -255,9 +261,9 @@ impl Config {
             }
         }
         let new = directive::rewrite(&text, &written, &now);
-        directive::parse_file(&new, &path.display().to_string())?; // or the node would not start again
+        directive::parse_file(&new, &path.display().to_string())?; // an invalid file would prevent a restart
         let replace = || {
-            let mut file = NewFile::secret(path)?; // there may be passwords in it
+            let mut file = NewFile::secret(path)?; // may contain passwords
             file.handle()?.set_permissions(fs::metadata(path)?.permissions())?;
             file.write(&new)?;
             file.commit()
@@ -269,8 +275,8 @@ impl Config {
         }
     }
 
-    /// Called after `requirepass` has changed. Also changes the password in the definition of the user `default`, which
-    /// would take precedence at the next start.
+    /// Called after `requirepass` changes. Updates the password in the `user default` directive, which would
+    /// otherwise override it after a restart.
     pub(crate) fn keep_password(&mut self) {
         let password = self.settings.text("requirepass").to_owned();
         let mut lines = self.settings.lines("user").to_vec();
@@ -285,7 +291,7 @@ impl Config {
         self.settings.set(user, Value::Lines(lines));
     }
 
-    /// Whether the node belongs to a cluster with an operator.
+    /// Whether the node is managed by an operator.
     #[must_use]
     pub fn is_managed(&self) -> bool {
         !self.settings.text("kv-cluster-uid").is_empty()

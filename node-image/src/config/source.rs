@@ -1,5 +1,5 @@
-//! The sources of directives: files with the files they include, standard input, and flags. They are read in the order
-//! in which they apply.
+//! Reads directives from files and their includes, standard input, and flags, in the order in which they
+//! apply.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -16,25 +16,25 @@ use crate::command::glob::glob_match;
 
 const MAX_INCLUDES: usize = 16;
 
-/// `io-threads` unless it is given: one for each whole processor of the CPU limit at the start. Without a limit the cores are shared with
-/// others, so the node takes one.
+/// The default for `io-threads`: one thread per whole CPU in the CPU limit at startup. Without a limit, the
+/// cores are shared with other workloads, so the default is 1.
 static IO_THREADS: LazyLock<usize> = LazyLock::new(|| {
-    /// More would wait for the one thread that runs commands.
+    /// Beyond this, the data thread is the bottleneck.
     const MOST: usize = 8;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    crate::cgroups::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MOST))
+    kv_cgroup::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MOST))
 });
 
 /// Directives in the order in which they were read.
 #[derive(Debug)]
 pub(super) struct Source {
     read: Vec<Setting>,
-    /// The directory for relative paths. It is the one in which the process was started, until `dir` names another one.
+    /// The base for relative paths: the initial working directory until `dir` changes it.
     folder: PathBuf,
 }
 
 impl Source {
-    /// No directives yet, for a process that was started in `folder`.
+    /// Creates an empty source for a process started in `folder`.
     pub fn new(folder: &Path) -> Self {
         Self { read: Vec::new(), folder: folder.to_owned() }
     }
@@ -44,7 +44,7 @@ impl Source {
         self.included(path, 0)
     }
 
-    /// Reads standard input to its end.
+    /// Reads standard input until EOF.
     pub fn standard_input(&mut self) -> Result<(), ConfigError> {
         let mut text = Vec::new();
         let path = PathBuf::from("standard input");
@@ -61,7 +61,7 @@ impl Source {
         self.take(directive::parse_flags(flags)?, 0)
     }
 
-    /// The directives after everything was read. `dir` is an absolute path.
+    /// Returns the final settings, with `dir` as an absolute path.
     pub fn settings(&self) -> Result<Settings, ConfigError> {
         let mut settings = Settings::default();
         super::set(&mut settings, "io-threads", &IO_THREADS.to_string())?;
@@ -101,7 +101,7 @@ impl Source {
     }
 }
 
-/// Refuses a user whose rules the node cannot enforce. At this point the error can name the file and the line.
+/// Rejects a `user` directive with invalid rules. Checking here lets the error include the file and line.
 fn check_user(setting: &Setting) -> Result<(), DirectiveError> {
     match &setting.value {
         Value::Lines(lines) if setting.directive.name == "user" => {
@@ -115,8 +115,8 @@ fn check_user(setting: &Setting) -> Result<(), DirectiveError> {
     }
 }
 
-/// The path itself, or, if it has wildcards, the matching files in the order of their names. No match is not an error,
-/// so that a directory for additional files can be empty.
+/// Expands wildcards to the matching files, sorted by name. A path without wildcards is returned as is.
+/// Matching nothing is not an error, so a drop-in directory may be empty.
 fn expand(pattern: &Path) -> Vec<PathBuf> {
     let is_wild = |part: &OsStr| part.as_bytes().iter().any(|byte| b"*?[".contains(byte));
     if !is_wild(pattern.as_os_str()) {

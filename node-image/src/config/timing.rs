@@ -1,4 +1,4 @@
-//! The directives for the log of slow commands, and for figures of latency.
+//! Settings for the slow log and latency tracking.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use crate::command::{CommandSpec, Flags};
 /// Which commands are timed, and which of them count as slow.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// `slowlog-log-slower-than`; `None` for never.
+    /// `slowlog-log-slower-than`; `None` if disabled.
     pub above: Option<Duration>,
     /// `slowlog-max-len`.
     pub entries: usize,
-    /// `latency-monitor-threshold`; `None` for never.
+    /// `latency-monitor-threshold`; `None` if disabled.
     pub held_up: Option<Duration>,
     /// Commands with any of these flags are not timed.
     pub untimed: Flags,
@@ -25,8 +25,8 @@ impl Timing {
     /// Reads the settings from the directives.
     #[must_use]
     pub fn new(settings: &directive::Settings) -> Self {
-        /// Constant-time commands take longer than this only when the whole node is delayed. Reading the clock twice
-        /// would add a twentieth to their duration, so they are not timed if all limits are above this.
+        /// Constant-time commands exceed this only when the whole node stalls. Reading the clock twice would
+        /// slow them by 5%, so they are not timed unless a threshold is lower than this.
         const QUICK: Duration = Duration::from_millis(1);
         let above = match settings.get("slowlog-log-slower-than") {
             Some(directive::Value::Integer(micros)) => u64::try_from(*micros).ok().map(Duration::from_micros),

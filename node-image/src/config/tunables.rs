@@ -1,4 +1,4 @@
-//! The directives in the form that the data thread needs. They are computed again whenever a directive changes.
+//! Directives converted for fast access on the data thread. They are recomputed whenever a directive changes.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::persist::rdb::Dialect;
 use crate::resp::Limits;
 use crate::server::{EndpointType, Patience};
 
-/// The time after which Kubernetes Services no longer send clients to a pod that is being deleted.
+/// How long it takes Kubernetes Services to stop routing clients to a terminating pod.
 const LINGER: Duration = Duration::from_millis(2500);
 
-/// Which commands a log of large ones gets.
+/// Settings for the large request log or the large reply log.
 #[derive(Clone, Copy, Debug)]
 pub struct LargeLog {
     /// Commands with more bytes than this are logged.
@@ -28,37 +28,37 @@ pub struct LargeLog {
 impl LargeLog {
     fn new(settings: &Settings, above: &str, entries: &str) -> Self {
         let number = |name| match settings.get(name) {
-            Some(Value::Integer(number)) => usize::try_from(*number).unwrap_or(usize::MAX), // -1 means never
+            Some(Value::Integer(number)) => usize::try_from(*number).unwrap_or(usize::MAX), // -1 disables the log
             _ => usize::MAX,
         };
         Self { above: number(above), entries: number(entries) }
     }
 }
 
-/// The directives in the form that the data thread needs.
+/// Directives converted for fast access on the data thread.
 #[derive(Clone, Debug)]
 pub struct Tunables {
     /// `requirepass`; empty if no password is needed.
     pub requirepass: String,
     /// `maxclients`.
     pub maxclients: usize,
-    /// `timeout`, after which idle clients are closed; `None` for never.
+    /// `timeout`, after which idle clients are disconnected; `None` if disabled.
     pub timeout: Option<Duration>,
     /// `tcp-keepalive`.
     pub keepalive: Option<Duration>,
     /// `maxmemory` in bytes; 0 for no limit.
     pub maxmemory: u64,
-    /// The limits for requests.
+    /// Request size limits.
     pub limits: Limits,
     /// `client-query-buffer-limit` in bytes.
     pub query_buffer: usize,
     /// `maxmemory-clients` in bytes; 0 for no limit.
     pub maxmemory_clients: u64,
-    /// `client-output-buffer-limit` of normal clients.
+    /// `client-output-buffer-limit` for normal clients.
     pub normal_output: OutputLimit,
-    /// `client-output-buffer-limit` of subscribers.
+    /// `client-output-buffer-limit` for subscribers.
     pub pubsub_output: OutputLimit,
-    /// `client-output-buffer-limit` of replicas.
+    /// `client-output-buffer-limit` for replicas.
     pub replica_output: OutputLimit,
     /// `repl-backlog-size` in bytes.
     pub backlog: usize,
@@ -66,7 +66,7 @@ pub struct Tunables {
     pub ping_period: Duration,
     /// `repl-timeout`.
     pub repl_timeout: Duration,
-    /// `repl-backlog-ttl`; `None` for never.
+    /// `repl-backlog-ttl`; `None` if the backlog never expires.
     pub backlog_ttl: Option<Duration>,
     /// `min-replicas-to-write`, and `min-replicas-max-lag` in seconds; `None` if there is no requirement.
     pub min_replicas: Option<(usize, u64)>,
@@ -106,11 +106,12 @@ pub struct Tunables {
     pub eviction_policy: Option<Policy>,
     /// `maxmemory-samples`
     pub eviction_samples: usize,
-    /// What the eviction policy needs to know about the use of keys.
+    /// The key access tracking that the eviction policy requires.
     pub tracking: Tracking,
-    /// Which removals free memory on a separate thread.
+    /// Which kinds of deletion free memory on a background thread.
     pub lazily: LazyFree,
-    /// `busy-reply-threshold`: after how long a script lets other clients be answered; `None` for never.
+    /// `busy-reply-threshold`: how long a script runs before other clients get `BUSY` replies; `None` if
+    /// disabled.
     pub longest_script: Option<Duration>,
     /// Which commands are timed and logged as slow.
     pub slow: Timing,
@@ -126,12 +127,12 @@ pub struct Tunables {
     pub dialect: Dialect,
     /// `tracking-table-max-keys`; 0 for no limit.
     pub tracked_keys: usize,
-    /// The sizes up to which collections keep their compact forms.
+    /// Size limits for the compact encodings of collections.
     pub compact: value::Limits,
 }
 
 impl Tunables {
-    /// Computes them from the directives.
+    /// Computes the tunables from the directives.
     #[must_use]
     pub fn new(settings: &Settings) -> Self {
         let seconds = |name| Duration::from_secs(settings.number(name));
@@ -215,17 +216,17 @@ impl Tunables {
     }
 }
 
-/// After what time Kubernetes kills a node that was asked to end; `None` elsewhere. On Kubernetes, the container has the
-/// address of the API server in its environment, and this time if it is not the usual one.
+/// The pod's termination grace period, or `None` outside Kubernetes. Kubernetes is detected by the API server
+/// address in the environment. A non-default grace period is also passed in the environment.
 fn grace() -> Option<Duration> {
     std::env::var_os("KUBERNETES_SERVICE_HOST")?;
     let given = std::env::var("KV_STOP_GRACE_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
     Some(given.map_or(STOP_GRACE, Duration::from_secs))
 }
 
-/// How long a node waits before it ends, if it is killed after `grace`.
+/// The shutdown timeouts for a node that will be killed after `grace`.
 fn patience(settings: &Settings, grace: Option<Duration>) -> Patience {
-    /// The time that is left for closing the files.
+    /// Time reserved for closing files.
     const CLOSING: Duration = Duration::from_secs(5);
     let handover = Duration::from_millis(settings.number("kv-handover-timeout"));
     let on_kubernetes = grace.is_some();
@@ -238,7 +239,7 @@ fn patience(settings: &Settings, grace: Option<Duration>) -> Patience {
     Patience { handover, grace, linger }
 }
 
-/// Reads the letters of `notify-keyspace-events`. Without `K` or `E` there are no notifications.
+/// Parses the `notify-keyspace-events` flags. Without `K` or `E`, notifications are disabled.
 fn events(letters: &str) -> Events {
     let events = Events::of(letters);
     if events.intersects(Events::KEYSPACE.union(Events::KEYEVENT)) { events } else { Events::empty() }

@@ -1,4 +1,4 @@
-//! The metrics of each command: how often it ran, and how long it took.
+//! Per-command metrics: call counts and durations.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,10 +8,11 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 
-/// The upper bounds of the buckets, in microseconds. Each is a series for every command of every node, so they are few.
+/// Bucket upper bounds, in microseconds. There are few because each adds a time series per command and node.
 const BOUNDS: [u32; 10] = [5, 25, 100, 500, 1_000, 5_000, 25_000, 100_000, 500_000, 2_500_000];
 
-/// A histogram of the durations of a command. Not every call is timed: one that is stands for all calls since the last one.
+/// A histogram of a command's durations. Calls are sampled, and each sample is weighted by the number of
+/// calls since the previous one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Durations {
     buckets: [u64; BOUNDS.len()],
@@ -20,7 +21,7 @@ pub(crate) struct Durations {
 }
 
 impl Durations {
-    /// Adds a timed call. `calls` is the number of all calls so far.
+    /// Records a sample. `calls` is the total number of calls so far.
     pub(crate) fn record(&mut self, took: Duration, calls: u64) {
         let weight = calls.saturating_sub(self.count);
         let place = BOUNDS.partition_point(|bound| u128::from(*bound) * 1000 < took.as_nanos());
@@ -40,15 +41,17 @@ pub(crate) struct CommandCounts {
     pub durations: Durations,
 }
 
-/// Name, help and value of a counter. The library appends `_total`.
+/// A counter's name, help text and getter. The library appends `_total` to the name.
 type Counter = (&'static str, &'static str, fn(&CommandCounts) -> u64);
 
 const COUNTERS: [Counter; 3] = [
-    ("kv_command_calls", "Calls of the command, also in scripts and from the master's stream.", |it| {
-        it.calls
-    }),
-    ("kv_command_rejected_calls", "Calls that were refused or redirected.", |it| it.rejected),
-    ("kv_command_failed_calls", "Calls that ran, and replied with an error.", |it| it.failed),
+    (
+        "kv_command_calls",
+        "Calls of the command, including those from scripts and the replication stream.",
+        |it| it.calls,
+    ),
+    ("kv_command_rejected_calls", "Calls that were rejected or redirected.", |it| it.rejected),
+    ("kv_command_failed_calls", "Calls that ran and returned an error.", |it| it.failed),
 ];
 
 #[derive(Debug)]
@@ -66,7 +69,8 @@ impl Collector for Commands {
                 ConstCounter::new(value(command)).encode(family.encode_family(&labels)?)?;
             }
         }
-        let help = "Time for which the command ran, without waits. Estimated from one call in 64 for commands of constant time.";
+        let help = "Command execution time, excluding waits. For constant-time commands, it is estimated from \
+             one call in 64.";
         let mut family =
             page.encode_descriptor("kv_command_duration_seconds", help, None, MetricType::Histogram)?;
         for CommandCounts { name, durations, .. } in &self.0 {

@@ -1,4 +1,4 @@
-//! Hands the values that the data thread has published to prometheus-client, which writes the page.
+//! Renders the metrics published by the data thread, using prometheus-client.
 
 use std::fmt;
 
@@ -10,14 +10,14 @@ use prometheus_client::registry::Registry;
 
 use super::commands::{CommandCounts, Commands};
 
-/// A metric for Prometheus.
+/// A Prometheus metric.
 #[derive(Clone, Debug)]
 pub struct Metric {
-    /// The name. It ends with the unit, and for a counter with `_total`.
+    /// The metric name, ending in the unit and, for counters, `_total`.
     pub name: &'static str,
     /// `counter` or `gauge`.
     pub kind: &'static str,
-    /// A description.
+    /// The help text.
     pub help: &'static str,
     /// The names and values of the labels.
     pub labels: Vec<(&'static str, String)>,
@@ -25,7 +25,7 @@ pub struct Metric {
     pub value: f64,
 }
 
-/// The metrics in the text format of Prometheus. Those of one name must stand together.
+/// Renders the metrics in the Prometheus text format. Metrics with the same name must be adjacent.
 pub(super) fn text(metrics: Vec<Metric>, commands: Vec<CommandCounts>) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Published(metrics)));
@@ -43,7 +43,7 @@ impl Collector for Published {
     fn encode(&self, mut page: DescriptorEncoder<'_>) -> fmt::Result {
         for family in self.0.chunk_by(|one, next| one.name == next.name) {
             let Some(first) = family.first() else { continue };
-            // The library appends the suffix of counters.
+            // The library appends `_total` to counters.
             let counter = first.name.strip_suffix("_total").filter(|_| first.kind == "counter");
             let kind = if counter.is_some() { MetricType::Counter } else { MetricType::Gauge };
             let mut encoder =

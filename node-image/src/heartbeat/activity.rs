@@ -1,7 +1,7 @@
-//! What the data thread is doing, for the threads that answer in its place.
+//! Exposes the data thread's activity to the threads that answer heartbeats on its behalf.
 //!
-//! A thread that is busy differs from one that hangs by its state in the kernel: it runs, or waits for a processor. One that
-//! waits for a disk or a lock sleeps.
+//! The kernel's thread state distinguishes a busy thread from a hung one: a busy thread is running or waiting
+//! for a CPU, whereas a thread blocked on disk I/O or a lock is sleeping.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -13,54 +13,54 @@ use std::time::{Duration, Instant};
 
 use kv_core::heartbeat::Busy;
 
-/// From this length on, a tick counts as busy.
+/// A tick that lasts at least this long counts as busy.
 const LONG_TICK: Duration = Duration::from_millis(100);
 
-/// How often the state of the thread is read before it counts as sleeping, and the pause in between. A thread that computes
-/// sleeps for moments, too, as for a page of memory.
+/// Number of times the thread state is sampled before the thread counts as sleeping, and the interval between
+/// samples. Even a CPU-bound thread sleeps briefly, for example on a page fault.
 const LOOKS: usize = 5;
 const BETWEEN_LOOKS: Duration = Duration::from_millis(1);
 
-/// In the place of the beginning of a tick: the thread waits for events.
+/// Stored instead of the tick's start time while the thread is waiting for events.
 const IDLE: u64 = u64::MAX;
 
-/// A command that may take long.
+/// A potentially long-running command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Running {
     pub name: &'static str,
-    /// The id and the address of its client; `None` for the replication stream.
+    /// The client's ID and address, or `None` for the replication stream.
     pub client: Option<(u64, SocketAddr)>,
 }
 
-/// How the data thread is.
+/// State of the data thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// It waits for events, or has just begun a tick.
+    /// Waiting for events, or has just started a tick.
     Responsive,
-    /// It has been computing for a while.
+    /// Running a long tick.
     Busy(Busy),
-    /// It has been computing for longer than `kv-busy-after`.
+    /// Running a tick that has exceeded `kv-busy-after`.
     Overdue(Busy),
-    /// It sleeps in the middle of a tick.
+    /// Sleeping in the middle of a tick.
     Blocked,
 }
 
 impl State {
-    /// Whether others may count on the node.
+    /// Whether the node should be reported as alive.
     pub fn is_alive(&self) -> bool {
         matches!(self, Self::Responsive | Self::Busy(_))
     }
 }
 
-/// What the data thread is doing. Only that thread changes it.
+/// The data thread's current activity. Written only by the data thread.
 #[derive(Debug)]
 pub(crate) struct Activity {
     started: Instant,
-    /// When the present tick began, in milliseconds after `started`, or [`IDLE`].
+    /// Start time of the current tick in milliseconds since `started`, or [`IDLE`].
     tick: AtomicU64,
     busy_after_ms: AtomicU64,
     running: Mutex<Option<Running>>,
-    /// The kernel's record of the thread. Without it, no long tick counts as busy.
+    /// The thread's `stat` file in procfs. If it is unavailable, long ticks never count as busy.
     stat: OnceLock<File>,
 }
 
@@ -77,12 +77,13 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// Makes the calling thread the one that is watched.
+    /// Registers the calling thread as the thread to monitor.
     pub fn watch_this_thread(&self) {
         match File::open("/proc/thread-self/stat") {
             Ok(file) => drop(self.stat.set(file)),
             Err(error) => crate::warning!(
-                "Cannot read /proc/thread-self/stat ({error}): during a long command this node counts as silent"
+                "Cannot read /proc/thread-self/stat ({error}): this node will appear unresponsive during \
+                 long commands"
             ),
         }
     }
@@ -107,18 +108,18 @@ impl Activity {
         self.tick.store(IDLE, Relaxed);
     }
 
-    /// Sets the command that runs, and returns the one before.
+    /// Records the running command and returns the previous one.
     pub fn set_running(&self, running: Option<Running>) -> Option<Running> {
         std::mem::replace(&mut self.running.lock().unwrap_or_else(PoisonError::into_inner), running)
     }
 
-    /// For how long the present tick has lasted; `None` between ticks.
+    /// Time elapsed in the current tick, or `None` between ticks.
     pub fn tick_length(&self) -> Option<Duration> {
         let began = Some(self.tick.load(Relaxed)).filter(|began| *began != IDLE)?;
         Some(self.started.elapsed().saturating_sub(Duration::from_millis(began)))
     }
 
-    /// How the data thread is. If it is blocked, the call takes a few milliseconds.
+    /// Samples the state of the data thread. Takes a few milliseconds if that thread is blocked.
     pub fn state(&self) -> State {
         for _ in 0..LOOKS {
             let Some(length) = self.tick_length() else { return State::Responsive };
@@ -135,7 +136,7 @@ impl Activity {
     }
 
     fn computes(&self) -> bool {
-        // The line begins `pid (name) state`, and only the name can have brackets.
+        // The line starts with `pid (name) state`, and only the name can contain parentheses.
         let mut line = [0; 64];
         let is_read = self.stat.get().is_some_and(|file| file.read_at(&mut line, 0).is_ok());
         is_read && line.rsplit(|byte| *byte == b')').next().is_some_and(|rest| rest.starts_with(b" R"))

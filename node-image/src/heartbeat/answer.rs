@@ -1,4 +1,4 @@
-//! Answers heartbeats: a thread for each connection.
+//! Answers heartbeats, using one thread per connection.
 
 use std::io::{self, BufReader, ErrorKind, Write};
 use std::sync::Arc;
@@ -14,21 +14,24 @@ use super::Heartbeats;
 use crate::resp::{Protocol, Reply};
 use crate::tls::Socket;
 
-/// The most connections. A shard needs one for each other node, and one for the operator.
+/// Maximum number of heartbeat connections. A node needs one per peer in its shard and one for the operator.
 const MOST_CONNECTIONS: usize = 64;
 
-/// A connection ends after this silence.
+/// Idle timeout for a connection.
 const SILENCE: Duration = Duration::from_secs(60);
 
-/// The longest request, in bytes.
+/// Maximum request size in bytes.
 const MOST_BYTES: usize = 256;
 
 impl Heartbeats {
-    /// Takes over a connection that has sent its first heartbeat, and answers that and all later ones.
-    /// Fails, and closes the connection, if there are too many or no thread can be started.
+    /// Takes over a connection that has sent its first heartbeat, and answers all of its heartbeats,
+    /// including the first. Fails and closes the connection if the connection limit is reached or a thread
+    /// cannot be spawned.
     pub fn answer_on(self: &Arc<Self>, socket: Socket) -> io::Result<()> {
         if self.known().answered >= MOST_CONNECTIONS {
-            return Err(io::Error::other(format!("there are {MOST_CONNECTIONS} such connections already")));
+            return Err(io::Error::other(format!(
+                "the limit of {MOST_CONNECTIONS} heartbeat connections has been reached"
+            )));
         }
         let options = SockRef::from(&socket.tcp);
         options.set_nonblocking(false)?;
@@ -37,7 +40,7 @@ impl Heartbeats {
         let heartbeats = Arc::clone(self);
         let answer = move || {
             if let Err(error) = heartbeats.answer_all(socket) {
-                crate::verbose!("A connection for heartbeats has ended: {error}");
+                crate::verbose!("Heartbeat connection closed: {error}");
             }
             heartbeats.known().answered -= 1;
         };
@@ -60,9 +63,9 @@ impl Heartbeats {
     }
 }
 
-/// The epoch and the id in `KV HEARTBEAT [id epoch]`. Fails for any other request.
+/// Parses the epoch and ID from `KV HEARTBEAT [id epoch]`. Fails for any other request.
 fn sender(mut request: &[u8]) -> io::Result<Option<(Epoch, NodeId)>> {
-    let invalid = || io::Error::new(ErrorKind::InvalidData, "it takes only KV HEARTBEAT [id epoch]");
+    let invalid = || io::Error::new(ErrorKind::InvalidData, "only KV HEARTBEAT [id epoch] is allowed");
     let Ok(Token::Array(count)) = Token::take(&mut request) else { return Err(invalid()) };
     let word = |_| match Token::take(&mut request) {
         Ok(Token::Bulk(word)) => std::str::from_utf8(word).ok(),

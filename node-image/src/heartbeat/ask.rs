@@ -1,4 +1,4 @@
-//! Sends heartbeats to the other nodes of the shard: a thread for each.
+//! Sends heartbeats to the other nodes in the shard, using one thread per peer.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,18 +14,17 @@ use crate::outside::{Address, Connection, OutsideError, connect};
 use crate::peers::{Target, clock_ms};
 use crate::warning;
 
-/// How long an answer may take. A connection is not given up lightly: a node that is busy takes no new one.
+/// Reply timeout. It is generous because a busy node cannot accept a new connection.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The pause after a node has refused, as those of older releases do.
+/// Retry delay after a node rejects a heartbeat, as older releases do.
 const AFTER_REFUSAL: Duration = Duration::from_secs(5);
 
-/// How long a master that was replaced has to end its command. A script ends at once.
+/// Grace period for a replaced master to finish its current command. Scripts are aborted immediately.
 const GRACE: Duration = Duration::from_secs(2);
 
 impl Heartbeats {
-    /// Sends heartbeats to exactly these nodes from now on.
-    /// Fails if a thread cannot be started.
+    /// Replaces the set of nodes to send heartbeats to. Fails if a thread cannot be spawned.
     pub fn ask(self: &Arc<Self>, targets: &BTreeMap<NodeId, Target>) -> io::Result<()> {
         let mut known = self.known();
         known.heard.retain(|id, _| targets.contains_key(id));
@@ -42,7 +41,7 @@ impl Heartbeats {
         Ok(())
     }
 
-    /// Where the node is; `None` if it is no longer to be asked, and the thread must end.
+    /// Returns the node's connection details, or `None` if it is no longer a target and the thread must exit.
     fn target(&self, id: NodeId) -> Option<Target> {
         let mut known = self.known();
         let target = known.targets.get(&id).cloned();
@@ -71,7 +70,7 @@ impl Heartbeats {
                 Ok(_) | Err(_) => open = None,
             }
             match state {
-                // Without a living successor, this node may have the last copy of some writes.
+                // Unless its successor is alive, this node may have the last copy of some writes.
                 State::Overdue(busy) if is_successor_alive && self.is_replaced() => {
                     if replaced_since.get_or_insert_with(Instant::now).elapsed() >= GRACE {
                         end_process(&busy);
@@ -80,14 +79,15 @@ impl Heartbeats {
                 State::Blocked => {}
                 _ => replaced_since = None,
             }
-            // A new address is used at once: the node may soon be too busy to take a connection.
+            // Connect to a new address immediately: the node may soon be too busy to accept a connection.
             let is_same = |known: &mut Known| known.targets.get(&id) == Some(&target);
             drop(self.retargeted.wait_timeout_while(self.known(), pause, is_same));
         }
     }
 }
 
-/// Sends one heartbeat, over the open connection if it leads to the target's address. `is_alive` is about this node.
+/// Sends one heartbeat, reusing the open connection if the target's address has not changed. `is_alive`
+/// refers to the local node.
 fn send(
     open: &mut Option<(Address, Connection)>,
     target: &Target,
@@ -106,9 +106,12 @@ fn send(
     connection.call_json(&[&["KV", "HEARTBEAT"], sender].concat())
 }
 
-/// Nothing but the end of the process stops a command. The new master has all that was acknowledged.
+/// Exits the process, which is the only way to interrupt a command. The new master has all acknowledged
+/// writes.
 fn end_process(busy: &Busy) -> ! {
-    warning!("This master was replaced, and is still busy with {busy}: it ends, to come back as a replica");
+    warning!(
+        "This master was replaced while still busy with {busy}: exiting in order to restart as a replica"
+    );
     crate::log::flush();
     std::process::exit(1)
 }

@@ -1,8 +1,10 @@
-//! Sends and answers heartbeats ([`kv_core::heartbeat`]) without the data thread, so that a long command costs no lease. They
-//! also are a second connection to each node: one lost packet holds up only one of the two.
+//! Sends and answers heartbeats ([`kv_core::heartbeat`]) off the data thread, so that a long command does not
+//! cause a lease to expire. Heartbeats also provide a second connection to each peer, so a lost packet stalls
+//! only one of the two.
 //!
-//! Architecture invariant: a lease is granted and recorded under one lock. The data thread takes that lock to stop all grants
-//! before it decides on a promise. So it sees every lease that was granted, and none is granted after the promise.
+//! Architecture invariant: a lease is granted and recorded under a single lock. The data thread takes that
+//! lock to stop all grants before it decides whether to make a promise. It therefore sees every granted
+//! lease, and no lease is granted after the promise.
 
 mod activity;
 mod answer;
@@ -18,28 +20,29 @@ pub(crate) use activity::{Activity, Running, State};
 
 use crate::peers::{Target, clock_ms};
 
-/// This node's place in its shard, as the data thread last told it.
+/// This node's shard membership, as last published by the data thread.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Membership {
     pub id: NodeId,
-    /// The epoch and the master of its config.
+    /// The epoch and master in this node's shard configuration.
     pub config: Option<(Epoch, NodeId)>,
-    /// Whether its promises let it grant that master a lease.
+    /// Whether this node's promises allow it to grant that master a lease.
     pub grants: bool,
-    /// Whether a game day has cut it off.
+    /// Whether a game day has partitioned this node from the network.
     pub is_cut_off: bool,
 }
 
-/// What the heartbeats of another node have shown. Times are those of [`clock_ms`] at which it was asked.
+/// What is known about a peer from its heartbeat replies. Timestamps are the [`clock_ms`] values at which the
+/// requests were sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Heard {
-    /// When it was last alive.
+    /// When the peer was last seen alive.
     pub alive: u64,
-    /// When it was last busy.
+    /// When the peer was last seen busy.
     pub busy: Option<u64>,
-    /// Under which epoch it last granted this node a lease, and when.
+    /// Epoch and time of the last lease that the peer granted to this node.
     pub granted: Option<(Epoch, u64)>,
-    /// The epoch and the master of its config.
+    /// The epoch and master in the peer's shard configuration.
     config: Option<(Epoch, NodeId)>,
 }
 
@@ -49,14 +52,14 @@ struct Known {
     /// When this node last granted a lease.
     granted: u64,
     targets: BTreeMap<NodeId, Target>,
-    /// The nodes for which a thread asks.
+    /// Peers that have a running sender thread.
     asked: BTreeSet<NodeId>,
     heard: BTreeMap<NodeId, Heard>,
-    /// The number of connections that are answered.
+    /// Number of inbound connections being served.
     answered: usize,
 }
 
-/// What the data thread shares with the threads for heartbeats.
+/// State shared between the data thread and the heartbeat threads.
 #[derive(Debug, Default)]
 pub(crate) struct Heartbeats {
     pub activity: Activity,
@@ -74,12 +77,12 @@ impl Heartbeats {
         self.known().membership = membership;
     }
 
-    /// Grants no lease until the next [`Heartbeats::set_membership`].
+    /// Stops granting leases until the next [`Heartbeats::set_membership`].
     pub fn stop_granting(&self) {
         self.known().membership.grants = false;
     }
 
-    /// When this node last granted a lease by a heartbeat.
+    /// When this node last granted a lease in a heartbeat reply.
     pub fn granted_ms(&self) -> u64 {
         self.known().granted
     }
@@ -88,7 +91,8 @@ impl Heartbeats {
         self.known().heard.get(&id).copied().unwrap_or_default()
     }
 
-    /// Whether this node is the master of its config, and another node has a newer config with another master.
+    /// Whether this node is the master in its own configuration while a peer has a newer configuration with a
+    /// different master.
     pub fn is_replaced(&self) -> bool {
         let known = self.known();
         let Membership { id, config: Some((epoch, master)), .. } = known.membership else { return false };
@@ -96,7 +100,8 @@ impl Heartbeats {
         master == id && others.any(|(newer, master)| newer > epoch && master != id)
     }
 
-    /// The answer to a node that has this epoch, or to somebody else. `None` while this node is cut off.
+    /// Builds a heartbeat reply. `from` is the sender's epoch and ID, if it provided them. Returns `None`
+    /// while this node is partitioned.
     fn heartbeat(&self, from: Option<(Epoch, NodeId)>, state: State) -> Option<Heartbeat> {
         let mut known = self.known();
         let Membership { id, config, grants, is_cut_off } = known.membership;
@@ -115,7 +120,7 @@ impl Heartbeats {
         Some(heartbeat)
     }
 
-    /// Takes in the answer to a heartbeat that was sent under `epoch`.
+    /// Records the reply to a heartbeat that was sent in `epoch`.
     fn hear(&self, heartbeat: &Heartbeat, epoch: Epoch, asked_ms: u64) {
         let mut known = self.known();
         if !known.targets.contains_key(&heartbeat.id) {

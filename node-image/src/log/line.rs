@@ -1,4 +1,5 @@
-//! The form of the log's lines (`log-format`, `log-timestamp-format`): that of Redis, or one for programs, as in Valkey.
+//! Log line formats (`log-format`, `log-timestamp-format`): the Redis format and Valkey's machine-readable
+//! formats.
 
 use std::time::Duration;
 
@@ -7,51 +8,51 @@ use kv_core::directive::Settings;
 
 use super::Level;
 
-/// How a line is written.
+/// The line format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
     /// `PID:ROLE DATE LEVEL TEXT`.
     Legacy,
     /// `pid=1 role=primary ...`.
     Logfmt,
-    /// An object.
+    /// One JSON object per line.
     Json,
 }
 
-/// How its time is.
+/// The timestamp format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stamp {
     /// `22 Nov 2026 10:43:28.123`.
     Legacy,
     /// `2026-11-22T10:43:28.123Z`.
     Iso8601,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     Milliseconds,
 }
 
-/// The form of the log's lines.
+/// The line and timestamp formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Form {
     pub format: Format,
     pub stamp: Stamp,
 }
 
-/// What a line tells.
+/// The contents of a log line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry<'a> {
-    /// Since 1970.
+    /// Time since the Unix epoch.
     pub time: Duration,
     pub level: Level,
-    /// The letter of the node's role.
+    /// The node's role letter.
     pub role: char,
     pub text: &'a str,
 }
 
 impl Form {
-    /// That of Redis.
+    /// The Redis format.
     pub const LEGACY: Self = Self { format: Format::Legacy, stamp: Stamp::Legacy };
 
-    /// That which the directives name.
+    /// Reads the formats from the directives.
     pub fn new(settings: &Settings) -> Self {
         let format = match settings.text("log-format") {
             "logfmt" => Format::Logfmt,
@@ -66,7 +67,7 @@ impl Form {
         Self { format, stamp }
     }
 
-    /// One line, with its end.
+    /// Formats an entry, including the trailing newline.
     pub fn line(self, entry: Entry<'_>) -> String {
         let (pid, time) = (std::process::id(), self.stamp.text(entry.time));
         let role = if entry.role == 'S' { "replica" } else { "primary" };

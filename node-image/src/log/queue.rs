@@ -1,18 +1,18 @@
-//! Lines that wait to be written. Their number is bounded: a log that nobody reads takes no more memory than that.
+//! The queue of unwritten log lines. It is bounded, so a blocked log cannot use unlimited memory.
 
 use std::collections::VecDeque;
 
-/// Bytes that waiting lines may take.
+/// Maximum size of the queue, in bytes.
 const MOST: usize = 1 << 20;
 
-/// Waiting lines, the oldest first.
+/// Unwritten lines, oldest first.
 #[derive(Debug)]
 pub(super) struct Queue {
     lines: VecDeque<String>,
     bytes: usize,
-    /// Lines that were dropped for want of room, and not reported yet.
+    /// Number of lines dropped because the queue was full and not yet reported.
     dropped: u64,
-    /// Lines that were added, and lines that were written, since the start.
+    /// Total numbers of lines queued and written since startup.
     added: u64,
     written: u64,
 }
@@ -26,8 +26,8 @@ impl Queue {
         Self { lines: VecDeque::new(), bytes: 0, dropped: 0, added: 0, written: 0 }
     }
 
-    /// Adds a line, or drops it if there is no room. Once a line was dropped, those that follow are dropped, too, until the loss is
-    /// reported: so the report stands where the lines are missing.
+    /// Queues a line, or drops it if the queue is full. After a drop, all further lines are dropped until the
+    /// loss is reported, so that the report appears exactly where the gap is.
     pub fn push(&mut self, line: String) {
         let cost = cost(&line);
         if self.dropped > 0 || self.bytes + cost > MOST {
@@ -39,14 +39,14 @@ impl Queue {
         self.lines.push_back(line);
     }
 
-    /// How many lines were dropped, if that is to be reported now. This waits until half of the room is free. Otherwise there would
-    /// be a report for every few lines.
+    /// Returns the number of dropped lines if it is time to report them. Reporting waits until the queue is
+    /// half empty, to avoid a report every few lines.
     pub fn take_dropped(&mut self) -> Option<u64> {
         let reports = self.dropped > 0 && self.bytes <= MOST / 2;
         reports.then(|| std::mem::take(&mut self.dropped))
     }
 
-    /// The next line to be written. [`Queue::note_written`] is to be called when it is.
+    /// Takes the next line. Call [`Queue::note_written`] after writing it.
     pub fn pop(&mut self) -> Option<String> {
         let line = self.lines.pop_front()?;
         self.bytes -= cost(&line);
@@ -62,7 +62,7 @@ impl Queue {
         self.written
     }
 
-    /// How many lines will have been written when all that came so far is, the report of dropped lines included.
+    /// The value that `written` will reach once the queue is drained, including any report of dropped lines.
     pub fn end(&self) -> u64 {
         self.added + u64::from(self.dropped > 0)
     }

@@ -1,30 +1,30 @@
-//! Where the lines of the log go.
+//! Writes log lines to standard output or a file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Where lines go.
+/// The log destination.
 #[derive(Debug)]
 pub enum Sink {
-    /// To standard output.
+    /// Standard output.
     Output,
-    /// To the end of a file.
+    /// A file opened for appending.
     File {
-        /// Its name.
+        /// The configured path.
         path: PathBuf,
-        /// The file that had the name when it was opened.
+        /// The open file, which may since have been renamed.
         file: File,
     },
 }
 
 impl Sink {
-    /// Opens a file for appending, so that it may be emptied in place, as logrotate's `copytruncate` does. An empty name stands
-    /// for standard output.
+    /// Opens a file in append mode, so that it can be truncated in place, as logrotate's `copytruncate` does.
+    /// An empty path means standard output.
     ///
     /// # Errors
-    /// If the file cannot be opened.
+    /// Fails if the file cannot be opened.
     pub fn open(path: &Path) -> io::Result<Self> {
         if path.as_os_str().is_empty() {
             return Ok(Self::Output);
@@ -33,14 +33,14 @@ impl Sink {
         Ok(Self::File { path: path.to_owned(), file })
     }
 
-    /// Whether the file is still the one of its name: logrotate may have moved it away.
+    /// Whether the path still refers to the open file, which logrotate may have renamed.
     fn is_in_place(&self) -> bool {
         let Self::File { path, file } = self else { return true };
         let identity = |meta: io::Result<fs::Metadata>| meta.ok().map(|meta| (meta.dev(), meta.ino()));
         identity(fs::metadata(path)) == identity(file.metadata())
     }
 
-    /// Writes a line, to a new file if the old one was moved away; where none can be made, to the old one.
+    /// Writes a line, reopening the path if the file was rotated. Falls back to the old file if that fails.
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         if !self.is_in_place()
             && let Self::File { path, .. } = self
@@ -76,7 +76,7 @@ mod tests {
         sink.write(b"three").unwrap();
         assert_eq!(fs::read(&log).unwrap(), b"three");
         fs::remove_dir_all(dir.path()).unwrap();
-        sink.write(b"lost").unwrap(); // there is no folder to make a new one in
+        sink.write(b"lost").unwrap(); // the directory is gone, so the file cannot be recreated
         fs::create_dir(dir.path()).unwrap();
         sink.write(b"four").unwrap();
         assert_eq!(fs::read(&log).unwrap(), b"four");

@@ -1,6 +1,6 @@
-//! The memory of the process: how much it has and may still take, and returning what it does not use.
+//! Process memory: measures usage and headroom, and releases unused memory to the OS.
 
-mod groups;
+pub(crate) mod budget;
 mod spare;
 mod waste;
 
@@ -13,16 +13,16 @@ use kv_heap::HEAP;
 pub(crate) use spare::SpareBuffers;
 pub(crate) use waste::{Reading, Waste};
 
-/// The bytes that the process has from the system; 0 if the system does not say.
+/// Resident memory in bytes, or 0 if the OS does not report it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Resident {
     pub(crate) all: u64,
-    /// Without the pages of files, which the system can drop.
+    /// Excludes file-backed pages, which the kernel can reclaim.
     pub(crate) anonymous: u64,
 }
 
 pub(crate) fn resident() -> Resident {
-    /// It stays open, so that it can be read when clients have taken all descriptors.
+    /// Kept open so that it remains readable when clients have exhausted the file descriptors.
     static STATM: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/self/statm").ok());
     let mut text = [0; 128];
     let len = STATM.as_ref().and_then(|file| file.read_at(&mut text, 0).ok()).unwrap_or(0);
@@ -33,15 +33,13 @@ pub(crate) fn resident() -> Resident {
     Resident { all, anonymous: all.saturating_sub(files) }
 }
 
-/// How many bytes the containers around the process leave to it. `None` if none has a limit.
+/// Free bytes under the process's cgroup limits, or `None` if there is no limit.
 pub(crate) fn free_in_container() -> Option<u64> {
-    /// Version 1 of control groups writes "no limit" as a number near 2⁶³.
-    const UNLIMITED: u64 = 1 << 60;
-    groups::free(Path::new("/")).into_iter().filter(|free| *free < UNLIMITED).min()
+    kv_cgroup::memory(Path::new("/")).map(|memory| memory.free)
 }
 
-/// How many bytes this process may still take before the system ends it. This considers the memory of the machine, and
-/// the limits of all containers around the process. `None` if the system does not say.
+/// How many more bytes the process can use before it is OOM-killed, considering both host memory and all
+/// cgroup limits. Returns `None` if the OS does not report this.
 #[must_use]
 pub fn free() -> Option<u64> {
     machine(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default())
@@ -50,36 +48,36 @@ pub fn free() -> Option<u64> {
         .min()
 }
 
-/// The memory that the machine has available.
+/// The host's available memory.
 fn machine(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
     line.split_ascii_whitespace().next()?.parse::<u64>().ok().map(|kilobytes| kilobytes * 1024)
 }
 
-/// Returns freed memory to the system. This takes some time, and other threads have to wait for parts of it.
+/// Releases freed memory to the OS. This is slow, and blocks other threads for part of the time.
 pub fn give_back() {
     HEAP.purge().for_each(drop);
     trim();
 }
 
-/// Returns the free pages of the system's allocator, which has the largest blocks.
+/// Releases the free pages of the system allocator, which serves the largest allocations.
 pub(crate) fn trim() {
     #[cfg(target_env = "gnu")]
     malloc_trim(0);
 }
 
 #[cfg(target_env = "gnu")]
-#[expect(unsafe_code, reason = "a promise that its signature is this one, and that any number will do")]
+#[expect(unsafe_code, reason = "the signature matches glibc's, and any argument is valid")]
 unsafe extern "C" {
-    /// A function of glibc. It returns all free pages, and keeps `pad` bytes at the end of the heap.
+    /// Releases all of glibc's free pages, except for `pad` bytes at the top of the heap.
     safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
 }
 
-/// Detects that much memory was freed, but is still held by the process. Nodes no longer use it; it stays for programs
-/// that do.
+/// Detects when a lot of freed memory is still resident. The node no longer uses this type; it is kept for
+/// API compatibility.
 #[derive(Debug)]
 pub struct Slack {
-    /// The unused memory at the last check, or less if it has become less since. This part cannot be returned.
+    /// The low-water mark of unused memory since the last release. This much is assumed to be unreclaimable.
     least: u64,
 }
 

@@ -1,12 +1,12 @@
-//! Empty buffers that wait for their next use. The kernel maps the pages of a new buffer one by one, which costs more than to fill them.
+//! A pool of reusable buffers. Page faults make a fresh buffer more expensive to map than to fill.
 
-/// Empty buffers, up to a limit.
+/// A size-limited pool of empty buffers.
 #[derive(Debug, Default)]
 pub(crate) struct SpareBuffers {
     buffers: Vec<Vec<u8>>,
     bytes: usize,
     most: usize,
-    /// How many of the first buffers nobody has needed since the last trim.
+    /// Number of buffers at the front that have not been used since the last trim.
     unused: usize,
 }
 
@@ -20,12 +20,12 @@ impl SpareBuffers {
         self.bytes
     }
 
-    /// The buffer that was used last, or a new one.
+    /// Takes the most recently used buffer, or creates a new one.
     pub(crate) fn take(&mut self) -> Vec<u8> {
         self.take_within(usize::MAX).unwrap_or_default()
     }
 
-    /// The buffer that was used last, unless it is larger than this.
+    /// Takes the most recently used buffer, unless its capacity exceeds `bytes`.
     pub(crate) fn take_within(&mut self, bytes: usize) -> Option<Vec<u8>> {
         let buffer = self.buffers.pop_if(|buffer| buffer.capacity() <= bytes)?;
         self.bytes -= buffer.capacity();
@@ -33,7 +33,7 @@ impl SpareBuffers {
         Some(buffer)
     }
 
-    /// Empties a buffer, and keeps it if there is room.
+    /// Clears a buffer and returns it to the pool, unless the pool is full.
     pub(crate) fn put(&mut self, mut buffer: Vec<u8>) {
         if self.bytes + buffer.capacity() <= self.most {
             buffer.clear();
@@ -42,7 +42,7 @@ impl SpareBuffers {
         }
     }
 
-    /// Sets the limit, and frees what exceeds it.
+    /// Sets the size limit, and frees any excess buffers.
     pub(crate) fn limit(&mut self, most: usize) {
         self.most = most;
         while self.bytes > most {
@@ -50,7 +50,7 @@ impl SpareBuffers {
         }
     }
 
-    /// Frees the buffers that nobody has needed since the last call.
+    /// Frees the buffers that have not been used since the last call.
     pub(crate) fn trim(&mut self) {
         self.bytes -= self.buffers.drain(..self.unused).map(|buffer| buffer.capacity()).sum::<usize>();
         self.unused = self.buffers.len();

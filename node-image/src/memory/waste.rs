@@ -1,43 +1,51 @@
-//! Decides from figures alone: when memory is returned, when the data is compacted, and how much of it the node may hold.
+//! Pure memory policy: when to release free pages ("purge"), when to defragment ("compaction"), and how much
+//! data the node may hold. "Waste" is fragmentation ("holes") plus allocated memory that `used_memory` does
+//! not count.
 
 const MB: u64 = 1 << 20;
 
-/// The memory of the process at one moment, in bytes.
+/// The number of bytes to keep free in a container of this size.
+pub(super) fn reserve(container: u64) -> u64 {
+    (container / 32).max(6 * MB)
+}
+
+/// A sample of the process's memory usage, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reading {
-    /// What the process has from the system, without its program's file.
+    /// Resident memory, excluding the mapped executable.
     pub(crate) resident: u64,
-    /// The blocks of the heap that are in use.
+    /// Live heap allocations.
     pub(crate) allocated: u64,
-    /// `used_memory`, the buffers of tiering, and the spare ones of the stream.
+    /// `used_memory`, plus tiering buffers and spare replication stream buffers.
     pub(crate) used: u64,
     /// 0 if there is no limit.
     pub(crate) maxmemory: u64,
-    /// What the container leaves to the process; `None` if it has no limit.
+    /// Free memory in the container, or `None` if it has no limit.
     pub(crate) free: Option<u64>,
-    /// Nothing has been written for a while. So there is time for small gains, and they last.
+    /// There have been no recent writes, so there is time to pursue small savings, and they will last.
     pub(crate) is_calm: bool,
-    /// Memory is taken for a while only: by a snapshot, a slot move, or values that wait to be freed.
+    /// Memory is temporarily held by a snapshot, a slot migration or values awaiting lazy freeing.
     pub(crate) has_transients: bool,
 }
 
 impl Reading {
-    /// Resident memory that is in no block.
+    /// Fragmentation: resident memory that is not allocated.
     fn holes(&self) -> i64 {
         self.resident.cast_signed() - self.allocated.cast_signed()
     }
 
-    /// Memory in blocks that `used` does not count, such as that of removed entries in their pages.
+    /// Allocated memory that `used` does not include, such as deleted entries still occupying their pages.
     fn uncounted(&self) -> i64 {
         self.allocated.cast_signed() - self.used.cast_signed()
     }
 
-    /// Whether a limit is near. Compaction must then keep up with the writes.
+    /// Whether memory is close to a limit, in which case defragmentation must keep up with writes.
     pub(crate) fn is_tight(&self) -> bool {
         (1..self.resident).contains(&self.maxmemory) || self.free.is_some_and(|free| free < self.used / 2)
     }
 
-    /// The waste that is worth a compaction. Up to three times as much can arise before one has ended.
+    /// The amount of waste that triggers defragmentation. Up to three times as much can accumulate before a
+    /// pass completes.
     pub(crate) fn tolerance(&self) -> u64 {
         let usual = match self.is_tight() {
             true => (self.used / 40).min(self.free.unwrap_or(u64::MAX) / 4).max(MB),
@@ -46,70 +54,72 @@ impl Reading {
         if self.is_calm { usual.min((self.used / 128).max(MB / 2)) } else { usual }
     }
 
-    /// The part of the container that the data must leave free, for what the next commands and compaction need.
+    /// Container memory to keep free for upcoming commands and defragmentation.
     fn reserve(&self, free: u64) -> u64 {
-        ((self.resident + free) / 32).max(6 * MB)
+        reserve(self.resident + free)
     }
 
-    /// The most that all clients' buffers may take, if the container is nearly full.
+    /// The cap on total client buffer memory, if the container is nearly full.
     pub(crate) fn room_for_clients(&self) -> Option<u64> {
         self.free.filter(|free| *free < self.reserve(*free)).map(|free| (self.resident + free) / 16)
     }
 
-    /// The bytes of spare buffers that the backlog may keep, and the append-only file as well.
+    /// How many bytes of spare buffers the backlog and the AOF may each keep.
     pub(crate) fn room_for_spares(&self) -> u64 {
         let below_maxmemory = (self.maxmemory > 0).then(|| self.maxmemory.saturating_sub(self.resident));
         let most = if self.is_calm || self.is_tight() { 0 } else { 64 * MB };
         self.free.into_iter().chain(below_maxmemory).map(|room| room / 8).fold(most, u64::min)
     }
 
-    /// Whether the container has no room for more of a snapshot.
+    /// Whether the container is too full for a snapshot to use more memory.
     pub(crate) fn is_crowded(&self) -> bool {
         self.free.is_some_and(|free| free < self.reserve(free) / 2 * 3)
     }
 
-    /// Whether buffers have so much room left that filling it could end the process, without any growth of the heap.
+    /// Whether filling buffers that are allocated but not yet resident could cause an OOM kill, even without
+    /// heap growth.
     pub(crate) fn can_fill_unseen(&self) -> bool {
         self.free.is_some_and(|free| self.allocated.saturating_sub(self.resident) > free / 4)
     }
 
-    /// Whether the container is so full that nothing may be added, whatever could be evicted.
+    /// Whether the container is too full to add any data, even if keys could be evicted.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.free.is_some_and(|free| free < (self.reserve(free) / 4).min(8 * MB))
     }
 }
 
-/// The waste that has stayed in spite of purging and compaction. Only waste beyond it is a reason to try again.
+/// The baseline of waste that survived purging and defragmentation. Only waste above this baseline triggers
+/// another attempt.
 #[derive(Debug, Default)]
 pub(crate) struct Waste {
-    /// The holes after the last purge, or fewer if there have been fewer since.
+    /// The low-water mark of fragmentation since the last purge.
     unpurged: i64,
-    /// The same for holes and uncounted memory after the last compaction that gained little.
+    /// The low-water marks of fragmentation and uncounted memory since the last unproductive defragmentation.
     holes: i64,
     uncounted: i64,
-    /// The most counted memory since the container has been nearly full.
+    /// Peak counted memory since the container became nearly full.
     most: u64,
-    /// What is taken from `maxmemory` for lasting waste.
+    /// The amount deducted from `maxmemory` to compensate for persistent waste.
     excess: u64,
 }
 
 impl Waste {
-    /// Free pages are returned before there are more than this, however large the data is.
+    /// Purge before free pages exceed this size, regardless of the dataset size.
     const PURGED: u64 = 16 * MB;
 
-    /// Notes waste that has gone.
+    /// Lowers the baselines if waste has decreased.
     pub(crate) fn note(&mut self, now: &Reading) {
         self.unpurged = self.unpurged.min(now.holes());
         self.holes = self.holes.min(now.holes());
         self.uncounted = self.uncounted.min(now.uncounted());
     }
 
-    /// Whether free pages should be returned. This comes first, since it moves nothing.
+    /// Whether free pages should be released. This is tried before defragmentation, because it moves no data.
     pub(crate) fn needs_purge(&self, now: &Reading) -> bool {
         now.holes() - self.unpurged > (now.tolerance() / 2).min(Self::PURGED).cast_signed()
     }
 
-    /// Whether there are so many free pages that the data thread should not wait until the system has them.
+    /// Whether there are too many free pages to release synchronously on the data thread.
     pub(crate) fn needs_long_purge(&self, now: &Reading) -> bool {
         now.holes() - self.unpurged > 2 * Self::PURGED.cast_signed()
     }
@@ -118,12 +128,13 @@ impl Waste {
         self.reclaimable(now) > now.tolerance()
     }
 
-    /// The waste that a compaction may remove.
+    /// The waste that defragmentation may reclaim.
     fn reclaimable(&self, now: &Reading) -> u64 {
         (now.holes() - self.holes + now.uncounted() - self.uncounted).max(0).cast_unsigned()
     }
 
-    /// Notes the end of a purge. `gained` is what the compaction before it has moved or cut off, if there was one.
+    /// Records a completed purge. `gained` is the number of bytes that the preceding defragmentation, if any,
+    /// moved or truncated.
     pub(crate) fn purged(&mut self, now: &Reading, gained: Option<u64>) {
         self.unpurged = now.holes();
         if gained.is_some_and(|gained| gained < now.tolerance() / 2) {
@@ -131,8 +142,9 @@ impl Waste {
         }
     }
 
-    /// A limit below `maxmemory`, if the process would be too large otherwise. `counted` is the memory that it limits. `for_replicas`
-    /// is the memory of replicas, which is given up in another way when memory is short.
+    /// Returns an effective limit below `maxmemory` if the process would otherwise grow too large. `counted`
+    /// is the memory that the limit applies to. `for_replicas` is memory held for replicas, which is released
+    /// separately under memory pressure.
     pub(crate) fn ceiling(&mut self, now: &Reading, counted: u64, for_replicas: u64) -> Option<u64> {
         let lasting = (self.holes + self.uncounted).max(0).cast_unsigned();
         let excess = lasting.saturating_sub((now.maxmemory / 14).max(32 * MB)).min(now.maxmemory / 4);
@@ -142,9 +154,11 @@ impl Waste {
         let little = now.free.filter(|free| *free < 4 * now.reserve(*free));
         self.most = if little.is_some() { self.most.max(counted) } else { 0 };
         let by_container = little.map(|free| {
-            // Eviction turns counted memory into reclaimable waste, and compaction turns that into free memory. So this sum stays.
+            // Eviction turns counted memory into reclaimable waste, and defragmentation turns that into free
+            // memory, so this sum is invariant.
             let room = counted + self.reclaimable(now) + free + for_replicas;
-            // What takes more than half of the data's memory is a fault, which should not cost all keys.
+            // Losing more than half of the data's memory indicates a malfunction, which should not evict
+            // every key.
             room.saturating_sub(now.reserve(free)).max(self.most / 2)
         });
         by_waste.into_iter().chain(by_container).min().filter(|ceiling| *ceiling < maxmemory)
@@ -167,7 +181,7 @@ mod tests {
         }
     }
 
-    /// The state after a compaction that gained nothing.
+    /// The state after a defragmentation that reclaimed nothing.
     fn settled(now: &Reading) -> Waste {
         let mut waste = Waste::default();
         waste.purged(now, Some(0));

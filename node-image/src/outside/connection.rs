@@ -1,4 +1,4 @@
-//! A connection to another server: requests, and the strings that answer them.
+//! A blocking connection to another server, for requests with string replies.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -10,13 +10,13 @@ use serde::de::DeserializeOwned;
 
 use super::OutsideError;
 
-/// The longest line that a parent may send before its stream.
+/// Maximum length of a line that the upstream sends before the replication stream.
 const MOST_LINE: u64 = 64 * 1024;
 
-/// The longest reply that a server may send.
+/// Maximum reply size.
 const MOST_BYTES: usize = 4 * 1024 * 1024;
 
-/// A command in the form in which it is sent.
+/// Encodes a command in RESP.
 #[must_use]
 pub fn request(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
     kv_wire::request(&words.iter().map(AsRef::as_ref).collect::<Vec<_>>())
@@ -26,12 +26,12 @@ pub fn request(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
 #[derive(Debug)]
 pub struct Connection {
     reader: BufReader<TcpStream>,
-    /// The address of this end. With TLS the socket does not know it.
+    /// The local address. Stored separately because with TLS it cannot be obtained from the socket.
     pub local: SocketAddr,
 }
 
 impl Connection {
-    /// Talks over a socket that is connected already.
+    /// Wraps a connected socket.
     pub(super) fn new(stream: TcpStream, local: SocketAddr, buffer: usize) -> Self {
         Self { reader: BufReader::with_capacity(buffer, stream), local }
     }
@@ -42,66 +42,66 @@ impl Connection {
         self.reader.get_ref()
     }
 
-    /// The socket, and the bytes that were read from it after the last answer.
+    /// Returns the socket and any bytes buffered after the last reply.
     #[must_use]
     pub fn into_parts(self) -> (TcpStream, Vec<u8>) {
         let beyond = self.reader.buffer().to_vec();
         (self.reader.into_inner(), beyond)
     }
 
-    /// Bounds each read and each write from now on.
+    /// Sets the timeout for each subsequent read and write.
     ///
     /// # Errors
-    /// If the timeout is zero.
+    /// Fails if the timeout is zero.
     pub fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.stream().set_read_timeout(Some(timeout))?;
         self.stream().set_write_timeout(Some(timeout))
     }
 
-    /// Sends a command and waits for the answer: see [`Connection::reply`].
+    /// Sends a command and waits for the reply. See [`Connection::reply`].
     ///
     /// # Errors
-    /// If the server refuses, or the connection fails.
+    /// Fails on an error reply or a connection error.
     pub fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Vec<u8>, OutsideError> {
         self.send(&request(words))?;
         self.reply()
     }
 
-    /// Sends a command that is answered with JSON.
+    /// Sends a command and parses the reply as JSON.
     ///
     /// # Errors
-    /// If the server refuses, answers with something else, or the connection fails.
+    /// Fails on an error reply, an unexpected reply or a connection error.
     pub fn call_json<T: DeserializeOwned>(&mut self, words: &[&str]) -> Result<T, OutsideError> {
         Ok(serde_json::from_slice(&self.call(words)?)?)
     }
 
-    /// Sends requests that are encoded already.
+    /// Sends already encoded requests.
     ///
     /// # Errors
-    /// If the connection fails.
+    /// Fails on a connection error.
     pub fn send(&mut self, requests: &[u8]) -> Result<(), OutsideError> {
         self.reader.get_mut().write_all(requests).map_err(OutsideError::Unsent)
     }
 
-    /// Reads the next answer, which must be a simple or a bulk string.
+    /// Reads the next reply, which must be a simple or bulk string.
     ///
     /// # Errors
-    /// If the server refuses, which any other kind of answer counts as, or the connection fails.
+    /// Fails on a connection error or an error reply. Other reply types are treated as errors.
     pub fn reply(&mut self) -> Result<Vec<u8>, OutsideError> {
         let reply = read_reply(&mut self.reader, MOST_BYTES).map_err(OutsideError::Unanswered)?.0;
         match Token::take(&mut reply.as_slice()) {
             Ok(Token::Simple(text) | Token::Bulk(text)) => Ok(text.to_vec()),
-            Ok(Token::Nil) => Err(OutsideError::Unanswered(io::Error::other("a report of no length"))),
+            Ok(Token::Nil) => Err(OutsideError::Unanswered(io::Error::other("unexpected null reply"))),
             _ => Err(OutsideError::Refused(String::from_utf8_lossy(&reply).lines().take(1).collect())),
         }
     }
 
-    /// The bytes after the last answer, for data that is too large for [`Connection::reply`].
+    /// The underlying reader, for data that is too large for [`Connection::reply`].
     pub(crate) fn reader(&mut self) -> &mut impl BufRead {
         &mut self.reader
     }
 
-    /// Reads the next line, and returns it without its end. A line that is cut off or too long is an unexpected end.
+    /// Reads the next line and strips its terminator. A truncated or overlong line yields `UnexpectedEof`.
     pub(crate) fn line(&mut self) -> io::Result<String> {
         let mut line = Vec::new();
         (&mut self.reader).take(MOST_LINE).read_until(b'\n', &mut line)?;
@@ -123,7 +123,8 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// A server that gives these answers, whatever it is asked. The thread returns what it was sent until the client left.
+    /// Starts a server that sends these canned replies. Its thread returns everything received before the
+    /// client disconnected.
     fn server(answers: &'static str) -> (Address, JoinHandle<Vec<u8>>) {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let hosts = vec![("127.0.0.1".to_owned(), listener.local_addr().unwrap().port())];

@@ -1,32 +1,32 @@
-//! Why another server did not do what it was asked.
+//! Errors from requests to other servers.
 
 use std::io;
 
 use kv_wire::blocking::DialError;
 
-/// Why another server did not do what it was asked. After [`OutsideError::Refused`] and [`OutsideError::Unexpected`] the connection
-/// can still be used; after the others it cannot.
+/// Why a request to another server failed. The connection remains usable only after [`OutsideError::Refused`]
+/// and [`OutsideError::Unexpected`].
 #[derive(Debug, thiserror::Error)]
 pub enum OutsideError {
-    /// No connection could be made.
+    /// The connection could not be established.
     #[error(transparent)]
     Unreachable(io::Error),
-    /// The connection broke, or the time was over, before the request was sent.
+    /// The connection failed or timed out before the request was sent.
     #[error(transparent)]
     Unsent(io::Error),
-    /// The connection broke, or the time was over, before the whole answer arrived. Or the answer was too long.
+    /// The connection failed or timed out before the whole reply arrived, or the reply was too long.
     #[error(transparent)]
     Unanswered(io::Error),
-    /// The server refused. The text is its answer, with the `-` of an error.
+    /// The server rejected the request. Contains the reply, including an error's leading `-`.
     #[error("{0}")]
     Refused(String),
-    /// The server answered with something else than what it was asked for.
+    /// The reply was not in the expected format.
     #[error(transparent)]
     Unexpected(#[from] serde_json::Error),
 }
 
 impl OutsideError {
-    /// Whether the server did not accept the connection, or did not answer, in time.
+    /// Whether the connection attempt or the request timed out.
     #[must_use]
     pub fn is_late(&self) -> bool {
         match self {
@@ -39,7 +39,7 @@ impl OutsideError {
 }
 
 impl From<DialError> for OutsideError {
-    /// Leaves out the address, because the callers name the server themselves.
+    /// Omits the address, because callers name the server in their own messages.
     fn from(error: DialError) -> Self {
         Self::Unreachable(match error {
             DialError::NoAddress | DialError::Resolve(..) => {

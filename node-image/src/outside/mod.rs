@@ -1,7 +1,8 @@
-//! The way out of the node: every question to another server goes over a [`Connection`] that this module makes.
+//! Outgoing connections. Every request to another server uses a [`Connection`] from this module.
 //!
-//! All calls block until the server answers or the timeout ends, so no call belongs on the data thread. Callers that talk to several
-//! servers use a thread for each: a server that hangs then delays nobody else.
+//! All calls block until the server replies or the timeout expires, so they must not run on the data thread.
+//! Callers that talk to several servers use one thread per server, so that a hung server does not delay the
+//! others.
 
 mod connection;
 mod error;
@@ -17,18 +18,18 @@ pub use error::OutsideError;
 
 use crate::tls::{self, Identity};
 
-/// Where a server is, and how to log in there.
+/// A server's address and credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Address {
-    /// Hosts and ports of the same server. The first that accepts a connection is used.
+    /// Alternative host and port pairs for the server. The first that accepts a connection is used.
     pub hosts: Vec<(String, u16)>,
-    /// The login; without one, no `AUTH` is sent.
+    /// The credentials. If `None`, no `AUTH` is sent.
     pub login: Option<Login>,
-    /// This node's certificate, and whom it trusts; `None` if the server does not speak TLS.
+    /// This node's certificate and trust settings; `None` if the server does not use TLS.
     pub tls: Option<Identity>,
 }
 
-/// A user and a password. Those of other servers need not be UTF-8.
+/// A username and password. Other servers' credentials need not be UTF-8.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Login {
     /// The user; `None` for the default user.
@@ -38,24 +39,25 @@ pub struct Login {
 }
 
 impl Login {
-    /// The login that the directives `masteruser` and `masterauth` name; `None` if they name no password.
+    /// The credentials from `masteruser` and `masterauth`; `None` if no password is set.
     #[must_use]
     pub fn configured(settings: &Settings) -> Option<Self> {
         let text = |name| Some(settings.text(name).as_bytes().to_vec()).filter(|text| !text.is_empty());
         text("masterauth").map(|password| Self { user: text("masteruser"), password })
     }
 
-    /// The words of the command `AUTH`.
+    /// The `AUTH` command for these credentials.
     #[must_use]
     pub fn words(&self) -> Vec<&[u8]> {
         [Some(&b"AUTH"[..]), self.user.as_deref(), Some(&self.password)].into_iter().flatten().collect()
     }
 }
 
-/// Connects to a server and logs in. The timeout applies to each step, and to each later read and write.
+/// Connects to a server and authenticates. The timeout applies to each step, and to each later read and
+/// write.
 ///
 /// # Errors
-/// If no host accepts a connection, TLS fails, or the server refuses the login.
+/// Fails if no host accepts the connection, or if the TLS handshake or authentication fails.
 pub fn connect(address: &Address, timeout: Duration) -> Result<Connection, OutsideError> {
     let options = Options { from: None, accept_within: timeout, timeout, buffer: 8 * 1024 };
     let mut connection = open(address, options)?;
@@ -65,20 +67,20 @@ pub fn connect(address: &Address, timeout: Duration) -> Result<Connection, Outsi
     Ok(connection)
 }
 
-/// How a connection is made.
+/// Connection options.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
-    /// The address to come from (`bind-source-addr`); `None` lets the system choose.
+    /// The source address (`bind-source-addr`); `None` lets the OS choose.
     pub from: Option<IpAddr>,
-    /// The time in which each address must accept the connection.
+    /// Connect timeout for each address.
     pub accept_within: Duration,
-    /// The time for the TLS handshake, and for each read and write.
+    /// Timeout for the TLS handshake and for each read and write.
     pub timeout: Duration,
-    /// How many bytes are read at once.
+    /// Read buffer size, in bytes.
     pub buffer: usize,
 }
 
-/// Connects to a server, with TLS if the address says so, but does not log in.
+/// Connects to a server, using TLS if configured, without authenticating.
 pub(crate) fn open(address: &Address, options: Options) -> Result<Connection, DialError> {
     let (mut stream, host) = dial(&address.hosts, options.from, options.accept_within)?;
     stream.set_nodelay(true)?;

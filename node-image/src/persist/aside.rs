@@ -1,4 +1,5 @@
-//! The folder for damaged files. It holds those of one start, and only while the disk has room to spare.
+//! Quarantine directory for corrupt files. It holds the files from a single startup, and only if there is
+//! enough free disk space.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,17 +7,18 @@ use std::time::Duration;
 
 use super::fs;
 
-/// Name of the folder in the node's directory.
+/// Name of the quarantine directory within the data directory.
 const FOLDER: &str = "damaged";
 
-/// Files are kept only if the disk has so many times their size free: a copy of the data and its rewrite need room, too.
+/// Files are kept only if the free space is at least this multiple of their size, because a fresh copy of the
+/// data and its rewrite also need space.
 const ROOM: u64 = 4;
 
-/// A start after this time deletes them.
+/// Quarantined files older than this are deleted at startup.
 const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Moves those of these files and folders that exist out of the way, in this order. Returns the folder that has them; `None` if
-/// they were deleted for lack of room.
+/// Quarantines the given files and directories in order, skipping any that do not exist. Returns the
+/// quarantine directory, or `None` if they were deleted for lack of space.
 pub(crate) fn set_aside(dir: &Path, paths: &[PathBuf]) -> io::Result<Option<PathBuf>> {
     let folder = dir.join(FOLDER);
     unless_missing(std::fs::remove_dir_all(&folder))?;
@@ -36,7 +38,7 @@ fn move_to(folder: PathBuf, paths: &[PathBuf], free_bytes: u64) -> io::Result<Op
     std::fs::remove_dir_all(&folder).map(|()| None)
 }
 
-/// Deletes files that were set aside long ago. If that fails, the next start tries again.
+/// Deletes expired quarantined files. On failure, the next startup tries again.
 pub(crate) fn expire(dir: &Path) {
     let folder = dir.join(FOLDER);
     let age = std::fs::metadata(&folder).ok().and_then(|found| found.modified().ok()?.elapsed().ok());

@@ -1,4 +1,4 @@
-//! What a keyspace needs to know of its node before a snapshot is loaded into it.
+//! Node settings that must be applied to a keyspace before a snapshot is loaded into it.
 
 use kv_core::key_groups::KeyGroups;
 

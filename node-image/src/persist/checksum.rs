@@ -1,22 +1,23 @@
-//! Lines with the checksum of other lines. Redis and Valkey take them for annotations, and skip them.
+//! Checksum lines, which Redis and Valkey treat as annotations and skip.
 //!
 //! ```text
 //! #kv-crc 1a2b3c4d
 //! ```
 //!
-//! The number is a CRC-32. In an incr file it covers all bytes since the last such line, or since the beginning of the
-//! file. Each write ends with one. So bytes without such a line after them belong to an incomplete write, or come from
-//! another server. A small file that is written as a whole has the line at its beginning. It covers all other lines.
+//! The value is a CRC-32. In an incr file, it covers all bytes since the previous checksum line or the start
+//! of the file. Every write ends with a checksum line, so any trailing bytes come from an incomplete write or
+//! from another server. In small files that are written whole, the checksum line comes first and covers the
+//! rest of the file.
 
 use crc32fast::Hasher;
 
-/// The beginning of a checksum line.
+/// Prefix of a checksum line.
 pub(crate) const MARK: &str = "#kv-crc ";
 
 /// The number of hexadecimal digits.
 const DIGITS: usize = 8;
 
-/// The running checksum of bytes that no line covers yet.
+/// Running checksum of the bytes not yet covered by a checksum line.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Checksum {
     hasher: Hasher,
@@ -39,7 +40,7 @@ impl Checksum {
     }
 }
 
-/// Puts a line with the checksum of `text` before it.
+/// Prepends a checksum line to `text`.
 pub(crate) fn seal(text: &str) -> String {
     format!("{}\n{text}", line(of(text.as_bytes())))
 }
@@ -62,12 +63,12 @@ pub(crate) fn of(bytes: &[u8]) -> u32 {
     crc32fast::hash(bytes)
 }
 
-/// The line with this checksum, without a line break.
+/// Formats a checksum line, without the line break.
 pub(crate) fn line(checksum: u32) -> String {
     format!("{MARK}{checksum:0DIGITS$x}")
 }
 
-/// The kind of a line, which is given without its line break.
+/// Classifies a line, which must not include the line break.
 pub(crate) fn parse(line: &[u8]) -> Parsed {
     let Some(digits) = line.strip_prefix(MARK.as_bytes()) else { return Parsed::Other };
     let whole = digits.len() == DIGITS && digits.iter().all(u8::is_ascii_hexdigit);
@@ -78,11 +79,11 @@ pub(crate) fn parse(line: &[u8]) -> Parsed {
     }
 }
 
-/// The kind of a line.
+/// Classification of a line.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Parsed {
     Checksum(u32),
-    /// The line begins like a checksum, but is not a valid one.
+    /// The line has the checksum prefix but is malformed.
     Damaged,
     Other,
 }

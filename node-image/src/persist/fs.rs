@@ -1,4 +1,4 @@
-//! Writes files such that they exist either completely or not at all.
+//! Atomic file writes: a file appears either complete or not at all.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// How many temporary files this process has created.
 static CREATED: AtomicU64 = AtomicU64::new(0);
 
-/// Makes the names in a directory durable. Without this, a rename or a new file may not survive a power cut.
+/// Syncs a directory's entries. Without this, a rename or a new file may not survive a power failure.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// The directory of a file.
+/// Returns the directory that contains `path`.
 pub(crate) fn parent_dir(path: &Path) -> PathBuf {
     match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir.to_path_buf(),
@@ -22,8 +22,7 @@ pub(crate) fn parent_dir(path: &Path) -> PathBuf {
     }
 }
 
-/// A file with a temporary name. [`NewFile::commit`] gives it its real name. If it is dropped before that, it is
-/// removed.
+/// A temporary file that [`NewFile::commit`] renames into place. It is removed if dropped before then.
 #[derive(Debug)]
 pub(crate) struct NewFile {
     file: File,
@@ -56,7 +55,7 @@ impl NewFile {
         Ok(Self { file, temp, target: target.to_path_buf(), committed: false })
     }
 
-    /// Creates a file without a name, in the directory of `target`. It disappears when it is closed.
+    /// Creates an unlinked file in the same directory as `target`. The file disappears when closed.
     pub(crate) fn nameless(target: &Path) -> io::Result<Self> {
         let mut file = Self::create(target)?;
         std::fs::remove_file(&file.temp)?;
@@ -73,20 +72,20 @@ impl NewFile {
         self.file.write_all(bytes)
     }
 
-    /// Makes the content so far durable.
+    /// Makes everything written so far durable.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 
-    /// Gives the file its real name, without syncing. After a power cut it may be missing, or the old file may be
-    /// there.
+    /// Renames the file into place without syncing. After a power failure, it may be missing or the old file
+    /// may reappear.
     pub(crate) fn publish(mut self) -> io::Result<()> {
         std::fs::rename(&self.temp, &self.target)?;
         self.committed = true;
         Ok(())
     }
 
-    /// Syncs the content, gives the file its real name, and syncs the directory.
+    /// Syncs the file, renames it into place and syncs the directory.
     pub(crate) fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;
         std::fs::rename(&self.temp, &self.target)?;
@@ -104,8 +103,8 @@ impl Drop for NewFile {
     }
 }
 
-/// Removes temporary files that earlier processes left. `mine` decides by the name of the target, which must belong to
-/// this process alone.
+/// Removes temporary files left behind by earlier processes. `mine` receives the target's name and must
+/// accept only targets that this process owns exclusively.
 pub(crate) fn remove_abandoned(dir: &Path, mine: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -116,12 +115,12 @@ pub(crate) fn remove_abandoned(dir: &Path, mine: impl Fn(&str) -> bool) -> io::R
     Ok(())
 }
 
-/// Whether this is the path of a file that [`NewFile`] has not completed.
+/// Whether `path` is an uncommitted [`NewFile`].
 pub(crate) fn is_temporary(path: &Path) -> bool {
     path.file_name().is_some_and(|name| target_of(&name.to_string_lossy()).is_some())
 }
 
-/// The name of the target of a temporary file. `None` if this is not the name of a temporary file.
+/// Extracts the target's name from a temporary file name. Returns `None` for any other name.
 pub(crate) fn target_of(name: &str) -> Option<&str> {
     let mut parts = name.strip_prefix("temp-")?.splitn(3, '-');
     parts.next()?.parse::<u64>().ok()?;

@@ -1,7 +1,8 @@
-//! Data that outlives the process: the node's state file, snapshots (RDB files) and the append-only file.
+//! Persistence: the node's state file, RDB snapshots and the AOF.
 //!
-//! This module decides nothing about the shard. The data thread waits for the disk only in a few places: in
-//! `save_now`, under `appendfsync always`, for the state file, and for a short last sync before a rewrite.
+//! This module makes no decisions about the shard. The data thread blocks on disk I/O in only a few places:
+//! in `save_now`, under `appendfsync always`, when writing the state file, and for a short final sync before
+//! a rewrite.
 
 pub mod aof;
 pub(crate) mod aside;
@@ -27,7 +28,7 @@ pub use state::{NodeStateFile, PersistedState, StateError, random_node_id};
 pub(crate) fn warn_of_modules(aux: &rdb::Aux) {
     if aux.left_out > 0 {
         crate::warning!(
-            "data of {} modules in the snapshot are left out: they are not supported",
+            "The data of {} modules in the snapshot was left out: they are not supported",
             aux.left_out
         );
     }

@@ -1,4 +1,4 @@
-//! Saves snapshots to files, in the background or at once.
+//! Saves snapshots to files, either in the background or synchronously.
 
 use std::fs::File;
 use std::io;
@@ -15,27 +15,28 @@ use super::rdb::{Aux, ColdValues, Finisher, Format, Piece, RdbWriter};
 use super::snapshot::{Aborted, Walker};
 use crate::keyspace::Keyspace;
 
-/// The most bytes that may wait for the disk while the walker continues.
+/// The walker pauses while this many bytes are queued for writing.
 const AHEAD: usize = 2 * 1024 * 1024;
 
-/// If more bytes wait for the disk, the writing thread stops compressing. This happens when clients write to pages that
-/// the walker has not visited yet, because these pages are then serialised faster than they can be compressed.
+/// Queue size above which the writer thread stops compressing. This happens when clients write to pages that
+/// the walker has not visited yet, because those pages are then serialised faster than they can be
+/// compressed.
 const COMPRESSED_AHEAD: usize = 32 * 1024 * 1024;
 
-/// If more bytes wait for the disk, clients have to wait, too.
+/// Queue size above which clients are throttled.
 const MOST_AHEAD: usize = 64 * 1024 * 1024;
 
-/// The shortest and the longest time for which clients wait in each tick then.
+/// Minimum and maximum delay per tick while clients are throttled.
 const HOLD_BACK: [Duration; 2] = [Duration::from_micros(500), Duration::from_millis(2)];
 
-/// How many bytes are collected before they are written.
+/// Number of bytes to buffer before writing.
 const PIECE: usize = 256 * 1024;
 
-/// How many bytes are written between two syncs, if the file is synced as it grows. Then the last sync is short.
+/// Number of bytes written between incremental syncs, which keep the final sync short.
 const SYNC_EVERY: usize = 4 * 1024 * 1024;
 
-/// Held while a snapshot gets its name, so that a cancelled one never replaces a later one. Only threads that may wait
-/// for the disk lock it.
+/// Held while a snapshot is renamed into place, so that a cancelled snapshot never replaces a newer one.
+/// Taken only by threads that are allowed to block on disk I/O.
 static NAMING: Mutex<()> = Mutex::new(());
 
 /// How a snapshot is written to its file.
@@ -45,23 +46,23 @@ pub struct SaveOptions {
     pub format: Format,
     /// Sync the file as it grows (`rdb-save-incremental-fsync`, `aof-rewrite-incremental-fsync`).
     pub sync_often: bool,
-    /// The file is for this process alone: it has no name, is not synced, and disappears when it is closed.
+    /// Write an unlinked file for use by this process only. It is not synced and disappears when closed.
     pub nameless: bool,
 }
 
 /// Why a snapshot was not saved. An older file with the same name is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum SaveError {
-    /// The disk refused an operation.
+    /// An I/O operation failed.
     #[error("cannot save the snapshot {}: {source}; check its directory (dir) and the free space", path.display())]
     Io {
         /// The file that should have been written.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The data was replaced in the meantime.
-    #[error("the snapshot {} was given up: {why}", path.display())]
+    /// The data was replaced during the snapshot.
+    #[error("the snapshot {} was aborted: {why}", path.display())]
     Aborted {
         /// The file that should have been written.
         path: PathBuf,
@@ -70,19 +71,19 @@ pub enum SaveError {
     },
 }
 
-/// A snapshot that is being saved to a file. If it is dropped before its end, no file is left.
+/// A background save in progress. Dropping it before completion leaves no file behind.
 #[derive(Debug)]
 pub struct BackgroundSave {
     path: PathBuf,
-    /// `None` when all data is serialised.
+    /// `None` once all data has been serialised.
     walker: Option<Walker>,
     writer: FileThread,
 }
 
-/// Begins to save the present data. Continue with [`BackgroundSave::poll`].
+/// Starts saving the current data. Call [`BackgroundSave::poll`] to make progress.
 ///
 /// # Errors
-/// If the file or its thread cannot be created.
+/// Fails if the file or the writer thread cannot be created.
 pub fn start_bgsave(
     keyspace: &mut Keyspace,
     path: &Path,
@@ -95,42 +96,43 @@ pub fn start_bgsave(
 }
 
 impl BackgroundSave {
-    /// Whether the snapshot observes the keyspace. No other snapshot may begin then.
+    /// Whether the snapshot is still scanning the keyspace. No other snapshot may start during the scan.
     #[must_use]
     pub fn walking(&self) -> bool {
         self.walker.is_some()
     }
 
-    /// Whether [`BackgroundSave::poll`] would serialise data now. Otherwise it would only wait for the disk.
+    /// Whether [`BackgroundSave::poll`] can serialise more data now, rather than just wait for the disk.
     #[must_use]
     pub fn can_step(&self) -> bool {
         self.walker.as_ref().is_some_and(Walker::is_due) && self.writer.waiting() < AHEAD
     }
 
-    /// The bytes that wait for the disk or are kept aside.
+    /// Number of bytes queued for writing or buffered in the walker.
     fn unwritten(&self) -> usize {
         self.writer.waiting() + self.walker.as_ref().map_or(0, Walker::aside)
     }
 
-    /// About the memory that it takes because clients write faster than the disk. Further writes add to it.
+    /// Approximate extra memory in use because clients are writing faster than the disk. It grows with
+    /// further writes.
     pub(crate) fn excess(&self) -> usize {
         if self.walking() { self.unwritten().saturating_sub(AHEAD) } else { 0 }
     }
 
-    /// Blocks for a moment if far too many bytes wait for the disk. Must be called once per tick. This limits the
-    /// memory of a snapshot while clients write faster than the disk.
+    /// Blocks briefly if the write queue is far too long, which bounds the snapshot's memory usage when
+    /// clients outpace the disk. Must be called once per tick.
     pub fn hold_back(&self) {
         let beyond = self.unwritten() as f64 / MOST_AHEAD as f64 - 1.0;
         if beyond > 0.0 {
             let [least, most] = HOLD_BACK;
-            // The longest wait applies when the limit is exceeded by half.
+            // The delay reaches its maximum at 50% over the limit.
             std::thread::sleep(least + (most - least).mul_f64((beyond * 2.0).min(1.0)));
         }
     }
 
-    /// Serialises about `budget` more bytes, if the disk keeps up. Returns the outcome when the snapshot ends: the
-    /// complete file, or the error. The file is durable and has its name, unless it should have none. Must not be
-    /// called again after that.
+    /// Serialises about `budget` more bytes if the disk is keeping up. Once the snapshot finishes, returns
+    /// the complete file or the error, and must not be called again. Unless it is `nameless`, the file is
+    /// durable and has been renamed into place.
     pub fn poll(&mut self, keyspace: &mut Keyspace, budget: usize) -> Option<Result<File, SaveError>> {
         if let Some(walker) = &mut self.walker {
             let progress =
@@ -149,7 +151,7 @@ impl BackgroundSave {
                     if done {
                         self.walker = None;
                         self.writer.finish();
-                        return None; // the disk takes longer
+                        return None; // the writer thread is not done yet
                     }
                 }
             }
@@ -161,14 +163,14 @@ impl BackgroundSave {
         Some(outcome.map_err(|source| SaveError::Io { path: self.path.clone(), source }))
     }
 
-    /// Cancels the snapshot. The writing thread frees the waiting bytes, removes the file, and ends.
+    /// Cancels the snapshot. The writer thread discards its queue, removes the file and exits.
     pub fn cancel(mut self, keyspace: &mut Keyspace) {
         if let Some(walker) = self.walker.take() {
             walker.cancel(keyspace);
         }
     }
 
-    /// For the end of the process: cancels the snapshot, and waits until its file is removed.
+    /// Called at shutdown. Cancels the snapshot and waits until its file has been removed.
     pub fn end(mut self, keyspace: &mut Keyspace) {
         if let Some(walker) = self.walker.take() {
             walker.cancel(keyspace);
@@ -177,10 +179,10 @@ impl BackgroundSave {
     }
 }
 
-/// Saves the present data, and returns when the file is complete and durable. Clients have to wait.
+/// Saves the current data synchronously, blocking clients until the file is complete and durable.
 ///
 /// # Errors
-/// If the disk refuses an operation.
+/// Fails on an I/O error.
 pub fn save_now(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOptions) -> Result<(), SaveError> {
     write_all(keyspace, path, aux, options)
         .map_err(|source| SaveError::Io { path: path.to_path_buf(), source })
@@ -226,7 +228,7 @@ fn write_all(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOptions) 
     file.complete(&AtomicBool::new(false)).map(drop)
 }
 
-/// The file of a snapshot that is being written.
+/// A snapshot file that is being written.
 #[derive(Debug)]
 struct SnapshotFile {
     file: NewFile,
@@ -256,7 +258,8 @@ impl SnapshotFile {
         Ok(())
     }
 
-    /// Writes the end of the file. Gives the file its name, unless it should have none or the snapshot was cancelled.
+    /// Writes the trailer and renames the file into place, unless it is `nameless` or the snapshot was
+    /// cancelled.
     fn complete(mut self, given_up: &AtomicBool) -> io::Result<File> {
         self.file.write(&self.finisher.end())?;
         if self.options.nameless {
@@ -265,7 +268,7 @@ impl SnapshotFile {
         self.file.sync()?;
         let _naming = NAMING.lock().unwrap_or_else(PoisonError::into_inner);
         if given_up.load(Ordering::SeqCst) {
-            return Err(io::Error::other("it was given up"));
+            return Err(io::Error::other("the snapshot was cancelled"));
         }
         let file = self.file.handle()?;
         self.file.commit()?;
@@ -273,8 +276,8 @@ impl SnapshotFile {
     }
 }
 
-/// A thread that writes a file, so that the data thread never waits for the disk. If this value is dropped before the
-/// outcome is there, the thread stops.
+/// A background writer thread that keeps the data thread from blocking on disk I/O. Dropping this value
+/// before the result is available stops the thread.
 #[derive(Debug)]
 struct FileThread {
     pieces: Sender<Message>,
@@ -282,10 +285,10 @@ struct FileThread {
     shared: Arc<Shared>,
 }
 
-/// The state that both threads use.
+/// State shared by the data thread and the writer thread.
 #[derive(Debug, Default)]
 struct Shared {
-    /// Bytes that wait for the disk.
+    /// Bytes queued for writing.
     waiting: AtomicUsize,
     given_up: AtomicBool,
 }
@@ -296,8 +299,8 @@ enum Message {
     End,
 }
 
-/// Lowers the priority of this thread, so that the data thread runs first if there is only one processor. If the system
-/// refuses, clients wait a little longer.
+/// Lowers the calling thread's priority so that the data thread runs first when there is only one CPU. A
+/// failure merely increases client latency slightly.
 fn give_way() {
     // On Linux, process id 0 means the calling thread here.
     let _ = rustix::process::setpriority_process(None, 10);
@@ -313,7 +316,7 @@ impl FileThread {
         std::thread::Builder::new().name("snapshot-file".into()).spawn(move || {
             give_way();
             if let Some(outcome) = write_pieces(file, &incoming, &seen) {
-                // If the snapshot was cancelled, nobody receives the outcome.
+                // The receiver is gone if the snapshot was cancelled.
                 let _ = report.send(outcome);
             }
         })?;
@@ -327,7 +330,7 @@ impl FileThread {
     fn write(&self, piece: Piece) {
         if !piece.is_empty() {
             self.shared.waiting.fetch_add(piece.len(), Ordering::Relaxed);
-            // If the thread has ended, its outcome says why.
+            // If the thread has exited, its result gives the reason.
             let _ = self.pieces.send(Message::Piece(piece));
         }
     }
@@ -338,13 +341,13 @@ impl FileThread {
 
     fn give_up(&self) {
         self.shared.given_up.store(true, Ordering::SeqCst);
-        let _ = self.pieces.send(Message::End); // it may wait for the next piece
+        let _ = self.pieces.send(Message::End); // wake the thread if it is waiting for a piece
     }
 
-    /// Cancels the snapshot, and returns when the thread no longer uses the file.
+    /// Cancels the snapshot and waits until the thread has released the file.
     fn end(&self) {
         self.give_up();
-        // The channel closes when the thread ends. Its outcome does not matter.
+        // The channel closes when the thread exits. The result is irrelevant.
         while self.outcome.recv().is_ok() {}
     }
 
@@ -352,7 +355,7 @@ impl FileThread {
         match self.outcome.try_recv() {
             Ok(outcome) => Some(outcome),
             Err(TryRecvError::Empty) => None,
-            Err(TryRecvError::Disconnected) => Some(Err(io::Error::other("the writing thread is gone"))),
+            Err(TryRecvError::Disconnected) => Some(Err(io::Error::other("the writer thread has exited"))),
         }
     }
 }
@@ -363,7 +366,7 @@ impl Drop for FileThread {
     }
 }
 
-/// Writes the pieces up to the end. Returns `None` if the snapshot was cancelled before that.
+/// Writes pieces until the end marker arrives. Returns `None` if the snapshot is cancelled first.
 fn write_pieces(
     mut file: SnapshotFile,
     incoming: &Receiver<Message>,
@@ -459,7 +462,7 @@ mod tests {
         assert_eq!(std::fs::read(&path).unwrap(), b"old");
     }
 
-    /// Continues until all data is serialised, and only the disk is to be waited for.
+    /// Polls until all data has been serialised and only disk I/O remains.
     fn serialise(save: &mut BackgroundSave, keyspace: &mut Keyspace) {
         while save.walking() {
             assert!(save.poll(keyspace, usize::MAX).is_none());
@@ -471,7 +474,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("dump.rdb");
         let mut keyspace = filled();
-        let naming = NAMING.lock().unwrap(); // a disk that is busy
+        let naming = NAMING.lock().unwrap(); // simulate a busy disk
         let mut first = start_bgsave(&mut keyspace, &path, &Aux::default(), OPTIONS).unwrap();
         serialise(&mut first, &mut keyspace);
         let (done, waited) = channel();

@@ -1,10 +1,11 @@
-//! Snapshots without a second process. The data of one moment is serialised in steps, while clients continue to write.
+//! Forkless snapshots. A point-in-time view of the data is serialised incrementally while clients keep
+//! writing.
 //!
-//! A [`Walker`] visits the pages of keys in order. It also observes the keyspace: before a page changes that it has not
-//! visited yet, it serialises that page at once. So the snapshot contains exactly the data of the moment at which it
-//! began, and a write waits for one page at most. Large collections and long strings are serialised in parts, one value
-//! after the other. The bytes of one key must follow each other, so other pages are kept aside meanwhile. Values that are
-//! only on disk, or kept in parts, follow at the end.
+//! A [`Walker`] visits the keyspace's pages in order. It also observes writes, and serialises an unvisited
+//! page just before it is modified. The snapshot therefore contains exactly the data at its start time, and a
+//! write is delayed by at most one page. Large collections and long strings are serialised incrementally, one
+//! value at a time. Each key must be contiguous in the output, so other pages go to a side buffer in the
+//! meantime. Cold values and chunked collections are written last.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +19,8 @@ use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::value::{Element, Part, Stream, Tap};
 use crate::keyspace::{EntryRef, Keyspace, Page, Showing, WriteObserver};
 
-/// The longest time for one step, even if it serialised little. Data that is scattered in memory takes longer.
+/// Time limit for one step, however little it has serialised. Data that is scattered in memory is slower to
+/// serialise.
 const STEP: Duration = Duration::from_millis(1);
 
 /// How many bytes of a long string are serialised at a time.
@@ -27,50 +29,53 @@ const TEXT_PART: usize = 64 * 1024;
 /// How many bytes of a stream are serialised at a time.
 const BLOCKS_PART: usize = 8 * 1024;
 
-/// Why a snapshot cannot be finished. A new one can begin.
+/// Why a snapshot was aborted. A new one can be started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Aborted {
-    /// FLUSHALL, FLUSHDB, SWAPDB, or a full synchronisation with a parent.
-    #[error("a database was emptied, swapped or replaced while its snapshot was made")]
+    /// FLUSHALL, FLUSHDB, SWAPDB or a full resync from the upstream.
+    #[error("a database was emptied, swapped or replaced during the snapshot")]
     Flushed,
     /// Another snapshot began, or the keyspace was replaced.
-    #[error("the keyspace is not observed any more: another snapshot was begun, or it was replaced")]
+    #[error("the keyspace is no longer being observed: it was replaced, or another snapshot was started")]
     NotObserved,
-    /// A collection disappeared before all of it was serialised, which no command does; or a value on disk was not to be had.
-    #[error("a collection went before all of it was serialised")]
+    /// A cold value could not be read, or a collection disappeared before it was fully serialised (which no
+    /// command should cause).
+    #[error("a collection disappeared before it was fully serialised")]
     Lost,
 }
 
-/// A snapshot that is being made. A keyspace can have only one; a second one aborts the first.
+/// A snapshot in progress. A keyspace can have only one; starting another aborts the first.
 #[derive(Debug)]
 pub struct Walker(Arc<Mutex<Walk>>);
 
 #[derive(Debug)]
 struct Walk {
     writer: RdbWriter,
-    /// The next page. All pages before it were visited.
+    /// Position of the next page. All earlier pages have been visited.
     db: usize,
     slot: Slot,
     page: usize,
-    /// Values of visited pages that are serialised in parts.
+    /// Large values from visited pages, which are serialised incrementally.
     parts: VecDeque<InParts>,
-    /// The bytes that follow the first of `parts`. `None` until the head of that value is written.
+    /// Side buffer for the output that must follow the first value in `parts`. `None` until that value's
+    /// header has been written.
     aside: Option<RdbWriter>,
     state: Result<bool, Aborted>,
     began: Instant,
-    /// How many keys were serialised, or are being serialised.
+    /// Number of keys serialised so far, including those in progress.
     keys: u64,
-    /// `None` if the keyspace has no disk, and after the end.
+    /// `None` if the keyspace has no disk tier, or once the walk has finished.
     cold: Option<ColdValues>,
-    /// Copies of the collections in parts of visited pages. They follow the last page, so nothing is kept aside for them.
+    /// Copies of the chunked collections from visited pages. They are written after the last page, so they
+    /// need no side buffer.
     parted: VecDeque<PartedValue>,
-    /// Why values on disk were not to be had.
+    /// The error encountered while reading cold values.
     disk_error: Option<String>,
     /// The slots whose keys are serialised; `None` for all.
     only: Option<SlotSet>,
 }
 
-/// A value that is serialised in parts.
+/// A value that is serialised incrementally.
 #[derive(Debug)]
 struct InParts {
     head: RdbWriter,
@@ -87,7 +92,7 @@ enum Rest {
 }
 
 impl Rest {
-    /// For a collection. Also returns the tap to set in it.
+    /// Creates the state for a collection, along with the tap to install in that collection.
     fn elements(db: usize, entry: &EntryRef<'_>, layout: Layout) -> (Self, Tap) {
         let shown = Arc::new(Mutex::new(Piece::default()));
         let sink = Arc::clone(&shown);
@@ -131,11 +136,11 @@ impl Rest {
     }
 }
 
-/// The observer in the keyspace. It shares its state with the walker.
+/// The write observer installed in the keyspace. It shares its state with the walker.
 struct Observer(Arc<Mutex<Walk>>);
 
 impl Walker {
-    /// Begins a snapshot of the present data. `aux` is written at its beginning.
+    /// Starts a snapshot of the current data. `aux` is written to the header.
     pub fn start(keyspace: &mut Keyspace, aux: &Aux) -> Self {
         let writer = RdbWriter::begin_for(aux, keyspace);
         let (parts, aside) = (VecDeque::new(), None);
@@ -162,18 +167,18 @@ impl Walker {
         Self(walk)
     }
 
-    /// Leaves out the keys of other slots, in a snapshot that has just begun.
+    /// Restricts a newly started snapshot to the keys in `slots`.
     pub(crate) fn restrict(&self, slots: SlotSet) {
         lock(&self.0).only = Some(slots);
     }
 
-    /// Serialises pages until `budget` bytes wait to be taken. Pages that clients changed count, too. Each call
-    /// serialises at least one page, apart from its large values, and takes [`STEP`] at most. With a budget of
-    /// `usize::MAX` it serialises everything that is in memory. Returns whether all data is serialised. Then the keyspace is no longer
-    /// observed.
+    /// Serialises pages until `budget` bytes of output are pending, including pages serialised because
+    /// clients modified them. Each call serialises at least one page, apart from its large values, and runs
+    /// for at most [`STEP`]. A budget of `usize::MAX` serialises everything that is in memory. Returns true
+    /// once all data has been serialised, at which point the observer is removed.
     ///
     /// # Errors
-    /// If the keyspace was emptied or replaced, or has another observer.
+    /// Fails if the keyspace was flushed or replaced, or has a different observer.
     pub fn step(&mut self, keyspace: &mut Keyspace, budget: usize) -> Result<bool, Aborted> {
         let before = lock(&self.0).state?;
         let done = lock(&self.0).step(keyspace, budget)?;
@@ -183,8 +188,8 @@ impl Walker {
         Ok(done)
     }
 
-    /// The bytes that were serialised since the last call, in order. This can be called at any time. Between two steps
-    /// there may be bytes of pages that clients changed.
+    /// Takes the bytes serialised since the last call, in order. May be called at any time, since client
+    /// writes can also produce output between steps.
     pub fn take_output(&mut self) -> Piece {
         lock(&self.0).writer.take()
     }
@@ -195,12 +200,12 @@ impl Walker {
         lock(&self.0).is_due()
     }
 
-    /// Why the snapshot was given up, if the disk of the values is to blame.
+    /// The disk tier error that aborted the snapshot, if any.
     pub(crate) fn disk_error(&self) -> Option<String> {
         lock(&self.0).disk_error.clone()
     }
 
-    /// How many bytes are kept aside until a large value is complete.
+    /// Number of bytes in the side buffer, waiting for a large value to complete.
     #[must_use]
     pub fn aside(&self) -> usize {
         lock(&self.0).aside.as_ref().map_or(0, RdbWriter::pending)
@@ -316,7 +321,7 @@ impl Walk {
         });
     }
 
-    /// Continues with the first value that is serialised in parts.
+    /// Serialises the next part of the first queued large value.
     fn step_part(&mut self, keyspace: &mut Keyspace) {
         let Some(InParts { head, rest }) = self.parts.front_mut() else { return };
         if self.aside.is_none() {
@@ -333,7 +338,7 @@ impl Walk {
         }
     }
 
-    /// Continues with the first collection that is kept in parts.
+    /// Serialises the next part of the first queued chunked collection.
     fn step_parted(&mut self, keyspace: &mut Keyspace) {
         match self.parted.front_mut().map(|value| value.step(&mut self.writer)) {
             Some(Ok(true)) => {
@@ -376,7 +381,7 @@ impl Drop for Observer {
     }
 }
 
-/// Only the data thread uses it. The lock is there so that a keyspace can be handed to another thread.
+/// Only the data thread takes this lock. It exists so that a keyspace can be sent to another thread.
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! The node's own state: its id and its promises. It is on the disk before any other node or operator is told of it.
+//! The node's persistent state: its ID and promises. Changes are made durable before any other node or
+//! operator learns of them.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,46 +19,47 @@ use crate::unmanaged::roster::Roster;
 /// Name of the state file in the node's directory.
 pub const STATE_FILE: &str = "node.json";
 
-/// Name of the file with the map of the cluster, which is only a hint.
+/// Name of the file that caches the cluster map, which is only a hint.
 pub const MAP_FILE: &str = "map.json";
 
 /// Name of the file that the process locks while it uses the directory.
 pub const LOCK_FILE: &str = "lock";
 
-/// The time after which a failed write of the state is tried again.
+/// Retry delay after a failed write to the state file.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Facts that a node must not forget.
+/// State that must survive a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PersistedState {
-    /// The random id of the node. It stays the same as long as the volume exists.
+    /// The node's random ID, which is stable for the lifetime of the volume.
     pub id: NodeId,
     /// The highest epoch that the node has promised or accepted.
     #[serde(default)]
     pub promised: Epoch,
-    /// Whether that promise keeps the master. The node then continues to serve until the config arrives.
+    /// Whether the promise leaves the master unchanged. If so, the node keeps serving until the new
+    /// configuration arrives.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renewing: bool,
     /// The last config that the node accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<ShardConfig>,
-    /// The cluster that the node belongs to. `None` until it was started for one.
+    /// The cluster that the node belongs to. `None` until the node is first started as part of a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<ClusterUid>,
-    /// The shard that the node belongs to. `None` until it was started for one.
+    /// The shard that the node belongs to. `None` until the node is first started as part of a shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u16>,
-    /// In a cluster without an operator, what the node knows of the other nodes.
+    /// The node's view of the other nodes in an unmanaged cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roster: Option<Roster>,
 }
 
-/// The field of the state file with the key groups, once the cluster has had some. Releases without groups refuse such a file, since
-/// they would look for keys in the wrong slots.
+/// State file field that holds the key groups, present once the cluster has had any. Releases without key
+/// group support reject such a file, since they would look for keys in the wrong slots.
 const GROUPS: &str = "keyGroups";
 
-/// The state in memory, its file, and the lock on the directory.
+/// The in-memory state, its backing file and the directory lock.
 #[derive(Debug)]
 pub struct NodeStateFile {
     path: PathBuf,
@@ -68,7 +70,7 @@ pub struct NodeStateFile {
     groups: Groups,
     /// Why the state cannot be written at the moment.
     error: Option<String>,
-    /// When [`NodeStateFile::tend`] tries again.
+    /// When [`NodeStateFile::tend`] should next retry.
     tend_at: Option<Instant>,
     /// Kept open, because closing a file releases its lock.
     _locks: Vec<File>,
@@ -77,13 +79,13 @@ pub struct NodeStateFile {
 /// Why the state could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// Another process uses the directory.
+    /// Another process is using the directory.
     #[error("another kv-node uses the directory {}: stop it, or give this one a directory of its own (dir)", dir.display())]
     Locked {
         /// The directory.
         dir: PathBuf,
     },
-    /// Another process writes the same file.
+    /// Another process is writing to the same file.
     #[error(
         "another kv-node writes {}: stop it, or give this one a directory (dir) or a name (dbfilename, appenddirname) of its \
          own",
@@ -98,7 +100,7 @@ pub enum StateError {
     Lock {
         /// The lock file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The state file could not be read.
@@ -106,13 +108,13 @@ pub enum StateError {
     Read {
         /// The state file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The state file is not valid.
     #[error(
-        "{} is corrupt: {source}; restore it from a backup, or empty the whole directory, and the node starts as a new, \
-         blank one",
+        "{} is corrupt: {source}; restore it from a backup, or empty the whole directory to start as a \
+         new, empty node",
         path.display()
     )]
     Corrupt {
@@ -126,20 +128,21 @@ pub enum StateError {
     Write {
         /// The state file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The system gave no random bytes for a new id.
-    #[error("cannot draw a random node id: {0}")]
+    /// The operating system failed to provide random bytes for a new ID.
+    #[error("cannot generate a random node id: {0}")]
     Random(getrandom::Error),
 }
 
 impl NodeStateFile {
-    /// Locks the directory, removes incomplete files, and reads the state file. If there is none, the node is new, and
-    /// gets an id.
+    /// Locks the directory, removes incomplete files and reads the state file. If the file does not exist,
+    /// the node is new and an ID is generated.
     ///
     /// # Errors
-    /// If another process uses the directory, or if the file cannot be read or written, or is not valid.
+    /// Fails if another process is using the directory, or if the file is invalid or cannot be read or
+    /// written.
     pub fn open(dir: &Path) -> Result<Self, StateError> {
         let lock = lock(dir, LOCK_FILE, FlockOperation::NonBlockingLockExclusive)?;
         // Files that cannot be removed now are removed at the next start.
@@ -147,12 +150,12 @@ impl NodeStateFile {
         Self::read(dir, vec![lock])
     }
 
-    /// Like [`NodeStateFile::open`], for a node without a cluster, whose state is only an id. Several such nodes can
-    /// share a directory, if each writes another `file`.
+    /// Like [`NodeStateFile::open`], but for a standalone node, whose only state is its ID. Standalone nodes
+    /// can share a directory as long as each writes to a different `file`.
     ///
     /// # Errors
-    /// If another process writes that file or uses the whole directory, or if the state cannot be read or written, or
-    /// is not valid.
+    /// Fails if another process has locked that file or the whole directory, or if the state is invalid or
+    /// cannot be read or written.
     pub fn open_shared(dir: &Path, file: &str) -> Result<Self, StateError> {
         let locks = hold_shared(dir, file)?;
         let _ = fs::remove_abandoned(dir, |name| name == file);
@@ -189,7 +192,7 @@ impl NodeStateFile {
         self.error.as_deref()
     }
 
-    /// Periodic work: tries a failed write again.
+    /// Called periodically to retry a failed write.
     pub fn tend(&mut self, now: Instant) {
         if self.tend_at.is_none_or(|at| now < at) {
             return;
@@ -199,14 +202,14 @@ impl NodeStateFile {
         let _ = self.keep(&state, &self.groups.clone());
     }
 
-    /// The map of the cluster from before the restart, if it was stored. It tells the node where its parent is.
+    /// Reads the cluster map saved before the restart, if any. The node uses it to locate its upstream.
     #[must_use]
     pub fn read_map(&self) -> Option<ClusterMap> {
         let bytes = std::fs::read(self.path.with_file_name(MAP_FILE)).ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
-    /// Stores the map for the next start. It is only a hint, so nobody waits for the disk, and it may get lost.
+    /// Saves the map for the next startup. It is only a hint, so it is not synced and may be lost.
     pub fn keep_map(&self, map: &ClusterMap) {
         let keep = || {
             let mut file = fs::NewFile::create(&self.path.with_file_name(MAP_FILE))?;
@@ -217,16 +220,16 @@ impl NodeStateFile {
         let _: io::Result<()> = keep();
     }
 
-    /// The state on the disk.
+    /// Returns the persisted state.
     #[must_use]
     pub fn get(&self) -> &PersistedState {
         &self.state
     }
 
-    /// Changes the state on the disk, and then in memory. If the disk refuses, neither changes.
+    /// Updates the state on disk and then in memory. If the write fails, neither is changed.
     ///
     /// # Errors
-    /// If the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn update(&mut self, change: impl FnOnce(&mut PersistedState)) -> Result<(), StateError> {
         let mut state = self.state.clone();
         change(&mut state);
@@ -237,7 +240,7 @@ impl NodeStateFile {
         Ok(())
     }
 
-    /// The key groups on the disk.
+    /// Returns the persisted key groups.
     #[inline]
     pub(crate) fn groups(&self) -> &Groups {
         &self.groups
@@ -269,8 +272,8 @@ pub fn random_node_id() -> Result<NodeId, StateError> {
     Ok(NodeId::from_bytes(bytes))
 }
 
-/// Keeps other processes in the same directory from writing a file or a subdirectory, until the lock is dropped.
-/// Fails if another process holds the lock.
+/// Locks a file or subdirectory against other processes that share the directory, until the returned handle
+/// is dropped. Fails if another process holds the lock.
 pub(crate) fn hold(dir: &Path, name: &str) -> Result<File, StateError> {
     let held = lock(dir, &format!("{LOCK_FILE}-{name}"), FlockOperation::NonBlockingLockExclusive);
     held.map_err(|error| match error {
@@ -279,8 +282,8 @@ pub(crate) fn hold(dir: &Path, name: &str) -> Result<File, StateError> {
     })
 }
 
-/// Like [`hold`], and also keeps the nodes of clusters away, which take the whole directory.
-/// Fails if another process holds one of the locks.
+/// Like [`hold`], but also excludes cluster nodes, which lock the whole directory. Fails if another process
+/// holds either lock.
 pub(crate) fn hold_shared(dir: &Path, name: &str) -> Result<Vec<File>, StateError> {
     Ok(vec![lock(dir, LOCK_FILE, FlockOperation::NonBlockingLockShared)?, hold(dir, name)?])
 }
@@ -308,7 +311,7 @@ fn text_of(state: &PersistedState, groups: &Groups) -> io::Result<String> {
 fn parse(text: &[u8]) -> serde_json::Result<(PersistedState, Groups)> {
     let mut all: serde_json::Map<_, _> = serde_json::from_slice(text)?;
     match all.remove(GROUPS) {
-        // Errors in the text itself have a position.
+        // Parse the original text so that errors include a position.
         None => Ok((serde_json::from_slice(text)?, Groups::default())),
         Some(groups) => Ok((serde_json::from_value(all.into())?, serde_json::from_value(groups)?)),
     }

@@ -1,5 +1,5 @@
-//! The file with the operator's directives of tiering. A node must know them before it loads its data, which may not fit its memory,
-//! and the operator reaches it only afterwards.
+//! Persists the operator's tiering directives. A node needs them before it loads its data, which may not fit
+//! in memory, but the operator cannot reach the node until loading is done.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,10 +16,10 @@ const TIERING: &str = "kv-tiering";
 const MAXMEMORY: &str = "maxmemory";
 const DIRECTIVES: [&str; 3] = [TIERING, "kv-tiering-volume-size", MAXMEMORY];
 
-/// The percentage of a container's memory that `maxmemory` may take at the start, as in the operator's default.
+/// Cap on `maxmemory` at startup, as a percentage of the container's memory. Matches the operator's default.
 const SHARE: u64 = 80;
 
-/// Keeps the directives for the next start, or removes the file if tiering is off.
+/// Saves the directives for the next startup, or removes the file if tiering is off.
 pub(crate) fn store(dir: &Path, settings: &Settings) -> io::Result<()> {
     let path = dir.join(FILE);
     if !settings.bool(TIERING) {
@@ -34,9 +34,10 @@ pub(crate) fn store(dir: &Path, settings: &Settings) -> io::Result<()> {
     fs::write_atomically(&path, content.as_bytes())
 }
 
-/// Sets the directives of the file, and returns the values that they had. If it fails, none is set.
+/// Applies the saved directives and returns their previous values. On failure, none are applied.
 ///
-/// The container may have a lower limit than at the last start. So `maxmemory` stays below the bytes that are `free` there.
+/// The container's memory limit may have been lowered since the last startup, so `maxmemory` is capped below
+/// the available memory reported by `free`.
 pub(crate) fn restore(
     dir: &Path,
     settings: &mut Settings,

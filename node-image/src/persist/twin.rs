@@ -1,9 +1,9 @@
-//! A small file that changes often and must never be lost. It contains two copies, each with a checksum, which are
+//! A small, frequently updated file that must never be lost. It contains two checksummed copies, which are
 //! overwritten in place.
 //!
-//! Replacing a file needs several syncs: of the content, of the name and of the directory. Overwriting one of two
-//! copies needs a single sync, and no additional space on the disk. When the first copy is safe, the other one is
-//! overwritten, too, without waiting for the disk.
+//! Replacing a file takes several syncs, for the contents, the name and the directory. Overwriting one of two
+//! copies takes a single sync and no additional disk space. Once the first copy is durable, the second is
+//! overwritten too, without a sync.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -12,37 +12,37 @@ use std::path::{Path, PathBuf};
 
 use super::{checksum, fs};
 
-/// The smallest space for each copy, in bytes.
+/// Minimum space reserved for each copy, in bytes.
 const ROOM: usize = 8 * 1024;
 
-/// The byte at the end of a copy. Bytes after it belong to earlier, longer texts.
+/// Terminator of a copy. Any bytes after it are left over from earlier, longer contents.
 const END: u8 = 0;
 
 /// An open file with two copies.
 #[derive(Debug)]
 pub(crate) struct TwinFile {
     path: PathBuf,
-    /// `None` if the file has to be created again.
+    /// `None` if the file must be recreated.
     file: Option<File>,
-    /// The space for each copy, in bytes.
+    /// Space reserved for each copy, in bytes.
     room: usize,
-    /// The number of the last write.
+    /// Sequence number of the last write.
     version: u64,
-    /// The copy (0 or 1) to overwrite first next time. It is the one that may not be on the disk yet.
+    /// The copy (0 or 1) that the next write overwrites first: the one that may not be durable yet.
     next: usize,
 }
 
 impl TwinFile {
-    /// Creates the file with this text. An existing file is replaced.
-    /// Fails if the disk refuses an operation.
+    /// Creates the file with the given text, replacing any existing file. Fails on an I/O error.
     pub(crate) fn create(path: &Path, text: &str) -> io::Result<Self> {
         let mut twin = Self { path: path.to_path_buf(), file: None, room: ROOM, version: 0, next: 0 };
         twin.remake(text)?;
         Ok(twin)
     }
 
-    /// Opens a file, and returns the text that was written last. A file without two copies counts as a single copy.
-    /// Fails if the file cannot be read. If no copy is intact, the kind is [`io::ErrorKind::InvalidData`].
+    /// Opens a file and returns the most recently written text. A file that is not in the two-copy format is
+    /// read as a single copy. Fails if the file cannot be read, or with [`io::ErrorKind::InvalidData`] if no
+    /// copy is intact.
     pub(crate) fn open(path: &Path) -> io::Result<(Self, Vec<u8>)> {
         let bytes = std::fs::read(path)?;
         let room = bytes.len() / 2;
@@ -52,7 +52,7 @@ impl TwinFile {
         let Some(((version, text), at)) = newest else {
             let alone = (!bytes.contains(&END)).then(|| checksum::open(&bytes)).flatten();
             let text = alone.ok_or_else(|| {
-                io::Error::new(io::ErrorKind::InvalidData, "the checksum is not that of the text behind it")
+                io::Error::new(io::ErrorKind::InvalidData, "the checksum does not match the contents")
             })?;
             let twin = Self { path: path.to_path_buf(), file: None, room: ROOM, version: 0, next: 0 };
             return Ok((twin, text.to_vec()));
@@ -64,8 +64,8 @@ impl TwinFile {
         Ok((twin, text.to_vec()))
     }
 
-    /// Replaces the text, and returns when the new one is on the disk.
-    /// Fails if the disk refuses an operation. The file then contains the old text or the new one.
+    /// Replaces the text and returns once it is durable. After an I/O error, the file contains either the old
+    /// or the new text.
     pub(crate) fn write(&mut self, text: &str) -> io::Result<()> {
         let copy = copy_of(self.version + 1, text);
         // If the directory was deleted, the open file still accepts writes, but nobody could read them.
@@ -75,7 +75,7 @@ impl TwinFile {
         file.write_all_at(&copy, place(self.next))?;
         file.sync_data()?;
         let other = 1 - self.next;
-        // The text is safe even if this fails.
+        // The text is already durable, even if this write fails.
         let _ = file.write_all_at(&copy, place(other));
         (self.version, self.next) = (self.version + 1, other);
         Ok(())

@@ -1,5 +1,5 @@
-//! The files with the table of users that the nodes of a cluster share: one with the whole table, and a log of the changes
-//! since that was written.
+//! Persists the cluster-wide user table in two files: a full copy of the table and a log of subsequent
+//! changes.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -15,13 +15,14 @@ use super::fs::NewFile;
 /// Name of the file in the node's directory.
 pub const USERS_FILE: &str = "users.json";
 
-/// Name of the log. Each change is a table with one user, in the form of [`USERS_FILE`].
+/// Name of the change log. Each entry is a single-user table in the same format as [`USERS_FILE`].
 const LOG_FILE: &str = "users.log";
 
-/// Begins each change in the log, so that one that was written in part spoils no other. JSON never has this byte.
+/// Precedes each log entry, so that a partially written entry cannot corrupt the others. This byte never
+/// occurs in JSON.
 const SEPARATOR: u8 = 0x1e;
 
-/// The version of the file's form. A node does not read files of a later one.
+/// File format version. A node rejects files with a newer version.
 const VERSION: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -30,8 +31,8 @@ struct Stored<T> {
     table: T,
 }
 
-/// Reads the table. A file that cannot be read is renamed, so that it is not overwritten. The operator then hands out what
-/// the other nodes know.
+/// Reads the table. An unreadable file is renamed so that it is not overwritten, and the operator then
+/// restores the table from the other nodes.
 pub fn read(dir: &Path) -> Table {
     let mut table = read_whole(dir);
     let path = dir.join(LOG_FILE);
@@ -42,18 +43,18 @@ pub fn read(dir: &Path) -> Table {
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
-            crate::warning!("Cannot read the latest changes of users in {}: {error}", path.display())
+            crate::warning!("Cannot read the latest user changes from {}: {error}", path.display())
         }
     }
     table
 }
 
-/// Whether there are changes that only the log has.
+/// Whether any changes exist only in the log.
 pub(crate) fn has_log(dir: &Path) -> bool {
     dir.join(LOG_FILE).exists()
 }
 
-/// Adds changes to the log, without waiting for the disk.
+/// Appends changes to the log without syncing.
 pub(crate) fn append(dir: &Path, changes: &Table) -> io::Result<()> {
     let mut log = OpenOptions::new().append(true).create(true).mode(0o600).open(dir.join(LOG_FILE))?;
     log.write_all(&[&[SEPARATOR], sealed(changes)?.as_bytes()].concat())
@@ -72,37 +73,36 @@ fn read_whole(dir: &Path) -> Table {
     };
     found.unwrap_or_else(|error| {
         let aside = path.with_extension("json.unreadable");
-        // If it cannot be renamed, it is overwritten: the file is of no use to this node.
+        // If the rename fails, the file will be overwritten. This node cannot use it anyway.
         let _ = std::fs::rename(&path, &aside);
         let (path, aside) = (path.display(), aside.display());
-        crate::warning!("Cannot read the users in {path}: {error}. The file is now {aside}");
+        crate::warning!("Cannot read the users in {path}: {error}. The file was renamed to {aside}");
         Table::default()
     })
 }
 
 fn parse(bytes: &[u8]) -> io::Result<Table> {
     let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
-    let text =
-        checksum::open(bytes).ok_or_else(|| invalid("the checksum is not that of the text behind it"))?;
-    // The errors name no contents, which are hashes of passwords.
+    let text = checksum::open(bytes).ok_or_else(|| invalid("the checksum does not match the contents"))?;
+    // Errors must not quote the contents, which include password hashes.
     let stored: Stored<serde_json::Value> =
-        serde_json::from_slice(text).map_err(|_| invalid("it is no file of users"))?;
+        serde_json::from_slice(text).map_err(|_| invalid("it is not a users file"))?;
     if stored.version > VERSION {
         return Err(invalid("it was written by a later release"));
     }
-    serde_json::from_value(stored.table).map_err(|_| invalid("it has no table of users"))
+    serde_json::from_value(stored.table).map_err(|_| invalid("it does not contain a valid user table"))
 }
 
-/// Writes the table and removes the log, without waiting for the disk: the other nodes have it, too.
+/// Writes the table and removes the log. No fsync is needed, because the other nodes also have a copy.
 ///
 /// # Errors
-/// If the file cannot be written. It is then unchanged.
+/// Fails if the file cannot be written, in which case it is left unchanged.
 pub fn write(dir: &Path, table: &Table) -> io::Result<()> {
     let path: PathBuf = dir.join(USERS_FILE);
     let mut file = NewFile::secret(&path)?;
     file.write(sealed(table)?.as_bytes())?;
     file.publish()?;
-    // A log that stays does no harm: nothing in it is newer than the table.
+    // A leftover log is harmless, because nothing in it is newer than the table.
     let _ = std::fs::remove_file(dir.join(LOG_FILE));
     Ok(())
 }

@@ -1,18 +1,18 @@
-//! An input that reports how much of it was read.
+//! A reader that reports its progress.
 
 use std::io::{self, BufReader, Read};
 
 /// How many bytes are read at a time.
 const PIECE: usize = 1024 * 1024;
 
-/// An input that reports the size of every read to `tell`. `tell` can stop the reading by an error.
+/// A reader that passes the size of every read to `tell`, which can abort reading by returning an error.
 pub(crate) struct Watched<R, F> {
     input: R,
     tell: F,
 }
 
 impl<R: Read, F: FnMut(usize) -> Result<(), String>> Watched<R, F> {
-    /// Puts a buffer in front of `input`.
+    /// Wraps `input` in a buffered, progress-reporting reader.
     pub(crate) fn buffered(input: R, tell: F) -> BufReader<Self> {
         BufReader::with_capacity(PIECE, Self { input, tell })
     }

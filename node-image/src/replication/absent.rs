@@ -1,16 +1,16 @@
-//! Keeps more of the stream for replicas that are away for a moment. Most of them are only restarting.
+//! Retains extra backlog for temporarily disconnected replicas, which are usually just restarting.
 
 use std::time::{Duration, Instant};
 
 use kv_core::id::NodeId;
 
-/// How long to wait for a replica without data to load.
+/// How long to wait for a replica, excluding the time it needs to load its data.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Even a slow machine loads its data at this speed.
+/// A loading speed that even a slow host achieves.
 const BYTES_A_SECOND: u64 = 16 * 1024 * 1024;
 
-/// The nodes that were fed recently, and the position that each of them has acknowledged.
+/// Recently connected replicas and their acknowledged positions.
 #[derive(Debug, Default)]
 pub struct Absent(Vec<Fed>);
 
@@ -22,7 +22,7 @@ struct Fed {
 }
 
 impl Absent {
-    /// Records that a node is being fed, and has acknowledged the stream up to `position`.
+    /// Records that a replica is connected and has acknowledged the stream up to `position`.
     pub fn note(&mut self, node: NodeId, position: u64, now: Instant) {
         match self.0.iter_mut().find(|fed| fed.node == node) {
             Some(fed) => (fed.position, fed.seen) = (position, now),
@@ -45,7 +45,7 @@ impl Absent {
         self.0.iter().filter(|fed| fed.seen != now).map(|fed| fed.position).min()
     }
 
-    /// Forgets all nodes that are away now. Returns whether there was one.
+    /// Forgets all currently disconnected replicas. Returns whether there were any.
     pub fn give_up(&mut self, now: Instant) -> bool {
         let before = self.0.len();
         self.0.retain(|fed| fed.seen == now);

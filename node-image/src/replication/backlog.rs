@@ -1,4 +1,5 @@
-//! The replication stream's recent past: what replicas are fed from, and what a partial resync needs.
+//! The replication backlog: the tail of the replication stream, used for streaming to replicas and for
+//! partial resyncs.
 
 use std::collections::VecDeque;
 
@@ -6,11 +7,11 @@ use crate::memory::SpareBuffers;
 
 const BLOCK: usize = 64 * 1024;
 
-/// The last bytes of the replication stream, at least `size` of them, and more while a replica still needs them.
+/// Holds at least the last `size` bytes of the replication stream, and more while a replica still needs them.
 ///
-/// Positions count the bytes of the stream from its beginning: the byte at position `p` is the one that Redis calls
-/// offset `p + 1`, and `end()` is `master_repl_offset`. Replicas hold a position instead of a copy of what they are
-/// still to be sent, so a slow one costs nothing but the time until it is cut off.
+/// Positions are byte counts from the start of the stream: the byte at position `p` has offset `p + 1` in
+/// Redis terms, and `end()` is `master_repl_offset`. Each replica has a position in the backlog instead of
+/// its own output buffer, so a slow replica only delays trimming until it is disconnected.
 #[derive(Debug)]
 pub struct Backlog {
     blocks: VecDeque<Vec<u8>>,
@@ -21,13 +22,13 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// An empty backlog at position `end` that keeps `size` bytes.
+    /// Creates an empty backlog that starts at position `end` and retains `size` bytes.
     #[must_use]
     pub fn new(end: u64, size: usize) -> Self {
         Self { blocks: VecDeque::new(), spare: SpareBuffers::default(), start: end, end, size }
     }
 
-    /// The oldest position that is kept.
+    /// The oldest retained position.
     #[must_use]
     pub fn start(&self) -> u64 {
         self.start
@@ -39,36 +40,36 @@ impl Backlog {
         self.end
     }
 
-    /// Bytes that are kept.
+    /// Number of bytes retained.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.end - self.start
     }
 
-    /// Bytes of memory that it takes.
+    /// Memory usage in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.blocks.len() * BLOCK
     }
 
-    /// Those of them beyond its size, which are kept for replicas only.
+    /// Memory usage beyond the configured size, retained only for replicas.
     #[must_use]
     pub fn surplus(&self) -> usize {
         self.memory().saturating_sub(self.size)
     }
 
-    /// Whether nothing is kept.
+    /// Whether the backlog is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.start == self.end
     }
 
-    /// Changes how many bytes are kept (`repl-backlog-size`).
+    /// Sets the number of bytes to retain (`repl-backlog-size`).
     pub fn resize(&mut self, size: usize) {
         self.size = size;
     }
 
-    /// Adds `bytes` at the end.
+    /// Appends `bytes` to the backlog.
     pub fn append(&mut self, mut bytes: &[u8]) {
         self.end += bytes.len() as u64;
         while !bytes.is_empty() {
@@ -87,15 +88,15 @@ impl Backlog {
         }
     }
 
-    /// The bytes from `position` on, as far as they lie in one piece; empty at the end, `None` if they are gone or
-    /// were never there.
+    /// Returns the contiguous bytes starting at `position`: an empty slice at the end of the backlog, or
+    /// `None` if the position is out of range.
     #[must_use]
     pub fn read(&self, position: u64) -> Option<&[u8]> {
         if position < self.start || position > self.end {
             return None;
         }
         let mut at = usize::try_from(position - self.start).ok()?;
-        // Blocks are full but for the last, and the first one is never cut.
+        // All blocks except the last are full, and only whole blocks are trimmed.
         let index = at / BLOCK;
         at %= BLOCK;
         match self.blocks.get(index) {
@@ -104,7 +105,7 @@ impl Backlog {
         }
     }
 
-    /// Drops whole blocks that neither the size nor a reader at position `needed` asks for.
+    /// Drops whole blocks that are not required by the configured size or by a reader at position `needed`.
     pub fn trim(&mut self, needed: u64) {
         while let Some(block) = self.blocks.front() {
             let after = self.start + block.len() as u64;
@@ -118,7 +119,7 @@ impl Backlog {
         }
     }
 
-    /// Forgets everything and goes on at position `end`: another history was loaded.
+    /// Clears the backlog and restarts it at position `end`, after loading data from a different history.
     pub fn reset(&mut self, end: u64) {
         self.blocks.clear();
         self.start = end;

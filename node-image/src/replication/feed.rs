@@ -1,4 +1,4 @@
-//! The state of a replica at the node that feeds it.
+//! The state that an upstream keeps for each connected replica, called a feed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,84 +10,86 @@ use super::SentFile;
 
 use crate::persist::rdb::Dialect;
 
-/// How far the synchronisation of a replica has come.
+/// A replica's synchronisation phase.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FeedState {
-    /// The replica has described itself, but has not asked for the stream yet.
+    /// The replica has identified itself but has not requested the stream yet.
     Handshake,
-    /// The replica asked for a part of the stream that this node does not have yet. It gets the answer when this node
-    /// has caught up, or at the deadline.
+    /// The replica requested an offset that this node has not reached yet. The reply is deferred until this
+    /// node catches up or the deadline passes.
     Ahead {
-        /// The history that the replica holds.
+        /// The replica's replication ID.
         replid: String,
-        /// The offset up to which the replica holds it.
+        /// The replica's offset.
         offset: u64,
-        /// When the replica gets a full synchronisation instead.
+        /// When to fall back to a full resync.
         deadline: Instant,
     },
-    /// The replica waits for the next snapshot to begin.
+    /// The replica is waiting for the next snapshot to start.
     WaitingForSnapshot {
-        /// Since when it waits.
+        /// When the wait started.
         since: Instant,
     },
     /// The replica's snapshot is being written to a file.
     Saving,
     /// The snapshot is being sent.
     Snapshot,
-    /// The whole snapshot was sent, but the replica has not confirmed it yet. Until then nothing may follow the mark at
-    /// its end, because Redis expects the mark at the end of the bytes that it has just read.
+    /// The snapshot has been sent but not yet acknowledged. Until it is, nothing may be sent after the EOF
+    /// marker, because Redis only looks for the marker at the end of each read.
     Loading,
-    /// The replica receives the stream.
+    /// The replica is receiving the stream.
     Online,
 }
 
-/// A replica that this node feeds.
+/// A replica connected to this node.
 #[derive(Debug)]
 pub struct Feed {
-    /// How far the synchronisation has come.
+    /// The synchronisation phase.
     pub state: FeedState,
-    /// The position in the stream of the next byte to send.
+    /// Stream position of the next byte to send.
     pub position: u64,
     /// The last offset that the replica acknowledged.
     pub acked: u64,
-    /// The epoch of the replica's config at that time; 0 if the replica is not a node of this shard.
+    /// The replica's configuration epoch at its last acknowledgement, or 0 if it is not a member of this
+    /// shard.
     pub acked_epoch: Epoch,
     /// The last offset that the replica acknowledged as synced to its disk.
     pub synced: u64,
     /// When the replica last acknowledged anything. While a snapshot is being sent, when it last made progress.
     pub acked_at: Instant,
-    /// The port for clients, as announced by the replica.
+    /// The client port announced by the replica.
     pub port: u16,
-    /// The address for clients, if the replica announced one.
+    /// The client address announced by the replica, if any.
     pub address: String,
     /// The node id, if the replica is a node of this shard.
     pub node: Option<NodeId>,
-    /// The replica accepts a snapshot that ends with a mark.
+    /// The replica accepts snapshots terminated by an EOF marker.
     pub eof_capable: bool,
-    /// The dialect of snapshots that the replica reads. Only Valkey says its version (`REPLCONF version`).
+    /// The RDB dialect that the replica can read. Only Valkey announces its version (`REPLCONF version`).
     pub dialect: Dialect,
-    /// The replica has said `REPLCONF capa psync2`, as servers do. Tools that fetch a snapshot do not.
+    /// The replica sent `REPLCONF capa psync2`. Servers do this, whereas tools that fetch a snapshot do not.
     pub is_server: bool,
     /// The replica wants a snapshot, but no stream.
     pub snapshot_only: bool,
-    /// The replica wants only the libraries of functions.
+    /// The replica wants only the function libraries.
     pub libraries_only: bool,
     /// The replica wants the stream after an empty snapshot.
     pub stream_only: bool,
-    /// The replica asked by SYNC, and sends no acknowledgements.
+    /// The replica connected with SYNC and sends no acknowledgements.
     pub silent: bool,
-    /// The file with the replica's snapshot, and the range that is still to be read.
+    /// The replica's snapshot file and the byte range that remains to be read.
     pub file: Option<(Arc<SentFile>, Range<u64>)>,
 }
 
 impl Feed {
-    /// The dialect of this replica's snapshot. A tool does not say who will read it, so it gets the dialect of files.
+    /// The RDB dialect to send to this replica. A tool does not indicate which server will load the snapshot,
+    /// so it gets the dialect used for files.
     #[must_use]
     pub fn snapshot_dialect(&self, of_files: Dialect) -> Dialect {
         if self.is_server || self.dialect == Dialect::Valkey { self.dialect } else { of_files }
     }
 
-    /// A replica that has just begun its handshake.
+    /// Creates the state for a replica that has just started its handshake.
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
@@ -111,20 +113,20 @@ impl Feed {
         }
     }
 
-    /// Whether the replica receives the stream.
+    /// Whether the replica is receiving the stream.
     #[must_use]
     pub fn online(&self) -> bool {
         self.state == FeedState::Online
     }
 
-    /// Whether the replica waits for a snapshot, or is receiving one.
+    /// Whether the replica is waiting for or receiving a snapshot.
     #[must_use]
     pub fn is_filled(&self) -> bool {
         use FeedState::{Loading, Saving, Snapshot, WaitingForSnapshot};
         matches!(self.state, WaitingForSnapshot { .. } | Saving | Snapshot | Loading)
     }
 
-    /// Records an acknowledgement. A replica that has just loaded its snapshot gets the stream from now on.
+    /// Records an acknowledgement. A replica that has just loaded its snapshot goes online.
     pub fn acknowledge(&mut self, offset: u64, now: Instant) {
         self.acked = offset;
         self.acked_at = now;
@@ -133,14 +135,14 @@ impl Feed {
         }
     }
 
-    /// Whether there is nothing to send yet except for signs of life.
+    /// Whether there is nothing to send yet other than keepalives.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         use FeedState::{Ahead, Saving, WaitingForSnapshot};
         matches!(self.state, Ahead { .. } | WaitingForSnapshot { .. } | Saving)
     }
 
-    /// Whether the replica needs the part of the backlog from its position on.
+    /// Whether the backlog must be retained from this replica's position onwards.
     #[must_use]
     pub fn needs_backlog(&self) -> bool {
         use FeedState::{Loading, Online, Saving, Snapshot};
@@ -155,7 +157,8 @@ impl Feed {
             | FeedState::Ahead { .. }
             | FeedState::WaitingForSnapshot { .. }
             | FeedState::Saving => "wait_bgsave",
-            // As in Valkey, this name lasts as long as a snapshot is being made, even if it is sent meanwhile.
+            // As in Valkey, report this state while the snapshot is being generated, even if it is already
+            // being streamed.
             FeedState::Snapshot if self.file.is_none() => "wait_bgsave",
             FeedState::Snapshot | FeedState::Loading => "send_bulk",
             FeedState::Online => "online",

@@ -1,7 +1,8 @@
-//! Attaching to a parent: connection, handshake, and full synchronisation, on a thread of their own.
+//! Attaches a replica to its upstream (`parent` in identifiers). The connection, handshake and full resync
+//! run on a dedicated thread.
 //!
-//! The data thread gets a socket on which the stream flows, and after a full synchronisation a whole new keyspace; until
-//! then it goes on serving what it has.
+//! The data thread receives a socket that carries the replication stream and, after a full resync, a complete
+//! new keyspace. Until then, it keeps serving its existing data.
 
 use std::io::{self, BufRead, Read};
 use std::net::{IpAddr, Shutdown, TcpStream};
@@ -19,51 +20,52 @@ use crate::outside::{self, Address, Connection, Options, request};
 use crate::persist::{Blank, rdb, warn_of_modules};
 use crate::script::Text;
 
-/// Whom to attach to, and as what.
+/// The upstream to attach to, and how this node identifies itself.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The parent. Its likeliest host comes first.
+    /// The upstream's address, with the most likely host first.
     pub parent: Address,
-    /// The address to come from (`bind-source-addr`); `None` for whichever leads there.
+    /// Source address to bind to (`bind-source-addr`), or `None` to let the OS choose.
     pub from: Option<IpAddr>,
-    /// For a node of a managed shard: who it is.
+    /// This node's identity, if it belongs to a managed shard.
     pub peer: Option<Peer>,
-    /// The id of this run of the process.
+    /// This process's run ID.
     pub run_id: String,
-    /// Whether it feeds others.
+    /// Whether this node has replicas of its own.
     pub feeds: bool,
     /// The port on which this node serves clients.
     pub port: u16,
-    /// The address under which it does; empty for that of the connection.
+    /// The client address to announce. If empty, the connection's source address is used.
     pub announce_ip: String,
-    /// The history that it holds, and up to which offset; an empty id for none.
+    /// This node's replication ID and offset. The ID is empty if the node has no history.
     pub history: (String, u64),
     /// Number of databases that a snapshot may hold.
     pub databases: usize,
-    /// What is kept account of in the data.
+    /// Access tracking mode for the loaded keyspace.
     pub tracking: Tracking,
-    /// Bytes that the present data take.
+    /// Size of the current dataset in bytes.
     pub held: u64,
-    /// For how long the parent may be silent.
+    /// How long the upstream may be unresponsive.
     pub timeout: Duration,
-    /// The parent is a replica of this node until now, and is asked to become master (`FAILOVER`).
+    /// The upstream is currently a replica of this node and is being asked to become master (`FAILOVER`).
     pub failover: bool,
 }
 
 impl Target {
-    /// Why nobody would be master if this node followed who is fed by these runs, if that is so. What a parent knows of its
-    /// own may be out of date: it says nothing of a node that feeds nobody.
+    /// Describes the replication loop, if any, that attaching to an upstream with this lineage would create.
+    /// The upstream's view of its ancestors may be stale, so they are ignored if this node has no replicas.
     fn loops(&self, lineage: &[String]) -> Option<&'static str> {
         match lineage.iter().position(|run| *run == self.run_id)? {
             0 => Some("it is this node itself"),
             _ => self.feeds.then_some(
-                "it is a replica of this node, itself or through others; one of them must be a master (REPLICAOF NO ONE)",
+                "it is a replica of this node, directly or indirectly; one of the nodes must be a master \
+                 (REPLICAOF NO ONE)",
             ),
         }
     }
 }
 
-/// Who a node of a managed shard is; a parent of another cluster or shard refuses it.
+/// Identity of a node in a managed shard. An upstream in a different cluster or shard rejects it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// The cluster.
@@ -72,62 +74,63 @@ pub struct Peer {
     pub shard: u16,
     /// The node.
     pub id: NodeId,
-    /// The epoch of its config.
+    /// The node's configuration epoch.
     pub epoch: Epoch,
-    /// Who must answer: addresses may be out of date.
+    /// Expected ID of the upstream, which is verified because addresses may be stale.
     pub parent: NodeId,
 }
 
-/// What came of an attempt.
+/// A progress event or the final result of a connection attempt.
 pub enum Outcome {
-    /// The parent said which runs feed it: its own, that of its parent, and so on. The attempt goes on.
+    /// The upstream reported its lineage: its own run ID, its upstream's, and so on. The attempt continues.
     Lineage(Vec<String>),
-    /// A full synchronisation has begun.
+    /// A full resync has started.
     SyncStarted,
-    /// The stream goes on from where this node stands.
+    /// Partial resync: the stream continues from this node's offset.
     Continue {
         /// The connection.
         stream: TcpStream,
-        /// Bytes of the stream that were read already.
+        /// Stream bytes that have already been read from the socket.
         leftover: Vec<u8>,
-        /// Id under which the history goes on.
+        /// The replication ID to use from now on.
         replid: String,
-        /// The history that the parent's continues, and up to where, if the parent said so.
+        /// The upstream's previous replication ID and the offset up to which it is valid, if reported.
         previous: Option<(String, u64)>,
     },
-    /// Its data do not fit into memory beside those that are there: these are waited for, to be freed.
+    /// The upstream's data does not fit in memory alongside the existing data. The attempt waits to be handed
+    /// the existing data so that it can free it.
     Crowded {
-        /// Bytes that they take at the parent.
+        /// Size of the upstream's data in bytes.
         needed: u64,
-        /// Bytes that there are for them.
+        /// Available memory in bytes.
         free: u64,
-        /// Takes the data that are there.
+        /// Channel for handing over the existing data.
         taker: Taker,
     },
-    /// A full synchronisation was loaded.
+    /// The snapshot from a full resync has been loaded.
     Loaded {
         /// The connection.
         stream: TcpStream,
-        /// Bytes of the stream that were read already.
+        /// Stream bytes that have already been read from the socket.
         leftover: Vec<u8>,
         /// The data.
         keyspace: Box<Keyspace>,
-        /// Id of the history.
+        /// The replication ID.
         replid: String,
-        /// Where it stands.
+        /// The snapshot's replication offset.
         offset: u64,
-        /// The database that the stream goes on with, if the parent said so.
+        /// The database selected in the stream, if the upstream reported it.
         stream_db: Option<usize>,
-        /// Epoch of the master whose barrier the data hold; 0 if the parent did not say.
+        /// Epoch of the last barrier included in the data, or 0 if the upstream did not report it.
         write_epoch: Epoch,
-        /// The libraries of functions.
+        /// The function libraries.
         functions: Vec<Text>,
-        /// The history that the parent's continues, and up to where, if the parent said so.
+        /// The upstream's previous replication ID and the offset up to which it is valid, if reported.
         previous: Option<(String, u64)>,
     },
-    /// The parent's snapshot holds what this node has no place for; the text says what.
+    /// The upstream or its snapshot is incompatible with this node, for the given reason.
     Unfit(String),
-    /// It failed; the text says at what.
+    /// The attempt failed with the given error message.
     Failed(String),
 }
 
@@ -135,21 +138,21 @@ impl From<io::Error> for Outcome {
     fn from(error: io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref::<rdb::RdbError>()) {
             Some(unfit) if !unfit.is_io() => {
-                Self::Unfit(format!("Cannot load the parent's snapshot: {unfit}"))
+                Self::Unfit(format!("Cannot load the upstream's snapshot: {unfit}"))
             }
             _ => Self::Failed(error.to_string()),
         }
     }
 }
 
-/// An attempt that is under way. Dropping it ends it.
+/// Handle to a connection attempt in progress. Dropping the handle cancels the attempt.
 #[derive(Debug)]
 pub struct Attach {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What an attempt and the data thread both look at.
+/// State shared between the attempt's thread and the data thread.
 #[derive(Debug, Default)]
 struct Shared {
     blank: Blank,
@@ -157,10 +160,10 @@ struct Shared {
     progress: Progress,
 }
 
-/// How much of a snapshot was read.
+/// Snapshot transfer progress.
 #[derive(Debug, Default)]
 struct Progress {
-    /// Its length in bytes; 0 if the parent does not say.
+    /// Snapshot size in bytes, or 0 if the upstream does not announce it.
     total: AtomicU64,
     read: AtomicU64,
 }
@@ -189,15 +192,15 @@ impl Attach {
 }
 
 impl Attach {
-    /// Starts an attempt; `report` is called with what comes of it, from the attempt's thread.
+    /// Starts an attempt. `report` is called with each outcome, on the attempt's thread.
     ///
     /// # Errors
-    /// If no thread can be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start(target: Target, report: impl Fn(Outcome) + Send + 'static) -> io::Result<Self> {
         Self::start_into(target, Blank::default(), report)
     }
 
-    /// Like [`Attach::start`], for a node with key groups or values on disk.
+    /// Like [`Attach::start`], for a node that uses key groups or tiering.
     pub(crate) fn start_into(
         target: Target,
         blank: Blank,
@@ -207,7 +210,7 @@ impl Attach {
         let shared = Arc::clone(&attempt);
         let thread = thread::Builder::new().name("kv-attach".into()).spawn(move || {
             let outcome = attach(&target, &shared, &report).unwrap_or_else(Outcome::from);
-            // A socket that was handed over is no longer this attempt's to cut.
+            // Once the socket is handed over, cancelling the attempt must not shut it down.
             if let Ok(mut socket) = shared.socket.lock() {
                 socket.stream = None;
                 if socket.cancelled {
@@ -219,21 +222,21 @@ impl Attach {
         Ok(Self { shared: attempt, thread: Some(thread) })
     }
 
-    /// Ends it, and waits until what it has loaded is freed.
+    /// Cancels the attempt and waits until any data it has loaded is freed.
     pub fn end(mut self) {
         self.cancel();
         if let Some(thread) = self.thread.take() {
-            let _ = thread.join(); // a panic was logged
+            let _ = thread.join(); // any panic has already been logged
         }
     }
 
-    /// Whether the parent's address has taken the connection.
+    /// Whether the connection to the upstream has been established.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.shared.socket.lock().is_ok_and(|socket| socket.stream.is_some())
     }
 
-    /// How many bytes of a snapshot were read, and how many there are; 0 if that is not known.
+    /// Returns the number of snapshot bytes read and the total size, which is 0 if unknown.
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         let Progress { total, read } = &self.shared.progress;
@@ -245,7 +248,7 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
     let accept_within = target.timeout.min(Duration::from_secs(2));
     let options = Options { from: target.from, accept_within, timeout: target.timeout, buffer: 256 * 1024 };
     let connection = outside::open(&target.parent, options).map_err(|error| match error {
-        DialError::NoAddress => io::Error::other("the address of the parent is not known"),
+        DialError::NoAddress => io::Error::other("the upstream's address is unknown"),
         error => io::Error::other(error),
     })?;
     if let Ok(mut socket) = shared.socket.lock() {
@@ -259,10 +262,10 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
     if target.peer.is_none() {
         let mut lineage = link.lineage()?;
         if target.failover {
-            lineage.truncate(1); // the parent still follows this node, and stops that at PSYNC
+            lineage.truncate(1); // the upstream remains this node's replica until PSYNC
         }
         if let Some(loops) = target.loops(&lineage) {
-            return Ok(Outcome::Unfit(format!("The parent is no parent for this node: {loops}")));
+            return Ok(Outcome::Unfit(format!("Cannot replicate from this upstream: {loops}")));
         }
         report(Outcome::Lineage(lineage));
     }
@@ -282,7 +285,8 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
             let offset = offset.parse().map_err(|_| unexpected("PSYNC", &reply))?;
             load(link, target, shared, report, Origin { replid: replid.to_owned(), offset, previous })
         }
-        // A server from before Redis 2.8, or one that speaks of no histories: it cannot be gone on with later.
+        // The server predates Redis 2.8 or otherwise lacks PSYNC, so no partial resync will be possible
+        // later.
         (Some("-ERR"), ..) if target.peer.is_none() && !target.failover => {
             link.send(&["SYNC"])?;
             let replid = super::random_hex(&mut fastrand::Rng::new());
@@ -292,14 +296,14 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
     }
 }
 
-/// What a parent said of its history, of which a snapshot comes.
+/// The replication history that a snapshot belongs to, as reported by the upstream.
 struct Origin {
     replid: String,
     offset: u64,
     previous: Option<(String, u64)>,
 }
 
-/// Loads the snapshot that comes now.
+/// Receives and loads the snapshot.
 fn load(
     mut link: Handshake,
     target: &Target,
@@ -316,7 +320,8 @@ fn load(
     let stream_db = loaded.aux.repl_stream_db.and_then(|db| usize::try_from(db).ok());
     if let Some(db) = stream_db.filter(|db| *db >= target.databases) {
         let text = format!(
-            "The parent's stream is in database {db}, which does not exist here: raise the directive databases"
+            "The upstream's replication stream uses database {db}, which does not exist here: increase \
+             the databases directive"
         );
         return Ok(Outcome::Unfit(text));
     }
@@ -337,16 +342,16 @@ fn load(
 }
 
 fn unexpected(request: &str, reply: &str) -> io::Error {
-    io::Error::other(format!("the parent answered {request} with {reply:?}"))
+    io::Error::other(format!("the upstream answered {request} with {reply:?}"))
 }
 
-/// The Valkey whose snapshots are read.
+/// The Valkey version whose snapshots this node can read.
 const VALKEY: &str = "9.0.0";
 
-/// `REPLCONF kv-lineage ?`: a node asks whom its parent gets its data from.
+/// `REPLCONF kv-lineage ?` asks the upstream for the chain of nodes that it replicates from.
 pub const LINEAGE: &str = "kv-lineage";
 
-/// How many nodes above its parent a node remembers.
+/// Maximum number of ancestors that a node records in its lineage.
 const MOST_ANCESTORS: usize = 64;
 
 struct Handshake {
@@ -354,7 +359,7 @@ struct Handshake {
 }
 
 impl Handshake {
-    /// AUTH, PING and REPLCONF. Returns the history that the parent's continues, if it says so.
+    /// Sends AUTH, PING and REPLCONF. Returns the upstream's previous replication ID and offset, if reported.
     fn introduce(&mut self, target: &Target) -> io::Result<Option<(String, u64)>> {
         if let Some(login) = &target.parent.login {
             let reply = self.ask(&login.words())?;
@@ -366,18 +371,18 @@ impl Handshake {
             }
         }
         let reply = self.ask(&["PING"])?;
-        // A user of theirs that may replicate need not have the right to PING. A parent that has lost its own link, or
-        // its disk, refuses PING, but may still accept PSYNC.
+        // A user that is allowed to replicate may lack permission to PING. An upstream whose own replication
+        // link or disk has failed rejects PING, but may still accept PSYNC.
         if !["+", "-NOPERM", "-MASTERDOWN", "-MISCONF"].iter().any(|start| reply.starts_with(start)) {
             return Err(unexpected("PING", &reply));
         }
-        // An old master may not know these; it is none of our business.
+        // An old master may not support these options, so error replies are ignored.
         self.ask(&["REPLCONF", "listening-port", &target.port.to_string()])?;
         if !target.announce_ip.is_empty() {
             self.ask(&["REPLCONF", "ip-address", &target.announce_ip])?;
         }
         self.ask(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;
-        // Valkey gives up a snapshot that a replica of an unknown version might not read, and does not tell it why.
+        // Valkey silently aborts a snapshot that a replica of unknown version might be unable to read.
         self.ask(&["REPLCONF", "version", VALKEY])?;
         let Some(Peer { uid, shard, id, epoch, parent }) = &target.peer else { return Ok(None) };
         let reply = self.ask(&[
@@ -393,7 +398,7 @@ impl Handshake {
         words.next();
         if words.next() != Some(parent.to_string().as_str()) {
             return Err(io::Error::other(format!(
-                "another node than the parent {parent} answered: {reply:?}"
+                "a node other than the upstream {parent} answered: {reply:?}"
             )));
         }
         Ok(words
@@ -402,7 +407,8 @@ impl Handshake {
             .map(|(id, at)| (id.to_owned(), at)))
     }
 
-    /// The runs that feed the parent, its own first; none if it does not know what is asked.
+    /// Returns the run IDs of the upstream and its ancestors, nearest first. Empty if the upstream does not
+    /// support the request.
     fn lineage(&mut self) -> io::Result<Vec<String>> {
         let reply = self.ask(&["REPLCONF", LINEAGE, "?"])?;
         let runs = reply.strip_prefix("+OK ").unwrap_or_default().split_ascii_whitespace();
@@ -418,21 +424,21 @@ impl Handshake {
         self.connection.send(&request(words)).map_err(io::Error::other)
     }
 
-    /// The next line that is not empty: a parent sends empty ones to say that it lives.
+    /// Reads the next non-empty line. The upstream sends empty lines as keepalives.
     fn line(&mut self) -> io::Result<String> {
         loop {
             match self.connection.line() {
                 Ok(line) if line.is_empty() => {}
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    return Err(io::Error::new(error.kind(), "the parent closed the connection"));
+                    return Err(io::Error::new(error.kind(), "the upstream closed the connection"));
                 }
                 result => return result,
             }
         }
     }
 
-    /// Reads a snapshot, whose length is said, or which ends with a mark.
-    /// `prepare`: see [`rdb::load_after`].
+    /// Reads a snapshot that is either length-prefixed or terminated by an EOF marker. See
+    /// [`rdb::load_after`] for `prepare`.
     fn snapshot(
         &mut self,
         empty: Keyspace,
@@ -446,7 +452,7 @@ impl Handshake {
             let mut end = vec![0; mark.len()];
             input.read_exact(&mut end)?;
             if end != mark.as_bytes() {
-                return Err(io::Error::other("the parent's snapshot does not end with its mark"));
+                return Err(io::Error::other("the upstream's snapshot does not end with its EOF marker"));
             }
             return Ok(loaded);
         }
@@ -462,7 +468,7 @@ impl Handshake {
     }
 }
 
-/// An input that counts what is taken from it.
+/// A reader that counts the bytes consumed.
 struct Counted<'a, R> {
     input: R,
     read: &'a AtomicU64,

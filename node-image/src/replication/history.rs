@@ -1,17 +1,17 @@
-//! The replication history that a node holds, and whether a replica can continue from its own position.
+//! Tracks a node's replication history and decides whether a replica can do a partial resync.
 
 use super::{Absent, Backlog};
 
 /// The replication history of a node: its ids, its offset, and the backlog.
 #[derive(Debug)]
 pub struct History {
-    /// The id of the history, 40 hex digits.
+    /// The replication ID, as 40 hex digits.
     pub replid: String,
-    /// The history that this one continues, and the offset up to which both are equal.
+    /// The previous replication ID, and the offset up to which both histories are identical.
     pub previous: Option<(String, u64)>,
-    /// The last part of the stream. Its end is the replication offset.
+    /// The tail of the stream. Its end is the replication offset.
     pub backlog: Backlog,
-    /// Replicas that are away, but for which the backlog is kept longer.
+    /// Disconnected replicas for which extra backlog is retained.
     pub absent: Absent,
     /// The database that is selected in the stream. `None` if the next command needs a SELECT.
     pub stream_db: Option<usize>,
@@ -21,12 +21,13 @@ pub struct History {
     has_new_id: bool,
 }
 
-/// An offset in a history. Every copy that has reached it contains all that a client was shown until then.
+/// A position in a replication history. Any node that has reached it has all the data that a client had seen
+/// by that point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The id of the history.
+    /// The replication ID.
     pub replid: [u8; 40],
-    /// The offset in its stream.
+    /// The replication offset.
     pub offset: u64,
 }
 
@@ -36,14 +37,14 @@ pub fn random_hex(random: &mut fastrand::Rng) -> String {
     (0..40).map(|_| random.digit(16)).collect()
 }
 
-/// Whether a replica can continue from its own position.
+/// Whether a replica can do a partial resync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResyncVerdict {
     /// The replica can continue from this position.
     Continue(u64),
     /// The replica has the same history, but is ahead of this node. It can continue when this node has caught up.
     Ahead(u64),
-    /// The replica has another history, or is too far behind. It needs a full synchronisation.
+    /// The replica has a different history or is too far behind, and needs a full resync.
     Full,
 }
 
@@ -67,9 +68,9 @@ impl History {
         std::mem::take(&mut self.has_new_id)
     }
 
-    /// Records the stream from now on. A node that never had a replica, a parent or an append-only file need not do
-    /// this, and is faster without it. Its offset then stands still, as with Redis. Recording never stops again,
-    /// because a gap in the stream would go unnoticed.
+    /// Starts recording the replication stream. A node that has never had a replica, an upstream or an AOF
+    /// skips recording for speed, and its offset does not advance, as in Redis. Recording is never turned off
+    /// again, because a gap in the stream would go unnoticed.
     pub fn record(&mut self) {
         self.recorded = true;
     }
@@ -86,7 +87,7 @@ impl History {
         self.backlog.end()
     }
 
-    /// Begins a new history that continues the present one, because the node was promoted.
+    /// Called on promotion. Starts a new history that branches off the current one.
     pub fn fork(&mut self, random: &mut fastrand::Rng) {
         let old = std::mem::replace(&mut self.replid, random_hex(random));
         (self.recorded, self.has_new_id) = (true, true);
@@ -95,26 +96,26 @@ impl History {
         self.stream_db = None;
     }
 
-    /// Called after files were loaded that contain their offset. They also name their history if other nodes may have
-    /// copies of it; the new history then continues that one. It gets a new id, because the other nodes may have
-    /// continued the old history with other writes.
+    /// Called after loading files that record their offset. If other nodes may share their history, the files
+    /// also record its ID, and the new history branches off it. The old ID is not reused, because other nodes
+    /// may have extended that history with different writes.
     pub fn restore(&mut self, replid: Option<String>, offset: u64) {
         self.backlog.reset(offset);
         if let Some(replid) = replid {
-            // Without recording, the offset would stand still. An outdated copy would then count as complete.
+            // Without recording, the offset would not advance, and a stale replica would appear up to date.
             self.recorded = true;
             self.previous = Some((replid, offset));
         }
     }
 
-    /// Whether nothing was written since this history continued the previous one.
+    /// Whether nothing has been written since this history branched off the previous one.
     #[must_use]
     pub fn is_unchanged(&self) -> bool {
         self.previous.as_ref().is_some_and(|(_, switch)| *switch == self.backlog.end())
     }
 
-    /// Returns to the previous history, because the node follows a parent again and has written nothing since.
-    /// `stream_db` is the database that is selected in the stream there.
+    /// Reverts to the previous history when the node becomes a replica again without having written anything.
+    /// `stream_db` is the database selected in the stream at that point.
     pub fn resume(&mut self, stream_db: usize) {
         if let Some((replid, _)) = self.previous.take_if(|(_, switch)| *switch == self.backlog.end()) {
             self.replid = replid;
@@ -123,7 +124,7 @@ impl History {
         }
     }
 
-    /// Takes over another history at `offset`, because a full synchronisation was loaded.
+    /// Adopts another history at `offset` after a full resync.
     pub fn adopt(&mut self, replid: String, offset: u64) {
         self.replid = replid;
         (self.recorded, self.has_new_id) = (true, true);
@@ -132,7 +133,7 @@ impl History {
         self.stream_db = None;
     }
 
-    /// Continues under the id `replid`, because the parent does. Both histories are the same up to `switch`.
+    /// Switches to the upstream's new ID, `replid`. Both histories are identical up to `switch`.
     pub fn rename(&mut self, replid: String, switch: u64) {
         self.recorded = true;
         if replid != self.replid {
@@ -153,8 +154,8 @@ impl History {
         mark.offset <= shared.min(self.offset())
     }
 
-    /// How many bytes of this history another node lacks. The other node holds the history `replid` up to `offset`,
-    /// which continues `previous`. `None` if the histories have no known part in common.
+    /// Returns how many bytes of this history another node is missing, given that node's `replid`, `offset`
+    /// and `previous` history. Returns `None` if the histories have no known common prefix.
     #[must_use]
     pub fn beyond(&self, replid: &str, offset: u64, previous: Option<&(String, u64)>) -> Option<u64> {
         let shared = match previous {

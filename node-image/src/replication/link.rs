@@ -1,4 +1,4 @@
-//! The link of a replica to its parent, on the data thread.
+//! The data thread's state for a replica's link to its upstream (`parent` in identifiers).
 
 use std::time::{Duration, Instant};
 
@@ -8,36 +8,35 @@ use kv_core::id::NodeId;
 use super::Attach;
 use crate::server::ClientKey;
 
-/// The longest pause between attempts if the parent's data does not fit on this node.
+/// Maximum backoff between attempts when this node cannot load the upstream's data.
 const LONGEST_BACK_OFF: Duration = Duration::from_secs(60);
 
-/// A replica's link to its parent.
+/// A replica's link to its upstream.
 #[derive(Debug)]
 pub struct ParentLink {
-    /// Host and port from the configuration. A managed node looks up the address of its parent at each attempt instead.
+    /// The configured host and port. A managed node instead looks up its upstream's address on each attempt.
     pub address: (String, u16),
-    /// The parent's node id, in a managed shard.
+    /// The upstream's node ID, in a managed shard.
     pub parent: Option<NodeId>,
-    /// The run ids of all nodes above this one: of its parent, of the parent's parent, and so on, as far as they are
-    /// known.
+    /// Run IDs of all known ancestors: the upstream, its upstream, and so on.
     pub lineage: Vec<String>,
-    /// The number of the present attempt. Results of earlier attempts are dropped.
+    /// Sequence number of the current attempt. Results of earlier attempts are discarded.
     pub generation: u64,
-    /// How far the link has come.
+    /// The connection state.
     pub stage: Stage,
-    /// When the parent last sent anything.
+    /// When anything was last received from the upstream.
     pub heard: Instant,
-    /// When the parent's stream last sent anything. `None` if it never did.
+    /// When replication stream data was last received, if ever.
     pub streamed: Option<Instant>,
     /// When the link went down. `None` while it is up.
     pub down_since: Option<Instant>,
-    /// How many attempts in a row were held back, see [`ParentLink::hold_back`].
+    /// Number of consecutive backoffs; see [`ParentLink::hold_back`].
     refusals: u32,
     /// No attempt is made before this time.
     pub held_back: Instant,
 }
 
-/// How far a link has come.
+/// Connection state of a replication link.
 #[derive(Debug)]
 pub enum Stage {
     /// There is no connection. The next attempt begins at `retry_at`.
@@ -47,14 +46,14 @@ pub enum Stage {
     },
     /// Connecting, or in the handshake.
     Attaching(Attach),
-    /// A full synchronisation is running.
+    /// A full resync is in progress.
     Syncing(Attach),
-    /// This client receives the stream.
+    /// The stream is being received on this client connection.
     Streaming(ClientKey),
 }
 
 impl ParentLink {
-    /// A link whose first attempt begins at once.
+    /// Creates a link whose first attempt is due immediately.
     #[must_use]
     pub fn new(address: (String, u16), parent: Option<NodeId>, generation: u64, now: Instant) -> Self {
         Self {
@@ -71,9 +70,10 @@ impl ParentLink {
         }
     }
 
-    /// Called when a full synchronisation failed, or is needed because the parent's data did not fit. Returns the pause
-    /// before the next attempt. The pause grows, because each attempt costs the parent a snapshot, and usually fails
-    /// again. With `chance` the failure may have been a coincidence, so the first new attempt begins at once.
+    /// Called when a full resync has failed, or is needed because the upstream's data could not be applied.
+    /// Returns the delay before the next attempt. The delay grows because each attempt costs the upstream a
+    /// snapshot and usually fails again. If `chance` is set, the failure may be transient, so the first retry
+    /// is immediate.
     pub fn hold_back(&mut self, now: Instant, chance: bool) -> Duration {
         let long_ago = now.saturating_duration_since(self.held_back) > LONGEST_BACK_OFF;
         let before = if long_ago { 0 } else { self.refusals };
@@ -86,7 +86,7 @@ impl ParentLink {
         wait
     }
 
-    /// The name of the state in reports.
+    /// The link state shown in node reports.
     #[must_use]
     pub fn state(&self) -> LinkState {
         match self.stage {
@@ -96,7 +96,7 @@ impl ParentLink {
         }
     }
 
-    /// The client that receives the stream.
+    /// The client connection that carries the stream.
     #[must_use]
     pub fn client(&self) -> Option<ClientKey> {
         match self.stage {

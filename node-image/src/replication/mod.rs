@@ -1,4 +1,5 @@
-//! Replication: the stream and its backlog, the feeding of replicas, and the link to a parent.
+//! Replication: the stream and its backlog, connected replicas (feeds), and the link to the upstream
+//! (parent).
 //!
 //! Source: "Redis replication", section "How Redis replication works"; PSYNC2 as of Redis 4.
 

@@ -1,5 +1,5 @@
-//! Makes room for a parent's data. If it does not fit into memory together with the old data, the old data is freed
-//! first.
+//! Frees memory for a full resync. If the upstream's data does not fit alongside the old data, the old data
+//! is freed first.
 
 use std::io;
 use std::sync::mpsc::{Sender, channel};
@@ -9,18 +9,18 @@ use crate::keyspace::Keyspace;
 use crate::persist::rdb::Aux;
 use crate::{memory, warning};
 
-/// Bytes that loading needs in addition to the data.
+/// Memory overhead of loading, in bytes.
 const BESIDE: u64 = 16 << 20;
 
-/// Whether data that takes `needed` bytes at the parent fits into `free` bytes. The process needs a bit more memory
-/// from the system than that.
+/// Whether data that occupies `needed` bytes on the upstream fits in `free` bytes, allowing for the extra
+/// memory that the process needs from the OS.
 fn fits(needed: u64, free: u64) -> bool {
     needed.saturating_add(needed / 4).saturating_add(BESIDE) <= free
 }
 
-/// Has the old data freed before the parent's data is loaded, if the memory is too small for both. `held` is the size
-/// of the old data. A node that spills values keeps both within `budget`.
-/// Fails if the attempt was cancelled in the meantime.
+/// Frees the old data before the upstream's data is loaded, if there is not enough memory for both. `held` is
+/// the size of the old data. With tiering, both must fit within `budget`. Fails if the attempt is cancelled
+/// in the meantime.
 pub(super) fn make(aux: &Aux, held: u64, budget: Option<u64>, report: &dyn Fn(Outcome)) -> io::Result<()> {
     let needed = aux.used_mem.unwrap_or(held);
     let lacks =
@@ -34,13 +34,14 @@ pub(super) fn make(aux: &Aux, held: u64, budget: Option<u64>, report: &dyn Fn(Ou
     memory::give_back();
     if let Some(free) = lacks() {
         warning!(
-            "The parent's data take {needed} bytes, and {free} are free: the memory limit may be too low"
+            "The upstream's data needs {needed} bytes, but only {free} are free: the memory limit may be \
+             too low"
         );
     }
     Ok(())
 }
 
-/// Receives the old data, to free it.
+/// Channel for handing over the old data to be freed.
 pub type Taker = Sender<Keyspace>;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A snapshot for replicas. It is sent while it is being made, or written to a file first.
+//! Snapshots for full resyncs, either streamed as they are generated or written to a file first.
 
 use std::fs::File;
 use std::io;
@@ -11,10 +11,10 @@ use crate::persist::save::{self, BackgroundSave, SaveError, SaveOptions};
 use crate::persist::snapshot::Walker;
 use crate::server::ClientKey;
 
-/// Bytes that are serialised at a time. Clients wait for as long as that takes, and larger parts are not faster.
+/// Bytes serialised per step. Clients are blocked during a step, and larger steps do not improve throughput.
 const STEP_BYTES: usize = 64 * 1024;
 
-/// A snapshot for the replicas that asked for one.
+/// A snapshot in progress for one or more replicas.
 #[derive(Debug)]
 pub struct SyncJob {
     /// The replicas that get the snapshot.
@@ -25,7 +25,7 @@ pub struct SyncJob {
 /// How the snapshot is sent.
 #[derive(Debug)]
 enum Way {
-    /// The snapshot is sent while it is being made. `finisher` is `None` after the last piece.
+    /// The snapshot is streamed as it is generated. `finisher` is `None` after the last piece.
     Stream { walker: Walker, finisher: Option<Finisher>, mark: String },
     /// The snapshot is written to a file, which is sent afterwards.
     File { save: BackgroundSave },
@@ -34,16 +34,16 @@ enum Way {
 /// The result of a step.
 #[derive(Debug)]
 pub enum Progress {
-    /// Bytes to send. There may be none.
+    /// Bytes to send, possibly empty.
     Bytes(Vec<u8>),
-    /// The last bytes to send, including the mark at the end.
+    /// The final bytes to send, including the EOF marker.
     End(Vec<u8>),
     /// The file to send, and its length.
     File(SentFile, u64),
 }
 
-/// A file without a name that is sent to replicas. Closing it frees its space on the disk and in the page cache. That
-/// takes a while, so a separate thread does it.
+/// An unlinked file that is sent to replicas. Closing it frees its disk space and page cache, which is slow
+/// and therefore done on a separate thread.
 #[derive(Debug)]
 pub struct SentFile(Option<File>);
 
@@ -51,7 +51,7 @@ impl SentFile {
     /// Fills `piece` with the bytes at `offset`.
     ///
     /// # Errors
-    /// If the disk refuses.
+    /// Fails on an I/O error.
     pub fn read_at(&self, piece: &mut [u8], offset: u64) -> io::Result<()> {
         self.0.as_ref().map_or(Ok(()), |file| file.read_exact_at(piece, offset))
     }
@@ -65,7 +65,7 @@ impl Drop for SentFile {
     }
 }
 
-/// A complete snapshot with libraries of functions, but no data.
+/// Builds a complete snapshot that contains function libraries but no keys.
 #[must_use]
 pub fn libraries_alone(aux: &Aux) -> Vec<u8> {
     let mut writer = RdbWriter::begin(aux, Tracking::default());
@@ -77,18 +77,17 @@ pub fn libraries_alone(aux: &Aux) -> Vec<u8> {
 }
 
 impl SyncJob {
-    /// Begins a snapshot of the present data that is sent while it is being made. It ends with `mark`, which has 40
-    /// characters.
+    /// Starts a diskless snapshot of the current data, terminated by the 40-character EOF marker `mark`.
     pub fn stream(keyspace: &mut Keyspace, aux: &Aux, sinks: Vec<ClientKey>, mark: String) -> Self {
-        // This runs on the data thread, which has no time to compress.
+        // Compression is too expensive to run on the data thread.
         let finisher = Some(Finisher::new(Format { compress: false, ..Format::default() }));
         Self { sinks, way: Way::Stream { walker: Walker::start(keyspace, aux), finisher, mark } }
     }
 
-    /// Begins a snapshot that is written to a file first. The file has no name, and is in the same directory as `path`.
+    /// Starts a disk-based snapshot, using an unlinked file in the same directory as `path`.
     ///
     /// # Errors
-    /// If the disk refuses.
+    /// Fails on an I/O error.
     pub fn file(
         keyspace: &mut Keyspace,
         aux: &Aux,
@@ -100,14 +99,14 @@ impl SyncJob {
         Ok(Self { sinks: Vec::new(), way: Way::File { save } })
     }
 
-    /// Leaves out the keys of other slots. For a snapshot that is sent while it is being made, and has just begun.
+    /// Restricts a newly started diskless snapshot to the keys in `slots`.
     pub(crate) fn restrict(&self, slots: kv_core::slot::SlotSet) {
         if let Way::Stream { walker, .. } = &self.way {
             walker.restrict(slots);
         }
     }
 
-    /// Whether the snapshot can continue now. The receivers are not considered here.
+    /// Whether the snapshot can make progress now, ignoring backpressure from the receivers.
     #[must_use]
     pub fn can_step(&self) -> bool {
         match &self.way {
@@ -116,11 +115,11 @@ impl SyncJob {
         }
     }
 
-    /// Continues the snapshot. `room` says whether the receivers keep up. If they do not, only pages that clients
-    /// changed are added.
+    /// Advances the snapshot. `room` indicates whether the receivers are keeping up. If not, only pages
+    /// modified by clients are emitted.
     ///
     /// # Errors
-    /// If the keyspace was replaced or emptied in the meantime, or if the disk refuses. The job must then be dropped.
+    /// Fails on an I/O error, or if the keyspace has been replaced or flushed. The job must then be dropped.
     pub fn step(&mut self, keyspace: &mut Keyspace, room: bool) -> Result<Progress, String> {
         match &mut self.way {
             Way::Stream { walker, finisher, mark } => {
@@ -152,8 +151,10 @@ impl SyncJob {
                     None => Ok(Progress::Bytes(Vec::new())),
                     Some(Err(error)) => Err(error.to_string()),
                     Some(Ok(file)) => {
-                        let len =
-                            file.metadata().map_err(|error| format!("cannot read its file: {error}"))?.len();
+                        let len = file
+                            .metadata()
+                            .map_err(|error| format!("cannot read the snapshot file: {error}"))?
+                            .len();
                         Ok(Progress::File(SentFile(Some(file)), len))
                     }
                 }

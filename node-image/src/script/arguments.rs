@@ -1,4 +1,4 @@
-//! The arguments and results of functions in Lua libraries.
+//! Argument and result helpers for Lua library functions.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,7 @@ impl From<&str> for Fault {
     }
 }
 
-/// The text at `index`. A number is converted to its digits.
+/// The string argument at `index`. Numbers are coerced to strings.
 pub(super) fn text<'a>(frame: &Frame<'a>, index: usize) -> Result<Cow<'a, [u8]>, Fault> {
     match frame.argument(index) {
         Some(Item::Text(text)) => Ok(text.into()),
@@ -25,7 +25,7 @@ pub(super) fn text<'a>(frame: &Frame<'a>, index: usize) -> Result<Cow<'a, [u8]>,
     }
 }
 
-/// The number at `index`. A text with digits is converted.
+/// The numeric argument at `index`. Numeric strings are coerced to numbers.
 pub(super) fn number(frame: &Frame<'_>, index: usize) -> Result<f64, Fault> {
     frame.number(index).ok_or_else(|| expected("number", frame, index))
 }
@@ -46,7 +46,7 @@ fn expected(what: &str, frame: &Frame<'_>, index: usize) -> Fault {
     Fault::Argument(index + 1, format!("{what} expected, got {got}"))
 }
 
-/// The position in a list that a key stands for, from 1.
+/// Interprets a table key as a 1-based array index.
 pub(super) fn position(key: Item<'_>) -> Option<usize> {
     match key {
         Item::Number(number) if number >= 1.0 && number == f64::from(number as u32) => Some(number as usize),
@@ -54,15 +54,15 @@ pub(super) fn position(key: Item<'_>) -> Option<usize> {
     }
 }
 
-/// Makes a list whose length is not known. A short one gets its memory at once.
+/// Builds a Lua array of unknown length. Short arrays are allocated once, at their final size.
 #[derive(Default)]
 pub(super) struct List(usize);
 
 impl List {
-    /// How many items wait on the stack before there is a table.
+    /// Number of items buffered on the stack before the table is created.
     const WAITING: u16 = 32;
 
-    /// Adds the value that was pushed last.
+    /// Appends the value on top of the stack.
     pub(super) fn add(&mut self, frame: &mut Frame<'_>) -> Outcome {
         self.0 += 1;
         match self.0.cmp(&Self::WAITING.into()) {
@@ -72,7 +72,7 @@ impl List {
         }
     }
 
-    /// Leaves the list as the last value.
+    /// Leaves the finished array on top of the stack.
     pub(super) fn end(self, frame: &mut Frame<'_>) -> Outcome {
         u16::try_from(self.0).ok().filter(|len| *len < Self::WAITING).map_or(Ok(()), |len| frame.gather(len))
     }

@@ -1,4 +1,4 @@
-//! The Lua library `bit`: operations on 32 bits, as in LuaJIT's BitOp.
+//! The Lua `bit` library: 32-bit bitwise operations, as in LuaJIT's BitOp.
 
 use mlua::{Lua, Table};
 
@@ -9,7 +9,7 @@ type Unary = (&'static str, fn(i32) -> i32);
 type Binary = (&'static str, fn(i32, i32) -> i32);
 type Shift = (&'static str, fn(i32, u32) -> i32);
 
-/// An argument as 32 bits, which is the number modulo 2^32.
+/// Converts an argument to a 32-bit integer, modulo 2^32.
 fn bits(frame: &Frame<'_>, index: usize) -> Result<i32, Fault> {
     let number = number(frame, index)?;
     Ok(match number as i64 {

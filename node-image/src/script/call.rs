@@ -1,6 +1,7 @@
-//! The functions by which scripts run commands: `redis.call`, `redis.pcall`, `redis.setresp`, `redis.acl_check_cmd`.
+//! The Lua API for running commands: `redis.call`, `redis.pcall`, `redis.setresp` and `redis.acl_check_cmd`.
 
 use std::rc::Rc;
+use std::time::Instant;
 
 use mlua::{Lua, Table};
 use smallvec::SmallVec;
@@ -11,16 +12,20 @@ use super::raw::{Fault, Frame, Item, Name, Outcome, add};
 use super::values::push_reply;
 use crate::resp::{Protocol, format_float};
 
-/// The largest size of all arguments of a command together. It is the same as for clients.
+/// Maximum total size of a command's arguments, the same as for clients.
 const MOST_BYTES: usize = 1 << 30;
 
-/// How many instructions a command counts as. A command may take long, so the time is checked after a few of them.
+/// Number of Lua instructions charged per command. Commands can be slow, so this makes the time limit get
+/// checked more often.
 const STEPS: usize = 200;
 
 /// How many arguments a command can have without an allocation.
 const USUAL: usize = 16;
 
-/// Adds the functions to the library `redis`.
+/// A reply above this size noticeably reduces the memory that is left for Lua.
+const LARGE_REPLY: usize = 2 << 20;
+
+/// Registers these functions in the `redis` library.
 pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::Result<()> {
     let raising = |succeeded: bool| if succeeded { Ok(()) } else { Err(Fault::Pushed) };
     let used = Rc::clone(limits);
@@ -39,7 +44,8 @@ pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::
         });
         Ok(())
     })?;
-    // All writes are replicated and kept, whatever a script chooses: copies and files never differ from their master.
+    // Validated but ignored: all writes are replicated and persisted, so replicas and the AOF never diverge
+    // from the master.
     add(lua, library, "set_repl", |frame| match frame.number(0).unwrap_or(0.0) as i64 {
         _ if frame.count() != 1 => refuse("server.set_repl() requires one argument."),
         0..=3 => Ok(()),
@@ -47,7 +53,7 @@ pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::
     })
 }
 
-/// Fails with an error that names no line.
+/// Raises an error without a line number.
 pub(super) fn refuse(text: &str) -> Outcome {
     Err(Fault::Reply(format!("ERR {text}")))
 }
@@ -87,7 +93,7 @@ fn run(frame: &mut Frame<'_>, limits: &Limits, purpose: Purpose) -> Result<bool,
         }
     }
     if bytes > MOST_BYTES {
-        return push_error(frame, "ERR the arguments of a command have more than 1 GB together");
+        return push_error(frame, "ERR the total size of the command's arguments exceeds 1 GB");
     }
     let mut start = 0;
     for &(index, end) in &numbers {
@@ -98,7 +104,12 @@ fn run(frame: &mut Frame<'_>, limits: &Limits, purpose: Purpose) -> Result<bool,
     }
     frame.charge(STEPS);
     let outcome = limits.host.with(|host| match host.call(&words, purpose) {
-        Ok(reply) => push_reply(frame, reply).map(|()| reply.first() != Some(&b'-')),
+        Ok(reply) => {
+            if reply.len() > LARGE_REPLY {
+                limits.fit_container(Instant::now());
+            }
+            push_reply(frame, reply).map(|()| reply.first() != Some(&b'-'))
+        }
         Err(error) => push_error(frame, &error.to_string()),
     });
     outcome.unwrap_or_else(|| push_error(frame, "ERR commands can only be called while a script runs"))

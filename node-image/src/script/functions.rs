@@ -1,6 +1,7 @@
-//! Libraries of functions: `FUNCTION LOAD`, `FCALL`. Like keys, they are data, and stay until they are deleted.
+//! Function libraries: `FUNCTION LOAD` and `FCALL`. Like keys, libraries are part of the dataset and persist
+//! until deleted.
 //!
-//! Source: "Redis functions" in Redis' documentation.
+//! Source: "Redis functions" in the Redis documentation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
@@ -17,19 +18,19 @@ use super::{Call, Given, MOST_BYTES, Ready, Terms};
 use crate::command::CommandError;
 pub use crate::persist::rdb::Text;
 
-/// A function of a library.
+/// A function registered by a library.
 #[derive(Debug)]
 pub struct Function {
-    /// The name with which the function was registered. Callers may write it in another case (`Shop`, `shop`).
+    /// The name as registered. Lookups are case-insensitive.
     pub name: String,
-    /// The description from the library, if there is one.
+    /// The description given at registration, if any.
     pub description: Option<Vec<u8>>,
-    /// The flags from the library.
+    /// The flags given at registration.
     pub flags: ScriptFlags,
 }
 
 impl Function {
-    /// The name under which the function is found.
+    /// The lookup key: the name in lower case.
     fn key(&self) -> Box<[u8]> {
         self.name.as_bytes().to_ascii_lowercase().into()
     }
@@ -42,9 +43,9 @@ fn not_found() -> CommandError {
 /// A loaded library.
 #[derive(Debug)]
 pub struct Library {
-    /// The whole text, including the first line.
+    /// The source code, including the shebang line.
     pub text: Text,
-    /// Its functions, in the order in which it registers them.
+    /// The library's functions, in registration order.
     pub functions: Vec<Function>,
 }
 
@@ -55,13 +56,13 @@ impl Library {
     }
 }
 
-/// The known libraries, and the Lua machine that runs them.
+/// The loaded libraries, and the Lua VM that runs them.
 #[derive(Debug, Default)]
 pub struct Functions {
-    /// `None` until there is a library.
+    /// Created when the first library is loaded.
     engine: Option<Box<Engine>>,
     libraries: BTreeMap<String, Library>,
-    /// The position of each function, by its name in lower case.
+    /// Index of all functions, keyed by lower-case name.
     places: HashMap<Box<[u8]>, Place, RandomState>,
     bytes: usize,
 }
@@ -88,7 +89,7 @@ impl Engine {
         Ok(Self { machine, place, register })
     }
 
-    /// Stores the functions that a library has registered: all of them, or none.
+    /// Atomically stores the functions that a library has registered.
     fn keep(&self, found: &Table, functions: &[Function]) -> Result<Vec<Program>, CommandError> {
         let all = found.raw_get::<Table>("functions").map_err(|error| failure(&error))?;
         let mut kept = Vec::with_capacity(functions.len());
@@ -112,7 +113,7 @@ impl Functions {
         self.libraries.iter().map(|(name, library)| (name.as_str(), library))
     }
 
-    /// The texts of all libraries.
+    /// The source code of all libraries.
     #[must_use]
     pub fn texts(&self) -> Vec<Text> {
         self.libraries.values().map(|library| Arc::clone(&library.text)).collect()
@@ -130,7 +131,7 @@ impl Functions {
         self.places.is_empty()
     }
 
-    /// Bytes that the Lua machine takes.
+    /// Memory used by the Lua VM, in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.engine.as_ref().map_or(0, |engine| engine.machine.memory())
@@ -149,20 +150,19 @@ impl Functions {
         found.ok_or_else(not_found)
     }
 
-    /// A function, ready to run.
-    /// Fails if there is no function with this name.
+    /// Prepares a function to run. Fails if there is no function with this name.
     pub(crate) fn ready(&self, name: &[u8]) -> Result<Ready, CommandError> {
         let &Place { flags, program, .. } = self.find(name)?;
         let machine = Rc::clone(&self.engine.as_ref().ok_or_else(not_found)?.machine);
         Ok(Ready { machine, program, flags: Some(flags), is_function: true })
     }
 
-    /// Loads a library. With `replace` it may replace one with the same name. `until` is the time limit for registering
-    /// its functions. Returns the name of the library.
+    /// Loads a library and returns its name. `replace` allows replacing a library of the same name. `until`
+    /// is the deadline for registering its functions.
     ///
     /// # Errors
-    /// If the text is not a valid library, or if its name or a function exists already. The libraries are then
-    /// unchanged.
+    /// If the source is not a valid library, or the library or one of its functions already exists. The
+    /// loaded libraries are left unchanged.
     pub fn load(
         &mut self,
         text: Text,
@@ -193,7 +193,11 @@ impl Functions {
         }
         let library = Library { text: Arc::clone(&text), functions };
         if self.bytes - old + library.bytes() > MOST_BYTES {
-            return refuse("too many bytes of functions are loaded: FUNCTION DELETE removes some".to_owned());
+            return refuse(
+                "the size limit for loaded functions has been reached: remove libraries with FUNCTION \
+                 DELETE"
+                    .to_owned(),
+            );
         }
         let programs = engine.keep(&found, &library.functions)?;
         self.remove(&name);
@@ -230,7 +234,7 @@ impl Functions {
         Ok(())
     }
 
-    /// Loads several libraries: all of them, or none.
+    /// Loads several libraries atomically.
     ///
     /// # Errors
     /// If a library cannot be loaded: see [`Functions::load`].
@@ -275,11 +279,11 @@ impl Functions {
 /// What happens to the existing libraries when others are restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// They stay. The names of new libraries must be free.
+    /// Keep existing libraries, and fail on a name conflict.
     Append,
-    /// They stay, except for those that have the name of a new one.
+    /// Keep existing libraries, but replace them on a name conflict.
     Replace,
-    /// They are deleted.
+    /// Delete all existing libraries.
     Flush,
 }
 

@@ -1,4 +1,5 @@
-//! The first line of scripts and libraries, such as `#!lua name=shop`. It names the engine, and sets flags.
+//! Parses the shebang line of scripts and libraries, such as `#!lua name=shop`, which selects the engine and
+//! sets flags.
 
 use bitflags::bitflags;
 use kv_core::directive::split_args;
@@ -9,21 +10,22 @@ bitflags! {
     /// The flags of a script or function. Source: "Script flags" in Redis' documentation of Lua.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct ScriptFlags: u8 {
-        /// The script writes nothing.
+        /// The script is read-only.
         const NO_WRITES = 1;
-        /// The script may write although `maxmemory` is reached.
+        /// The script may write even when `maxmemory` is reached.
         const ALLOW_OOM = 1 << 1;
-        /// The script may run on a replica whose data is too old for other reads.
+        /// The script may run on a replica that is too stale to serve other reads.
         const ALLOW_STALE = 1 << 2;
         /// The script does not run in a cluster.
         const NO_CLUSTER = 1 << 3;
-        /// The script may use keys of several slots. Here every script may, if all of these slots are on its shard.
+        /// The script may access keys in multiple slots. In kvcluster every script may do so, as long as its
+        /// shard owns all of those slots.
         const ALLOW_CROSS_SLOT_KEYS = 1 << 4;
     }
 }
 
 impl ScriptFlags {
-    /// The flags in the first line of a script; `None` if it has no such line, or a wrong one.
+    /// Parses the flags from a script's shebang line. Returns `None` if the line is missing or invalid.
     #[must_use]
     pub fn of(text: &[u8]) -> Option<Self> {
         of_script(text).ok()?.1
@@ -53,14 +55,14 @@ fn refuse<T>(text: &str) -> Result<T, CommandError> {
     Err(CommandError::text(format!("ERR {text}")))
 }
 
-/// Splits a text that begins with `#!` into the first line and the rest. The rest begins with the line break, so that
-/// line numbers stay correct.
+/// Splits source code into the shebang line and the body. The body keeps the leading newline, so that line
+/// numbers stay correct.
 fn split(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let text = text.strip_prefix(b"#!")?;
     text.split_at_checked(memchr::memchr(b'\n', text)?)
 }
 
-/// A script without its first line, and the flags in that line, if there is one.
+/// Returns a script's body, and the flags from its shebang line if it has one.
 pub(super) fn of_script(text: &[u8]) -> Result<(&[u8], Option<ScriptFlags>), CommandError> {
     if !text.starts_with(b"#!") {
         return Ok((text, None));
@@ -86,7 +88,7 @@ pub(super) fn of_script(text: &[u8]) -> Result<(&[u8], Option<ScriptFlags>), Com
     Ok((rest, Some(said)))
 }
 
-/// The name of a library, and its text without the first line.
+/// Returns a library's name and its body without the shebang line.
 pub(super) fn of_library(text: &[u8]) -> Result<(String, &[u8]), CommandError> {
     if !text.starts_with(b"#!") {
         return refuse("Missing library metadata");

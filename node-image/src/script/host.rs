@@ -1,4 +1,4 @@
-//! A script that is ready to run, and what it needs from the one who runs it.
+//! Runnable scripts, and the interface that they need from their host.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -7,16 +7,16 @@ use super::machine::{Machine, Program};
 use super::{Call, Given, Purpose, ScriptFlags, Terms};
 use crate::command::{CommandError, CommandResult};
 
-/// The one for whom a script runs.
+/// The environment that a script runs in.
 pub(crate) trait Host {
     /// Runs or checks a command, and returns its reply.
     fn call(&mut self, words: &[&[u8]], purpose: Purpose) -> Result<&[u8], CommandError>;
 
-    /// Whether a command of the script may have changed data.
+    /// Whether the script may have modified data.
     fn has_written(&self) -> bool;
 
-    /// Called every few thousand instructions of a script that has run for this time. Returns why the script must be
-    /// stopped, if it must be.
+    /// Called every few thousand instructions with the script's running time. Returns a reason if the script
+    /// must be stopped.
     fn attend(&mut self, ran: Duration) -> Option<&'static str>;
 }
 
@@ -27,13 +27,13 @@ pub(crate) struct Ready {
     pub(super) program: Program,
     /// The flags that the script declares, if any.
     pub flags: Option<ScriptFlags>,
-    /// Whether it is a function of a library.
+    /// Whether this is a library function rather than a script.
     pub is_function: bool,
 }
 
 impl Ready {
-    /// Runs the script, and writes its reply to `out`, which is empty.
-    /// Fails if the script raised an error, or was stopped.
+    /// Runs the script and writes its reply to `out`, which must be empty. Fails if the script raised an
+    /// error or was stopped.
     pub(crate) fn run(
         &self,
         given: Given<'_>,

@@ -1,4 +1,4 @@
-//! The Lua library `cjson`: converts between JSON and Lua values, like lua-cjson.
+//! The Lua `cjson` library: converts between JSON and Lua values, like lua-cjson.
 
 mod read;
 
@@ -14,22 +14,23 @@ use super::raw::{Fault, Frame, Item, Outcome, Table, add, digits};
 /// The settings of the running script.
 pub(super) type Chosen = Rc<Cell<Settings>>;
 
-/// Settings that a script can change. The next script begins with the defaults.
+/// Settings that a script can change. They are reset before each script.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settings {
     encode_depth: usize,
     decode_depth: usize,
-    /// Numbers that JSON cannot represent are written anyway.
+    /// Whether to encode NaN and infinity, which JSON cannot represent.
     odd_numbers: bool,
-    /// A list with too many gaps becomes an object. Otherwise it is an error.
+    /// Whether an excessively sparse array is encoded as an object instead of raising an error.
     sparse_as_objects: bool,
-    /// A list has too many gaps if its length is more than this many times the number of its items; 0 means never.
+    /// An array is excessively sparse if its length exceeds its item count times this ratio. 0 disables the
+    /// check.
     sparse_ratio: usize,
-    /// Up to this length a list never has too many gaps.
+    /// Arrays up to this length are never considered excessively sparse.
     sparse_from: usize,
 }
 
-/// The deepest nesting of tables. Each level needs a part of the stack.
+/// Maximum table nesting depth. Each level consumes stack space.
 const MOST_DEPTH: usize = 1000;
 
 impl Default for Settings {
@@ -78,7 +79,7 @@ pub(super) fn library(
         count(frame, 1, &mut settings.sparse_ratio, u32::MAX as usize)?;
         count(frame, 2, &mut settings.sparse_from, u32::MAX as usize)
     })?;
-    // These settings stay as they are.
+    // These settings are accepted but have no effect.
     set(lua, library, "encode_number_precision", settings, |frame, _| count(frame, 0, &mut 14, 14))?;
     for name in ["encode_keep_buffer", "decode_invalid_numbers"] {
         set(lua, library, name, settings, |frame, _| truth(frame, &mut true))?;
@@ -101,14 +102,14 @@ fn set(
     })
 }
 
-/// Sets a number to the argument at `index`, if there is one, and pushes it.
+/// Updates a numeric setting from the optional argument at `index`, and pushes its value.
 fn count(frame: &mut Frame<'_>, index: usize, setting: &mut usize, most: usize) -> Outcome {
     let given = frame.number(index).filter(|number| *number >= 0.0);
     *setting = given.map_or(*setting, |number| most.min(number as usize));
     frame.push_number(*setting as f64)
 }
 
-/// Sets a switch to the first argument, if there is one, and pushes it.
+/// Updates a boolean setting from the optional first argument, and pushes its value.
 fn truth(frame: &mut Frame<'_>, setting: &mut bool) -> Outcome {
     match frame.argument(0) {
         None | Some(Item::Nil) => {}
@@ -117,7 +118,7 @@ fn truth(frame: &mut Frame<'_>, setting: &mut bool) -> Outcome {
     frame.push_boolean(*setting)
 }
 
-/// How many bytes of a string are written between two checks of the limits.
+/// Number of string bytes to encode between limit checks.
 const PIECE: usize = 1 << 16;
 
 /// Writes Lua values as JSON.
@@ -186,7 +187,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes a string in pieces, because one with escapes can become many times longer.
+    /// Writes a string in pieces, because escaping can make it several times longer.
     fn string(&mut self, text: &[u8]) -> Outcome {
         self.out.push(b'"');
         for piece in text.chunks(PIECE) {
@@ -197,7 +198,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// The length of a list, including gaps. `None` if the table is not a list.
+    /// The length of an array, including holes. Returns `None` if the table is not an array.
     fn places(&self, table: Table<'_>) -> Result<Option<usize>, Fault> {
         self.limits.walk(table)?;
         let (mut items, mut last) = (0_usize, 0);

@@ -1,4 +1,4 @@
-//! The Lua libraries that scripts can use, and the functions of `redis` that run no command.
+//! Sets up the Lua libraries available to scripts, and the `redis` functions that do not run commands.
 
 use std::rc::Rc;
 
@@ -28,14 +28,14 @@ pub(super) fn host(lua: &Lua, limits: &Rc<Limits>, json: &json::Chosen) -> mlua:
     Ok(host)
 }
 
-/// The longest message for the log, as in Redis.
+/// Maximum length of a log message, as in Redis.
 const MOST_LOGGED: usize = 1024;
 
 fn version_number() -> u32 {
     kv_core::REDIS_VERSION.split('.').fold(0, |number, part| number << 8 | part.parse::<u32>().unwrap_or(0))
 }
 
-/// The functions of `redis` that run no command. Their errors do not name a line.
+/// Registers the `redis` functions that do not run commands. Their errors have no line number.
 fn redis(lua: &Lua, library: &Table) -> mlua::Result<()> {
     library.raw_set("REDIS_VERSION", kv_core::REDIS_VERSION)?;
     library.raw_set("REDIS_VERSION_NUM", version_number())?;
@@ -56,7 +56,7 @@ fn redis(lua: &Lua, library: &Table) -> mlua::Result<()> {
         let words = (1..frame.count()).filter_map(|index| text(frame, index).ok());
         let start =
             |word: &[u8]| String::from_utf8_lossy(word.get(..MOST_LOGGED).unwrap_or(word)).into_owned();
-        // By the mark, a report leaves out what may be data.
+        // The prefix lets diagnostic reports omit these messages, which may contain user data.
         let text = words.map(|word| start(&word)).collect::<Vec<_>>().join(" ");
         crate::log::write(level, &format!("Script log: {text}"));
         Ok(())

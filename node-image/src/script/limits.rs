@@ -1,4 +1,4 @@
-//! The limits of scripts for time and memory.
+//! Time and memory limits for scripts.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -6,55 +6,59 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use mlua::{HookTriggers, Lua, VmState};
+use mlua::{HookTriggers, Lua, VmState, WeakLua};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::raw::{Fault, Hosting, Outcome, Table};
+use crate::memory::budget;
 use crate::resp::Protocol;
 use crate::warning;
 
-/// How many bytes all scripts of a Lua machine may take together.
+/// Memory limit in bytes, shared by all scripts in a Lua VM.
 pub const MOST_MEMORY: usize = 256 << 20;
 
-/// How many values a function can return. Lua has no room for more.
+/// How many bytes a script may allocate even in a full container.
+const MIN_HEADROOM: usize = 2 << 20;
+
+/// Maximum number of return values, limited by the Lua stack.
 pub(super) const MOST_RESULTS: usize = 7_900;
 
-/// After how many instructions the time is checked. Lua counts instructions that take long several times.
+/// Number of instructions between time checks. Slow instructions count as several.
 const INSTRUCTIONS: u32 = 20_000;
 
-/// After how many values a library checks the time.
+/// Number of values that a library processes between time checks.
 const VALUES: usize = 2_000;
 
-/// Whether the process was asked to end. The data thread cannot notice this while a script is running.
+/// Set when a termination signal arrives. The event loop cannot handle signals while a script is running.
 static ASKED_TO_END: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
-/// Lets signals that end the process also end a script that has run for too long.
+/// Registers handlers so that SIGTERM and SIGINT also stop a script that has exceeded its time limit.
 pub fn heed_signals() {
     ASKED_TO_END.get_or_init(|| {
         let asked = Arc::default();
         for signal in [SIGTERM, SIGINT] {
             if let Err(error) = signal_hook::flag::register(signal, Arc::clone(&asked)) {
-                warning!("No signal can stop a script: {error}");
+                warning!("Cannot register the signal handler that stops scripts: {error}");
             }
         }
         asked
     });
 }
 
-/// Called when the process continues although it was asked to end.
+/// Called when a requested shutdown is aborted.
 pub fn forget_signals() {
     if let Some(asked) = ASKED_TO_END.get() {
         asked.store(false, Ordering::Relaxed);
     }
 }
 
-/// Why a script must be stopped that has run for too long, if a signal has asked the process to end.
+/// Returns the reason for stopping a long-running script if a termination signal has arrived.
 pub(crate) fn asked_to_end() -> Option<&'static str> {
     let is_asked = ASKED_TO_END.get().is_some_and(|asked| asked.load(Ordering::Relaxed));
-    is_asked.then_some("the script ran for too long, and was stopped since the process is to end")
+    is_asked.then_some("the script ran for too long, and was stopped because the server is shutting down")
 }
 
-/// When something began to run, how long it may run unless it writes, and the error if it runs for longer.
+/// The start time of a run, its time limit (waived once it writes), and the error for exceeding that limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Span {
     pub began: Instant,
@@ -62,24 +66,33 @@ pub(super) struct Span {
     pub why: &'static str,
 }
 
-/// The host and the limits of the running script. All parts of the Lua machine share them.
-#[derive(Debug, Default)]
+/// The host and limits of the running script, shared by all parts of the Lua VM.
+#[derive(Default)]
 pub(super) struct Limits {
     pub host: Hosting,
-    /// The protocol that the script has chosen by `redis.setresp`.
+    /// The protocol selected with `redis.setresp`.
     pub speaks: Cell<Protocol>,
-    /// `None` while nothing runs.
+    /// `None` while no script is running.
     span: Cell<Option<Span>>,
     /// Why the script is being stopped.
     stop: Cell<Option<&'static str>>,
     values: Cell<usize>,
+    lua: Option<WeakLua>,
+    /// How many bytes the running script may allocate, if the container leaves less than [`MOST_MEMORY`].
+    pub headroom: Cell<Option<usize>>,
+}
+
+impl std::fmt::Debug for Limits {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Limits").field("span", &self.span).finish_non_exhaustive()
+    }
 }
 
 impl Limits {
-    /// Creates the limits of a Lua machine, which stops scripts that exceed them.
+    /// Installs the memory limit and the time limit hook in a Lua VM.
     pub(super) fn new(lua: &Lua) -> mlua::Result<Rc<Self>> {
         lua.set_memory_limit(MOST_MEMORY)?;
-        let limits = Rc::new(Self::default());
+        let limits = Rc::new(Self { lua: Some(lua.weak()), ..Self::default() });
         let looks = Rc::clone(&limits);
         let often = HookTriggers::new().every_nth_instruction(INSTRUCTIONS);
         lua.set_global_hook(often, move |_, _| {
@@ -88,10 +101,30 @@ impl Limits {
         Ok(limits)
     }
 
-    /// Called when something begins to run, or has ended.
+    /// Called with `Some` when a run starts, and with `None` when it ends.
     pub(super) fn set(&self, span: Option<Span>) {
         self.span.set(span);
         self.stop.set(None);
+    }
+
+    /// Limits the running script to half of the container's available memory. The other half covers the buffers of
+    /// libraries, and tables that are copied as they grow.
+    pub(super) fn fit_container(&self, now: Instant) {
+        let headroom = budget::headroom(now).map(|bytes| (bytes / 2).max(MIN_HEADROOM));
+        self.replace_headroom(headroom.filter(|bytes| *bytes < MOST_MEMORY));
+    }
+
+    /// Sets how much more Lua may allocate, and returns the previous setting. `None` restores the fixed limit.
+    pub(super) fn replace_headroom(&self, headroom: Option<usize>) -> Option<usize> {
+        let previous = self.headroom.replace(headroom);
+        if previous.or(headroom).is_some()
+            && let Some(lua) = self.lua.as_ref().and_then(WeakLua::try_upgrade)
+        {
+            let limit = headroom.map_or(MOST_MEMORY, |bytes| (lua.used_memory() + bytes).min(MOST_MEMORY));
+            // This fails only for a Lua state that cannot be limited, which `new` has ruled out.
+            let _ = lua.set_memory_limit(limit);
+        }
+        previous
     }
 
     /// Whether the script is being stopped.
@@ -99,7 +132,7 @@ impl Limits {
         self.stop.get().is_some()
     }
 
-    /// Looks at the time, and gives the host a turn. Returns why the script must be stopped, if it must be.
+    /// Checks the time limit and yields to the host. Returns a reason if the script must be stopped.
     #[cold]
     fn check(&self) -> Option<&'static str> {
         let Span { began, most, why } = self.span.get()?;
@@ -118,10 +151,11 @@ impl Limits {
     /// Called by a library for each value. `bytes` is the size of its result so far.
     #[inline]
     pub(super) fn spend(&self, bytes: usize) -> Outcome {
-        if bytes > MOST_MEMORY { Err(Fault::Memory) } else { self.count(1) }
+        let most = self.headroom.get().map_or(MOST_MEMORY, |headroom| headroom / 2);
+        if bytes > most { Err(Fault::Memory) } else { self.count(1) }
     }
 
-    /// Called by a library before it looks at all places of a table, which may be empty.
+    /// Called by a library before it traverses a table. Charges for every slot, including empty ones.
     pub(super) fn walk(&self, table: Table<'_>) -> Outcome {
         let (list, places) = table.room();
         self.count((list + places) / 8)

@@ -1,4 +1,4 @@
-//! The Lua machine, and how it runs scripts.
+//! The Lua VM (`Machine`), which compiles and runs scripts.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -13,13 +13,14 @@ use super::raw::{Frame, Item, Runner};
 use super::values::{Writer, push_strings};
 use super::{Given, Host, Terms, json, library};
 use crate::command::{CommandError, CommandResult};
+use crate::memory::budget;
 use crate::resp::{Protocol, Reply};
 
-/// The smallest size of a table in bytes.
+/// Minimum size of a Lua table in bytes.
 const TABLE: usize = 40;
 
-/// A script, or a function of a library. It is stored by its number in a Lua table, because Rust can only hold a
-/// limited number of Lua values.
+/// A handle to a compiled script or library function. It is an index into a Lua table, because Rust can only
+/// hold a limited number of Lua values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Program(i32);
 
@@ -34,9 +35,9 @@ pub(super) struct Machine {
     /// Removes the arguments of the last script.
     clear: Function,
     programs: Table,
-    /// The highest number that a program has had.
+    /// The highest program index allocated so far.
     made: Cell<i32>,
-    /// The numbers of programs that were forgotten.
+    /// Freed program indices, available for reuse.
     free: RefCell<Vec<i32>>,
     limits: Rc<Limits>,
     json: json::Chosen,
@@ -47,7 +48,7 @@ const TOO_LONG: &str = "the script ran for too long without writing anything, an
                         in a cluster at most two thirds of spec.failover.busyAfter)";
 
 impl Machine {
-    /// Creates a Lua machine. Errors refer to the text of users as `chunk`.
+    /// Creates a Lua VM. `chunk` is the name used for user code in error messages.
     pub(super) fn new(chunk: Chunk) -> mlua::Result<Self> {
         let lua =
             Lua::new_with(StdLib::OS | StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
@@ -62,7 +63,8 @@ impl Machine {
         let (seen, clear): (Table, Function) =
             lua.load(include_str!("prelude.lua")).set_name("=redis").call(&host)?;
         host.raw_set("compile", lua.create_function(compiler(seen.clone()))?)?;
-        // The description is in a table, unlike the errors that Lua reports when it cannot call this function.
+        // Wrap the description in a table, to distinguish it from the errors that Lua raises when it cannot
+        // call this handler.
         let describe = lua.create_function(|lua, raised: Value| Ok([describe(lua, &raised)]))?;
         let runner = Runner::new(&lua, programs.clone(), seen.clone(), describe)?;
         let (made, free) = Default::default();
@@ -80,7 +82,7 @@ impl Machine {
         self.keep(&function)
     }
 
-    /// Runs a part of the prelude. It gets the functions from Rust, and the global variables of scripts.
+    /// Runs additional prelude code, passing it the host functions and the script globals.
     pub(super) fn prepare<T: FromLuaMulti>(&self, text: &str) -> mlua::Result<T> {
         self.lua.load(text).set_name("=redis").call((&self.host, &self.seen))
     }
@@ -102,10 +104,11 @@ impl Machine {
         let outcome = register.call::<(bool, Value)>(library);
         self.limits.set(None);
         if outcome.is_err() {
-            // If the library was stopped in the middle, `register` still waits for functions. This ends that.
+            // If the library was interrupted, `register` is still accepting registrations. Calling it again
+            // resets that state.
             let _ = register.call::<(bool, Value)>(());
         }
-        self.tidy();
+        self.tidy(MOST_MEMORY / 4);
         match outcome {
             Ok((true, Value::Table(found))) => Ok(found),
             Ok((_, raised)) => Err(fail("registering functions", text_of(&raised))),
@@ -113,7 +116,7 @@ impl Machine {
         }
     }
 
-    /// Stores a function, so that it can run until it is forgotten.
+    /// Stores a function so that it can be run until `forget` is called.
     pub(super) fn keep(&self, function: &Function) -> Result<Program, CommandError> {
         let number = self.free.borrow_mut().pop().unwrap_or(self.made.get() + 1);
         self.programs.raw_set(number, function).map_err(|error| failure(&error))?;
@@ -122,21 +125,21 @@ impl Machine {
     }
 
     pub(super) fn forget(&self, program: Program) {
-        // Removing an entry needs no memory.
+        // Removing an entry does not allocate.
         let _ = self.programs.raw_set(program.0, Value::Nil);
         self.free.borrow_mut().push(program.0);
     }
 
-    /// Collects garbage if much memory is in use. Lua 5.1 does not do that by itself when memory runs out.
-    fn tidy(&self) {
-        if self.runner.memory() > MOST_MEMORY / 4 {
+    /// Collects garbage if more than `threshold` bytes are in use. Lua 5.1 does not do that by itself when memory runs out.
+    fn tidy(&self, threshold: usize) {
+        if self.runner.memory() > threshold {
             let _ = self.clear.call::<()>(());
             let _ = self.lua.gc_collect();
         }
     }
 
-    /// Runs a program, and adds its reply to `out`, which is empty. With `passes` it gets keys and arguments as its
-    /// parameters.
+    /// Runs a program and writes its reply to `out`, which must be empty. If `passes` is set, the keys and
+    /// arguments are passed as function parameters.
     pub(super) fn run(
         &self,
         (program, passes): (Program, bool),
@@ -147,27 +150,32 @@ impl Machine {
     ) -> CommandResult {
         self.json.set(json::Settings::default());
         self.limits.speaks.set(Protocol::Resp2);
-        self.limits.set(Some(Span { began: Instant::now(), most: terms.most, why: TOO_LONG }));
+        let (began, memory_before) = (Instant::now(), self.runner.memory());
+        self.limits.set(Some(Span { began, most: terms.most, why: TOO_LONG }));
+        self.limits.fit_container(began);
         let give =
             |frame: &mut Frame<'_>| push_strings(frame, keys).and_then(|()| push_strings(frame, arguments));
         let outcome = self.limits.host.during(host, || {
             self.runner.run((program.0, passes), give, |result| match result {
                 Ok(value) => self.reply(value, terms, out),
-                Err(raised) => Err(raised_error(raised)),
+                Err(raised) => Err(raised_error(raised, self.limits.headroom.get())),
             })
         });
         self.limits.set(None);
-        self.tidy();
+        let headroom = self.limits.replace_headroom(None);
+        self.tidy(headroom.map_or(usize::MAX, |bytes| memory_before + bytes / 4).min(MOST_MEMORY / 4));
         outcome.unwrap_or(Err(CommandError::text("ERR not enough memory for the arguments of the script")))
     }
 
     /// Turns the result of a program into the reply for the client.
     fn reply(&self, value: Item<'_>, terms: Terms, out: &mut Vec<u8>) -> CommandResult {
         let most = terms.most_output.min(MOST_MEMORY);
-        let reply = Reply::new(out, terms.protocol).limited(most);
+        let reply = Reply::new(out, terms.protocol).limited(most).budgeted(budget::check, true);
         let chose_resp3 = self.limits.speaks.get() == Protocol::Resp3;
-        Writer { reply, chose_resp3, tables: self.runner.memory() / TABLE }.value(value, 0);
-        // A client with a lower limit is closed instead.
+        let mut writer = Writer { reply, chose_resp3, tables: self.runner.memory() / TABLE };
+        writer.value(value, 0);
+        writer.reply.status()?;
+        // A client with a lower output limit is disconnected instead.
         if most == MOST_MEMORY && out.len() > most {
             return Err(CommandError::text(format!(
                 "ERR the reply of the script has more than {most} bytes"
@@ -177,14 +185,18 @@ impl Machine {
     }
 }
 
-/// The error of a program. It has no description if memory or the stack was too short for one.
+/// Converts a raised Lua error. It lacks a description if there was not enough memory or stack to build one.
 #[cold]
-fn raised_error(raised: Item<'_>) -> CommandError {
+fn raised_error(raised: Item<'_>, headroom: Option<usize>) -> CommandError {
     let text = |item| {
         if let Item::Text(text) = item { String::from_utf8_lossy(text) } else { "unknown error".into() }
     };
     CommandError::text(match raised {
         Item::Table(described) => text(described.get(1)).into_owned(),
+        Item::Text(b"not enough memory") if let Some(bytes) = headroom => format!(
+            "OOM this script needs more than the {bytes} bytes that the node's memory limit leaves for it. \
+             Process less data at a time, or raise the limit"
+        ),
         other => format!("ERR Error running script, {}", text(other)),
     })
 }
@@ -196,7 +208,7 @@ fn compile(lua: &Lua, text: &[u8], name: &str, seen: &Table) -> mlua::Result<Fun
 /// A function, or an error message.
 type Compiled = (Option<Function>, Option<String>);
 
-/// The function `loadstring`.
+/// Implements `loadstring`.
 fn compiler(seen: Table) -> impl Fn(&Lua, (LuaString, LuaString)) -> mlua::Result<Compiled> {
     move |lua, (text, name)| {
         Ok(match compile(lua, &text.as_bytes(), &name.to_string_lossy(), &seen) {

@@ -1,6 +1,7 @@
-//! Lua scripts for `EVAL`, and functions for `FCALL`: the Lua machine, its libraries, and the known scripts.
+//! Lua scripting for `EVAL` and `FCALL`: the Lua VM, its libraries and the script cache.
 //!
-//! This module does not depend on the server. The caller of [`Scripts::run`] provides the function behind `redis.call`.
+//! This module does not depend on the server. The caller of [`Scripts::run`] provides the implementation of
+//! `redis.call`.
 
 mod arguments;
 mod bits;
@@ -37,28 +38,28 @@ pub use limits::{MOST_MEMORY, forget_signals, heed_signals};
 use machine::{Machine, Program};
 use problem::Chunk;
 
-/// How many scripts are remembered that were run without `SCRIPT LOAD`. The one that has not run for the longest time
-/// is forgotten first.
+/// Maximum number of cached scripts that were not loaded with `SCRIPT LOAD`. The least recently used is
+/// evicted first.
 const PASSING: usize = 500;
 
-/// The largest size of all known scripts together. The same limit applies to functions.
+/// Maximum total size of cached scripts. The same limit applies to functions.
 const MOST_BYTES: usize = 64 << 20;
 
-/// The SHA-1 of a script's text, by which clients refer to the script.
+/// The SHA-1 of a script's source, which clients use to identify the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Digest([u8; 20]);
 
 impl Digest {
-    /// The digest of this text.
+    /// Computes the digest of `text`.
     #[must_use]
     pub fn of(text: &[u8]) -> Self {
         Self(Sha1::digest(text).into())
     }
 
-    /// Reads 40 hexadecimal digits.
+    /// Parses 40 hexadecimal digits.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
-        /// The value of each byte as a digit. Other bytes have higher bits set.
+        /// Maps each byte to its hex digit value. Invalid digits have the high bits set.
         const VALUES: [u8; 256] = {
             let (mut values, mut byte) = ([u8::MAX; 256], 0);
             let mut rest = values.as_mut_slice();
@@ -101,25 +102,27 @@ impl fmt::Display for Digest {
 struct Script {
     program: Program,
     text: Rc<[u8]>,
-    /// The flags in its first line (`#!lua flags=no-writes`), if there is one.
+    /// The flags from the shebang line (`#!lua flags=no-writes`), if there is one.
     flags: Option<ScriptFlags>,
-    /// The key of the script in [`Scripts::passing`]. `None` if it was loaded by `SCRIPT LOAD`, so that it stays.
+    /// The script's key in [`Scripts::passing`]. `None` if it was loaded with `SCRIPT LOAD`, which exempts it
+    /// from eviction.
     listed: Option<u64>,
-    /// The turn in which the script last ran.
+    /// The logical time of the script's last use.
     used: Cell<u64>,
 }
 
-/// The Lua machine and the known scripts.
+/// The Lua VM and the script cache.
 #[derive(Debug)]
 pub struct Scripts {
     machine: Rc<Machine>,
     known: HashMap<Digest, Script, RandomState>,
-    /// The digests of the known texts. Looking a text up is much faster than computing its digest.
+    /// Maps source code to its digest. A lookup is much faster than computing the SHA-1.
     digests: HashMap<Rc<[u8]>, Digest, RandomState>,
-    /// The scripts that may be forgotten, each by a turn in which it ran. The order is corrected when one must go.
+    /// The evictable scripts, keyed by the logical time of some past use. The LRU order is updated lazily, on
+    /// eviction.
     passing: BTreeMap<u64, Digest>,
     turn: Cell<u64>,
-    /// How many scripts were forgotten since [`Scripts::take_evicted`] was called.
+    /// Number of scripts evicted since the last call to [`Scripts::take_evicted`].
     evicted: u64,
     bytes: usize,
 }
@@ -136,21 +139,21 @@ pub struct Called {
 /// The keys and the other arguments of a script.
 pub type Given<'a> = (&'a [&'a [u8]], &'a [&'a [u8]]);
 
-/// The conditions under which a script runs.
+/// Settings for one script run.
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {
-    /// The time limit. A script that has written may run longer, until the process should end.
+    /// The time limit. A script that has written may exceed it, unless the process is shutting down.
     pub most: Option<Duration>,
     /// The protocol of the reply.
     pub protocol: Protocol,
-    /// The longest reply. A longer one is cut off, and its client is closed.
+    /// Maximum reply size. A longer reply is truncated, and the client is disconnected.
     pub most_output: usize,
 }
 
-/// Why a script names a command.
+/// Whether a script wants to run a command or only check its permissions.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose {
-    /// The command is to run, and to reply in this protocol.
+    /// Run the command and reply in this protocol.
     Run(Protocol),
     /// The reply is a boolean: whether the user may run the command.
     Check,
@@ -160,35 +163,35 @@ pub enum Purpose {
 pub type Call<'a> = dyn FnMut(&[&[u8]], Purpose) -> Result<Called, CommandError> + 'a;
 
 impl Scripts {
-    /// A Lua machine without scripts.
+    /// Creates a Lua VM with an empty script cache.
     ///
     /// # Errors
-    /// If there is no memory for the machine.
+    /// If there is not enough memory for the VM.
     pub fn new() -> Result<Self, CommandError> {
         let machine = Machine::new(Chunk("@user_script")).map_err(|error| problem::failure(&error))?;
         let (known, digests, passing, turn) = Default::default();
         Ok(Self { machine: Rc::new(machine), known, digests, passing, turn, evicted: 0, bytes: 0 })
     }
 
-    /// The number of known scripts.
+    /// The number of cached scripts.
     #[must_use]
     pub fn len(&self) -> usize {
         self.known.len()
     }
 
-    /// Whether no script is known.
+    /// Whether the script cache is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// Bytes that the Lua machine takes.
+    /// Memory used by the Lua VM, in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.machine.memory()
     }
 
-    /// Whether a script is known.
+    /// Whether a script is cached.
     #[must_use]
     pub fn knows(&self, digest: &Digest) -> bool {
         self.known.contains_key(digest)
@@ -200,16 +203,16 @@ impl Scripts {
         self.known.get(digest).and_then(|script| script.flags)
     }
 
-    /// The text of a script, if it is known.
+    /// The source of a cached script.
     #[must_use]
     pub fn text(&self, digest: &Digest) -> Option<&[u8]> {
         self.known.get(digest).map(|script| &*script.text)
     }
 
-    /// Compiles a script, unless it is known already. With `keep` it stays until all scripts are deleted.
+    /// Compiles and caches a script, unless it is already cached. `keep` exempts it from eviction.
     ///
     /// # Errors
-    /// If the text is not valid Lua, or if there is no room for it.
+    /// If the source is not valid Lua, or the cache is full.
     pub fn load(&mut self, text: &[u8], keep: bool) -> Result<Digest, CommandError> {
         let Some(&digest) = self.digests.get(text) else { return self.add(text, keep) };
         if keep && let Some(listed) = self.known.get_mut(&digest).and_then(|script| script.listed.take()) {
@@ -226,9 +229,7 @@ impl Scripts {
         let (body, flags) = header::of_script(text)?;
         while !keep && self.bytes + text.len() > MOST_BYTES && self.evict() {}
         if self.bytes.saturating_add(text.len()) > MOST_BYTES {
-            return Err(CommandError::text(
-                "ERR too many bytes of scripts are loaded: SCRIPT FLUSH forgets them",
-            ));
+            return Err(CommandError::text("ERR the script cache is full: clear it with SCRIPT FLUSH"));
         }
         let program = self.machine.compile(body)?;
         let turn = self.next_turn();
@@ -251,7 +252,7 @@ impl Scripts {
         self.turn.get()
     }
 
-    /// Forgets the script that has not run for the longest time. Returns false if none may be forgotten.
+    /// Evicts the least recently used script. Returns false if no script is evictable.
     fn evict(&mut self) -> bool {
         while let Some((listed, digest)) = self.passing.pop_first() {
             if let Some(script) = self.known.get_mut(&digest).filter(|script| script.used.get() != listed) {
@@ -267,13 +268,12 @@ impl Scripts {
         false
     }
 
-    /// How many scripts had to make way for others since the last call.
+    /// The number of scripts evicted since the last call.
     pub(crate) fn take_evicted(&mut self) -> u64 {
         std::mem::take(&mut self.evicted)
     }
 
-    /// A script, ready to run. That counts as a use of it.
-    /// Fails if the script is not known.
+    /// Prepares a script to run, and marks it as recently used. Fails if the script is not cached.
     pub(crate) fn ready(&self, digest: &Digest) -> Result<Ready, CommandError> {
         let script = self.known.get(digest).ok_or_else(unknown)?;
         script.used.set(self.next_turn());

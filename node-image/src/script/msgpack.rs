@@ -1,4 +1,4 @@
-//! The Lua library `cmsgpack`: converts between MessagePack and Lua values, like lua-cmsgpack.
+//! The Lua `cmsgpack` library: converts between MessagePack and Lua values, like lua-cmsgpack.
 
 use std::rc::Rc;
 
@@ -12,7 +12,7 @@ use super::raw::{Fault, Frame, Item, Outcome, Table, add};
 /// Tables that are nested more deeply than this are written as nil.
 const DEPTH: usize = 16;
 
-/// The deepest nesting when reading.
+/// Maximum nesting depth when decoding.
 const READ_DEPTH: usize = 1000;
 
 pub(super) fn library(lua: &Lua, library: &mlua::Table, limits: &Rc<Limits>) -> mlua::Result<()> {
@@ -42,12 +42,12 @@ pub(super) fn library(lua: &Lua, library: &mlua::Table, limits: &Rc<Limits>) -> 
     })
 }
 
-/// Puts the offset of the next value in front of the others; -1 if there is none.
+/// Prepends the offset of the next value, or -1 at the end of input, to the results.
 fn put_offset(frame: &mut Frame<'_>, next: Option<usize>) -> Outcome {
     frame.push_number(next.map_or(-1.0, |next| next as f64)).map(|()| frame.sink())
 }
 
-/// Writing to memory cannot fail, and no value within the limit for memory is too long for 32 bits.
+/// Encodes a value. Writes to a `Vec` cannot fail, and the memory limit keeps all lengths within 32 bits.
 fn pack(value: Item<'_>, out: &mut Vec<u8>, depth: usize, limits: &Limits) -> Outcome {
     limits.spend(out.len())?;
     match value {
@@ -82,7 +82,7 @@ fn pack(value: Item<'_>, out: &mut Vec<u8>, depth: usize, limits: &Limits) -> Ou
     Ok(())
 }
 
-/// The number of pairs in a table, and whether it is a list without gaps.
+/// The number of pairs in a table, and whether it is an array without holes.
 fn shape(table: Table<'_>) -> (usize, bool) {
     let (pairs, last) = table.pairs().fold((0, Some(0)), |(pairs, last), (key, _)| {
         (pairs + 1, last.zip(position(key)).map(|(last, index)| index.max(last)))
@@ -106,7 +106,7 @@ fn unpack(frame: &mut Frame<'_>, limit: usize, from: usize, limits: &Limits) -> 
     Ok((!reader.rest.is_empty()).then(|| bytes.len() - reader.rest.len()))
 }
 
-/// The meaning of the first bytes of a value.
+/// The decoded header of a value.
 enum Head {
     Nil,
     Boolean(bool),
@@ -117,7 +117,7 @@ enum Head {
     Map(usize),
 }
 
-/// Reads values. The methods return `None` if the data is cut off or not valid.
+/// A MessagePack decoder. Its methods return `None` on truncated or invalid input.
 struct Reader<'a> {
     rest: &'a [u8],
     limits: &'a Limits,
@@ -181,7 +181,7 @@ impl<'a> Reader<'a> {
         Some(Head::Number(number))
     }
 
-    /// Skips the byte with the type of an extension.
+    /// Skips an extension's type byte.
     fn extension(&mut self, len: usize) -> Option<Head> {
         self.take(1).map(|_| Head::Bytes(len))
     }

@@ -1,5 +1,5 @@
-//! The Lua library `struct`: converts numbers and strings to bytes and back, by a format such as `>I4s`. It follows the
-//! library of Roberto Ierusalimschy.
+//! The Lua `struct` library: packs and unpacks binary data according to a format string such as `>I4s`.
+//! Compatible with Roberto Ierusalimschy's library.
 
 use std::rc::Rc;
 
@@ -15,18 +15,18 @@ const WIDEST: usize = 8;
 /// One item of a format.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Item {
-    /// An integer with this number of bytes.
+    /// An integer of `size` bytes.
     Integer {
         size: usize,
         signed: bool,
     },
     Float,
     Double,
-    /// A string with this number of bytes. 0 means that the number before it is its length.
+    /// A fixed-length string. A length of 0 means that the preceding value gives the length.
     Fixed(usize),
-    /// A string that ends with a zero byte.
+    /// A NUL-terminated string.
     Terminated,
-    /// A byte without a meaning.
+    /// A padding byte.
     Padding,
 }
 
@@ -47,12 +47,12 @@ impl Item {
     }
 }
 
-/// An item, and the settings that determine its bytes.
+/// An item with its endianness and alignment.
 #[derive(Clone, Copy, Debug)]
 struct Part {
     item: Item,
     little: bool,
-    /// Numbers begin at a multiple of their size, but at most of this number.
+    /// Maximum alignment. Numbers are aligned to their size, up to this value.
     align: usize,
 }
 
@@ -65,7 +65,7 @@ impl Part {
     }
 }
 
-/// Reads the parts of a format one by one, because the format may be very long.
+/// Parses a format string lazily, because it may be very long.
 struct Format<'a> {
     rest: &'a [u8],
     little: bool,
@@ -195,7 +195,7 @@ fn put(out: &mut Vec<u8>, item: Item, number: f64, little: bool) {
     }
 }
 
-/// Reads the values. Also returns the position behind them, counted from 1.
+/// Pushes the unpacked values, followed by the 1-based position of the first unread byte.
 fn unpack(frame: &mut Frame<'_>, limits: &Limits) -> Outcome {
     let (format, bytes) = (text(frame, 0)?, text(frame, 1)?);
     let mut at = frame.number(2).map_or(0, |from| from as usize).saturating_sub(1);

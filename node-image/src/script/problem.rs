@@ -1,10 +1,10 @@
-//! Describes errors in scripts, in the words that clients know.
+//! Formats script errors the way clients expect.
 
 use mlua::{Lua, Value};
 
 use crate::command::CommandError;
 
-/// The name that errors use for the text of users.
+/// The Lua chunk name that identifies user code in error messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Chunk(pub &'static str);
 
@@ -14,9 +14,9 @@ impl Chunk {
     }
 }
 
-/// The error for the client: the text of what a script has raised, and the line at which it stands.
+/// Builds the client-facing error from the raised value and the script's current line.
 pub(super) fn describe(lua: &Lua, raised: &Value) -> String {
-    // Errors of commands are tables, and begin with their own code.
+    // Command errors are tables, and already start with an error code.
     let code = if raised.is_table() { "" } else { "ERR " };
     format!("{code}{} script: on {}.", text_of(raised), place(lua))
 }
@@ -30,14 +30,14 @@ fn line_at(lua: &Lua, level: usize, chunk: &str) -> Option<Option<usize>> {
     })
 }
 
-/// The present line of the script.
+/// The script's current source location.
 fn place(lua: &Lua) -> String {
     let chunk = Chunk::of(lua).0;
     let line = (0..).map_while(|level| line_at(lua, level, chunk)).flatten().next();
     line.map_or_else(|| chunk.to_owned(), |line| format!("{chunk}:{line}"))
 }
 
-/// The message of an error, without additions by mlua.
+/// The error message, without the context that mlua adds.
 pub(super) fn message(error: &mlua::Error) -> String {
     match error {
         mlua::Error::SyntaxError { message, .. }
@@ -52,7 +52,7 @@ pub(super) fn failure(error: &mlua::Error) -> CommandError {
     CommandError::text(format!("ERR {}", message(error)))
 }
 
-/// The text of an error. Errors of commands have their own code, others begin with `ERR`.
+/// Extracts the message from a raised value. Command errors include their error code.
 pub(super) fn text_of(raised: &Value) -> String {
     match raised {
         Value::Table(table) => match table.raw_get::<Value>("err") {

@@ -1,11 +1,13 @@
-//! Safe access to the stack and the tables of Lua, without the handles of mlua, which cost more than a short script.
+//! Safe access to the Lua stack and tables that bypasses mlua's handles, whose overhead exceeds the run time
+//! of a short script.
 //!
-//! All unsafe code of scripts is here. It rests on three facts about `lua/bridge.c`:
+//! All unsafe scripting code is in this module. It relies on three invariants of `lua/bridge.c`:
 //!
-//! - No function that is called from here lets a Lua error escape. So no error jumps over a frame of Rust.
-//! - Only [`Runner::run`] runs Lua code or the collector. So an [`Item`] stays valid while its [`Frame`] lives.
-//! - A [`Frame`] changes only tables that it has made, and an [`Item`] never shows such a table.
-#![expect(unsafe_code, reason = "the calls of C, and the layout of Lua's values")]
+//! - No function called from here lets a Lua error escape, so an error never unwinds through a Rust frame.
+//! - Only [`Runner::run`] runs Lua code or the garbage collector, so an [`Item`] stays valid for the lifetime
+//!   of its [`Frame`].
+//! - A [`Frame`] only modifies tables that it created, and an [`Item`] never refers to such a table.
+#![expect(unsafe_code, reason = "FFI calls and direct access to Lua's value layout")]
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -92,12 +94,12 @@ unsafe extern "C-unwind" {
     fn kv_native(state: *mut lua_State) -> c_int;
 }
 
-/// What a function returns to `kv_native` instead of the number of its results.
+/// Error codes that a function returns to `kv_native` in place of a result count.
 const RAISE: c_int = -1;
 const RAISE_WITH_LINE: c_int = -2;
 const NO_MEMORY: c_int = -3;
 
-/// The names of fields that need no look-up of their text. `make_names` in `lua/guard.h` has the same order.
+/// Pre-interned field names. The order must match `make_names` in `lua/guard.h`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Name {
@@ -112,7 +114,7 @@ pub(super) enum Name {
     Set,
 }
 
-/// A value of Lua.
+/// A borrowed Lua value.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Item<'a> {
     Nil,
@@ -127,10 +129,11 @@ pub(super) enum Item<'a> {
 }
 
 /// # Safety
-/// `kind` and `payload` are those of a value that stays alive and unchanged for `'a`.
+/// `kind` and `payload` must belong to a value that stays alive and unchanged for `'a`.
 #[inline]
 unsafe fn item<'a>(state: *mut lua_State, kind: c_int, payload: Payload) -> Item<'a> {
-    // SAFETY: the kind says which field of the payload is set. A string has as many bytes as `kv_text` says.
+    // SAFETY: `kind` identifies the active field of the payload, and `kv_text` returns the string's true
+    // length.
     unsafe {
         match kind {
             ffi::LUA_TNIL => Item::Nil,
@@ -150,21 +153,21 @@ unsafe fn item<'a>(state: *mut lua_State, kind: c_int, payload: Payload) -> Item
 /// As for [`item`].
 #[inline]
 unsafe fn item_at<'a>(state: *mut lua_State, value: *const Value) -> Item<'a> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { item(state, (*value).kind, (*value).payload) }
 }
 
 impl<T> Slice<T> {
     /// # Safety
-    /// The items stay alive and unchanged for `'a`.
+    /// The items must stay alive and unchanged for `'a`.
     #[inline]
     unsafe fn items<'a>(self) -> &'a [T] {
-        // SAFETY: the caller's promise. Only an empty slice can begin at null.
+        // SAFETY: guaranteed by the caller. The pointer can be null only if the slice is empty.
         if self.len == 0 { &[] } else { unsafe { std::slice::from_raw_parts(self.start, self.len) } }
     }
 }
 
-/// A table that can be read. Its metatable is ignored.
+/// A read-only view of a table. Its metatable is ignored.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Table<'a> {
     state: *mut lua_State,
@@ -184,13 +187,13 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// How many places [`Table::pairs`] looks at: those for a list, and those for other keys.
+    /// The number of slots that [`Table::pairs`] visits in the array part and in the hash part.
     pub(super) fn room(self) -> (usize, usize) {
         let (list, places) = self.parts();
         (list.len(), places.len())
     }
 
-    /// The item with this index, from 1.
+    /// The item at the 1-based `index`.
     #[inline]
     pub(super) fn get(self, index: usize) -> Item<'a> {
         let Ok(index) = c_int::try_from(index) else { return Item::Nil };
@@ -229,28 +232,28 @@ impl<'a> Table<'a> {
     }
 }
 
-/// Writes a number as Lua does, with 14 digits.
+/// Formats a number as Lua does, with 14 significant digits.
 pub(super) fn digits(number: f64, text: &mut [u8; 32]) -> &[u8] {
     let len = kv_digits(number, text);
     text.get(..len).unwrap_or_default()
 }
 
-/// Why a function fails.
+/// An error from a native function.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// The machine has reached its limit for memory.
+    /// The VM reached its memory limit.
     Memory,
-    /// An error with this text, after the line of the script.
+    /// An error message, to be prefixed with the script's line number.
     Text(String),
-    /// The argument with this number, from 1, is not valid.
+    /// The argument at this 1-based position is invalid.
     Argument(usize, String),
-    /// An error with its own code, and without a line.
+    /// An error reply with its own code and no line number.
     Reply(String),
-    /// The error is the last value that was pushed.
+    /// The error value is on top of the stack.
     Pushed,
 }
 
-/// The result of a function. The values that it has pushed are its results.
+/// The outcome of a native function. On success, the values that it pushed are its return values.
 pub(super) type Outcome = Result<(), Fault>;
 
 /// The arguments of a function, and the values that it has pushed.
@@ -268,23 +271,23 @@ impl<'a> Frame<'a> {
         self.arguments
     }
 
-    /// The argument with this index, from 0.
+    /// The argument at the 0-based `index`.
     #[inline]
     pub(super) fn argument(&self, index: usize) -> Option<Item<'a>> {
-        // SAFETY: the arguments stay on the stack, below all that the frame changes.
+        // SAFETY: the arguments stay on the stack, below anything that the frame modifies.
         (index < self.arguments).then(|| unsafe { item_at(self.state, kv_value(self.state, index)) })
     }
 
-    /// An argument as a number. A text with digits is converted.
+    /// The argument at `index` as a number. Numeric strings are coerced.
     pub(super) fn number(&self, index: usize) -> Option<f64> {
         let mut number = 0.0;
-        // SAFETY: the value is on the stack, and stays as it is.
+        // SAFETY: the value is on the stack, and is not modified.
         let is_number =
             index < self.arguments && unsafe { kv_number(kv_value(self.state, index), &mut number) } != 0;
         is_number.then_some(number)
     }
 
-    /// Counts work as so many instructions, so that the time is checked the sooner.
+    /// Charges `steps` instructions to the script, so that the time limit is checked sooner.
     pub(super) fn charge(&self, steps: usize) {
         // SAFETY: the state is alive.
         unsafe { kv_charge(self.state, steps) }
@@ -295,7 +298,8 @@ impl<'a> Frame<'a> {
         self.pushed
     }
 
-    /// Replaces `taken` values by one. `work` runs only if so many were pushed, and on failure changes nothing.
+    /// Replaces the top `taken` values with one. `work` runs only if that many were pushed, and must leave
+    /// the stack unchanged on failure.
     #[inline]
     fn replace(&mut self, taken: usize, work: impl FnOnce(*mut lua_State) -> c_int) -> Outcome {
         if taken > self.pushed || work(self.state) == 0 {
@@ -305,7 +309,7 @@ impl<'a> Frame<'a> {
         Ok(())
     }
 
-    /// Moves `moved` values into the table below them. `work` takes them from the stack also on failure.
+    /// Moves the top `moved` values into the table below them. `work` must pop them even on failure.
     #[inline]
     fn store(&mut self, moved: usize, work: impl FnOnce(*mut lua_State) -> c_int) -> Outcome {
         if moved >= self.pushed {
@@ -345,28 +349,28 @@ impl<'a> Frame<'a> {
         self.replace(0, |state| unsafe { kv_push_text(state, text.as_ptr(), text.len()) })
     }
 
-    /// Pushes a table with room for a list of so many items.
+    /// Pushes a table preallocated for `items` array elements.
     #[inline]
     pub(super) fn push_table(&mut self, items: usize) -> Outcome {
-        /// Lua raises an error of another kind for a longer list.
+        /// For larger arrays, Lua raises an error other than out-of-memory.
         const MOST: usize = 1 << 26;
         // SAFETY: the state is alive.
         self.replace(0, |state| unsafe { kv_push_table(state, items.min(MOST) as c_int) })
     }
 
-    /// Replaces the last values by a list of them.
+    /// Replaces the top `count` values with an array that contains them.
     pub(super) fn gather(&mut self, count: u16) -> Outcome {
         // SAFETY: the values are on the stack.
         self.replace(count.into(), |state| unsafe { kv_gather(state, count.into()) })
     }
 
-    /// Replaces the last value by a table in which it has this name.
+    /// Wraps the top value in a table, under the field `name`.
     pub(super) fn wrap(&mut self, name: Name) -> Outcome {
         // SAFETY: the value is on the stack.
         self.replace(1, |state| unsafe { kv_wrap(state, name) })
     }
 
-    /// Moves the last value into the table below it.
+    /// Pops the top value into the table below it.
     #[inline]
     pub(super) fn set_item(&mut self, index: usize) -> Outcome {
         let index = c_int::try_from(index).map_err(|_| Fault::Memory)?;
@@ -374,13 +378,13 @@ impl<'a> Frame<'a> {
         self.store(1, |state| unsafe { kv_set_item(state, index) })
     }
 
-    /// Moves a key and a value into the table below them. A key that is nil or not a number is left out.
+    /// Pops a key and a value into the table below them. The pair is dropped if the key is nil or NaN.
     pub(super) fn set_pair(&mut self) -> Outcome {
         // SAFETY: all three values are on the stack, and C checks that the lowest one is a table.
         self.store(2, |state| unsafe { kv_set_pair(state) })
     }
 
-    /// Makes the last value the first result.
+    /// Moves the top value below the other results.
     pub(super) fn sink(&mut self) {
         if let Some(others) = self.pushed.checked_sub(1) {
             // SAFETY: all these values are on the stack.
@@ -388,7 +392,7 @@ impl<'a> Frame<'a> {
         }
     }
 
-    /// Removes the last value.
+    /// Pops the top value.
     pub(super) fn pop(&mut self) {
         if let Some(others) = self.pushed.checked_sub(1) {
             self.pushed = others;
@@ -403,7 +407,7 @@ impl<'a> Frame<'a> {
         unsafe { kv_drop(self.state, std::mem::take(&mut self.pushed)) }
     }
 
-    /// Leaves the error of a function as the last value. Returns how `kv_native` is to raise it.
+    /// Pushes the error value, and returns the code that tells `kv_native` how to raise it.
     #[cold]
     fn fail(&mut self, name: &str, fault: Fault) -> c_int {
         if !matches!(fault, Fault::Pushed) {
@@ -426,7 +430,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// A function of Rust, as `kv_native` calls it.
+/// A Rust function in the layout that `kv_native` expects.
 #[repr(C)]
 struct Native<F> {
     enter: unsafe extern "C" fn(*mut lua_State, *const Self, usize) -> c_int,
@@ -434,12 +438,12 @@ struct Native<F> {
     run: F,
 }
 
-/// The functions that a machine can call. They are dropped after the machine is closed.
+/// Keeps a VM's native functions alive until after the VM is closed.
 #[derive(Default)]
 struct Natives(Vec<Rc<dyn std::any::Any>>);
 
 /// # Safety
-/// Lua calls it, with so many arguments on the stack.
+/// Must be called by Lua, with `arguments` values on the stack.
 unsafe extern "C" fn enter<F>(state: *mut lua_State, native: *const Native<F>, arguments: usize) -> c_int
 where
     F: Fn(&mut Frame<'_>) -> Outcome,
@@ -453,7 +457,7 @@ where
     }
 }
 
-/// Adds a function to a library. `run` must not use the machine in any other way than by its frame.
+/// Registers a function in a library. `run` must access the VM only through its frame.
 pub(super) fn add<F>(lua: &Lua, library: &mlua::Table, name: &'static str, run: F) -> mlua::Result<()>
 where
     F: Fn(&mut Frame<'_>) -> Outcome + 'static,
@@ -469,19 +473,19 @@ where
     library.raw_set(name, function)
 }
 
-/// Runs the programs of a machine.
+/// Runs a VM's compiled programs.
 #[derive(Debug)]
 pub(super) struct Runner {
     state: *mut lua_State,
     kit: Kit,
     is_running: Cell<bool>,
-    /// These keep alive what the pointers above point to.
+    /// Keeps the targets of the raw pointers above alive.
     _kept: ([mlua::Table; 2], Function, Lua),
 }
 
 impl Runner {
-    /// `programs` has the programs by their numbers, and `globals` gets `KEYS` and `ARGV`. `describe` gets each error
-    /// where it is raised.
+    /// `programs` maps indices to programs, and `globals` receives `KEYS` and `ARGV`. `describe` is the error
+    /// handler, called at the point where an error is raised.
     pub(super) fn new(
         lua: &Lua,
         programs: mlua::Table,
@@ -489,7 +493,7 @@ impl Runner {
         describe: Function,
     ) -> mlua::Result<Self> {
         let mut main = std::ptr::null_mut();
-        // SAFETY: the closure leaves the stack alone. Outside of a callback its state is the main one.
+        // SAFETY: the closure does not touch the stack. Outside a callback, it receives the main Lua state.
         unsafe { lua.exec_raw::<()>((), |state| main = state) }?;
         let kit = Kit {
             programs: programs.to_pointer(),
@@ -504,14 +508,15 @@ impl Runner {
         })
     }
 
-    /// The bytes that the values of Lua take.
+    /// Memory used by Lua values, in bytes.
     pub(super) fn memory(&self) -> usize {
         // SAFETY: the state is alive.
         unsafe { kv_memory(self.state) }
     }
 
-    /// Runs a program. `give` pushes `KEYS` and `ARGV`, which with `passes` are its arguments, too. `read` gets the
-    /// result, or the description of the error; it must not use the machine. `None` if the program cannot begin.
+    /// Runs a program. `give` pushes `KEYS` and `ARGV`, which are also passed as parameters if `passes` is
+    /// set. `read` receives the result or the error description, and must not use the VM. Returns `None` if
+    /// the program could not be started.
     #[inline]
     pub(super) fn run<T>(
         &self,
@@ -536,11 +541,11 @@ impl Runner {
     }
 }
 
-/// The place where the functions of a machine find the host of the running script.
+/// Gives native functions access to the host of the running script.
 #[derive(Debug, Default)]
 pub(super) struct Hosting(Cell<Option<NonNull<dyn Host>>>);
 
-/// Empties a [`Hosting`], also after a panic.
+/// A guard that clears a [`Hosting`], even on panic.
 struct Vacate<'a>(&'a Hosting);
 
 impl Drop for Vacate<'_> {
@@ -553,7 +558,7 @@ impl Hosting {
     /// Lends the host to [`Hosting::with`] while `work` runs.
     #[inline]
     pub(super) fn during<'h, T>(&self, host: &mut (dyn Host + 'h), work: impl FnOnce() -> T) -> T {
-        // SAFETY: only the lifetime changes, and the pointer is removed before that ends.
+        // SAFETY: this only erases the lifetime, and the pointer is cleared before the borrow ends.
         let host = unsafe { std::mem::transmute::<NonNull<dyn Host + 'h>, NonNull<dyn Host>>(host.into()) };
         self.0.set(Some(host));
         let _vacate = Vacate(self);

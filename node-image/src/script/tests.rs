@@ -1,8 +1,8 @@
-//! Tests of scripts without a server.
+//! Script tests that run without a server.
 
 use super::*;
 
-/// Terms without a limit.
+/// Run settings with no limits.
 const FREE: Terms = Terms { most: None, protocol: Protocol::Resp2, most_output: usize::MAX };
 
 /// Runs a script, and returns its reply. `call` answers its commands.

@@ -1,11 +1,11 @@
-//! Converts replies to Lua values and back, by the rules of `EVAL` in Redis.
+//! Converts between replies and Lua values, following Redis's `EVAL` conversion rules.
 
 use kv_wire::Token;
 
 use super::raw::{Fault, Frame, Item, Name, Outcome, Table};
 use crate::resp::{Protocol, Reply, parse_f64, parse_i64};
 
-/// The deepest nesting of tables in a reply.
+/// Maximum table nesting depth in a reply.
 const DEPTH: usize = 100;
 
 /// Pushes a list of strings.
@@ -25,7 +25,9 @@ pub(super) fn push_reply(frame: &mut Frame<'_>, mut bytes: &[u8]) -> Outcome {
 
 #[cold]
 fn cut_off() -> Fault {
-    Fault::Reply("ERR the reply is larger than scripts, or client-output-buffer-limit, allow".to_owned())
+    Fault::Reply(
+        "ERR the reply is larger than the limit for scripts or client-output-buffer-limit".to_owned(),
+    )
 }
 
 /// Takes the first value off `rest`, and pushes it.
@@ -66,7 +68,7 @@ fn push_value(frame: &mut Frame<'_>, rest: &mut &[u8]) -> Outcome {
             match token {
                 Token::Map(_) => frame.wrap(Name::Map),
                 Token::Set(_) => frame.wrap(Name::Set),
-                // Scripts do not see attributes, only the reply behind them.
+                // Scripts do not see attributes, only the reply that follows them.
                 _ => {
                     frame.pop();
                     push_value(frame, rest)
@@ -81,18 +83,18 @@ pub(super) struct Writer<'a> {
     pub reply: Reply<'a>,
     /// The script has called `redis.setresp(3)`.
     pub chose_resp3: bool,
-    /// How many more tables may be written. The limit is the number that fits into memory. Without it, a table that
-    /// contains itself several times would never end.
+    /// How many more tables may be written, initially the number that could fit in the VM's memory. This
+    /// bounds the output for a table that references itself several times.
     pub tables: usize,
 }
 
-/// Text for a reply that ends with the line. Line breaks become spaces.
+/// Replaces line breaks with spaces, for single-line replies.
 fn one_line(text: &[u8]) -> smallvec::SmallVec<[u8; 64]> {
     text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte }).collect()
 }
 
 impl Writer<'_> {
-    /// Writes a value that lies within `depth` tables.
+    /// Writes a value at nesting level `depth`.
     #[inline]
     pub(super) fn value(&mut self, value: Item<'_>, depth: usize) {
         match value {
@@ -120,7 +122,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes a table whose field names the type of the reply. Returns false if it has no such field.
+    /// Writes a table with a field such as `err` or `map` that specifies the reply type. Returns false if it
+    /// has no such field.
     fn marked(&mut self, table: Table<'_>, depth: usize) -> bool {
         if let Item::Text(text) = table.field(Name::Err) {
             self.reply.error(text);

@@ -1,4 +1,4 @@
-//! The commands of `sentinel-port`.
+//! Commands served on `sentinel-port`.
 
 use super::view::{Field, View};
 use crate::command::glob::glob_match;
@@ -11,18 +11,18 @@ kv_data::commands! { ServerHandler, Server;
         summary: "A container for Redis Sentinel commands.", usage: "", since: "2.8.4", complexity: "",
         subcommands: {
             "sentinel|ckquorum" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Returns whether enough nodes answer for an election.", usage: "", since: "2.8.4",
+                summary: "Returns whether enough nodes are reachable for an election.", usage: "", since: "2.8.4",
                 complexity: "";
             "sentinel|config" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Refuses to read or change settings: the KvCluster has them.", usage: "", since: "6.2.0",
+                summary: "Not supported: settings are managed through the KvCluster.", usage: "", since: "6.2.0",
                 complexity: "";
             "sentinel|debug" -2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Refuses to change periods: the KvCluster has them.", usage: "", since: "7.0.0",
+                summary: "Not supported: timing parameters are managed through the KvCluster.", usage: "", since: "7.0.0",
                 complexity: "";
             "sentinel|failover" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Has a replica take the place of the master.", usage: "", since: "2.8.4", complexity: "";
+                summary: "Promotes a replica to master.", usage: "", since: "2.8.4", complexity: "";
             "sentinel|flushconfig" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Refuses to write settings: the KvCluster has them.", usage: "", since: "2.8.4",
+                summary: "Not supported: settings are managed through the KvCluster.", usage: "", since: "2.8.4",
                 complexity: "";
             "sentinel|get-master-addr-by-name" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Returns the address of a master.", usage: "", since: "2.8.4", complexity: "";
@@ -31,40 +31,40 @@ kv_data::commands! { ServerHandler, Server;
             "sentinel|help" 2 [STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "6.2.0", complexity: "O(1)";
             "sentinel|info-cache" -2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Refuses to return INFO of other nodes, which is not kept.", usage: "", since: "3.2.0",
+                summary: "Not supported: the INFO output of other nodes is not cached.", usage: "", since: "3.2.0",
                 complexity: "";
             "sentinel|is-master-down-by-addr" 6 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Returns whether this node misses a master.", usage: "", since: "2.8.4", complexity: "";
+                summary: "Returns whether this node considers a master down.", usage: "", since: "2.8.4", complexity: "";
             "sentinel|is-primary-down-by-addr" 6 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Returns whether this node misses a master.", usage: "", since: "8.0.0", complexity: "";
+                summary: "Returns whether this node considers a master down.", usage: "", since: "8.0.0", complexity: "";
             "sentinel|master" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Describes a master.", usage: "", since: "2.8.4", complexity: "";
             "sentinel|masters" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Describes the masters.", usage: "", since: "2.8.4", complexity: "";
             "sentinel|monitor" 6 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Refuses to watch another master.", usage: "", since: "2.8.4", complexity: "";
+                summary: "Not supported: a node monitors only its own shard.", usage: "", since: "2.8.4", complexity: "";
             "sentinel|myid" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Returns the id of the node.", usage: "", since: "6.2.0", complexity: "";
             "sentinel|pending-scripts" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Returns the scripts that wait to be run, of which there are none.", usage: "", since: "2.8.4",
+                summary: "Returns the list of pending scripts, which is always empty.", usage: "", since: "2.8.4",
                 complexity: "";
             "sentinel|primaries" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Describes the masters.", usage: "", since: "8.0.0", complexity: "";
             "sentinel|primary" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Describes a master.", usage: "", since: "8.0.0", complexity: "";
             "sentinel|remove" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Refuses to stop watching the master.", usage: "", since: "2.8.4", complexity: "";
+                summary: "Not supported: a node always monitors its own shard.", usage: "", since: "2.8.4", complexity: "";
             "sentinel|replicas" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Describes the replicas of a master.", usage: "", since: "5.0.0", complexity: "";
             "sentinel|reset" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Forms all opinions of a master anew.", usage: "", since: "2.8.4", complexity: "";
+                summary: "Resets the monitoring state of a master.", usage: "", since: "2.8.4", complexity: "";
             "sentinel|sentinels" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Describes the other nodes as Sentinels.", usage: "", since: "2.8.4", complexity: "";
             "sentinel|set" -5 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Refuses to change settings: the KvCluster has them.", usage: "", since: "2.8.4",
+                summary: "Not supported: settings are managed through the KvCluster.", usage: "", since: "2.8.4",
                 complexity: "";
             "sentinel|simulate-failure" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Refuses to simulate a crash.", usage: "", since: "3.2.0", complexity: "";
+                summary: "Not supported: this command cannot simulate a crash.", usage: "", since: "3.2.0", complexity: "";
             "sentinel|slaves" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Describes the replicas of a master.", usage: "", since: "2.8.0", complexity: "";
         };
@@ -78,7 +78,7 @@ const HELP: &[&str] = &[
     "CKQUORUM <master-name>",
     "    Check if enough Sentinels answer to elect another master.",
     "FAILOVER <master-name> [COORDINATED]",
-    "    Have a replica take the place of the master.",
+    "    Promote a replica to master.",
     "GET-MASTER-ADDR-BY-NAME <master-name>",
     "    Return the ip and port number of the master with that name.",
     "GET-PRIMARY-ADDR-BY-NAME <master-name>",
@@ -103,7 +103,7 @@ const HELP: &[&str] = &[
     "REPLICAS <master-name>",
     "    Show a list of replicas for this master and their state.",
     "RESET <pattern>",
-    "    Form all opinions anew of masters whose names match this pattern.",
+    "    Reset the monitoring state of masters whose names match this pattern.",
     "SENTINELS <master-name>",
     "    Show a list of Sentinel instances for this master and their state.",
 ];
@@ -166,7 +166,7 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             reset(server, key, args)
         }
         b"failover" => {
-            // A master that runs always switches over, which is what COORDINATED asks for.
+            // A running master is always replaced by a switchover, which is what COORDINATED requests.
             arity(if args.is(3, "coordinated") { 4 } else { 3 })?;
             if server.shard_view(Side::Internal, None).is_none_or(|view| view.name.as_bytes() != args.at(2)) {
                 return Err(CommandError::text("ERR No such master with that name"));
@@ -185,7 +185,7 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         }
         b"monitor" | b"remove" | b"set" | b"flushconfig" | b"simulate-failure" | b"config" | b"debug"
         | b"info-cache" => Err(CommandError::text(
-            "ERR not available: what this node watches is the shard that it belongs to, as its KvCluster has it",
+            "ERR not available: this node monitors only its own shard, as configured in its KvCluster",
         )),
         _ => Err(help::unknown(args)),
     }
@@ -211,7 +211,7 @@ fn fields(reply: &mut Reply<'_>, fields: &[Field]) {
     }
 }
 
-/// Runs the subcommands that name a master.
+/// Runs the subcommands that take a master name.
 fn of_master(view: &View<'_>, subcommand: &[u8], reply: &mut Reply<'_>) -> CommandResult {
     match subcommand {
         b"master" | b"primary" => fields(reply, &view.master_fields()),

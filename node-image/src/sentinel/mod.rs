@@ -1,10 +1,11 @@
-//! The Sentinel protocol on `sentinel-port` of nodes in a cluster. Clients for Redis Sentinel can ask there for the
-//! master of the shard, and are told when another node becomes the master.
+//! Serves the Sentinel protocol on a cluster node's `sentinel-port`. Sentinel-aware clients use it to
+//! discover the shard's master and to be notified when the master changes.
 //!
-//! This module only translates into the language of Sentinel: its commands (`command.rs`), its view of masters,
-//! replicas and other Sentinels (`view.rs`), and its events (`watch.rs`). It decides nothing. The config of the shard
-//! names the master, the other nodes of the shard appear as the other Sentinels, and whether a node is down follows
-//! from the reports of the nodes. These exist without this port, too. Each node only describes its own shard.
+//! This module makes no decisions. It only translates existing state into Sentinel's commands (`command.rs`),
+//! its view of masters, replicas and other Sentinels (`view.rs`), and its events (`watch.rs`). The master
+//! comes from the shard configuration, and the shard's other nodes appear as the other Sentinels. Whether a
+//! node is down is derived from node reports, which are exchanged whether or not this port is enabled. Each
+//! node describes only its own shard.
 
 mod command;
 mod view;
@@ -18,5 +19,5 @@ pub use watch::Sentinel;
 pub use crate::command::table::SENTINEL as TABLE;
 use crate::server::ServerCommand;
 
-/// The commands that only `sentinel-port` has.
+/// Commands available only on `sentinel-port`.
 pub const COMMANDS: &[ServerCommand] = &row::specs::<_, { ROWS.len() }>(&[ROWS]);

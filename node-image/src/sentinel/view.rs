@@ -1,4 +1,4 @@
-//! A shard in the view of Sentinel.
+//! Presents a shard the way Sentinel would.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -12,23 +12,23 @@ use super::watch::Known;
 use crate::peers::clock_ms;
 use crate::server::{Server, Side};
 
-/// The host and port for clients.
+/// A client-facing host and port.
 pub(super) type Address = (String, u16);
 
-/// The shard of this node in the view of Sentinel.
+/// Sentinel's view of this node's shard.
 pub(super) struct View<'a> {
-    /// The name of the master, by which clients ask for it.
+    /// The master name that clients look up.
     pub name: String,
     pub config: &'a ShardConfig,
     /// The address of the master.
     pub address: Address,
     /// All members, sorted by name.
     pub instances: Vec<Instance<'a>>,
-    /// The time of this view, by [`clock_ms`].
+    /// When this view was created, according to [`clock_ms`].
     pub now: u64,
-    /// Since when enough nodes agree that the master is down.
+    /// When a quorum first agreed that the master is down.
     pub odown_since: Option<u64>,
-    /// Since when the master has had this role, as far as this node knows.
+    /// When the master took on that role, as far as this node knows.
     pub since: u64,
 }
 
@@ -36,20 +36,20 @@ pub(super) struct View<'a> {
 pub(super) struct Instance<'a> {
     pub id: NodeId,
     pub address: Address,
-    /// Its Sentinel port on the side of the view; 0 while it is unknown.
+    /// The node's Sentinel port on the view's side (internal or external), or 0 if unknown.
     pub sentinel_port: u16,
     pub parent: Option<NodeId>,
-    /// The last report of the node.
+    /// The node's latest report.
     pub report: Option<Cow<'a, NodeReport>>,
     pub known: Known,
-    /// Whether it is this node.
+    /// Whether this is the local node.
     pub me: bool,
 }
 
-/// A field of an instance, with its text.
+/// Name and value of an instance field.
 pub(super) type Field = (&'static str, String);
 
-/// Whether a node that the config names as master is serving as one.
+/// Whether the configured master is actually serving as master.
 pub(super) fn serves(state: NodeState, isolated: bool) -> bool {
     state == NodeState::Master && !isolated
 }
@@ -64,14 +64,15 @@ fn master_name(node: &str, alone: bool) -> &str {
     }
 }
 
-/// A host and a port in one word.
+/// Formats an address as `host:port`.
 pub(super) fn joined((host, port): &Address) -> String {
     kv_core::host::with_port(host, *port)
 }
 
 impl Server {
-    /// The shard of this node. `None` if this node does not belong to it, or does not know the master and its address.
-    /// `own` is the report of this node, if it should be shown. Nodes without an address on `side` are left out.
+    /// Builds the view of this node's shard. Returns `None` if this node is not a member, or does not know
+    /// the master and its address. `own` is this node's report, if it should be included. Nodes without an
+    /// address on `side` are omitted.
     pub(super) fn shard_view(&self, side: Side, mut own: Option<NodeReport>) -> Option<View<'_>> {
         let identity = self.routing.identity()?;
         let (config, map, me) = (self.routing.newest_own()?, self.routing.map()?, self.routing.id());
@@ -117,8 +118,8 @@ impl Server {
         })
     }
 
-    /// The address of the master that has all slots, if it is in another shard. Clients may ask any node, even one of a
-    /// shard without slots.
+    /// Address of the master that owns all slots, if it is in another shard. Clients may query any node, even
+    /// one whose shard has no slots.
     pub(super) fn master_elsewhere(&self, name: &[u8], side: Side) -> Option<Address> {
         let identity = self.routing.identity()?;
         let cluster = identity.name.rsplitn(3, '-').nth(2)?;
@@ -128,8 +129,8 @@ impl Server {
         self.routing.client_address(config.master, side).filter(|_| cluster.as_bytes() == name)
     }
 
-    /// Whether this node is the master in its config, but may not serve. Another node may have been elected, so clients
-    /// should ask the next node.
+    /// Whether this node is the configured master but is not allowed to serve. Another node may have been
+    /// elected, so clients should try the next Sentinel.
     pub(super) fn is_deposed(&self) -> bool {
         self.routing.role() == Some(Role::Master)
             && !serves(self.routing.state(), self.shard.isolated() || self.lease_is_over())
@@ -163,12 +164,12 @@ impl View<'_> {
         self.instances.iter().filter(|instance| !instance.me && instance.sentinel_port > 0)
     }
 
-    /// How many Sentinels answer, including this one.
+    /// Number of reachable Sentinels, including this one.
     pub fn usable(&self) -> usize {
         1 + self.other_sentinels().filter(|instance| instance.known.silent_since.is_none()).count()
     }
 
-    /// An instance in the form of events.
+    /// Formats an instance for an event message.
     pub fn event(&self, instance: &Instance<'_>) -> String {
         let (host, port) = &instance.address;
         match self.leads(instance) {
@@ -177,7 +178,7 @@ impl View<'_> {
         }
     }
 
-    /// Another Sentinel in the form of events.
+    /// Formats another Sentinel for an event message.
     pub fn sentinel_event(&self, instance: &Instance<'_>) -> String {
         let (host, port) = (&instance.address.0, instance.sentinel_port);
         format!("sentinel {} {host} {port}{}", instance.id, self.of_master())
@@ -305,7 +306,7 @@ impl View<'_> {
     }
 }
 
-/// The section `Sentinel` of INFO.
+/// Writes the `Sentinel` section of INFO.
 pub fn info(server: &Server, side: Side, text: &mut String) {
     let view = server.shard_view(side, None);
     let _ = write!(

@@ -1,4 +1,4 @@
-//! Watches the other nodes of the shard, and sends Sentinel's events.
+//! Monitors the other nodes in the shard and publishes Sentinel events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,34 +12,35 @@ use crate::server::{PubSub, Server, Side};
 /// The state of `sentinel-port`.
 #[derive(Debug, Default)]
 pub struct Sentinel {
-    /// The port; 0 if there is none.
+    /// The listening port, or 0 if disabled.
     pub port: u16,
     channels: BTreeMap<Side, PubSub>,
     members: BTreeMap<NodeId, Known>,
     odown_since: Option<u64>,
-    /// Since when the present master has had this role, as far as this node knows.
+    /// When the current master took on that role, as far as this node knows.
     since: u64,
     /// When the members were last checked.
     looked: u64,
     shown: BTreeMap<Side, Shown>,
 }
 
-/// What this node knows of a member. Times are those of [`clock_ms`].
+/// This node's view of a shard member. Timestamps come from [`clock_ms`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
-    /// Its last known address.
+    /// Last known address.
     pub address: Option<Address>,
-    /// Its `sentinel-port`; 0 while it is unknown.
+    /// The member's `sentinel-port`, or 0 if unknown.
     pub sentinel_port: u16,
-    /// When it last answered.
+    /// When the member last replied.
     pub answered: u64,
-    /// When it last answered in the role that the config gives it. A master that does not serve counts as silent.
+    /// When the member last replied in its configured role. A master that is not serving counts as
+    /// unresponsive.
     pub heard: u64,
-    /// Since when it has counted as down.
+    /// When the member was marked down.
     pub down_since: Option<u64>,
-    /// Since when it has counted as down in its role as a Sentinel.
+    /// When the member was marked down as a Sentinel.
     pub silent_since: Option<u64>,
-    /// Whether a quorum takes it for down.
+    /// Whether a quorum considers the member down.
     pub failed: bool,
 }
 
@@ -49,7 +50,7 @@ impl Known {
     }
 }
 
-/// The state that subscribers were last told.
+/// The state last published to subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Shown {
     master: NodeId,
@@ -59,9 +60,9 @@ struct Shown {
     sentinels: BTreeSet<NodeId>,
 }
 
-/// The events that a Sentinel sends for a completed failover, in this order. The flag says whether the event is about
-/// the promoted replica, otherwise it is about the old master. Here the nodes take these steps together. So the
-/// promoted node sends all events at the end.
+/// The events that Sentinel publishes during a failover, in order. The flag is true if the event refers to
+/// the promoted replica, and false for the old master. Our nodes perform these steps together, so the
+/// promoted node publishes all the events at the end.
 const FAILOVER: [(&str, bool); 8] = [
     ("+elected-leader", false),
     ("+failover-state-select-slave", false),
@@ -76,11 +77,11 @@ const FAILOVER: [(&str, bool); 8] = [
 /// A channel and a message.
 type Event = (&'static str, String);
 
-/// What an event is about. Its text differs between the sides.
+/// The subject of an event. It is formatted differently for internal and external clients.
 #[derive(Clone, Copy)]
 enum Subject {
     Master,
-    /// The master, with the number of nodes that take it for down.
+    /// The master, with the number of nodes that consider it down.
     Agreed(usize),
     Node(NodeId),
     /// A node in its role as a Sentinel.
@@ -88,7 +89,7 @@ enum Subject {
 }
 
 impl Subject {
-    /// The message of the event; `None` if the view lacks the node.
+    /// Formats the event message. Returns `None` if the node is not in the view.
     fn text(self, view: &View<'_>) -> Option<String> {
         Some(match self {
             Self::Master => view.event(view.master()?),
@@ -102,13 +103,13 @@ impl Subject {
 }
 
 impl Sentinel {
-    /// The state at the start, without any knowledge.
+    /// Creates the initial state, with no known members.
     #[must_use]
     pub fn new(port: u16) -> Self {
         Self { port, since: clock_ms(), looked: clock_ms(), ..Self::default() }
     }
 
-    /// The subscriptions to events on one side. They are separate from those of the data port.
+    /// Event subscriptions for `side`. They are separate from subscriptions on the data port.
     pub(crate) fn channels(&mut self, side: Side) -> &mut PubSub {
         self.channels.entry(side).or_default()
     }
@@ -137,8 +138,8 @@ impl Sentinel {
 }
 
 impl Server {
-    /// Checks the shard, and tells subscribers what is new. The present state is compared with what they were last
-    /// told, so no change can be missed.
+    /// Checks the shard and publishes any changes. The current state is compared with the last published
+    /// state, so no change can be missed.
     pub(crate) fn tend_sentinel(&mut self) {
         self.note_members();
         Side::ALL.into_iter().for_each(|side| self.tell_changes(side));
@@ -169,7 +170,7 @@ impl Server {
 
     fn note_members(&mut self) {
         let (now, me) = (clock_ms(), self.routing.id());
-        // If this node itself did not run for a while, the others do not count as silent for that time.
+        // Time during which this node itself was stalled does not count towards its peers' downtime.
         let slept = now.saturating_sub(std::mem::replace(&mut self.sentinel.looked, now));
         if slept > 3000 / self.tunables.hz.max(1) {
             for known in self.sentinel.members.values_mut() {
@@ -200,7 +201,7 @@ impl Server {
         }
     }
 
-    /// Reports differences between the present config and the one that was last reported.
+    /// Publishes the differences between the current configuration and the last published one.
     fn tell_changes(&mut self, side: Side) {
         let Some(view) = self.shard_view(side, None) else { return };
         let shown = Shown {
@@ -230,7 +231,7 @@ impl Server {
         self.sentinel.shown.insert(side, shown);
     }
 
-    /// Reports which nodes this node takes for down, and which ones a quorum does.
+    /// Publishes changes in which nodes are considered down by this node (SDOWN) and by a quorum (ODOWN).
     fn tell_opinions(&mut self) {
         let Some(view) = self.shard_view(Side::Internal, None) else { return };
         let (now, limit) = (view.now, view.config.failover.down_after_ms);
@@ -273,7 +274,7 @@ impl Server {
     }
 }
 
-/// How many other nodes have recently reported, under the same config, that they take this one for down.
+/// Counts the other nodes that have recently reported `id` as down, under the same configuration.
 fn agreeing(view: &View<'_>, id: NodeId) -> usize {
     let agrees = |other: &&Instance<'_>| {
         let fresh = view.now.saturating_sub(other.known.answered) <= view.config.failover.down_after_ms;
@@ -310,7 +311,7 @@ fn tell_change(view: &View<'_>, before: Option<&Shown>, now: &Shown, me: NodeId,
                     (channel, if of_replica { promoted.clone() } else { master.clone() })
                 }));
             }
-            // For clients, a master with another address is another master.
+            // From a client's perspective, a new master address means a new master.
             if before.master != now.master || before.address != now.address {
                 events.push(("+switch-master", format!("{name} {old_host} {old_port} {host} {port}")));
             }

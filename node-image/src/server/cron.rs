@@ -21,7 +21,8 @@ impl Server {
             || self.clients.has_queued()
     }
 
-    /// Whether work may go on in a moment, without an event: after its pause, or when the threads that write files have taken more.
+    /// Whether background work may resume shortly without an event, because a pause expires or the file
+    /// writer threads can accept more data.
     pub(super) fn has_work_soon(&self) -> bool {
         self.throttles_streams()
             || self.storage.persistence().walking()
@@ -30,7 +31,7 @@ impl Server {
             || self.is_relocating()
     }
 
-    /// Continues work that is done in pieces.
+    /// Advances incremental background work.
     pub(super) fn background_work(&mut self) {
         if self.gate.marking_until().is_some_and(|until| self.clock.instant >= until) {
             self.set_marking(None);
@@ -70,7 +71,7 @@ impl Server {
         self.clients.peaks.turn(self.clock.unix_ms / 1000);
         self.trim_buffers();
         self.clients.trim_spares();
-        self.accept(); // what a lack of descriptors left waiting
+        self.accept(); // connections left pending when file descriptors ran out
         self.tend_tls();
         self.tend_oom_score();
         self.tend_fault();
@@ -105,16 +106,19 @@ impl Server {
         self.counters.turns_mut().cron += began.elapsed();
     }
 
-    /// Checks some of the clients. Each client is checked at least once per second; there may be too many to check all
-    /// at once.
+    /// Checks the next batch of clients, since there may be too many for one tick. Each client is checked at
+    /// least once per second.
     fn tend_clients(&mut self) {
         for key in self.clients.sweep(self.tunables.hz) {
             self.tend_client(key);
         }
     }
 
-    /// Closes a client in three cases: it has a place beyond `maxclients` but did not log in as operator or node in
-    /// time, it was idle for longer than `timeout`, or its output was above the soft limit for too long.
+    /// Disconnects a client if it:
+    /// - uses a reserved connection above `maxclients`, but did not authenticate as an operator or node in
+    ///   time
+    /// - has been idle for longer than `timeout`
+    /// - has exceeded the soft output buffer limit for too long
     fn tend_client(&mut self, key: ClientKey) {
         let now = self.clock.instant;
         let Some(client) = self.clients.get_mut(key) else { return };

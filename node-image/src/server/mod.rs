@@ -1,8 +1,8 @@
-//! The data thread. It owns all state, and runs the event loop.
+//! The data thread, which owns all state and runs the event loop.
 //!
-//! In each tick it reads from all ready sockets, runs the requests, flushes the append-only file, and writes once to
-//! each connection. With `io-threads`, other threads do the reading and writing. All other news, such as signals, and
-//! the results of handshakes and snapshots, arrives as an [`Event`].
+//! In each iteration ("tick") it reads from all ready sockets, runs the requests, flushes the AOF, and writes
+//! once to each connection. With `io-threads`, other threads do the reading and writing. Everything else,
+//! such as signals and the results of handshakes and snapshots, arrives as an [`Event`].
 
 mod connections;
 mod counters;
@@ -70,30 +70,30 @@ use crate::source::News;
 use crate::unmanaged::Unmanaged;
 use crate::unmanaged::exchange::Heard;
 
-/// A message of another thread to the data thread.
+/// A message from another thread to the data thread.
 pub enum Event {
-    /// A signal asks the process to end.
+    /// A termination signal was received.
     Terminate {
-        /// Whether the signal is SIGINT. Otherwise it is SIGTERM.
+        /// True for SIGINT, false for SIGTERM.
         interrupt: bool,
     },
-    /// The result of an attempt to connect to a parent. The number is the attempt's generation.
+    /// The result of an attempt to connect to the upstream, with the attempt's generation.
     Attached(u64, Outcome),
-    /// The answer of another node in the shard.
+    /// A reply from another node in the shard.
     Peer(Answer),
-    /// The result of an election that this node began.
+    /// The result of an election that this node started.
     Proposed(Proposed, Option<Box<Election>>),
-    /// News about the source that this node follows.
+    /// An update about the source that this node replicates from.
     Source(Source, News),
-    /// The result of asking another shard's master for slots. The number is the generation of the import.
+    /// The result of requesting slots from another shard's master, with the import's generation.
     Import(u64, shard::moves::Arrival),
-    /// News from another node in a cluster without an operator.
+    /// An update from another node in an unmanaged cluster.
     Heard(Heard),
-    /// These nodes of other shards were notified of the master of this shard under this epoch.
+    /// These nodes in other shards have been notified of this shard's master for the given epoch.
     Told(Epoch, Vec<NodeId>),
     /// The result of sending keys to another server.
     Migrated(Receipt),
-    /// A new connection that was not connected through to a new master, for instance one of the operator.
+    /// A new connection that was not forwarded to the new master, such as one from the operator.
     Arrived(TcpStream, SocketAddr),
     /// A new client whose TLS handshake is complete, or which turned out to speak plaintext.
     Greeted(Box<connections::entrance::Newcomer>),
@@ -107,21 +107,21 @@ pub struct Mailbox {
 }
 
 impl Mailbox {
-    /// Sends an event, and wakes the data thread. If that thread has ended, the process is about to end, and the event
-    /// is dropped.
+    /// Sends an event and wakes the data thread. If that thread has exited, the process is shutting down and
+    /// the event is dropped.
     pub fn send(&self, event: Event) {
         if self.sender.send(event).is_ok() {
             self.wake();
         }
     }
 
-    /// Has the data thread run a tick.
+    /// Wakes the data thread to run a tick.
     pub(crate) fn wake(&self) {
         let _ = self.waker.wake();
     }
 }
 
-/// The time, which is read once per tick.
+/// The current time, sampled once per tick.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// For measuring durations.
@@ -131,13 +131,13 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// The time in seconds since 1970, as certificates count it.
+    /// Unix time in seconds, as used for certificate validity.
     #[must_use]
     pub fn unix_seconds(&self) -> i64 {
         (self.unix_ms / 1000).cast_signed()
     }
 
-    /// The time now.
+    /// Reads the current time.
     #[must_use]
     pub fn now() -> Self {
         let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -145,51 +145,50 @@ impl Clock {
     }
 }
 
-/// How long a new client has to show that it is the operator or a node.
+/// How long a new client has to authenticate as the operator or a node.
 const HANDSHAKE: Duration = Duration::from_secs(1);
 
-/// Whether and how the process is about to end.
+/// The shutdown state of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// The process is not about to end.
+    /// Not shutting down.
     No,
-    /// The node continues until others no longer need it.
+    /// The node keeps running until other nodes no longer depend on it.
     Leaving {
-        /// The duty of the node, and its time limits.
+        /// The node's remaining obligations and their timeouts.
         leave: Leave,
         /// See `Ending::Now`.
         save: Option<bool>,
     },
-    /// The data is saved. The process waits until its replicas have the whole stream, but no longer than until this
-    /// time.
+    /// The data is saved. The process waits for its replicas to catch up, until this deadline.
     Draining(Instant),
-    /// The process ends after this tick.
+    /// The process exits after this tick.
     Now {
         /// Whether to save a snapshot. `None` means to save one if there are save points.
         save: Option<bool>,
     },
 }
 
-/// The state of the data thread. Each folder of this module keeps its own state in one part, whose fields are private:
-/// other folders can read it, and change it only by methods.
+/// The state of the data thread. Each subdirectory of this module keeps its state in one struct with private
+/// fields, which the others access only through methods.
 pub struct Server {
     /// The certificates, and which connections use them.
     pub(crate) tls: connections::secure::Tls,
     /// All directives.
     pub config: Config,
-    /// The directives that the data thread needs often.
+    /// Cached values of frequently used directives.
     pub tunables: Tunables,
     /// The directives that data commands need.
     pub settings: Settings,
-    /// The data.
+    /// The keyspace.
     pub keyspace: Keyspace,
     /// All subscriptions.
     pub pubsub: PubSub,
     /// The users, and their permissions.
     pub users: Users,
-    /// What was refused to users.
+    /// The log of ACL denials.
     pub refusals: Refusals,
-    /// The users that the nodes of the cluster share.
+    /// The users shared by all nodes in the cluster.
     pub(crate) accounts: gate::accounts::Accounts,
     /// All clients.
     pub clients: Clients,
@@ -197,55 +196,55 @@ pub struct Server {
     pub clock: Clock,
     /// When the process started.
     pub started: Clock,
-    /// Totals that all parts add to.
+    /// Server-wide counters.
     pub stats: Stats,
     /// The source of random numbers.
     pub random: fastrand::Rng,
-    /// The run id: 40 hex digits that are new at every start.
+    /// The run ID: 40 hex digits, regenerated on every start.
     pub run_id: String,
-    /// The identity and promises of this node, and its knowledge of the cluster.
+    /// This node's identity, promises and view of the cluster.
     pub routing: Routing,
-    /// What this node has written: the replication history, and the append-only file.
+    /// The write log: the replication history and the AOF.
     pub log: write_log::Log,
     /// The state of `sentinel-port`.
     pub sentinel: Sentinel,
     /// Counters for each command.
     pub tally: Tally,
-    /// The libraries of functions.
+    /// The function libraries.
     pub functions: Functions,
-    /// Whether and how the process is about to end.
+    /// The shutdown state.
     pub ending: Ending,
     /// The state that other threads can read.
     pub shared: Arc<Shared>,
     /// The digest of the last directives from the operator.
     pub config_digest: String,
-    /// The directives that the operator has set, each with its value from before.
+    /// The directives set by the operator, each with its previous value.
     pub given: BTreeMap<&'static str, kv_core::directive::Value>,
     /// The directives that clients have set for the whole cluster.
     pub(crate) shared_directives: kv_core::directive::SharedDirectives,
-    /// The values of all directives at the start, before those of clients.
+    /// The values of all directives at startup, before client overrides.
     pub(crate) first_directives: kv_core::directive::Settings,
     /// The listeners, and the state that all connections share.
     pub(crate) connections: connections::Connections,
-    /// The reasons for which requests and replies are held.
+    /// State that determines when requests and replies are held.
     pub(crate) gate: gate::Gate,
-    /// The handlers, buffers and Lua machine with which commands run.
+    /// The handlers, buffers and Lua VM used to execute commands.
     pub(crate) execution: execution::Execution,
     /// The progress of saving, loading, eviction and expiry.
     pub(crate) storage: storage::Storage,
-    /// The lease of this node, and its dealings with other shards.
+    /// This node's lease and its interactions with other shards.
     pub(crate) shard: shard::Shard,
     /// The state of a cluster without an operator.
     pub(crate) unmanaged: Unmanaged,
-    /// The link to the parent, and the work for replicas.
+    /// The upstream connection and replica management.
     pub(crate) replication: replication::Replication,
-    /// The clients that wait.
+    /// Blocked clients.
     pub(crate) waits: waiting::Waits,
-    /// The clients that cache keys.
+    /// Client-side caching state.
     pub(crate) tracking: tracking::Tracking,
-    /// Rates, delays, slow commands, and the clients that watch commands.
+    /// Rates, latencies, the slow log and MONITOR clients.
     pub(crate) counters: counters::Counters,
-    /// What has changed about the process since its start.
+    /// Process-level state that has changed since startup.
     process: process::Process,
     next_cron: Instant,
     io_threads: connections::io_threads::IoThreads,
@@ -255,10 +254,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Runs the event loop until the process should end.
+    /// Runs the event loop until shutdown.
     ///
     /// # Errors
-    /// If the system's event queue fails.
+    /// If polling for events fails.
     pub fn run(&mut self) -> std::io::Result<()> {
         let mut ready = Events::with_capacity(1024);
         let heartbeats = Arc::clone(&self.shared.heartbeats);
@@ -323,8 +322,8 @@ impl Server {
         }
     }
 
-    /// Makes the results of this tick durable and visible: writes the append-only file first, then feeds the replicas,
-    /// then sends the replies. Replies that must wait for other nodes stay.
+    /// Makes this tick's results durable and visible: writes the AOF, then sends the stream to replicas, then
+    /// sends replies. Replies that must wait for other nodes are held back.
     fn flush(&mut self) {
         self.flush_aof();
         self.note_flushed();
@@ -371,7 +370,7 @@ impl Server {
         u64::try_from(self.clock.instant.saturating_duration_since(instant).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The sender by which other threads can reach this one.
+    /// A handle for sending events to the data thread.
     #[must_use]
     pub fn mailbox(&self) -> Mailbox {
         self.mailbox.clone()

@@ -1,4 +1,4 @@
-//! The allowed versions and ciphers of TLS (`tls-protocols`, `tls-ciphers`, `tls-ciphersuites`).
+//! The allowed TLS versions and ciphers (`tls-protocols`, `tls-ciphers`, `tls-ciphersuites`).
 
 use std::sync::Arc;
 
@@ -9,19 +9,19 @@ use tokio_rustls::rustls::{ProtocolVersion, SupportedProtocolVersion};
 
 use super::{TlsError, ciphers};
 
-/// The allowed versions and ciphers, by their names in OpenSSL. If a list is empty, all are allowed.
+/// The allowed versions and ciphers, by their OpenSSL names. An empty list allows all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Allowed {
     /// Versions, separated by spaces: `TLSv1.2 TLSv1.3`.
     versions: String,
-    /// Ciphers of TLS 1.3, separated by colons: `TLS_AES_256_GCM_SHA384`.
+    /// TLS 1.3 cipher suites, separated by colons: `TLS_AES_256_GCM_SHA384`.
     suites: String,
-    /// Ciphers of TLS 1.2: `HIGH:!AES128`.
+    /// TLS 1.2 ciphers: `HIGH:!AES128`.
     ciphers: String,
 }
 
 impl Allowed {
-    /// Reads them from the directives.
+    /// Reads the lists from the directives.
     #[must_use]
     pub fn new(settings: &Settings) -> Self {
         let text = |name| settings.text(name).to_owned();
@@ -39,7 +39,7 @@ impl Allowed {
             match name.to_ascii_lowercase().as_str() {
                 "tlsv1.2" => versions.push(&TLS12),
                 "tlsv1.3" => versions.push(&TLS13),
-                "tlsv1" | "tlsv1.1" => {} // as good as none: nobody needs them who also speaks a newer one
+                "tlsv1" | "tlsv1.1" => {} // ignored: not needed by peers that support a newer version
                 _ => return Err(TlsError::Protocol(name.to_owned())),
             }
         }
@@ -50,12 +50,12 @@ impl Allowed {
         }
     }
 
-    /// Whether `tls-ciphers` names only ciphers that the node lacks.
+    /// Whether `tls-ciphers` lists only unsupported ciphers.
     pub(super) fn ignores_ciphers(&self) -> bool {
         !self.ciphers.trim().is_empty() && ciphers::selected(&self.ciphers).is_empty()
     }
 
-    /// The allowed ciphers in the order of the directives, with their implementation.
+    /// A crypto provider restricted to the allowed ciphers, in the configured order.
     pub(super) fn provider(&self) -> Result<Arc<CryptoProvider>, TlsError> {
         let mut provider = kv_tls::provider();
         let (mut new, mut old): (Vec<_>, Vec<_>) = provider

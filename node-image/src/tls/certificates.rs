@@ -1,4 +1,4 @@
-//! Reads certificates from the configured places, and makes configurations of them.
+//! Loads the configured certificates and builds rustls configurations from them.
 
 use std::fmt;
 use std::fs;
@@ -17,7 +17,7 @@ use super::Allowed;
 
 const CERTIFICATES: &str = "certificates";
 
-/// Why TLS cannot be used.
+/// An error in the TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read, or has the wrong content.
@@ -25,13 +25,13 @@ pub enum TlsError {
     Unreadable {
         /// The expected content.
         what: &'static str,
-        /// Its path.
+        /// The file path.
         place: String,
         /// The error.
         error: pem::Error,
     },
-    /// No authority is configured.
-    #[error("no authority to trust: name those that sign the peer's certificate (tls-ca-cert-file)")]
+    /// No CA is configured.
+    #[error("no CA is configured: specify the CAs that sign the peer's certificate (tls-ca-cert-file)")]
     NoAuthority,
     /// The certificate or its key is missing.
     #[error("a certificate and its key are needed (tls-cert-file, tls-key-file)")]
@@ -40,40 +40,41 @@ pub enum TlsError {
     #[error("the certificate or its key cannot be used: {}", kv_tls::explain(.0))]
     Unfit(#[from] rustls::Error),
     /// The node does not support this version of TLS.
-    #[error("tls-protocols: there is no {0:?}; the node speaks TLSv1.2 and TLSv1.3")]
+    #[error("tls-protocols: {0:?} is not supported; use TLSv1.2 or TLSv1.3")]
     Protocol(String),
     /// None of the ciphers is supported.
     #[error(
-        "tls-ciphersuites: none of {0:?} is known; there are TLS_AES_256_GCM_SHA384, TLS_AES_128_GCM_SHA256 and \
-         TLS_CHACHA20_POLY1305_SHA256"
+        "tls-ciphersuites: none of {0:?} is supported; use TLS_AES_256_GCM_SHA384, TLS_AES_128_GCM_SHA256 \
+         or TLS_CHACHA20_POLY1305_SHA256"
     )]
     Suites(String),
-    /// The authorities cannot be used.
-    #[error("the authorities cannot be used: {0}")]
+    /// The CA certificates cannot be used.
+    #[error("the CA certificates cannot be used: {0}")]
     Authorities(#[from] VerifierBuilderError),
-    /// No handshake could succeed.
+    /// No allowed cipher suits the certificate's key, so every handshake would fail.
     #[error(
         "tls-ciphers has no cipher for the certificate's {0:?} key; add one, or allow TLSv1.3 in tls-protocols"
     )]
     NoCipher(rustls::SignatureAlgorithm),
-    /// An encrypted key cannot be opened.
+    /// The private key cannot be decrypted.
     #[error(
-        "the key in {0} cannot be decrypted: check tls-key-file-pass, or convert an old format by `openssl pkcs8 -topk8 -v2 aes256 -in FILE -out tls.key`"
+        "the key in {0} cannot be decrypted: check tls-key-file-pass, or convert a legacy format with \
+         `openssl pkcs8 -topk8 -v2 aes256 -in FILE -out tls.key`"
     )]
     Encrypted(String),
-    /// A certificate is not valid now.
-    #[error("the certificate of {0} has ended, or is not valid yet; renew it, or correct the clock")]
+    /// A certificate has expired or is not yet valid.
+    #[error("the certificate in {0} has expired or is not valid yet; renew it, or correct the clock")]
     Dates(&'static str),
-    /// The operator's file cannot be used.
+    /// The TLS bundle written by the operator is unusable.
     #[error("kv-tls-file {path}: {why}")]
     Bundle {
-        /// The file.
+        /// The file path.
         path: String,
         /// What is wrong with it.
         why: String,
     },
-    /// The system provides no thread.
-    #[error("no thread for TLS: {0}")]
+    /// A thread cannot be spawned.
+    #[error("cannot start a TLS thread: {0}")]
     Thread(#[from] io::Error),
 }
 
@@ -96,7 +97,7 @@ pub enum Auth {
 }
 
 impl Auth {
-    /// The value with this name in the directive.
+    /// Parses a `tls-auth-clients` value.
     #[must_use]
     pub fn named(name: &str) -> Self {
         match name {
@@ -107,7 +108,7 @@ impl Auth {
     }
 }
 
-/// The password of an encrypted key.
+/// The passphrase for an encrypted key.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Passphrase(pub String);
 
@@ -117,19 +118,19 @@ impl fmt::Debug for Passphrase {
     }
 }
 
-/// The certificates for connections within a managed cluster. Clones share them, and stay equal through a renewal, so that no
-/// connection is made anew for it.
+/// The certificates for connections within a managed cluster. Clones share them and still compare equal after
+/// a renewal, so a renewal does not trigger reconnects.
 #[derive(Clone, Debug)]
 pub struct Member(Arc<RwLock<Arc<ClientConfig>>>);
 
 impl Member {
-    /// Begins with these certificates.
+    /// Creates a handle with these initial certificates.
     #[must_use]
     pub fn new(config: &Arc<ClientConfig>) -> Self {
         Self(Arc::new(RwLock::new(Arc::clone(config))))
     }
 
-    /// Has new connections use these certificates.
+    /// Uses these certificates for new connections.
     pub fn renew(&self, config: &Arc<ClientConfig>) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(config);
     }
@@ -143,7 +144,7 @@ impl PartialEq for Member {
 
 impl Eq for Member {}
 
-/// Certificates or a key. This is the path of a PEM file or of a directory with such files, or the text itself.
+/// Certificates or a key, given as the path of a PEM file, a directory of PEM files, or inline PEM text.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Pem(pub String);
 
@@ -155,14 +156,14 @@ impl fmt::Debug for Pem {
 
 impl Pem {
     fn place(&self) -> &str {
-        if self.is_text() { "the text that was given" } else { &self.0 }
+        if self.is_text() { "the inline PEM text" } else { &self.0 }
     }
 
     fn is_text(&self) -> bool {
         self.0.contains("-----BEGIN")
     }
 
-    /// Reads the present content. It is empty if nothing is configured.
+    /// Reads the current content, which is empty if nothing is configured.
     fn read(&self, what: &'static str) -> Result<Vec<u8>, TlsError> {
         if self.0.is_empty() || self.is_text() {
             return Ok(self.0.clone().into_bytes());
@@ -192,7 +193,7 @@ impl Pem {
     }
 }
 
-/// The content of all files in a directory, in the order of their names.
+/// Concatenates all files in a directory, sorted by name.
 fn read_folder(path: &Path) -> io::Result<Vec<u8>> {
     let mut files: Vec<_> = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
     files.sort();
@@ -204,20 +205,20 @@ fn read_folder(path: &Path) -> io::Result<Vec<u8>> {
     Ok(all)
 }
 
-/// The certificate of a node, and the authorities that it trusts.
+/// A node's certificate and the CAs that it trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The certificates of the trusted authorities. If there are none, those of the system are trusted.
+    /// The trusted CA certificates. If there are none, the system trust store is used.
     pub authorities: Pem,
-    /// Additional authorities.
+    /// Additional CAs.
     pub further: Pem,
-    /// The node's own certificate and those between it and its authority, in any order. Empty if there is none.
+    /// The node's certificate and any intermediates, in any order. Empty if there is none.
     pub certificate: Pem,
-    /// The key of the certificate.
+    /// The certificate's private key.
     pub key: Pem,
-    /// The password of the key, if that is encrypted.
+    /// The passphrase, if the key is encrypted.
     pub passphrase: Passphrase,
-    /// The certificates of a managed cluster, which replace all other fields.
+    /// The certificates of a managed cluster. If set, all other fields are ignored.
     pub member: Option<Member>,
     /// The allowed versions and ciphers.
     pub allowed: Allowed,
@@ -262,12 +263,12 @@ impl Identity {
         }
     }
 
-    /// The configured authorities; `None` if there are none.
+    /// The configured CAs; `None` if there are none.
     fn trusted(&self, purpose: Purpose) -> Result<Option<Authorities>, TlsError> {
         let places: Vec<_> =
             [&self.authorities, &self.further].into_iter().filter(|pem| !pem.0.is_empty()).collect();
         let Some(first) = places.first() else { return Ok(None) };
-        // Each place must have certificates.
+        // Each configured location must contain certificates.
         let files = places.iter().map(|pem| pem.certificates().and_then(|_| pem.read(CERTIFICATES)));
         let all = files.collect::<Result<Vec<_>, _>>()?.join(&b'\n');
         Authorities::read(&all, purpose)
@@ -275,7 +276,8 @@ impl Identity {
             .map_err(|why| first.unreadable(CERTIFICATES, io::Error::other(why)))
     }
 
-    /// The node's key with its chain, completed from the authorities; `None` if no certificate is configured.
+    /// The node's key and certificate chain, completed from the CA files; `None` if no certificate is
+    /// configured.
     pub(super) fn own(&self) -> Result<Option<CertifiedKey>, TlsError> {
         let own = self.certificate.certificates()?;
         if own.is_empty() {
@@ -284,16 +286,16 @@ impl Identity {
         if self.key.0.is_empty() {
             return Err(TlsError::NoCertificate);
         }
-        // A server that checks no clients does not depend on these files.
+        // Ignore errors: a server that does not verify clients does not need these files.
         let authorities =
             [&self.authorities, &self.further].map(|pem| pem.certificates().unwrap_or_default());
         let own = kv_tls::certified(&own, &self.key.key(&self.passphrase)?, &authorities.concat());
         Ok(Some(own.map_err(rustls::Error::from)?))
     }
 
-    /// The configuration for a client. A server is trusted if its certificate belongs to an authority, or is signed by
-    /// one. Its name is only checked if the authorities of the system are used, because they sign certificates for
-    /// everybody. Redis never checks it.
+    /// Builds the client configuration. A server is trusted if its certificate is a trusted CA certificate or
+    /// is signed by one. The hostname is verified only with the system trust store, whose CAs issue
+    /// certificates to anyone. Redis never verifies it.
     pub(super) fn client(&self) -> Result<Arc<ClientConfig>, TlsError> {
         if let Some(Member(config)) = &self.member {
             return Ok(Arc::clone(&config.read().unwrap_or_else(PoisonError::into_inner)));
@@ -317,7 +319,8 @@ impl Identity {
         }))
     }
 
-    /// The configuration for a server. `auth` says whether its clients need certificates; those in `pinned` are always good.
+    /// Builds the server configuration. `auth` controls whether clients need certificates. Certificates in
+    /// `pinned` are always accepted.
     pub(super) fn server(
         &self,
         auth: Auth,
@@ -326,7 +329,8 @@ impl Identity {
         let provider = self.allowed.provider()?;
         if self.allowed.ignores_ciphers() {
             crate::warning!(
-                "tls-ciphers selects no ECDHE cipher with AES-GCM or ChaCha20: the node has only those, and offers all"
+                "tls-ciphers selects no ECDHE cipher with AES-GCM or ChaCha20: the node supports only \
+                 those, and will offer all of them"
             );
         }
         let own = self.own()?.ok_or(TlsError::NoCertificate)?;
@@ -348,7 +352,7 @@ impl Identity {
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(own))))
     }
 
-    /// The present content of all files.
+    /// The current content of all files.
     pub(super) fn texts(&self) -> Result<[Vec<u8>; 4], TlsError> {
         Ok([
             self.authorities.read(CERTIFICATES)?,

@@ -1,11 +1,11 @@
-//! Reads a cipher list of OpenSSL (`tls-ciphers`), as far as it concerns the six ciphers of TLS 1.2 that the node has.
+//! Evaluates an OpenSSL cipher list (`tls-ciphers`) for the six TLS 1.2 ciphers that the node supports.
 
 use tokio_rustls::rustls::CipherSuite as Suite;
 
-/// The words that stand for all six.
+/// Keywords that select all six ciphers.
 const COMMON: &str = "ALL DEFAULT HIGH TLSv1.2 ECDH ECDHE EECDH kECDHE kEECDH";
 
-/// Each cipher, with its name and the other words that select it.
+/// Each cipher with its name and the other keywords that select it.
 #[rustfmt::skip]
 const CIPHERS: [(Suite, &str); 6] = [
     (Suite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, "ECDHE-ECDSA-AES256-GCM-SHA384 ECDSA aECDSA AES AES256 AESGCM FIPS"),
@@ -16,7 +16,7 @@ const CIPHERS: [(Suite, &str); 6] = [
     (Suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, "ECDHE-RSA-AES128-GCM-SHA256 aRSA AES AES128 AESGCM FIPS"),
 ];
 
-/// The ciphers that a list selects, in its order. As in OpenSSL, an unknown word selects none.
+/// The ciphers that a list selects, in order. As in OpenSSL, an unknown keyword selects nothing.
 pub(super) fn selected(list: &str) -> Vec<Suite> {
     let (mut chosen, mut banned) = (Vec::new(), Vec::new());
     for item in list.split([':', ',', ' ', '@']) {

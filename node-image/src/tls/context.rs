@@ -1,4 +1,4 @@
-//! The TLS that directives and files describe at one time, checked and ready for new connections.
+//! A validated snapshot of the TLS directives and files, used for new connections.
 
 use std::sync::Arc;
 
@@ -11,16 +11,16 @@ use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 
 use super::certificates::{Auth, Identity, Pem, TlsError};
 
-/// The most sessions that are kept for resumption. Their table is allocated at once.
+/// Maximum size of the session resumption cache, which is allocated up front.
 const MOST_SESSIONS: usize = 20_480;
 
-/// The directives that concern TLS.
+/// The TLS directives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setup {
-    /// `kv-tls-file`. If it is set, the file replaces the directives for certificates.
+    /// `kv-tls-file`. If set, the file overrides the certificate directives.
     file: String,
     has_port: bool,
-    /// Whether the node connects to other servers by TLS.
+    /// Whether outgoing connections use TLS.
     connects: bool,
     to_clients: Identity,
     to_parent: Identity,
@@ -33,25 +33,25 @@ pub struct Setup {
 /// The certificates for new connections.
 #[derive(Debug, Default)]
 pub struct Context {
-    /// The configuration for clients; `None` if no port speaks TLS.
+    /// The configuration for incoming connections; `None` if no port uses TLS.
     pub(super) server: Option<Arc<ServerConfig>>,
     user_from: Option<UserFrom>,
-    /// The TLS among the nodes of a managed cluster.
+    /// TLS settings for connections between the nodes of a managed cluster.
     pub cluster: Option<Cluster>,
-    /// The certificate for clients.
+    /// The certificate presented to clients.
     pub certificate: Option<Certificate>,
-    /// The certificate of `tls-client-cert-file`.
+    /// The certificate from `tls-client-cert-file`.
     pub client_certificate: Option<Certificate>,
     /// The trusted CAs.
     pub authorities: Vec<Certificate>,
 }
 
-/// The TLS among the nodes of a managed cluster.
+/// TLS settings for connections between the nodes of a managed cluster.
 #[derive(Debug)]
 pub struct Cluster {
     /// Which connections use TLS.
     pub mode: Mode,
-    /// Digest of the text of `kv-tls-file`.
+    /// Digest of the `kv-tls-file` contents.
     pub digest: String,
     /// The configuration for connections to other nodes.
     pub client: Arc<ClientConfig>,
@@ -59,7 +59,7 @@ pub struct Cluster {
 }
 
 impl Setup {
-    /// Reads the directives; `None` if they ask for no TLS.
+    /// Reads the directives. Returns `None` if TLS is not enabled.
     #[must_use]
     pub fn new(settings: &Settings) -> Option<Self> {
         let sessions = match usize::try_from(settings.number("tls-session-cache-size")) {
@@ -85,13 +85,14 @@ impl Setup {
         (setup.serves() || setup.connects).then_some(setup)
     }
 
-    /// Whether a port speaks TLS.
+    /// Whether any port accepts TLS.
     #[must_use]
     pub fn serves(&self) -> bool {
         self.has_port || !self.file.is_empty()
     }
 
-    /// Differs after a file has changed. `None` while a file cannot be read, as in the middle of a renewal.
+    /// A digest that changes whenever a file does. `None` while a file is unreadable, for example during a
+    /// renewal.
     pub(super) fn version(&self) -> Option<String> {
         let text = match self.file.as_str() {
             "" => {
@@ -103,10 +104,10 @@ impl Setup {
         Some(digest(&text))
     }
 
-    /// Reads the files.
+    /// Loads the files.
     ///
     /// # Errors
-    /// If the certificates for clients cannot be read or used.
+    /// Fails if the certificates for incoming connections are unreadable or invalid.
     pub fn load(&self) -> Result<Context, TlsError> {
         if !self.file.is_empty() {
             return self.load_bundle();
@@ -122,13 +123,15 @@ impl Setup {
         })
     }
 
-    /// Reads the files for a node that runs, and can keep its present certificates. `now` is in seconds since 1970.
+    /// Reloads the files with stricter checks, since a running node can keep its current certificates. `now`
+    /// is in Unix seconds.
     ///
     /// # Errors
-    /// If any certificate cannot be used, or is not valid now.
+    /// Fails if any certificate is unusable, expired or not yet valid.
     pub fn reload(&self, now: i64) -> Result<Context, TlsError> {
         let context = self.load()?;
-        // The operator has checked its certificate, and may change the rest of the file after the certificate has ended.
+        // The operator has already validated its certificate, and must be able to update the rest of the file
+        // even after the certificate has expired.
         if context.cluster.is_none() {
             if self.connects {
                 self.to_parent.client()?;
@@ -141,9 +144,9 @@ impl Setup {
     fn load_bundle(&self) -> Result<Context, TlsError> {
         let damaged = |why: String| TlsError::Bundle { path: self.file.clone(), why };
         let text = std::fs::read(&self.file).map_err(|error| damaged(error.to_string()))?;
-        // The message of the parser could show a part of the key.
-        let bundle: Bundle =
-            serde_json::from_slice(&text).map_err(|_| damaged("the operator did not write this".into()))?;
+        // Discard the parser's message, which could leak part of the key.
+        let bundle: Bundle = serde_json::from_slice(&text)
+            .map_err(|_| damaged("the file was not written by the operator".into()))?;
         let client = bundle.client().map_err(|error| damaged(error.to_string()))?;
         let pinned = bundle.pinned().map_err(|error| damaged(error.to_string()))?;
         let (authorities, auth, user_from) = match bundle.clients {
@@ -187,7 +190,7 @@ fn described(pem: &Pem) -> impl Iterator<Item = Certificate> {
     pem.certificates().into_iter().flatten().filter_map(|der| Certificate::of_der(&der).ok())
 }
 
-/// The certificate that belongs to the key; the first of the file if the key cannot be used.
+/// The certificate that matches the key, or the first one in the file if the key is unusable.
 fn own(identity: &Identity) -> Option<Certificate> {
     match identity.own() {
         Ok(own) => Certificate::of_der(own?.cert.first()?).ok(),
@@ -201,10 +204,10 @@ impl Context {
         Self { certificate: own(identity), authorities, ..Self::default() }
     }
 
-    /// Checks that the node's own certificates are valid at this time, and at least one of the CAs.
+    /// Checks that the node's own certificates and at least one CA are valid at `now`.
     ///
     /// # Errors
-    /// The first certificate that is not.
+    /// Names the directive of the first invalid certificate.
     pub fn check_dates(&self, now: i64) -> Result<(), TlsError> {
         let is_invalid = |certificate: &Certificate| !(certificate.begins..=certificate.ends).contains(&now);
         let groups = [
@@ -216,7 +219,7 @@ impl Context {
         invalid.map_or(Ok(()), |(directive, _)| Err(TlsError::Dates(directive)))
     }
 
-    /// The users that a client's verified certificate names. The certificates of the cluster itself name none.
+    /// The usernames in a client's verified certificate. The cluster's own certificates never map to a user.
     pub(super) fn users(&self, der: &CertificateDer<'_>) -> Vec<String> {
         let is_own = self.cluster.iter().flat_map(|cluster| &cluster.pinned).any(|pinned| pinned == der);
         let certificate = || Certificate::of_der(der).unwrap_or_default();

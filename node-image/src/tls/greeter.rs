@@ -1,4 +1,5 @@
-//! The thread for handshakes. A signature can take a millisecond, for which no request should wait.
+//! Runs TLS handshakes on a separate thread (the *greeter*), because a signature can take a millisecond and
+//! must not delay requests.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,35 +20,35 @@ use super::context::Context;
 use super::socket::Socket;
 use crate::verbose;
 
-/// The time limit for a handshake.
+/// Handshake timeout.
 const GREETING: Duration = Duration::from_secs(10);
 
-/// The first byte of every TLS connection. No request of the Redis protocol begins with it.
+/// The first byte of every TLS connection. No RESP request starts with it.
 pub const HANDSHAKE: u8 = 0x16;
 
 /// A new connection.
 pub struct Guest {
-    /// The connection, of which nothing was read.
+    /// The connection, from which nothing has been read yet.
     pub stream: TcpStream,
     /// The address of the client.
     pub peer: SocketAddr,
     /// The certificates.
     pub context: Arc<Context>,
-    /// Whether the first byte decides between TLS and plaintext.
+    /// Whether plaintext is also allowed, in which case the first byte determines the protocol.
     pub may_be_plain: bool,
-    /// Gets the socket, and the users that the client's certificate names. It is not called if the handshake fails.
+    /// Called with the socket and the usernames in the client certificate, unless the handshake fails.
     pub welcome: Box<dyn FnOnce(Socket, Vec<String>) + Send>,
 }
 
-/// The way to the thread, which ends when this is dropped.
+/// Handle to the handshake thread, which exits when the handle is dropped.
 #[derive(Debug)]
 pub struct Greeter(UnboundedSender<Guest>);
 
 impl Greeter {
-    /// Starts the thread. With `most` handshakes under way, a further one replaces the oldest.
+    /// Spawns the thread. Once `most` handshakes are in progress, a new one evicts the oldest.
     ///
     /// # Errors
-    /// If no thread can be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start(most: usize) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (sender, mut guests) = unbounded_channel::<Guest>();
@@ -57,10 +58,11 @@ impl Greeter {
                 make_room(&mut greeted, most);
                 let peer = guest.peer;
                 let greeting = async move {
-                    greet(guest).await.map_err(|error| verbose!("No TLS with {peer}: {error}"))
+                    greet(guest).await.map_err(|error| verbose!("TLS handshake with {peer} failed: {error}"))
                 };
                 greeted.push_back(tokio::spawn(greeting).abort_handle());
-                // In a burst of connections, handshakes that can end do so before they would have to make room.
+                // Yield so that in a burst of connections, handshakes get a chance to finish before being
+                // evicted.
                 tokio::task::yield_now().await;
             }
         };
@@ -68,7 +70,7 @@ impl Greeter {
         Ok(Self(sender))
     }
 
-    /// Has the thread greet a new connection.
+    /// Hands a new connection to the thread.
     pub fn greet(&self, guest: Guest) {
         let _ = self.0.send(guest);
     }
@@ -83,7 +85,7 @@ pub fn is_of_cluster(mut hello: &[u8]) -> Option<bool> {
     Some(accepted?.client_hello().alpn().is_some_and(|mut named| named.any(|name| name == kv_tls::PROTOCOL)))
 }
 
-/// Closes the oldest client that has not completed its handshake, if there are too many of them.
+/// Aborts the oldest unfinished handshake if the limit has been reached.
 fn make_room(greeted: &mut VecDeque<AbortHandle>, most: usize) {
     while greeted.pop_front_if(|greeting| greeting.is_finished()).is_some() {}
     if greeted.len() >= most {
@@ -98,7 +100,8 @@ fn make_room(greeted: &mut VecDeque<AbortHandle>, most: usize) {
 
 async fn greet(Guest { stream, context, may_be_plain, welcome, .. }: Guest) -> io::Result<()> {
     let stream = tokio::net::TcpStream::from_std(stream.into())?;
-    // A client with TLS speaks at once. A pool of plain connections may open them long before it uses them.
+    // A TLS client sends data immediately, whereas a plaintext connection may sit idle in a pool long before
+    // its first use.
     let mut first = [0];
     let _ = timeout(GREETING, stream.peek(&mut first)).await;
     if first != [HANDSHAKE] {

@@ -1,7 +1,7 @@
-//! TLS with clients and with other servers.
+//! TLS for incoming and outgoing connections.
 //!
-//! A new client is greeted on a thread for handshakes, and then served like any other ([`Socket`]). A connection to another server
-//! has a thread of its own ([`connect`]).
+//! A new client's handshake runs on a dedicated thread, after which it is served like any other client
+//! ([`Socket`]). Each outgoing connection has its own thread ([`connect`]).
 
 mod allowed;
 mod certificates;
@@ -20,6 +20,6 @@ pub use outgoing::connect;
 pub use renewal::Renewal;
 pub use socket::Socket;
 
-/// The files that a client takes.
-#[deprecated(note = "a client takes one file, with or without TLS")]
+/// Number of file descriptors per client.
+#[deprecated(note = "a client uses one file descriptor, with or without TLS")]
 pub const FILES_PER_CLIENT: usize = 1;

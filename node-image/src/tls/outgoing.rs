@@ -1,5 +1,5 @@
-//! TLS with other servers. A thread for each connection encrypts and decrypts, and passes plain bytes to a socket that the rest of the
-//! node uses like any other.
+//! TLS for outgoing connections. One thread per connection does the encryption and relays the plaintext over
+//! a socket pair, which the rest of the node uses like any other socket.
 
 use std::future::pending;
 use std::io;
@@ -20,17 +20,17 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::certificates::Identity;
 
-/// How many bytes may be on their way in each direction of a connection.
+/// Buffer size for each direction of a connection.
 const BUFFER: usize = 16 * 1024;
 
-/// How long the other server may take for the last bytes after the node has closed its connection.
+/// How long the other server has to read the remaining bytes after the node closes the connection.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
-/// Connects to the server `host` by TLS over `stream`. Returns a socket for the plain data.
+/// Performs a TLS handshake with `host` over `stream`, and returns a socket that carries the plaintext.
 ///
 /// # Errors
-/// If certificates cannot be read, if one side does not trust the other, or if the server does not answer within
-/// `time`.
+/// Fails if the certificates cannot be read, either side does not trust the other, or the server does not
+/// respond within `time`.
 pub fn connect(stream: TcpStream, host: &str, identity: &Identity, time: Duration) -> io::Result<TcpStream> {
     let failed = |error: &dyn std::fmt::Display| io::Error::other(format!("TLS with {host}: {error}"));
     let connector = TlsConnector::from(identity.client().map_err(|error| failed(&error))?);
@@ -49,8 +49,9 @@ pub fn connect(stream: TcpStream, host: &str, identity: &Identity, time: Duratio
     };
     let thread = thread::Builder::new().name("kv-tls".into()).spawn(move || runtime.block_on(carry))?;
     if greeted.recv().is_err() {
-        // The thread ended before the connection was ready.
-        let outcome = thread.join().unwrap_or_else(|_| Err(io::Error::other("its thread ended")));
+        // The thread exited before the handshake completed.
+        let outcome =
+            thread.join().unwrap_or_else(|_| Err(io::Error::other("the connection thread panicked")));
         return Err(outcome.err().map_or_else(|| failed(&"no connection"), |error| failed(&error)));
     }
     Ok(TcpStream::from(OwnedFd::from(near)))
@@ -60,8 +61,8 @@ fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }
 
-/// Passes data in both directions until the node closes its end. The node does that soon after the other side has
-/// closed. Errors of one side are not passed on; the other side only sees that the connection has ended.
+/// Relays data in both directions until the node closes its end, which it does soon after the peer closes.
+/// Errors are not propagated: the other side just sees the connection close.
 async fn pass(secured: impl AsyncRead + AsyncWrite, plain: tokio::net::UnixStream) {
     let (from, mut to) = tokio::io::split(secured);
     let (mut near, mut node) = plain.into_split();
@@ -76,8 +77,7 @@ async fn pass(secured: impl AsyncRead + AsyncWrite, plain: tokio::net::UnixStrea
     }
 }
 
-/// Passes on the data of the node. After the node has closed its end, it does not wait long for a server that does not
-/// read.
+/// Forwards the node's data. Once the node has closed its end, this gives up on a server that is not reading.
 async fn outward(near: &mut OwnedReadHalf, to: &mut (impl AsyncWrite + Unpin)) {
     let mut buffer = vec![0; BUFFER];
     while let Ok(count @ 1..) = near.read(&mut buffer).await {

@@ -1,4 +1,4 @@
-//! The thread that notices renewed certificates.
+//! A thread that watches for renewed certificates.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -11,7 +11,7 @@ use super::context::{Context, Setup};
 /// How often the files are read.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// Watches the files of a setup until it is dropped.
+/// Watches the files of a [`Setup`] until dropped.
 #[derive(Debug)]
 pub struct Renewal {
     news: Receiver<Result<Context, TlsError>>,
@@ -19,10 +19,10 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Reports changes from now on, so the caller loads the files after this call.
+    /// Starts watching. Only later changes are reported, so load the files after this call.
     ///
     /// # Errors
-    /// If no thread can be started.
+    /// Fails if the thread cannot be spawned.
     pub fn watch(setup: Setup) -> io::Result<Self> {
         let ((sender, news), (alive, dropped)) = (mpsc::sync_channel(1), mpsc::channel());
         let mut known = setup.version();
@@ -32,7 +32,7 @@ impl Renewal {
                 if present.is_some() && present != known {
                     let loaded =
                         setup.reload(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed());
-                    // Refused files are tried again: a certificate may become valid in a moment.
+                    // Retry rejected files, because a certificate may be about to become valid.
                     known = present.filter(|_| loaded.is_ok());
                     let _ = sender.send(loaded);
                 }

@@ -1,5 +1,5 @@
-//! The socket of a client, with or without TLS. The thread that serves the socket also encrypts, so a request costs no more system
-//! calls than in plaintext.
+//! A client socket, with or without TLS. Encryption runs on the thread that serves the socket, so TLS adds no
+//! system calls per request.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
@@ -7,14 +7,14 @@ use std::net::Shutdown;
 use mio::net::TcpStream;
 use tokio_rustls::rustls::ServerConnection;
 
-/// A socket that never blocks, and behaves alike with and without TLS:
+/// A non-blocking socket that behaves the same with and without TLS:
 ///
-/// - After a read that does not fill the buffer, an event announces further data.
-/// - When all bytes count as written, the system has all of them.
-/// - After a partial or blocked write, the next one must begin with the bytes that were left.
+/// - After a short read, further data triggers a readiness event.
+/// - Once all bytes are reported as written, they have all been passed to the kernel.
+/// - After a partial or blocked write, the next write must start with the remaining bytes.
 #[derive(Debug)]
 pub struct Socket {
-    /// The connection itself, for events, options and addresses.
+    /// The underlying TCP stream, for events, options and addresses.
     pub tcp: TcpStream,
     session: Option<Box<Session>>,
 }
@@ -22,8 +22,8 @@ pub struct Socket {
 #[derive(Debug)]
 struct Session {
     tls: kv_tls::Session,
-    /// Whether a byte was encrypted, and not reported as written. For the sake of this byte the caller waits for the socket, and
-    /// writes again, until no encrypted data is left here.
+    /// Whether one byte has been encrypted but not yet reported as written. Withholding it makes the caller
+    /// keep writing until all buffered ciphertext is flushed.
     owes: bool,
 }
 
@@ -34,7 +34,8 @@ impl Socket {
         Self { tcp, session: None }
     }
 
-    /// A socket whose handshake is complete. Requests that came with the handshake can be read without an event.
+    /// Wraps a socket after its handshake. Requests that arrived with the handshake are readable without a
+    /// readiness event.
     pub(super) fn secured(tcp: TcpStream, tls: ServerConnection) -> Self {
         Self { tcp, session: Some(Box::new(Session { tls: kv_tls::Session::new(tls), owes: false })) }
     }
@@ -89,7 +90,8 @@ impl Session {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 end if filled == 0 => return end,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                // The session has ended after these bytes. The shutdown causes the event for the read that says so.
+                // The session ended after these bytes. The shutdown triggers another readiness event, so that
+                // the next read reports the end.
                 _ => {
                     let _ = tcp.shutdown(Shutdown::Read);
                     break;
@@ -118,11 +120,12 @@ impl Session {
     }
 }
 
-/// Notes that a read has emptied the socket, which saves the read that would only find nothing.
+/// Tracks whether a read drained the socket, to skip a further read that would only return `WouldBlock`.
 struct Wire<'a> {
     tcp: &'a TcpStream,
     is_drained: bool,
-    /// Without data it reads until the system has nothing more: the end of the connection may follow a part of a record.
+    /// Whether any plaintext has been read. Until then, reads are never skipped, because EOF may follow a
+    /// partial record.
     has_data: bool,
 }
 

@@ -1,4 +1,5 @@
-//! What a node without an operator announces of itself: the directives `cluster-announce-*` and `availability-zone`.
+//! The details that an unmanaged node advertises about itself: the `cluster-announce-*` and
+//! `availability-zone` directives.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::str::FromStr;
@@ -8,7 +9,8 @@ use crate::server::Server;
 use crate::warning;
 
 impl Server {
-    /// Writes these directives into the record of this node, and applies those about the state of the cluster.
+    /// Copies the announce directives into this node's record, and applies the directives that affect the
+    /// cluster state.
     pub(super) fn update_record(&mut self) {
         let settings = &self.config.settings;
         let tls = settings.bool("tls-cluster");
@@ -42,18 +44,18 @@ impl Server {
         self.judge_cluster();
     }
 
-    /// The address in a directive, if it is set and of this kind.
+    /// The directive's value, if it is set and parses as an address of type `T`.
     fn address_in<T: FromStr>(&self, directive: &str) -> Option<String> {
         let text = self.config.settings.text(directive);
         let address = text.parse::<T>().ok().map(|_| text.to_owned());
         if address.is_none() && !text.is_empty() {
-            warning!("{directive} is ignored: {text:?} is no address of that kind");
+            warning!("{directive} is ignored: {text:?} is not a valid address of that kind");
         }
         address
     }
 }
 
-/// Whether an address belongs to this machine.
+/// Whether an IP address belongs to this host.
 fn is_own(ip: &str) -> bool {
     ip.parse::<IpAddr>().is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
 }

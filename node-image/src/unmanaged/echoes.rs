@@ -1,5 +1,5 @@
-//! Which record of this node the other nodes are known to have. A change that must outlast this master waits until its
-//! replicas have heard of it.
+//! Tracks which revision of this node's record each peer is known to have (its "echo"). A change that must
+//! survive a failover waits until this master's replicas have received it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,14 +7,14 @@ use kv_core::id::NodeId;
 
 use super::exchange::Letter;
 
-/// How many of its last letters a node recognises by their digests.
+/// Number of recently sent gossip messages that a node can recognise by digest.
 const REMEMBERED: usize = 32;
 
-/// A record of this node, as another node has it.
+/// The version of this node's record that a peer has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Echo {
     pub(super) revision: u64,
-    /// Whether the record has marks of `CLUSTER SETSLOT`. A node of an earlier release drops them.
+    /// Whether the record includes `CLUSTER SETSLOT` marks. Nodes running an earlier release drop them.
     pub(super) has_marks: bool,
 }
 
@@ -29,13 +29,13 @@ impl Echo {
 
 #[derive(Debug, Default)]
 pub(super) struct Echoes {
-    /// The last letters of this node, the latest first.
+    /// This node's recent gossip messages, newest first.
     sent: VecDeque<(String, Echo)>,
     known: BTreeMap<NodeId, Echo>,
 }
 
 impl Echoes {
-    /// Notes the letter that this node sends from now on, and forgets the nodes that are not in it.
+    /// Records the message that this node sends from now on, and forgets peers that are not listed in it.
     pub(super) fn send(&mut self, letter: &Letter) {
         if self.sent.front().is_none_or(|(digest, _)| *digest != letter.digest) {
             self.sent.push_front((letter.digest.clone(), Echo::of(letter.from, letter).unwrap_or_default()));
@@ -44,7 +44,7 @@ impl Echoes {
         }
     }
 
-    /// Notes what the letter of another node shows. A letter without records shows those of its digest.
+    /// Updates a peer's echo from its message. If the message has no records, its digest identifies them.
     pub(super) fn hear(&mut self, me: NodeId, letter: &Letter) {
         let same = || self.sent.iter().find(|(digest, _)| *digest == letter.digest).map(|(_, echo)| *echo);
         if let Some(echo) = Echo::of(me, letter).or_else(same) {
@@ -53,7 +53,7 @@ impl Echoes {
         }
     }
 
-    /// The newest record of this node that another one has.
+    /// The newest version of this node's record that peer `id` is known to have.
     pub(super) fn at(&self, id: NodeId) -> Echo {
         self.known.get(&id).copied().unwrap_or_default()
     }

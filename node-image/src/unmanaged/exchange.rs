@@ -1,8 +1,9 @@
-//! Telling other nodes without an operator what this one knows, and hearing what they do: about once a second, and at once
-//! when something is new. A thread for each node, so that one that hangs holds up nobody.
+//! Gossip between unmanaged nodes. Nodes exchange their views of the cluster ("letters") about once per
+//! second, and immediately after a change. Each peer has its own thread, so a hung peer does not delay the
+//! others.
 //!
-//! It goes by the data port (`CLUSTER KV-EXCHANGE`), under the same user as replication. Most of the time both sides know
-//! the same, and only say so.
+//! Gossip uses the data port (`CLUSTER KV-EXCHANGE`) and the same user as replication. Most of the time both
+//! sides have the same records, so they only exchange a digest.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,42 +21,43 @@ use serde::{Deserialize, Serialize};
 use super::roster::{NodeRecord, Roster};
 use crate::outside::{Address, Connection, OutsideError, connect};
 
-/// How often a node is asked of which nothing is new, unless the timeout for nodes is short.
+/// Gossip interval when nothing has changed. It is reduced if the node timeout is short.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long connecting, or an answer, may take.
+/// Timeout for connecting and for a reply.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What one node tells another.
+/// A gossip message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Letter {
-    /// Who writes.
+    /// The sender.
     pub from: NodeId,
-    /// Of all node records that it has.
+    /// Digest of all the sender's node records.
     pub digest: String,
-    /// The node records; left out if the other side is known to have the same.
+    /// The node records. Omitted if the recipient is known to have the same ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cards: BTreeMap<NodeId, NodeRecord>,
-    /// The present state of the writer. Only answers have it, and none of earlier releases.
+    /// The sender's current status. Included only in replies, and never by earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<Status>,
 }
 
-/// What a node says of itself besides its record. It changes often, and is neither stored nor passed on.
+/// Status that a node reports in addition to its record. It changes frequently and is neither persisted nor
+/// relayed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
-    /// The offset of its stream.
+    /// The node's replication offset.
     pub offset: u64,
-    /// Whether it is loading data. A replica may still serve its old ones.
+    /// Whether the node is loading data. A replica may still be serving its old data.
     pub loading: bool,
-    /// The nodes that it has not heard for too long.
+    /// The peers that the node considers unresponsive.
     pub misses: Vec<NodeId>,
 }
 
 impl Letter {
-    /// All that a node knows.
+    /// Creates a message with all records in the roster.
     #[must_use]
     pub fn new(roster: &Roster) -> Self {
         let records = roster.records().clone();
@@ -63,42 +65,42 @@ impl Letter {
         Self { from: roster.me(), digest, cards: records, status: None }
     }
 
-    /// This letter without the records.
+    /// Returns a copy of the message without the records.
     #[must_use]
     pub fn brief(&self) -> Self {
         Self { from: self.from, digest: self.digest.clone(), cards: BTreeMap::new(), status: None }
     }
 
-    /// As it is sent.
+    /// Serialises the message.
     #[must_use]
     pub fn text(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 }
 
-/// Who is to be asked.
+/// A gossip target.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Whom {
-    /// A node that is known.
+    /// A known node.
     Node(NodeId),
-    /// Whoever answers there: a user introduces it (`CLUSTER MEET`).
+    /// Whichever node is at an address given to `CLUSTER MEET`.
     Address(String, u16),
 }
 
-/// What came of asking somebody.
+/// The result of one gossip exchange.
 #[derive(Debug)]
 pub struct Heard {
-    /// Who was asked.
+    /// The target that was contacted.
     pub whom: Whom,
-    /// The address of this node that the connection came from.
+    /// The connection's local address.
     pub local: Option<IpAddr>,
-    /// What it answered.
+    /// The reply.
     pub answer: Result<Letter, OutsideError>,
-    /// The sizes of the question and of the answer, if there was one.
+    /// Sizes of the request and the reply, if a reply was received.
     pub bytes: Option<(usize, usize)>,
 }
 
-/// What there is to tell, in both forms.
+/// The serialised message in its full and brief forms.
 #[derive(Debug, Default)]
 struct Texts {
     digest: String,
@@ -106,15 +108,15 @@ struct Texts {
     brief: String,
 }
 
-/// What all threads tell: it changes while they wait.
+/// State shared with the gossip threads, which is updated while they sleep.
 #[derive(Debug, Default)]
 struct Board {
     texts: Mutex<Arc<Texts>>,
-    /// By how many milliseconds the pause between two questions is shorter than [`INTERVAL`].
+    /// Number of milliseconds subtracted from [`INTERVAL`].
     haste_ms: AtomicU64,
 }
 
-/// The threads that ask. They end when this is dropped, each after the question that it is at.
+/// The gossip threads. When this value is dropped, each thread exits after its current request.
 #[derive(Debug, Default)]
 pub struct Exchange {
     board: Arc<Board>,
@@ -122,17 +124,17 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Has each node asked at least four times within this time.
+    /// Sets the interval so that each node is contacted at least four times per `timeout`.
     pub fn pace(&self, timeout: Duration) {
         let haste = INTERVAL.saturating_sub(timeout / 4);
         self.board.haste_ms.store(u64::try_from(haste.as_millis()).unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Has exactly these nodes told this from now on, each when it is asked next, or all at once if it is `urgent`.
-    /// `tell` is called from the threads with what they answer.
+    /// Replaces the set of targets and the message to send. Each target gets the message in its next
+    /// exchange, or immediately if `urgent` is set. `tell` is called with each result, on the gossip threads.
     ///
     /// # Errors
-    /// If a thread cannot be started.
+    /// Fails if a thread cannot be spawned.
     pub fn tell(
         &mut self,
         addresses: BTreeMap<Whom, Address>,
@@ -162,17 +164,17 @@ impl Exchange {
         Ok(())
     }
 
-    /// Has one node told at once.
+    /// Triggers an immediate exchange with one node.
     pub(super) fn hurry(&self, id: NodeId) {
         if let Some((address, thread)) = self.asking.get(&Whom::Node(id)) {
-            _ = thread.send(address.clone()); // a thread ends only when it is dropped here
+            _ = thread.send(address.clone()); // a thread exits only when its sender is dropped
         }
     }
 }
 
 fn ask_on(whom: &Whom, mut address: Address, board: &Board, news: &Receiver<Address>, tell: &dyn Fn(Heard)) {
     let mut connection = None;
-    // What the other side is known to know.
+    // Digest of the records that the peer is known to have.
     let mut known = String::new();
     loop {
         let texts = Arc::clone(&board.texts.lock().unwrap_or_else(PoisonError::into_inner));
@@ -196,7 +198,7 @@ fn ask_on(whom: &Whom, mut address: Address, board: &Board, news: &Receiver<Addr
             if new != address {
                 (connection, address) = (None, new);
             }
-            next = news.try_recv().ok(); // only the last counts
+            next = news.try_recv().ok(); // only the latest address matters
         }
     }
 }

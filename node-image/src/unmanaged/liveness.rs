@@ -1,5 +1,5 @@
-//! Which nodes of a cluster without an operator count as down, and whether the cluster as a whole does. This module does
-//! no I/O and reads no clock; the time is an argument.
+//! Failure detection in an unmanaged cluster: decides which nodes are down, and whether the cluster as a
+//! whole is. This module does no I/O, and the caller passes in the current time.
 //!
 //! Source: the Redis Cluster specification, "Failure detection".
 
@@ -11,44 +11,45 @@ use kv_core::id::NodeId;
 use super::exchange::Status;
 use super::roster::majority;
 
-/// How long a slot may be without an owner before the cluster counts as down. A node can hear of a slot's release before
-/// it hears of the new claim.
+/// How long a slot may be unassigned before the cluster counts as down. A node can learn of a slot's release
+/// before it learns of the new claim.
 const OWNER_GAP: Duration = Duration::from_secs(1);
 
 /// Why a cluster counts as down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Outage {
-    #[error("a slot has no master, or one that has failed")]
+    #[error("a slot has no master, or its master has failed")]
     Uncovered,
-    #[error("this node hears no majority of the masters")]
+    #[error("this node cannot reach a majority of the masters")]
     Minority,
 }
 
-/// What this node has heard of the others.
+/// This node's view of its peers' liveness.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
-    /// When each node was last heard, also in Unix milliseconds.
+    /// When each node was last heard from, as an instant and in Unix milliseconds.
     heard: BTreeMap<NodeId, (Instant, u64)>,
-    /// The last answer of each node, unless a later question has failed.
+    /// Each node's last reported status, cleared when a later request fails.
     reported: BTreeMap<NodeId, Status>,
-    /// The nodes that this node has not heard for too long.
+    /// Nodes that have been unresponsive for longer than the timeout.
     silent: BTreeSet<NodeId>,
-    /// The nodes that this process has never heard. They get time before they count as silent, but make no majority.
+    /// Nodes not heard from since startup. They get a grace period before they count as unresponsive, but do
+    /// not count towards a majority.
     unheard: BTreeSet<NodeId>,
-    /// Those of the silent nodes that most masters have missed, too.
+    /// Unresponsive nodes that a majority of masters cannot reach either.
     failed: BTreeSet<NodeId>,
-    /// When all slots had an owner for the last time.
+    /// The last time that every slot had an owner.
     assigned_at: Option<Instant>,
 }
 
 impl Liveness {
-    /// Notes a sign of life.
+    /// Records that a node is alive.
     pub(super) fn hear(&mut self, id: NodeId, now: (Instant, u64)) {
         self.heard.insert(id, now);
         self.unheard.remove(&id);
     }
 
-    /// Notes how a node has answered a question, or that it has not.
+    /// Records a node's reported status, or `None` if it did not report one.
     pub(super) fn note(&mut self, id: NodeId, status: Option<Status>) {
         match status {
             Some(status) => _ = self.reported.insert(id, status),
@@ -56,8 +57,8 @@ impl Liveness {
         }
     }
 
-    /// Finds the silent ones among the other nodes, and forgets all nodes besides these. A node that has just become
-    /// known gets time to answer.
+    /// Determines which of `others` are unresponsive, and forgets any node not in `others`. A newly
+    /// discovered node gets a full timeout to reply.
     pub(super) fn find_silent(&mut self, others: &BTreeSet<NodeId>, now: (Instant, u64), timeout: Duration) {
         self.unheard.retain(|id| others.contains(id));
         self.unheard.extend(others.iter().filter(|id| !self.heard.contains_key(id)));
@@ -69,7 +70,8 @@ impl Liveness {
         self.failed.retain(|id| self.silent.contains(id));
     }
 
-    /// Finds the silent nodes that most `voters` miss. Such a node stays failed until it is heard again.
+    /// Marks unresponsive nodes as failed if a majority of `voters` agree. A node stays failed until it is
+    /// heard from again.
     pub(super) fn find_failed(&mut self, me: NodeId, voters: &[NodeId]) {
         let own = usize::from(voters.contains(&me));
         let is_agreed = |id: &&NodeId| own + self.reports(**id, voters) >= majority(voters.len());
@@ -77,7 +79,8 @@ impl Liveness {
         self.failed.extend(agreed);
     }
 
-    /// How many other `voters` say that they miss a node. The word of a silent one does not count.
+    /// Number of other `voters` that report a node as unresponsive. Reports from unresponsive voters are
+    /// ignored.
     pub(super) fn reports(&self, id: NodeId, voters: &[NodeId]) -> usize {
         let heard = voters.iter().filter(|voter| !self.silent.contains(voter));
         heard
@@ -86,8 +89,8 @@ impl Liveness {
             .count()
     }
 
-    /// Why the cluster counts as down, if it does. `assigned` says whether all slots have an owner, and is `None` if
-    /// they need none.
+    /// Why the cluster is down, or `None` if it is up. `assigned` indicates whether every slot has an owner,
+    /// and is `None` if full coverage is not required.
     pub(super) fn outage(
         &mut self,
         voters: &[NodeId],
@@ -114,12 +117,12 @@ impl Liveness {
         &self.failed
     }
 
-    /// When a node was last heard, in Unix milliseconds.
+    /// When a node was last heard from, in Unix milliseconds.
     pub(crate) fn heard_ms(&self, id: NodeId) -> Option<u64> {
         self.heard.get(&id).map(|(_, unix_ms)| *unix_ms)
     }
 
-    /// What a node has last said of itself.
+    /// A node's last reported status.
     pub(crate) fn status(&self, id: NodeId) -> Option<&Status> {
         self.reported.get(&id)
     }

@@ -1,26 +1,27 @@
-//! The cluster without an operator: nodes exchange records of themselves, and users change the cluster by commands such
-//! as `CLUSTER MEET` and `SETSLOT`.
+//! Unmanaged mode: a cluster without an operator. Nodes gossip records that describe themselves, and users
+//! change the cluster with commands such as `CLUSTER MEET` and `SETSLOT`.
 //!
-//! This mode is finished. It keeps all that it offers, and gets no new capabilities, such as backups, values on disk or
-//! a second site.
+//! This mode is feature-frozen. Its existing functionality is maintained, but it will not gain features such
+//! as backups, tiering or cross-site replication.
 //!
-//! The rest of the node sees a map, as from an operator, and never the roster. It needs only these calls:
+//! The rest of the node never sees the roster, only a cluster map like the operator's. It needs only these
+//! calls:
 //!
-//! | for | calls |
+//! | Used for | Calls |
 //! |---|---|
 //! | the event loop | `begin_unmanaged`, `retune_unmanaged`, `tend_unmanaged`, `on_heard`, `login` |
 //! | `CLUSTER` and `DEBUG` | [`run_command`], `answer_setslot`, `stall_moves`, `keep_slots` |
-//! | admitting a command | `may_be_replaced`, `is_strict`, `is_cluster_down`, `refusal_while_down`, `route_open` |
-//! | what clients see | `liveness`, `links`, `failure_reports`, `is_loading`, and the questions in `routing.rs` |
+//! | command admission | `may_be_replaced`, `is_strict`, `is_cluster_down`, `refusal_while_down`, `route_open` |
+//! | client-visible state | `liveness`, `links`, `failure_reports`, `is_loading`, and the accessors in `routing.rs` |
 //! | switchovers | `offer_place`, `heed_offer`, `heed_replicas`, `may_take_over`, `claim_slots` |
-//! | slot moves | `step_unmanaged_moves`, `forget_answers`, `note_broken_export`, `waiting_moves`, `state_of_offer` |
+//! | slot migrations | `step_unmanaged_moves`, `forget_answers`, `note_broken_export`, `waiting_moves`, `state_of_offer` |
 
-// Decisions, without I/O.
+// Pure decision logic, without I/O.
 mod echoes;
 mod liveness;
 pub mod roster;
 
-// Effects.
+// Modules with side effects.
 mod announce;
 mod commands;
 pub mod exchange;
@@ -33,7 +34,7 @@ mod vigil;
 pub(crate) use commands::run as run_command;
 pub(crate) use routing::{Found, StoredRoster};
 
-/// The state of this mode, apart from the roster.
+/// State of unmanaged mode, apart from the roster.
 #[derive(Debug, Default)]
 pub(crate) struct Unmanaged {
     neighbours: neighbours::Neighbours,

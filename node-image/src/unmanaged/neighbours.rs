@@ -1,4 +1,5 @@
-//! What a node does about the others: it sends them its records, hears theirs, and follows the roster.
+//! Peer handling in an unmanaged cluster: sends this node's records, merges those of its peers, and acts on
+//! the resulting roster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,31 +19,31 @@ use crate::persist::{StateError, random_node_id};
 use crate::server::{Blocked, Cause, ClientKey, Event, Server};
 use crate::{notice, warning};
 
-/// What this node knows of the others, apart from their records in the roster.
+/// Peer state that is not part of the roster.
 #[derive(Debug, Default)]
 pub(super) struct Neighbours {
     exchange: Exchange,
-    /// The nodes that this node has a connection to, and since when, in Unix milliseconds.
+    /// Connected peers and their connection times in Unix milliseconds.
     linked: BTreeMap<NodeId, u64>,
-    /// The nodes that this node takes for down.
+    /// The nodes that this node considers down.
     down: Vec<NodeId>,
-    /// Addresses that a user introduced by `CLUSTER MEET`, and until when they may answer.
+    /// Addresses given to `CLUSTER MEET`, with their handshake deadlines.
     meeting: BTreeMap<(String, u16), Instant>,
-    /// The letter that is sent to other nodes.
+    /// The current outgoing gossip message.
     letter: Option<Letter>,
     pub(super) echoes: Echoes,
-    /// Slots that another node has won, though this node has keys in them.
+    /// Slots lost to another node that still have keys on this node.
     lost: SlotSet,
-    /// Nodes that were not heard since this node started. Until the time below, this node waits for them, because one
-    /// may have taken its place.
+    /// Nodes not heard from since startup. This node waits for them until `unheard_until`, because one of
+    /// them may have replaced it.
     unheard: BTreeSet<NodeId>,
     unheard_until: Option<Instant>,
 }
 
-/// How long `CLUSTER SETSLOT` waits for replicas, unless it names a time. This is the same time as in Valkey.
+/// Default time that `CLUSTER SETSLOT` waits for replicas. Same as in Valkey.
 const CONFIRM_MS: u64 = 2000;
 
-/// How long a restarted master waits for the others before it accepts writes. This is the same time as in Redis.
+/// How long a restarted master waits for its peers before accepting writes. Same as in Redis.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl From<StateError> for CommandError {
@@ -52,8 +53,8 @@ impl From<StateError> for CommandError {
 }
 
 impl Server {
-    /// Changes the roster. Changes of this node's own record are on the disk before others are notified.
-    /// Fails if the roster cannot be written. It is then unchanged.
+    /// Modifies the roster. Changes to this node's own record are persisted before peers are notified. If the
+    /// roster cannot be written, fails and leaves it unchanged.
     pub(super) fn revise(&mut self, change: impl FnOnce(&mut Roster)) -> Result<(), StateError> {
         let change = |roster: &mut Roster| {
             change(roster);
@@ -65,7 +66,7 @@ impl Server {
         Ok(())
     }
 
-    /// Prepares the roster at the start: updates this node's own record, and begins to wait for the other nodes.
+    /// Called at startup. Updates this node's own record and starts waiting for its peers.
     pub(crate) fn begin_unmanaged(&mut self) {
         if !self.routing.is_unmanaged_master() {
             self.log.resume(self.storage.restored_db());
@@ -81,19 +82,19 @@ impl Server {
         self.after_revision();
     }
 
-    /// Whether this master must not accept writes yet. Another node may have taken its place while it was away.
+    /// Whether this master must not accept writes yet, because it may have been replaced while it was down.
     pub(crate) fn may_be_replaced(&self) -> bool {
         self.unmanaged.neighbours.unheard_until.is_some() && !self.unmanaged.neighbours.unheard.is_empty()
     }
 
-    /// Called after a change of the roster. Updates the role, waiting clients, and the other nodes.
+    /// Called after a roster change. Updates the role, re-evaluates waiting clients and notifies peers.
     fn after_revision(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let own = roster.own();
         let keeps = roster.kept();
         self.unmanaged.neighbours.lost = std::mem::take(&mut self.unmanaged.neighbours.lost).without(&keeps);
         if own.master.is_some() {
-            self.unmanaged.neighbours.lost = SlotSet::default(); // it gets another one's data
+            self.unmanaged.neighbours.lost = SlotSet::default(); // a replica gets its master's data anyway
         }
         match own.master.and_then(|master| roster.records().get(&master)) {
             Some(master) => {
@@ -113,18 +114,18 @@ impl Server {
         self.notify_neighbours();
     }
 
-    /// The login for the other nodes of a cluster without an operator; `None` if they need none.
+    /// Credentials for the other nodes in an unmanaged cluster, or `None` if none are needed.
     pub(crate) fn login(&self) -> Option<Login> {
         let password = self.tunables.requirepass.as_bytes();
         let same_as_here = || Login { user: None, password: password.to_vec() };
         let login =
             Login::configured(&self.config.settings).or_else(|| (!password.is_empty()).then(same_as_here))?;
-        // A node that has no password yet takes any, but only if the user is named.
+        // A node without a password yet accepts any password, but only if a username is given.
         Some(Login { user: login.user.or_else(|| Some(b"default".to_vec())), ..login })
     }
 
-    /// Prepares the letter for the other nodes. Changes of this node's own record are sent at once, the rest with the
-    /// next exchange. The marks of `SETSLOT` are urgent only for replicas.
+    /// Updates the outgoing gossip message. Changes to this node's own record are sent immediately, and other
+    /// changes with the next exchange. `SETSLOT` marks are urgent only for replicas.
     fn notify_neighbours(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let login = self.login();
@@ -154,11 +155,13 @@ impl Server {
         self.unmanaged.neighbours.letter = Some(letter);
     }
 
-    /// `CLUSTER MEET`: introduces the node at this address, and all nodes that it knows.
-    /// Fails if too many nodes are being met at the same time.
+    /// `CLUSTER MEET`: adds the node at this address, along with all nodes that it knows. Fails if too many
+    /// handshakes are in progress.
     pub(super) fn meet(&mut self, address: (String, u16)) -> CommandResult {
         if self.unmanaged.neighbours.meeting.len() >= MOST_NODES {
-            return Err(CommandError::text("ERR too many nodes are to be met: try again later"));
+            return Err(CommandError::text(
+                "ERR too many CLUSTER MEET handshakes are in progress: try again later",
+            ));
         }
         let until = self.clock.instant + self.node_timeout();
         self.unmanaged.neighbours.meeting.insert(address, until);
@@ -166,8 +169,8 @@ impl Server {
         Ok(())
     }
 
-    /// `CLUSTER RESET`: removes all other nodes from the roster, and deletes data that was copied from a master.
-    /// Fails if the roster cannot be written. Nothing has changed then.
+    /// `CLUSTER RESET`: removes all other nodes from the roster and deletes any replicated data. Fails
+    /// without changing anything if the roster cannot be written.
     pub(super) fn reset_cluster(&mut self, hard: bool) -> CommandResult {
         self.routing.reset_roster(hard)?;
         (self.unmanaged.neighbours, self.unmanaged.vigil) = (Neighbours::default(), Vigil::default());
@@ -177,8 +180,8 @@ impl Server {
         Ok(())
     }
 
-    /// `CLUSTER REPLICATE NO ONE`: makes a replica a master without slots and keys.
-    /// Fails if the roster cannot be written. Nothing has changed then.
+    /// `CLUSTER REPLICATE NO ONE`: turns a replica into an empty master without slots. Fails without changing
+    /// anything if the roster cannot be written.
     pub(super) fn leave_master(&mut self) -> CommandResult {
         if self.routing.roster().is_some_and(|roster| roster.own().master.is_some()) {
             let shard = Some(random_node_id()?);
@@ -191,7 +194,7 @@ impl Server {
         Ok(())
     }
 
-    /// Deletes the data that this node has copied from a master.
+    /// Deletes the data that this node has replicated from a master.
     fn delete_copy(&mut self) {
         if !self.keyspace.is_empty() {
             self.keyspace.flush_all(true);
@@ -199,13 +202,13 @@ impl Server {
         }
     }
 
-    /// The nodes that this node has a connection to, and since when, in Unix milliseconds.
+    /// Connected peers and their connection times in Unix milliseconds.
     pub(crate) fn links(&self) -> Vec<(NodeId, u64)> {
         self.unmanaged.neighbours.linked.iter().map(|(id, since)| (*id, *since)).collect()
     }
 
-    /// Replies `OK` when the replicas have this node's present record, or after [`CONFIRM_MS`]. A client that names a
-    /// time (0 for no limit) gets an error after that time.
+    /// Replies `OK` once the replicas have this node's current record, or after [`CONFIRM_MS`]. If the client
+    /// specified a timeout (0 for no limit), it gets an error when that timeout expires.
     pub(super) fn confirm_record(&mut self, key: ClientKey, timeout_ms: Option<u64>) {
         let revision = self.routing.roster().map_or(0, |roster| roster.own().revision);
         let insists = timeout_ms.is_some();
@@ -217,7 +220,8 @@ impl Server {
         self.wait(key, Blocked::Card { revision, insists, deadline });
     }
 
-    /// Replies to `CLUSTER SETSLOT` if the replicas know of it or the time is `over`. Returns whether there was a reply.
+    /// Replies to `CLUSTER SETSLOT` if the replicas have the change or the wait has timed out (`over`).
+    /// Returns whether it replied.
     pub(crate) fn answer_setslot(
         &mut self,
         key: ClientKey,
@@ -236,8 +240,8 @@ impl Server {
         known || over
     }
 
-    /// Whether all replicas that follow this node have this revision of its record. Those that have left the last letter
-    /// unanswered count only for a client that `insists`.
+    /// Whether all online replicas have this revision of this node's record. Replicas that did not answer the
+    /// last gossip message are ignored unless `insists` is set.
     fn replicas_know(&self, revision: u64, insists: bool) -> bool {
         let Some(roster) = self.routing.roster() else { return true };
         let Neighbours { echoes, linked, .. } = &self.unmanaged.neighbours;
@@ -248,20 +252,20 @@ impl Server {
         })
     }
 
-    /// For how long another node has not been heard.
+    /// Time since a peer was last heard from.
     pub(super) fn silence_of(&self, id: NodeId) -> Duration {
         let heard = self.liveness().heard_ms(id);
         Duration::from_millis(heard.map_or(0, |heard| self.clock.unix_ms.saturating_sub(heard)))
     }
 
-    /// Applies changed directives, once this node has begun to talk to the others.
+    /// Applies changed directives, provided that gossip has started.
     pub(crate) fn retune_unmanaged(&mut self) {
         if self.unmanaged.neighbours.letter.is_some() {
             self.update_record();
         }
     }
 
-    /// Handles the answer of another node.
+    /// Handles a gossip reply.
     pub(crate) fn on_heard(&mut self, Heard { whom, local, answer, bytes }: Heard) {
         if let Some((sent, received)) = bytes {
             self.stats.count_letters(sent, received);
@@ -280,7 +284,7 @@ impl Server {
         }
         let Ok(letter) = answer else { return };
         match &whom {
-            // Another node may use this address by now.
+            // The address may now belong to a different node.
             Whom::Node(id) if *id != letter.from => return,
             Whom::Node(_) => {}
             Whom::Address(host, port) => {
@@ -292,14 +296,13 @@ impl Server {
         }
         self.learn(&letter, local, matches!(whom, Whom::Address(..)));
         if matches!(whom, Whom::Address(..)) {
-            self.notify_neighbours(); // the thread that met it has nothing more to do
+            self.notify_neighbours(); // stops the handshake thread, which is done
         }
     }
 
-    /// `CLUSTER KV-EXCHANGE`: handles the letter of another node. Returns the answer. An unknown node that does not
-    /// introduce itself by `MEET` is not listened to. It gets an answer only if this node was reset, so that it
-    /// learns of that.
-    /// Fails if the other node is unknown, and this one has a cluster or slots.
+    /// `CLUSTER KV-EXCHANGE`: handles a peer's gossip message and returns the reply. A message from an
+    /// unknown node is ignored unless it is a `MEET`. Such a node gets a reply only if this node was reset,
+    /// so that it learns of the reset. Fails if the sender is unknown and this node has peers or slots.
     pub(super) fn on_letter(
         &mut self,
         key: ClientKey,
@@ -309,7 +312,10 @@ impl Server {
         let is_stranger = |roster: &&Roster| !meets && !roster.records().contains_key(&letter.from);
         if let Some(roster) = self.routing.roster().filter(is_stranger) {
             let unknown = || {
-                CommandError::text(format!("ERR Unknown node {}: introduce it by CLUSTER MEET", letter.from))
+                CommandError::text(format!(
+                    "ERR Unknown node {}: introduce it with CLUSTER MEET",
+                    letter.from
+                ))
             };
             return roster.is_blank().then(|| Letter::new(roster)).ok_or_else(unknown);
         }
@@ -333,7 +339,7 @@ impl Server {
     fn learn_records(&mut self, letter: &Letter, local: Option<IpAddr>, meets: bool) {
         let knows_itself = self.routing.roster().is_some_and(|roster| !roster.own().ip.is_empty());
         if letter.cards.is_empty() && knows_itself {
-            return; // both know the same
+            return; // both nodes have the same records
         }
         let (now, mut lost) = (self.clock.unix_ms, SlotSet::default());
         let change = |roster: &mut Roster| {
@@ -351,7 +357,7 @@ impl Server {
                 let sizes = self.keyspace.slot_sizes();
                 let lost: SlotSet = lost.iter().filter(|slot| sizes.keys(*slot) > 0).collect();
                 if !lost.is_empty() && self.routing.is_unmanaged_master() {
-                    warning!("Another node has won the slots {lost}: the keys in them are deleted here");
+                    warning!("Another node has taken over slots {lost}: deleting their keys on this node");
                     self.unmanaged.neighbours.lost =
                         std::mem::take(&mut self.unmanaged.neighbours.lost).union(&lost);
                 }
@@ -363,8 +369,8 @@ impl Server {
         }
     }
 
-    /// Periodic work: detects silent nodes, ends introductions without an answer, deletes keys of lost slots, and
-    /// writes the roster.
+    /// Called periodically. Detects unresponsive nodes, expires unanswered handshakes, deletes the keys in
+    /// lost slots and persists the roster.
     pub(crate) fn tend_unmanaged(&mut self) {
         self.end_late_request();
         if self.unmanaged.neighbours.unheard_until.take_if(|until| self.clock.instant >= *until).is_some() {
@@ -384,7 +390,7 @@ impl Server {
         let waiting = self.unmanaged.neighbours.meeting.len();
         self.unmanaged.neighbours.meeting.retain(|_, until| now < *until);
         if self.unmanaged.neighbours.meeting.len() < waiting {
-            warning!("A node that was to be met did not answer in time");
+            warning!("A node given to CLUSTER MEET did not answer in time");
             self.notify_neighbours();
         }
         if !self.unmanaged.neighbours.lost.is_empty() && self.may_originate() {

@@ -1,9 +1,10 @@
-//! The roster: what nodes without an operator know of each other. It contains their addresses, masters and slots.
+//! The roster: the membership state of an unmanaged cluster, with each node's address, master and slots.
 //!
-//! Each node writes its own [`NodeRecord`], and numbers its changes. All nodes keep the newest record of each node. So
-//! rosters become equal, in whatever order and however often they are merged. The owner of a slot follows from the
-//! records alone, by the rules of Redis Cluster: of all masters that claim a slot, the one with the highest config epoch
-//! owns it. If epochs are equal, the id decides. This module does no I/O and reads no clock; the time is an argument.
+//! Each node writes and versions its own [`NodeRecord`], and every node keeps the newest record for each
+//! node. Rosters therefore converge regardless of the order or number of merges. Slot ownership is derived
+//! from the records alone, using the Redis Cluster rules: among the masters that claim a slot, the highest
+//! config epoch wins, and ties are broken by node ID. This module does no I/O, and the caller passes in the
+//! current time.
 //!
 //! Source: the Redis Cluster specification, "Hash slots configuration propagation" and "Configuration epoch
 //! collisions".
@@ -25,19 +26,20 @@ pub use offers::{Answer, FAILOVER, Giving, Offer, Taking};
 pub use open::Opening;
 pub use votes::majority;
 
-/// The most nodes in a roster.
+/// Maximum number of nodes in a roster.
 pub const MOST_NODES: usize = 1000;
 
-/// How many milliseconds a forgotten node is not accepted from others again.
+/// How long a forgotten node is banned from being re-added through gossip, in milliseconds.
 const FORGOTTEN_MS: u64 = 60_000;
 
-/// What a node says about itself. The greater of two records of a node is the newer one, because `revision` comes first.
+/// A node's description of itself. Because `revision` is the first field, a newer record compares greater
+/// than an older one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeRecord {
-    /// Grows with each change.
+    /// Incremented on every change.
     pub revision: u64,
-    /// The config epoch. It decides between several masters that claim a slot.
+    /// The config epoch, which resolves conflicting slot claims.
     pub epoch: Epoch,
     /// The slots that the node claims.
     #[serde(default, skip_serializing_if = "SlotSet::is_empty")]
@@ -45,10 +47,10 @@ pub struct NodeRecord {
     /// The master of this replica; `None` for a master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master: Option<NodeId>,
-    /// The master that this node has replaced, until that one has become its replica.
+    /// The master that this node has replaced. Cleared once the old master has become its replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<NodeId>,
-    /// The master that this replica asks for a switchover, and a number that is new for each request.
+    /// This replica's switchover request: its master and a unique request number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asks: Option<(NodeId, u64)>,
     /// The IP address. Empty while the node does not know it.
@@ -58,34 +60,35 @@ pub struct NodeRecord {
     pub hostname: String,
     /// The port for clients and for other nodes.
     pub port: u16,
-    /// The port of the cluster bus, as `CLUSTER NODES` shows it. It is not used.
+    /// The cluster bus port. It is shown by `CLUSTER NODES` but otherwise unused.
     pub bus_port: u16,
-    /// The slots that the node is giving to another master.
+    /// Offers to migrate slots to other masters.
     #[serde(default, skip_serializing_if = "Vec::is_empty", with = "offers::listed")]
     pub gives: Vec<Offer>,
-    /// The slots of this master whose keys are being moved one by one.
+    /// This master's slots that are being migrated key by key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opens: Vec<Opening>,
-    /// What the node has done about slots that other masters give to it.
+    /// The node's answers to slot offers from other masters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub takes: Vec<Answer>,
-    /// Whether the node has ever answered an offer. A node of an earlier release passes records on without the answers,
-    /// and without this.
+    /// Whether the node has ever answered an offer. Earlier releases drop both this flag and the answers when
+    /// they relay a record.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_answered: bool,
-    /// What only clients are told.
+    /// Details that are advertised only to clients.
     #[serde(default, skip_serializing_if = "ForClients::is_empty")]
     pub clients: ForClients,
-    /// The id of this master's shard, if that is not the id of the node. A successor keeps the id.
+    /// This master's shard ID, if it differs from the node ID. A successor keeps the same shard ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<NodeId>,
-    /// The nodes that a user has told this one to forget, and until when. The other nodes forget them, too.
+    /// Nodes removed by `CLUSTER FORGET` on this node, with the expiry time of each ban. The other nodes
+    /// forget them too.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub forgets: BTreeMap<NodeId, u64>,
-    /// The master that this replica wants to replace by a vote, and a number that is new for each bid.
+    /// This replica's vote request: the master to replace and a unique bid number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bids: Option<(NodeId, u64)>,
-    /// This master's votes: for each master that is to be replaced, the replica and the number of its bid.
+    /// This master's votes, mapping each master being replaced to the chosen replica and its bid number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub votes: BTreeMap<NodeId, (NodeId, u64)>,
 }
@@ -94,13 +97,13 @@ pub struct NodeRecord {
 #[deprecated(note = "use `NodeRecord`")]
 pub type Card = NodeRecord;
 
-/// What clients are told of a node, where other nodes use something else or nothing.
+/// Node details that are advertised to clients but not used between nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ForClients {
-    /// The address for clients that come by IPv4.
+    /// The address for clients that connect over IPv4.
     pub ipv4: Option<String>,
-    /// The address for clients that come by IPv6.
+    /// The address for clients that connect over IPv6.
     pub ipv6: Option<String>,
     /// The port.
     pub port: Option<u16>,
@@ -117,18 +120,18 @@ impl ForClients {
     }
 }
 
-/// A slot whose keys are being moved one by one.
+/// The state of an open slot, that is, a slot that is being migrated key by key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Open {
-    /// `CLUSTER SETSLOT MIGRATING`: keys that are missing here are at this node.
+    /// `CLUSTER SETSLOT MIGRATING`: keys that are missing locally are on the given node.
     Migrating(NodeId),
-    /// `CLUSTER SETSLOT IMPORTING`: keys are coming from this node.
+    /// `CLUSTER SETSLOT IMPORTING`: keys are arriving from the given node.
     Importing(NodeId),
 }
 
 impl NodeRecord {
-    /// The address by which a replica follows the node.
+    /// The address that replicas use to connect to the node.
     pub(super) fn place(&self) -> (String, u16) {
         let host = if self.ip.is_empty() { &self.hostname } else { &self.ip };
         (host.clone(), self.port)
@@ -141,17 +144,17 @@ impl NodeRecord {
     }
 }
 
-/// All node records, and some facts that only this node knows.
+/// All node records, plus some state that is local to this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Roster {
     me: NodeId,
     #[serde(rename = "cards")]
     records: BTreeMap<NodeId, NodeRecord>,
-    /// Slots whose keys are being moved.
+    /// Slots that are being migrated key by key.
     #[serde(default)]
     open: BTreeMap<Slot, Open>,
-    /// Forgotten nodes, and until when they are not accepted from others.
+    /// Forgotten nodes, with the time until which gossip cannot re-add them.
     #[serde(default)]
     forgotten: BTreeMap<NodeId, u64>,
     /// The highest epoch that this node knew before a soft reset.
@@ -173,7 +176,8 @@ impl Roster {
         Self { earlier_epoch: self.epoch(), ..Self::new(self.me) }
     }
 
-    /// Whether the roster is as after a reset: it says nothing that could cost another node a slot or a neighbour.
+    /// Whether the roster is in its reset state, with nothing that could make another node lose a slot or a
+    /// peer.
     #[must_use]
     pub fn is_blank(&self) -> bool {
         let own = self.own();
@@ -198,7 +202,7 @@ impl Roster {
         self.records()
     }
 
-    /// The record of this node.
+    /// This node's own record.
     #[must_use]
     pub fn own(&self) -> NodeRecord {
         self.records.get(&self.me).cloned().unwrap_or_default()
@@ -214,24 +218,24 @@ impl Roster {
         self.records.iter().filter(|(_, record)| record.master == Some(self.me))
     }
 
-    /// The state of a slot whose keys are being moved.
+    /// A slot's migrating or importing state, if any.
     #[must_use]
     pub fn open(&self, slot: Slot) -> Option<Open> {
         self.open.get(&slot).copied()
     }
 
-    /// Whether keys of any slot are being moved.
+    /// Whether any slot is in the migrating or importing state.
     #[must_use]
     pub fn has_open(&self) -> bool {
         !self.open.is_empty()
     }
 
-    /// All slots whose keys are being moved.
+    /// All slots in the migrating or importing state.
     pub fn all_open(&self) -> impl Iterator<Item = (Slot, Open)> {
         self.open.iter().map(|(slot, open)| (*slot, *open))
     }
 
-    /// Opens or closes a slot.
+    /// Sets or clears a slot's migrating or importing state.
     pub fn set_open(&mut self, slot: Slot, open: Option<Open>) {
         match open {
             Some(open) => _ = self.open.insert(slot, open),
@@ -239,7 +243,7 @@ impl Roster {
         }
     }
 
-    /// Changes the record of this node.
+    /// Modifies this node's own record, and bumps its revision if it changed.
     pub fn amend(&mut self, change: impl FnOnce(&mut NodeRecord)) {
         let before = self.own();
         let mut record = before.clone();
@@ -263,7 +267,8 @@ impl Roster {
         owners
     }
 
-    /// The owner of a slot. A master that has given the slot up counts until another one claims it.
+    /// The owner of a slot. A master that has released the slot remains its owner until another master claims
+    /// it.
     #[must_use]
     pub fn owner(&self, slot: Slot) -> Option<NodeId> {
         let claims =
@@ -284,8 +289,8 @@ impl Roster {
         self.records.values().map(|record| record.epoch).fold(self.earlier_epoch, Epoch::max)
     }
 
-    /// Gives this node a higher epoch than all others, unless it has the highest one alone. Returns whether its epoch
-    /// has changed.
+    /// Bumps this node's epoch above all others, unless it is already the only node with the highest epoch.
+    /// Returns whether the epoch changed.
     pub fn bump_epoch(&mut self) -> bool {
         let (own, highest) = (self.own().epoch, self.epoch());
         let alone = self.records.values().filter(|record| record.epoch == highest).count() == 1;
@@ -316,11 +321,11 @@ impl Roster {
         others.for_each(|(_, record)| remove(record));
     }
 
-    /// Makes this replica the master in place of its present one.
+    /// Promotes this replica to replace its current master.
     pub fn take_over(&mut self) {
         let master = self.own().master;
         let slots = self.owners().into_iter().find(|(id, _)| Some(*id) == master).map(|(_, slots)| slots);
-        // A source may have assigned an imported slot to the master when that was lost already.
+        // A source may have assigned an imported slot to the old master after that master had already failed.
         let is_inherited = |slot: &Slot| slots.as_ref().is_some_and(|slots| slots.contains(*slot));
         self.open.retain(|slot, open| {
             !(is_inherited(slot) && matches!(open, Open::Importing(source) if Some(*source) != master))
@@ -335,19 +340,20 @@ impl Roster {
         });
     }
 
-    /// Begins or ends this replica's request for a switchover. Either ends a bid.
+    /// Starts or withdraws this replica's switchover request. Either way, any pending bid is withdrawn.
     pub fn ask(&mut self, asks: bool) {
         self.amend(|own| own.bids = None);
         self.amend(|own| own.asks = own.master.filter(|_| asks).map(|master| (master, own.revision + 1)));
     }
 
-    /// The replicas that ask this master for a switchover, with the numbers of their requests.
+    /// The replicas that are requesting a switchover from this master, with their request numbers.
     pub fn asked(&self) -> impl Iterator<Item = (NodeId, u64)> {
         let asked = self.replicas().filter_map(|(id, record)| Some((*id, record.asks?)));
         asked.filter(|(_, (master, _))| *master == self.me).map(|(id, (_, number))| (id, number))
     }
 
-    /// Removes a node here and on all nodes that hear of it, and does not accept it from others for a while.
+    /// Removes a node locally and, through gossip, on the other nodes, and temporarily bans it from being
+    /// re-added.
     pub fn forget(&mut self, node: NodeId, now_ms: u64) {
         self.remove(node, now_ms);
         if let Some(until) = self.forgotten.get(&node).copied() {
@@ -364,7 +370,7 @@ impl Roster {
         }
     }
 
-    /// Whether a node was forgotten a short time ago.
+    /// Whether a node was forgotten recently.
     #[must_use]
     pub fn has_forgotten(&self, node: NodeId) -> bool {
         self.forgotten.contains_key(&node)
@@ -376,8 +382,8 @@ impl Roster {
         self.amend(|own| _ = own.forgets.remove(&node));
     }
 
-    /// Merges the records of another node: keeps the newer record of each node, if it is valid. Returns the slots that this
-    /// node has lost to another one.
+    /// Merges another node's records, keeping the newest valid record for each node. Returns the slots that
+    /// this node has lost as a result.
     pub fn merge(&mut self, records: &BTreeMap<NodeId, NodeRecord>, now_ms: u64) -> SlotSet {
         let before = self.owned();
         self.forgotten.retain(|_, until| *until > now_ms);
@@ -407,7 +413,7 @@ impl Roster {
         before.without(&self.owned())
     }
 
-    /// Removes the nodes that others have newly forgotten, but not this node or its master.
+    /// Removes the nodes that peers have newly forgotten, except for this node and its master.
     fn follow_forgets(&mut self, records: &BTreeMap<NodeId, NodeRecord>, now_ms: u64) {
         let kept = [Some(self.me), self.own().master];
         let mut nodes = Vec::new();
@@ -424,7 +430,8 @@ impl Roster {
             .for_each(|node| self.remove(node, now_ms));
     }
 
-    /// Adapts this node's own record to the others: gives up slots that belong to others, and resolves equal epochs.
+    /// Reconciles this node's record with the others: releases slots that other nodes own, and resolves epoch
+    /// collisions.
     fn settle(&mut self) {
         let own = self.own();
         if own.master.is_none() {
@@ -448,7 +455,8 @@ impl Roster {
             let successor = self.records.iter().find(replaced).map(|(id, _)| *id);
             self.amend(|record| record.master = successor);
         }
-        // Replicas follow the node that has replaced their master, whether the old master knows of that or not.
+        // Replicas switch to their master's successor, whether or not the old master knows that it was
+        // replaced.
         let own = self.own();
         let replaced = own.master.and_then(|master| Some((master, self.records.get(&master)?.epoch)));
         if let Some((old, epoch)) = replaced {
@@ -472,7 +480,7 @@ impl Roster {
         }
     }
 
-    /// The cluster in the form of a map. `is_down` says which nodes do not answer.
+    /// Converts the roster to a cluster map. `is_down` identifies unresponsive nodes.
     #[must_use]
     pub fn map(&self, is_down: impl Fn(NodeId) -> bool) -> ClusterMap {
         let mut owners: BTreeMap<NodeId, SlotSet> = self.owners().into_iter().collect();

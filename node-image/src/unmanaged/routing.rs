@@ -1,5 +1,5 @@
-//! A cluster without an operator, as the rest of the node sees it: the roster is turned into a map like that of an
-//! operator.
+//! Presents an unmanaged cluster to the rest of the node by converting the roster into a cluster map like the
+//! operator's.
 
 use std::fmt::Write as _;
 
@@ -11,11 +11,11 @@ use crate::command::{CommandError, CommandResult, Flags};
 use crate::persist::{NodeStateFile, StateError, random_node_id};
 use crate::server::{Route, Routing, Server, Side};
 
-/// The roster, if the node is in a cluster without an operator.
+/// The roster, if the node is in an unmanaged cluster.
 #[derive(Debug)]
 pub(crate) struct StoredRoster {
     roster: Option<Roster>,
-    /// Whether changes of the roster are not on the disk yet.
+    /// Whether the roster has unsaved changes.
     is_unsaved: bool,
 }
 
@@ -28,18 +28,18 @@ impl StoredRoster {
 }
 
 impl Routing {
-    /// What the node knows of the others. `None` if there is an operator, or no cluster.
+    /// The roster, or `None` on a managed or standalone node.
     #[must_use]
     pub fn roster(&self) -> Option<&Roster> {
         self.stored.roster.as_ref()
     }
 
-    /// Changes the roster. `down` lists the nodes that do not answer. A change of this node's own record is on the disk
-    /// before it takes effect. Other changes are written a bit later ([`Routing::keep_roster`]), because this node
-    /// would hear of them again. Returns whether anything has changed.
+    /// Modifies the roster and returns whether anything changed. `down` lists the unresponsive nodes. A
+    /// change to this node's own record is persisted before it takes effect. Other changes are written later
+    /// by [`Routing::keep_roster`], since gossip would restore them if they were lost.
     ///
     /// # Errors
-    /// If the roster cannot be written. It is then unchanged.
+    /// Fails if the roster cannot be written, in which case it is left unchanged.
     pub fn revise(&mut self, change: impl FnOnce(&mut Roster), down: &[NodeId]) -> Result<bool, StateError> {
         let Some(present) = &self.stored.roster else { return Ok(false) };
         let mut roster = present.clone();
@@ -47,8 +47,9 @@ impl Routing {
         if roster == *present {
             return Ok(false);
         }
-        // Facts about other nodes can be heard again. Facts about this node must be stored before others hear of them.
-        // The marks of a master are in its record, and those of a replica are facts about its master.
+        // Other nodes' state can be relearned through gossip, but this node's own state must be persisted
+        // before it is published. A master's marks are part of its record, while a replica's marks are copies
+        // of its master's.
         let later = roster.own() == present.own();
         if !later {
             self.store_roster(roster.clone())?;
@@ -59,10 +60,10 @@ impl Routing {
         Ok(true)
     }
 
-    /// Writes the facts about other nodes that are not on the disk yet.
+    /// Persists any unsaved changes to other nodes' records.
     ///
     /// # Errors
-    /// If they cannot be written. The next call tries again.
+    /// Fails if the roster cannot be written. The next call retries.
     pub fn keep_roster(&mut self) -> Result<(), StateError> {
         if let Some(roster) = self.roster().filter(|_| self.stored.is_unsaved) {
             self.store_roster(roster.clone())?;
@@ -71,18 +72,19 @@ impl Routing {
         Ok(())
     }
 
-    /// Removes all other nodes from the roster. With `hard` this node also gets a new id.
+    /// Removes all other nodes from the roster. A `hard` reset also gives this node a new ID.
     ///
     /// # Errors
-    /// If the roster cannot be written, or no new id can be created. It is then unchanged.
+    /// Fails if the roster cannot be written or a new ID cannot be generated. The roster is then left
+    /// unchanged.
     pub fn reset_roster(&mut self, hard: bool) -> Result<(), StateError> {
         let Some(present) = &self.stored.roster else { return Ok(()) };
         let mut roster = if hard { Roster::new(random_node_id()?) } else { present.alone() };
         let before = present.own();
-        // The shard that the node leaves may have the node's id.
+        // The shard that this node is leaving may use the node's ID as its shard ID.
         let shard = if hard { None } else { Some(random_node_id()?) };
         roster.amend(|own| {
-            // Nodes that still know this one must accept the new record as the newer one.
+            // Keep the revision, so that peers that still know this node accept the new record as newer.
             own.revision = before.revision;
             own.epoch = if hard { own.epoch } else { before.epoch };
             (own.ip, own.hostname, own.port, own.bus_port) =
@@ -100,7 +102,7 @@ impl Routing {
         self.show_map(self.roster().map(|roster| roster.map(|id| down.contains(&id))));
     }
 
-    /// Where a slot is served in a cluster without an operator.
+    /// Determines where a slot is served in an unmanaged cluster.
     pub(crate) fn route_unmanaged(&self, slot: Slot, writes: bool, readonly: bool) -> Route {
         let Some(roster) = &self.stored.roster else { return Route::Here };
         match roster.owner(slot) {
@@ -114,7 +116,7 @@ impl Routing {
         }
     }
 
-    /// What a node without an operator announces only to clients.
+    /// The details that an unmanaged node advertises only to clients.
     #[must_use]
     pub fn for_clients(&self, id: NodeId) -> Option<&ForClients> {
         self.roster()?.records().get(&id).map(|record| &record.clients)
@@ -130,28 +132,28 @@ impl Routing {
         self.roster().is_some_and(|roster| roster.own().master.is_none())
     }
 
-    /// The highest known config epoch, and that of this node.
+    /// The highest known config epoch, and this node's own.
     pub(crate) fn config_epochs(&self) -> (Epoch, Epoch) {
         self.roster().map(|roster| (roster.epoch(), roster.own().epoch)).unwrap_or_default()
     }
 
-    /// The id of a master's shard: that of its first master.
+    /// A master's shard ID, which is the node ID of the shard's first master.
     pub(crate) fn shard_id_of(&self, master: NodeId) -> NodeId {
         self.roster().and_then(|roster| roster.records().get(&master)?.shard).unwrap_or(master)
     }
 
-    /// Whether the keys of any slot are being moved one by one (`CLUSTER SETSLOT`).
+    /// Whether any slot is being migrated key by key (`CLUSTER SETSLOT`).
     #[inline]
     pub(crate) fn has_open_slots(&self) -> bool {
         self.roster().is_some_and(Roster::has_open)
     }
 
-    /// Whether the keys of a slot are being moved one by one, and so are spread over two nodes.
+    /// Whether a slot is being migrated key by key, so that its keys are spread over two nodes.
     pub(crate) fn is_open(&self, slot: Slot) -> bool {
         self.roster().is_some_and(|roster| roster.open(slot).is_some())
     }
 
-    /// The open slots, in the form in which `CLUSTER NODES` shows them behind the others.
+    /// Formats the migrating and importing slots as `CLUSTER NODES` lists them after the owned slots.
     pub(crate) fn open_slots(&self) -> String {
         let mut text = String::new();
         for (slot, open) in self.roster().into_iter().flat_map(Roster::all_open) {
@@ -163,28 +165,29 @@ impl Routing {
         text
     }
 
-    /// Whether this node has given up slots whose target has not decided yet.
+    /// Whether this node has released slots whose target has not decided yet.
     pub(crate) fn has_given_slots(&self) -> bool {
         self.roster().is_some_and(|roster| roster.given().next().is_some())
     }
 
-    /// The slots whose keys clients must not see, because of a move.
+    /// Slots whose keys are hidden from clients because of a migration.
     pub(crate) fn hidden_slots(&self) -> SlotSet {
         self.roster().map(Roster::hidden).unwrap_or_default()
     }
 
-    /// The slots in which a move may have left keys that must be deleted.
+    /// Slots in which a migration may have left keys that must be deleted.
     pub(crate) fn strays(&self) -> SlotSet {
         self.roster().map(Roster::strays).unwrap_or_default()
     }
 
-    /// Whether keys of a slot are here only because of a move; `None` outside of a cluster without an operator.
+    /// Whether this node has a slot's keys only because of a migration. `None` unless the node is in an
+    /// unmanaged cluster.
     pub(crate) fn is_passing(&self, slot: Slot) -> Option<bool> {
         self.roster().map(|roster| roster.is_passing(slot))
     }
 }
 
-/// Which keys of a request exist on this node.
+/// Which of a request's keys exist on this node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Found {
     /// Some keys exist.
@@ -193,13 +196,13 @@ pub(crate) struct Found {
     pub(crate) missing: bool,
     /// There are several keys.
     pub(crate) several: bool,
-    /// The keys are being moved to another server (`MIGRATE`). This is allowed wherever their slot belongs.
+    /// The request is a `MIGRATE`, which is allowed regardless of which node owns the slot.
     pub(crate) leave: bool,
 }
 
 impl Server {
-    /// Decides about a request for a slot whose keys are being moved. `None` if the usual rules apply. A replica
-    /// decides as its master does about the requests that it `may_serve`.
+    /// Routes a request for a migrating or importing slot. Returns `None` if the usual rules apply. If
+    /// `may_serve` is set, a replica routes the request as its master would.
     pub(crate) fn route_open(
         &self,
         slot: Slot,

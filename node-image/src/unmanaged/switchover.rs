@@ -1,5 +1,6 @@
-//! A replica takes its master's place without losing a write (`CLUSTER FAILOVER`), or by the votes of the other masters
-//! (`FORCE`). With `SHUTDOWN FAILOVER` the master offers its place to a replica before it ends.
+//! Manual failover in an unmanaged cluster. A replica takes over either in a lossless switchover
+//! (`CLUSTER FAILOVER`) or by a vote of the other masters (`FORCE`). With `SHUTDOWN FAILOVER`, the master
+//! invites a replica to take over before it exits.
 
 use std::time::{Duration, Instant};
 
@@ -10,30 +11,31 @@ use crate::command::{CommandError, CommandResult};
 use crate::server::Server;
 use crate::{notice, warning};
 
-/// How long a replica asks its master for a switchover at most. This is the same time as in Redis.
+/// Maximum lifetime of a replica's switchover request. Same as in Redis.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The master may hold writes for this much longer, so that the replica knows the result first.
+/// Extra time for which the master may pause writes, so that the replica learns the outcome first.
 const CHANGE_MARGIN: Duration = Duration::from_secs(1);
 
-/// The requests for a switchover that this node has made or accepted.
+/// Switchover requests that this node has made or accepted.
 #[derive(Debug, Default)]
 pub(super) struct Switchover {
-    /// Until when this replica asks its master for a switchover.
+    /// When this replica's switchover request expires.
     asks_until: Option<Instant>,
-    /// The last such request that this master has accepted: the replica's id and the number of the request. Each is
-    /// tried once.
+    /// The last request that this master accepted, as replica ID and request number. Each request is
+    /// attempted only once.
     heeded: Option<(NodeId, u64)>,
 }
 
-/// The offer that a master with this run id makes to a node. It is the last word of a `REPLCONF GETACK`, which other
-/// servers ignore. The run id voids an offer that a replica reads after the master has started again.
+/// Builds a master's invitation for node `to` to take over. It is sent as the last argument of
+/// `REPLCONF GETACK`, which other servers ignore. The run ID invalidates an invitation that a replica reads
+/// after the master has restarted.
 fn offer(run_id: &str, to: NodeId) -> String {
     format!("kv-lead:{run_id}:{to}")
 }
 
 impl Server {
-    /// Offers the place of this master to the replica that has acknowledged most. Returns whether there is one.
+    /// Invites the most up-to-date replica to take over. Returns whether there is such a replica.
     pub(crate) fn offer_place(&mut self) -> bool {
         let Some(roster) = self.routing.roster().filter(|_| self.replication.link().is_none()) else {
             return false;
@@ -42,33 +44,34 @@ impl Server {
             roster.replicas().filter_map(|(id, record)| Some((*id, self.find_replica(&record.place())?)));
         let best = fed.filter(|(_, feed)| feed.online()).max_by_key(|(_, feed)| (feed.acked, feed.acked_at));
         let Some((successor, _)) = best else {
-            notice!("No replica is attached that could take over before the shutdown");
+            notice!("No connected replica can take over before the shutdown");
             return false;
         };
-        notice!("Offering the place of the master to {successor}");
+        notice!("Asking {successor} to take over as master");
         self.append_beat(&[b"REPLCONF", b"GETACK", offer(&self.run_id, successor).as_bytes()]);
         true
     }
 
-    /// Called with the last word of each `REPLCONF GETACK` of the parent. Asks for its place if it is offered to this node.
+    /// Called with the last argument of each `REPLCONF GETACK` from the upstream. Requests a switchover if it
+    /// is an invitation for this node.
     pub(crate) fn heed_offer(&mut self, word: &[u8]) {
         let parent = self.replication.link().and_then(|link| link.lineage.first());
         let is_offered = |run_id: &String| offer(run_id, self.routing.id()).as_bytes() == word;
         if word != b"*" && self.routing.is_unmanaged() && parent.is_some_and(is_offered) {
-            notice!("The master is about to end, and offers its place to this node");
+            notice!("The master is shutting down and has asked this node to take over");
             if let Err(error) = self.ask_master() {
-                warning!("Cannot take the place of the master: {error}");
+                warning!("Cannot take over from the master: {error}");
             }
         }
     }
 
-    /// `CLUSTER FAILOVER` without an operator: this replica asks its master for a switchover, without losing a write.
-    /// Fails if this replica is not connected to its master, or if the request cannot be written.
+    /// Unmanaged `CLUSTER FAILOVER`: asks the master for a lossless switchover. Fails if this replica is not
+    /// connected to its master, or if the request cannot be persisted.
     pub(super) fn ask_master(&mut self) -> CommandResult {
         if self.replication.link().is_none_or(|link| link.client().is_none()) {
             return Err(CommandError::text(
-                "ERR Master is down or failed, please use CLUSTER FAILOVER FORCE or TAKEOVER: what this replica has not got of its data \
-                 is lost then",
+                "ERR Master is down or failed, please use CLUSTER FAILOVER FORCE or TAKEOVER: any data \
+                 that this replica has not received will be lost",
             ));
         }
         self.revise(|roster| roster.ask(true))?;
@@ -76,16 +79,15 @@ impl Server {
         Ok(())
     }
 
-    /// `CLUSTER FAILOVER FORCE` without an operator: this replica asks the masters for their votes, and takes over
-    /// when it has most of them.
-    /// Fails if too few masters answer, or if the bid cannot be written.
+    /// Unmanaged `CLUSTER FAILOVER FORCE`: requests votes from the masters, and takes over once it has a
+    /// majority. Fails if too few masters are reachable, or if the bid cannot be persisted.
     pub(super) fn ask_voters(&mut self) -> CommandResult {
         let voters = self.routing.roster().map(Roster::voters).unwrap_or_default();
         let heard = voters.iter().filter(|id| !self.liveness().silent().contains(id)).count();
         if heard < majority(voters.len()) {
             return Err(CommandError::text(format!(
-                "ERR FORCE needs the votes of most masters with slots, and this replica hears {heard} of {}. CLUSTER FAILOVER \
-                 TAKEOVER needs no vote",
+                "ERR FORCE needs the votes of a majority of the masters with slots, but this replica can \
+                 reach only {heard} of {}. CLUSTER FAILOVER TAKEOVER needs no vote",
                 voters.len()
             )));
         }
@@ -94,22 +96,24 @@ impl Server {
         Ok(())
     }
 
-    /// Whether this replica may take over when its master says so. In a cluster it must still be asking for that.
+    /// Whether this replica may take over when its master tells it to. In a cluster, its own switchover
+    /// request must still be pending.
     pub(crate) fn may_take_over(&self) -> bool {
         let asks = |own: NodeRecord| own.asks.is_some() && own.asks.map(|(master, _)| master) == own.master;
         let in_time = self.unmanaged.switchover.asks_until.is_some_and(|until| self.clock.instant < until);
         self.routing.roster().is_none_or(|roster| in_time && asks(roster.own()))
     }
 
-    /// How long a replica asks its master for a switchover: `cluster-manual-failover-timeout`, but at most
-    /// [`CHANGE_TIMEOUT`], on which the master relies.
+    /// Lifetime of a switchover request: `cluster-manual-failover-timeout`, capped at [`CHANGE_TIMEOUT`]
+    /// because the master relies on that bound.
     pub(super) fn change_timeout(&self) -> Duration {
         Duration::from_millis(self.config.settings.number("cluster-manual-failover-timeout"))
             .min(CHANGE_TIMEOUT)
     }
 
-    /// Accepts requests of replicas for a switchover. Requests wait for `MIGRATE`, for the last steps of a move, and
-    /// until the replica knows of the moves that it will have to go on with or to clean up.
+    /// Accepts switchover requests from replicas. A request is deferred during `MIGRATE`, during the final
+    /// steps of a slot migration, and until the replica knows about the migrations that it will have to
+    /// continue or clean up.
     pub(crate) fn heed_replicas(&mut self) {
         let rests = |roster: &&Roster| !roster.is_finishing_move() && self.shard.migrations().is_idle();
         let Some(roster) = self.routing.roster().filter(rests) else { return };
@@ -130,11 +134,11 @@ impl Server {
         }
     }
 
-    /// Ends this replica's request when its time is over.
+    /// Withdraws this replica's request once it has expired.
     pub(super) fn end_late_request(&mut self) {
         if self.unmanaged.switchover.asks_until.is_some_and(|until| self.clock.instant >= until) {
             if self.routing.roster().is_some_and(|roster| roster.own().bids.is_some()) {
-                warning!("CLUSTER FAILOVER FORCE is given up: too few masters have voted for this replica");
+                warning!("CLUSTER FAILOVER FORCE timed out: too few masters have voted for this replica");
             }
             match self.revise(|roster| roster.ask(false)) {
                 Ok(()) => self.unmanaged.switchover.asks_until = None,
@@ -146,7 +150,7 @@ impl Server {
     /// Makes this replica the owner of its master's slots, if it has the stream up to `offset`.
     pub(crate) fn claim_slots(&mut self, offset: u64) -> CommandResult {
         if self.routing.is_unmanaged() && self.log.offset() < offset {
-            return Err(CommandError::text("ERR PSYNC FAILOVER is ahead of what I have."));
+            return Err(CommandError::text("ERR PSYNC FAILOVER offset is ahead of my replication offset."));
         }
         Ok(self.revise(Roster::take_over)?)
     }

@@ -1,5 +1,5 @@
-//! A node without an operator watches the other nodes. With `kv-cluster-strict` it serves no keys while the cluster is
-//! down. [`super::liveness`] decides.
+//! Peer monitoring on an unmanaged node. With `kv-cluster-strict`, the node serves no keys while the cluster
+//! is down. The decisions are made in [`super::liveness`].
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::command::{CommandError, Flags};
 use crate::server::Server;
 use crate::{notice, warning};
 
-/// The shortest silence after which a node counts as down. A shorter one could pass between two questions.
+/// Minimum node timeout. A shorter one could expire between two gossip exchanges.
 const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What this node makes of the others' silence.
+/// Failure detection state.
 #[derive(Debug, Default)]
 pub(super) struct Vigil {
     pub(super) liveness: Liveness,
@@ -25,46 +25,46 @@ pub(super) struct Vigil {
 }
 
 impl Server {
-    /// The silence after which a node counts as down.
+    /// How long a node may be unresponsive before it counts as down.
     pub(super) fn node_timeout(&self) -> Duration {
         Duration::from_millis(self.config.settings.number("cluster-node-timeout")).max(LEAST_TIMEOUT)
     }
 
-    /// Whether this node refuses what a node of Redis Cluster refuses (`kv-cluster-strict`).
+    /// Whether this node rejects the same requests as a Redis Cluster node (`kv-cluster-strict`).
     #[inline]
     pub(crate) fn is_strict(&self) -> bool {
         self.unmanaged.vigil.is_strict
     }
 
-    /// Whether this node is strict, and takes the cluster for down.
+    /// Whether this node is in strict mode and considers the cluster down.
     #[inline]
     pub(crate) fn is_cluster_down(&self) -> bool {
         self.unmanaged.vigil.outage.is_some()
     }
 
-    /// What this node has heard of the others. It is empty with an operator.
+    /// This node's view of its peers' liveness. Empty on a managed node.
     pub(crate) fn liveness(&self) -> &Liveness {
         &self.unmanaged.vigil.liveness
     }
 
-    /// The masters that clients see with slots.
+    /// The masters that own slots, as shown to clients.
     fn masters_with_slots(&self) -> Vec<NodeId> {
         self.routing.shards().filter(|config| !config.slots.is_empty()).map(|config| config.master).collect()
     }
 
-    /// How many other masters with slots miss a node.
+    /// Number of other slot-owning masters that report a node as unresponsive.
     pub(crate) fn failure_reports(&self, id: NodeId) -> usize {
         self.liveness().reports(id, &self.masters_with_slots())
     }
 
-    /// Whether this node says that it is loading data.
+    /// Whether this node reports itself as loading.
     pub(crate) fn is_loading(&self) -> bool {
         let Self { storage, replication, routing, .. } = self;
         routing.is_unmanaged()
             && (storage.loading().is_some() || replication.is_away() || replication.loads_beside())
     }
 
-    /// What this node says of itself when it is asked.
+    /// The status that this node includes in gossip replies.
     pub(super) fn status(&self) -> Status {
         Status {
             offset: self.log.offset(),
@@ -73,7 +73,7 @@ impl Server {
         }
     }
 
-    /// The nodes that clients are to see as failed now.
+    /// Determines which nodes to report to clients as failed.
     pub(super) fn find_down(&mut self) -> Vec<NodeId> {
         let Some(roster) = self.routing.roster() else { return Vec::new() };
         let (me, others) = (roster.me(), roster.others().collect());
@@ -87,7 +87,7 @@ impl Server {
         self.liveness().failed().iter().copied().collect()
     }
 
-    /// Decides whether the cluster is down. Waiting clients are sent away if it is.
+    /// Re-evaluates whether the cluster is down. If it is, waiting clients get an error.
     pub(super) fn judge_cluster(&mut self) {
         let is_strict = self.routing.roster().is_some() && self.config.settings.bool("kv-cluster-strict");
         self.unmanaged.vigil.is_strict = is_strict;
@@ -109,7 +109,7 @@ impl Server {
         self.unmanaged.vigil.liveness.outage(&voters, assigned, self.clock.instant)
     }
 
-    /// The error for commands on a slot while the cluster is down; `None` if they may run all the same.
+    /// The error for commands on a slot while the cluster is down, or `None` if they may run anyway.
     #[cold]
     pub(crate) fn refusal_while_down(&self, slot: Slot, any: Flags) -> Option<CommandError> {
         let allows = |name| self.config.settings.bool(name);

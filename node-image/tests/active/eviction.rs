@@ -1,10 +1,10 @@
-//! Eviction stays at its site. The simulation has the random courses.
+//! Tests that eviction is local to a site. Randomized scenarios are covered by the simulation.
 
 use kv_data::active::{forget_tombstones, tombstones_memory};
 
 use crate::site::{Site, heal, pair};
 
-/// Two sites that have had the same keys of one slot, of which the first has evicted `{k}a`.
+/// Two sites with the same keys in one slot, after the first has evicted `{k}a`.
 fn evicted() -> [Site; 2] {
     let mut sites = [Site::new(0, 1), Site::new(1, 2)];
     sites[1].run("SET {k}b old; SET {k}a old; EXPIRE {k}a 1000; SET {k}c old");
@@ -13,7 +13,7 @@ fn evicted() -> [Site; 2] {
     sites
 }
 
-/// Gives a site the writes of the other.
+/// Delivers the other site's writes to site `to`.
 fn send(sites: &mut [Site], to: usize, by_copies: bool) {
     let (to, from) = pair(sites, to, 1 - to);
     let behind = if by_copies { from.slots() } else { to.receive(&from.stream) };

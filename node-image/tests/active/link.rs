@@ -1,4 +1,4 @@
-//! A link between single masters, which does one thing at a time.
+//! A cross-site replicator between individual masters, which tests drive step by step.
 
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::Update;
@@ -7,7 +7,7 @@ use redis::{FromRedisValue, RedisResult, Value};
 
 use crate::support::{Process, eventually};
 
-/// Makes a node part of one of the sites `eu` and `us`. The first is the primary.
+/// Assigns a node to site `eu` or `us`. `eu` is the primary site.
 pub fn join(node: &Process, site: &str) {
     let peer = if site == "eu" { "us" } else { "eu" };
     let directives = serde_json::json!({
@@ -16,12 +16,12 @@ pub fn join(node: &Process, site: &str) {
     node.control(&["CONFIG", &directives.to_string()]).unwrap();
 }
 
-/// A master, and the number of its shard.
+/// A master and its shard index.
 #[derive(Clone, Copy)]
 pub struct Master<'a>(pub &'a Process, pub u16);
 
 impl Master<'_> {
-    /// Sends the words of a command, the cluster and the shard, and further arguments.
+    /// Sends a command followed by the cluster UID, the shard index and `args`.
     pub fn ask<T: FromRedisValue>(self, command: &str, args: &[&[u8]]) -> RedisResult<T> {
         let login = if command.starts_with("KV") { "kv-operator:secret@" } else { "" };
         let client = redis::Client::open(format!("redis://{login}127.0.0.1:{}/", self.0.port))?;
@@ -36,7 +36,7 @@ impl Master<'_> {
         serde_json::from_str(&text).unwrap()
     }
 
-    /// Says that this master has the writes of the other site up to a time.
+    /// Tells this master that it has received the other site's writes up to `time_ms`.
     pub fn hear(self, time_ms: u64) {
         let state = self.state();
         let heard = serde_json::json!({"sites": {state.peers[0].as_str(): time_ms}}).to_string();
@@ -45,7 +45,7 @@ impl Master<'_> {
         });
     }
 
-    /// Takes in the updates among compressed commands. Returns the slots that are behind.
+    /// Applies the updates in a compressed command stream. Returns the slots that are behind.
     fn take(self, own: &State, compressed: &[u8]) -> SlotSet {
         let bytes = zstd::stream::decode_all(compressed).unwrap();
         let (mut parser, mut rest, mut words) = (redis::Parser::new(), bytes.as_slice(), Vec::new());
@@ -63,7 +63,8 @@ impl Master<'_> {
         serde_json::from_str(&self.ask::<String>("KV SITE UPDATE", &args).unwrap()).unwrap()
     }
 
-    /// Applies the stream of another site from an offset on, which must be less than one piece. Returns the slots that are behind.
+    /// Applies another site's stream from `offset`. The data must fit in one reply. Returns the slots that
+    /// are behind.
     pub fn follow(self, from: Self, offset: u64) -> SlotSet {
         let (own, head) = (self.state(), from.state().status.head);
         let offset = offset.to_string();
@@ -77,7 +78,8 @@ impl Master<'_> {
         self.take(&own, &bytes)
     }
 
-    /// The slots that are behind another site, for each of its answers with contexts.
+    /// Compares contexts with another site. Returns the slots that are behind, as one set per
+    /// `SITESYNC CONTEXTS` reply.
     pub fn compare(self, from: Self) -> Vec<SlotSet> {
         let (own, mut next, mut behind) = (self.state(), Some(0), Vec::new());
         while let Some(first) = next {
@@ -90,7 +92,7 @@ impl Master<'_> {
         behind
     }
 
-    /// Merges the first of these slots, and returns which.
+    /// Merges the first batch of these slots, and returns the slots that it covered.
     pub fn merge(self, from: Self, slots: &SlotSet) -> RedisResult<SlotSet> {
         let own = self.state();
         let (site, term) = (own.status.wish.site.as_bytes(), own.term.as_bytes());
@@ -100,7 +102,7 @@ impl Master<'_> {
         Ok(serde_json::from_str(&covered).unwrap())
     }
 
-    /// Merges the slots that are behind another site, and returns how many they were.
+    /// Merges all slots that are behind another site, and returns their number.
     pub fn catch_up(self, from: Self) -> usize {
         let mut behind = self.compare(from).iter().fold(SlotSet::default(), SlotSet::union);
         let count = behind.len();

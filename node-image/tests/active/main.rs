@@ -1,4 +1,5 @@
-//! Active-active sites: as keyspaces in this process, and as nodes between which the test is the link.
+//! Active-active tests, using both in-process keyspaces and real nodes with the test acting as the cross-site
+//! replicator.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "../commands/mod.rs"]

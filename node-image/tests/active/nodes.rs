@@ -1,4 +1,4 @@
-//! Real nodes: their streams, files, replicas and moves.
+//! Tests with real nodes, covering replication streams, persistence, replicas and slot migration.
 
 use kv_core::id::Epoch;
 use kv_core::slot::{SlotSet, key_slot};
@@ -12,7 +12,7 @@ use crate::support::shard::{Shard, accept, config, streaming, tell_map};
 use crate::support::wire::{Wire, blocked};
 use crate::support::{Process, until};
 
-/// A site that has not heard of the other one yet.
+/// Starts a site that has not heard from the other one yet.
 fn new_site(name: &str, args: &[&str], replicas: usize) -> Shard {
     let shard = Shard::with(args, replicas, |_| ());
     shard.nodes.iter().for_each(|node| join(node, name));
@@ -27,7 +27,7 @@ fn site(name: &str, args: &[&str], replicas: usize) -> Shard {
 
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
 
-/// Runs commands that `;` separates on one connection, and returns the last reply.
+/// Runs `;`-separated commands on one connection and returns the last reply.
 fn run(node: &Process, lines: &str) -> String {
     let mut wire = Wire::connect(node);
     let replies: Vec<_> = lines.split(';').map(|line| wire.run(line.trim())).collect();
@@ -38,7 +38,7 @@ fn get(node: &Process, key: &str) -> Option<String> {
     node.run(&["GET", key]).unwrap()
 }
 
-/// Keys of all types, with elements that are counters.
+/// Creates keys of all types, including counter elements.
 const FILL: &str = "SET s v; SET t v EX 10000; INCRBY n 5; HSET h f v g w; HINCRBY h n 2; SADD e a b; ZADD z 1.5 m; EXPIRE z 10000; \
                     RPUSH l a b; XADD x 1-1 f v; SET gone v; DEL gone; SELECT 9; SET s nine; INCR n";
 
@@ -141,7 +141,7 @@ fn files_and_full_copies_have_the_atoms() {
         eu.nodes[0].restart();
         eu.master().control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
 
-        // A new replica gets a full copy, and takes over.
+        // A new replica does a full resync and takes over.
         let fresh = Process::managed("s-0-1", &DATABASES);
         let (nodes, second) = ([eu.master(), &fresh], config(2, eu.master(), &[&fresh]));
         nodes.iter().for_each(|node| join(node, "eu"));
@@ -347,7 +347,7 @@ fn a_full_site_takes_what_shrinks_and_tells_clients_what_it_evicts() {
     run(a.0, "HSET hash f v; RPUSH list a b c; RPUSH queue first second third");
     b.catch_up(a);
     let () = b.0.run(&["CONFIG", "SET", "maxmemory", "1"]).unwrap();
-    until("it is full", || run(b.0, "SET k v").contains("evicts only strings that are no numbers"));
+    until("it is full", || run(b.0, "SET k v").contains("evicts only strings that are not numbers"));
     let start = a.state().status.head.end;
     run(a.0, "RPUSH queue fourth; DEL hash; LPOP list; LPOP queue");
     let behind = b.follow(a, start);

@@ -15,7 +15,7 @@ use crate::commands::node::{Node, words};
 use crate::commands::reply::Reply;
 use crate::site::{Site, heal, pair};
 
-/// What the shared templates lack: long strings, short lives, and more clashes.
+/// Additional templates for long strings, short TTLs and more conflicts.
 const MORE: &str = "
 SETRANGE $s 2000 $v
 APPEND $s $v
@@ -38,7 +38,7 @@ fn seeds(short: u64, long: u64) -> impl Iterator<Item = u64> {
     seeds.inspect(|seed| println!("SEED={seed}"))
 }
 
-/// The writes on data that an active-active site runs.
+/// The write commands that an active-active site supports.
 fn writes() -> BTreeSet<String> {
     let rows = ROWS.iter().copied().flatten().filter(|row| row.spec.flags.contains(Flags::WRITE));
     rows.filter(|row| !matches!(row.details.merge, Some(Merge::Never(_))))
@@ -46,7 +46,7 @@ fn writes() -> BTreeSet<String> {
         .collect()
 }
 
-/// Random writes.
+/// Generates random writes.
 struct Commands {
     generator: Generator<fastrand::Rng>,
     writes: BTreeSet<String>,
@@ -86,7 +86,7 @@ fn a_single_site_answers_as_an_ordinary_node_does_and_its_replica_is_equal() {
             if site.stream.len() > before {
                 unused.remove(&name);
             }
-            // Each chooses its own members.
+            // SPOP is random, so remove the same members from the reference node.
             if name == "SPOP" {
                 let popped = if let Reply::Array(_, members) = reply { members } else { vec![reply] };
                 for member in popped {
@@ -115,7 +115,7 @@ fn a_single_site_answers_as_an_ordinary_node_does_and_its_replica_is_equal() {
         }
         site.successor(site.stream.len()).assert_same(&site, "the replica");
     }
-    // These need the bytes of a filter; `rules.rs` has them.
+    // These need a serialized filter and are covered in `rules.rs`.
     unused.retain(|name| !name.starts_with("BF.LOAD"));
     assert!(unused.is_empty() || std::env::var_os("SEED").is_some(), "never changed anything: {unused:?}");
 }
@@ -148,7 +148,7 @@ fn move_slots(site: &mut Site, commands: &mut Commands) {
     *site = target;
 }
 
-/// The first place in the stream from `at` on that is not within a merge, which is a transaction.
+/// The first stream position at or after `at` that is not inside a merge, since a merge is a transaction.
 fn end_of_merge(site: &Site, at: usize) -> usize {
     let is_write = |update| kv_crdt::Update::route(update).is_some_and(|route| route.origin.is_some());
     at + site.stream[at..].iter().take_while(|(_, update)| !is_write(update)).count()
@@ -161,9 +161,9 @@ fn sites_become_equal_whatever_they_write_lose_and_miss() {
         let count = random.usize(2..=3);
         let mut sites: Vec<_> = (0..count).map(|number| Site::new(number, random.u64(..))).collect();
         sites.iter_mut().for_each(|site| site.now += random.choice([0, 0, 20, 3_600_000]).unwrap());
-        // How far each site has read each stream. It is not corrected after a failover.
+        // Each site's read position in each stream. Positions are not adjusted after a failover.
         let mut read = vec![vec![0; count]; count];
-        // Where the last move ends in each stream. No failover keeps only a part of it.
+        // Where the last slot migration ends in each stream. A failover never keeps only part of a migration.
         let mut moved = vec![0; count];
         for _ in 0..1200 {
             sites.iter_mut().for_each(|site| site.now += 1);
@@ -189,7 +189,7 @@ fn sites_become_equal_whatever_they_write_lose_and_miss() {
                     move_slots(site, &mut commands);
                     moved[to] = site.stream.len();
                 }
-                // For a moment two sites may take themselves for the primary.
+                // Two sites may briefly both consider themselves the primary.
                 57..60 => site.writer.primary = site.writer.primary.take().xor(Some("other".to_owned())),
                 _ => {
                     let argv = commands.next(site);
@@ -201,7 +201,7 @@ fn sites_become_equal_whatever_they_write_lose_and_miss() {
         for site in &mut sites {
             site.successor(site.stream.len()).assert_same(site, "the replica");
         }
-        // Nothing is left of keys that are gone.
+        // Deleted keys leave nothing behind.
         let site = &mut sites[0];
         site.writer.primary = None;
         for (db, key) in site.contents().into_keys() {

@@ -1,4 +1,4 @@
-//! The rules that docs/active-active.md states, each by streams and by copies.
+//! Tests the rules in docs/features/active-active.md, replicating both through streams and through slot copies.
 
 use kv_core::slot::SlotSet;
 use kv_crdt::{Admission, Content, Context, Update, Wire};
@@ -12,7 +12,8 @@ use crate::commands::node::Node;
 use crate::commands::reply::Reply;
 use crate::site::{START_MS, Site, heal};
 
-/// Two sites after `both` has reached them, and then `earlier` ran at the primary and `later` at the other without knowing of it.
+/// Replicates `both` to two sites, runs `earlier` on the primary and `later` on the other site concurrently,
+/// and then syncs the sites.
 fn apart(both: &str, earlier: &str, later: &str, by_copies: bool) -> [Site; 2] {
     let mut sites = [Site::new(0, 1), Site::new(1, 2)];
     sites[0].run(both);
@@ -259,7 +260,7 @@ fn a_string_takes_at_most_16_bytes_more() {
     ] {
         let (mut site, mut plain) = (Site::new(0, 1), Node::new(ExpiryMode::Delete, Protocol::Resp2, 1));
         for n in 0..KEYS {
-            // With few slots there are as many keys in each as in a shard with millions.
+            // Use few slots, so that each has as many keys as in a shard with millions.
             for line in form.replace('#', &format!("{{{}}}key:{n:07}", n % 500)).split("; ") {
                 let argv: Vec<_> = line.split(' ').map(Vec::from).collect();
                 assert_eq!(site.execute(&argv), plain.execute(&argv, START_MS).0);
@@ -284,7 +285,7 @@ fn a_string_takes_at_most_16_bytes_more() {
 
 #[test]
 fn the_docs_name_each_command_that_writes() {
-    let docs = include_str!("../../../docs/active-active.md");
+    let docs = include_str!("../../../docs/features/active-active.md");
     for row in ROWS.iter().copied().flatten().filter(|row| row.spec.name != "crdt") {
         let start = match row.details.merge {
             None => continue,

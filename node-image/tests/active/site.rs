@@ -1,4 +1,4 @@
-//! A site that is one keyspace, with its stream.
+//! A simulated site, consisting of one keyspace and its replication stream.
 
 use std::collections::BTreeSet;
 
@@ -19,14 +19,14 @@ pub const START_MS: u64 = 1_800_000_000_000;
 pub struct Site {
     pub keyspace: Keyspace,
     pub writer: active::Site,
-    /// Keys and updates.
+    /// The replication stream, as (key, update) pairs.
     pub stream: Vec<(Vec<u8>, Vec<u8>)>,
     pub now: u64,
     random: fastrand::Rng,
 }
 
 impl Site {
-    /// The site with the number 0 is the primary.
+    /// Site 0 is the primary.
     pub fn new(number: usize, seed: u64) -> Self {
         let (mut keyspace, mut writer) = (Keyspace::new(DATABASES), active::Site::default());
         keyspace.activate();
@@ -34,7 +34,7 @@ impl Site {
         Self { keyspace, writer, stream: Vec::new(), now: START_MS, random: fastrand::Rng::with_seed(seed) }
     }
 
-    /// Runs something as a master does. Returns its result, and its reply.
+    /// Runs `work` as a master would. Returns its result and reply.
     pub fn with<R>(
         &mut self,
         obeys: bool,
@@ -82,7 +82,7 @@ impl Site {
         Reply::read(&mut out.as_slice())
     }
 
-    /// Runs commands that `;` separates, and returns the last reply.
+    /// Runs `;`-separated commands and returns the last reply.
     pub fn run(&mut self, lines: &str) -> String {
         self.now += 1;
         let words = |line: &str| line.split_whitespace().map(Vec::from).collect::<Vec<_>>();
@@ -100,7 +100,7 @@ impl Site {
         updates.iter().for_each(|(key, update)| self.apply(key, update));
     }
 
-    /// Takes in a part of another site's stream. Returns the slots that are behind.
+    /// Applies part of another site's stream. Returns the slots that are behind.
     pub fn receive(&mut self, stream: &[(Vec<u8>, Vec<u8>)]) -> BTreeSet<Slot> {
         let mut behind = BTreeSet::new();
         for (key, update) in stream {
@@ -128,7 +128,7 @@ impl Site {
         self.stream.iter().filter_map(|(_, update)| Update::slot(update)).collect()
     }
 
-    /// Removes what has expired, and the records of removals from before a time.
+    /// Removes expired keys, and deletion records older than `before_ms`.
     pub fn tidy(&mut self, before_ms: u64) {
         let slots = SlotSet::all();
         self.writer.heard_ms = before_ms;
@@ -139,13 +139,13 @@ impl Site {
         });
     }
 
-    /// Evicts a key, and returns whether that may be.
+    /// Tries to evict a key, and returns whether that was allowed.
     pub fn evict(&mut self, key: &[u8]) -> bool {
         let policy = Policy::named("allkeys-random").unwrap();
         self.with(false, |site, ctx| site.evict_key(ctx.keyspace, policy, 0, key)).0
     }
 
-    /// A replica that has so many updates of this site's stream, and now leads.
+    /// Simulates a failover to a replica that has the first `updates` entries of this site's stream.
     pub fn successor(&mut self, updates: usize) -> Self {
         let mut next = Self { now: self.now, ..Self::new(0, self.random.u64(..)) };
         next.writer.primary.clone_from(&self.writer.primary);
@@ -171,7 +171,7 @@ impl Site {
         contents(&self.keyspace)
     }
 
-    /// The contexts and the atoms. Payloads are left out, since equal values may differ in them.
+    /// The contexts and atoms. Payloads are omitted because equal values may serialize differently.
     pub fn atoms(&self) -> BTreeSet<String> {
         let copies = self
             .slots()
@@ -202,13 +202,13 @@ impl Site {
     }
 }
 
-/// Two different sites of a list.
+/// Borrows two distinct sites from a slice.
 pub fn pair(sites: &mut [Site], to: usize, from: usize) -> (&mut Site, &Site) {
     let [to, from] = sites.get_disjoint_mut([to, from]).unwrap();
     (to, from)
 }
 
-/// Lets all sites have all writes: by their streams, or `by_copies` alone.
+/// Syncs all sites through their streams, or through slot copies alone if `by_copies` is set.
 pub fn heal(sites: &mut [Site], by_copies: bool) {
     let count = sites.len();
     for (to, from) in (1..count).map(|other| (0, other)).chain((1..count).map(|other| (other, 0))) {

@@ -1,4 +1,4 @@
-//! Everything that a keyspace holds, in a form that can be compared, and whether it holds together.
+//! A comparable representation of a keyspace's contents, and consistency checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,21 +10,21 @@ use kv_node::persist::rdb::{Aux, Finisher, Format, RdbWriter};
 
 type Bytes = Vec<u8>;
 
-/// What a key holds. Scores are bits, so that they can be compared; -0 counts as 0.
+/// A key's value. Scores are stored as bits to make them comparable, with -0 normalized to 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     Str(Bytes),
     List(Vec<Bytes>),
     Set(BTreeSet<Bytes>),
-    /// Each value with the time at which it expires.
+    /// Maps each field to its value and expiry time.
     Hash(BTreeMap<Bytes, (Bytes, u64)>),
     ZSet(BTreeMap<Bytes, u64>),
     Stream(Stream),
-    /// As its payload.
+    /// The `DUMP` payload.
     Bloom(Bytes),
 }
 
-/// What a stream holds, without the times at which consumers were seen.
+/// A stream's contents, excluding the consumers' seen times.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stream {
     marks: Marks,
@@ -32,7 +32,8 @@ pub struct Stream {
     groups: Vec<Group>,
 }
 
-/// Its name, where it stands, and its consumers; of what is pending: whose it is, since when, and how often it was delivered.
+/// A consumer group's name, position and consumers, and each pending entry's owner, delivery time and
+/// delivery count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     name: Bytes,
@@ -63,7 +64,8 @@ impl From<&value::Stream> for Stream {
 }
 
 impl Content {
-    /// What who reads the value sees of it: not the groups of a stream, nor what is known of entries that are gone.
+    /// The part of the value that readers see, which excludes a stream's groups and its metadata about
+    /// deleted entries.
     pub fn visible(self) -> Self {
         match self {
             Self::Stream(Stream { entries, .. }) => {
@@ -92,7 +94,7 @@ impl From<ValueRef<'_>> for Content {
     }
 }
 
-/// By database and key: what it holds, and when it expires. Keys whose time is over are included.
+/// Maps (database, key) to the value and expiry time. Includes expired keys.
 pub type Contents = BTreeMap<(usize, Bytes), (Content, u64)>;
 
 pub fn contents(keyspace: &Keyspace) -> Contents {
@@ -102,7 +104,7 @@ pub fn contents(keyspace: &Keyspace) -> Contents {
         .collect()
 }
 
-/// What a key holds in each database, and when it expires.
+/// A key's value and expiry time in each database.
 pub fn of_key(keyspace: &Keyspace, key: &[u8]) -> Vec<Option<(Content, u64)>> {
     let entry = |db| keyspace.peek(At { db, now: 0 }, key);
     (0..keyspace.databases())
@@ -110,7 +112,7 @@ pub fn of_key(keyspace: &Keyspace, key: &[u8]) -> Vec<Option<(Content, u64)>> {
         .collect()
 }
 
-/// All entries with their databases, those whose time is over included.
+/// All entries with their databases, including expired ones.
 fn entries(keyspace: &Keyspace) -> impl Iterator<Item = (usize, EntryRef<'_>)> {
     (0..keyspace.databases()).flat_map(move |db| {
         let next = move |slot: u16| keyspace.next_occupied_slot(db, slot).filter(|slot| *slot < SLOT_COUNT);
@@ -130,7 +132,7 @@ pub fn snapshot(keyspace: &Keyspace, aux: &Aux) -> Vec<u8> {
     bytes
 }
 
-/// Panics unless counts, orders and ways to look something up agree with each other.
+/// Panics unless counts, orderings and lookups are consistent with each other.
 pub fn check(keyspace: &Keyspace) {
     for db in 0..keyspace.databases() {
         let all: Vec<_> = entries(keyspace).filter(|(of, _)| *of == db).map(|(_, entry)| entry).collect();
@@ -172,7 +174,7 @@ fn check_stream(stream: &value::Stream) {
     }
 }
 
-/// A filter has what is added to it, also when it grows.
+/// Checks that a filter contains every added item, even after it grows.
 fn check_bloom(mut bloom: Bloom) {
     const MOST: usize = 1 << 20;
     let added: Vec<_> = (0..8).map(|item| [item]).filter(|item| bloom.insert(item, MOST).is_ok()).collect();

@@ -5,7 +5,7 @@ const TEMPLATES: &str = include_str!("commands.txt");
 /// The placeholders that stand for keys.
 const KEYS: &str = "shlezrkBcwgu";
 
-/// One of so many arguments is replaced by something odd, left out or doubled.
+/// One in this many arguments is replaced with an unusual value, dropped or duplicated.
 const ODD_ONE_IN: usize = 150;
 
 const ODD: &[&str] = &[
@@ -36,7 +36,7 @@ const ODD: &[&str] = &[
     "z1",
 ];
 
-/// Arguments that are likely to be where they do not belong.
+/// Arguments that are likely to be invalid in any given position.
 pub const ANY: &[&str] = &[
     "a",
     "b",
@@ -85,17 +85,17 @@ pub const ANY: &[&str] = &[
     "encoding",
 ];
 
-/// What a generator draws from: chance, or the bytes of a fuzzer.
+/// The generator's source of choices: an RNG or fuzzer input.
 pub trait Source {
-    /// A number below `end`, which is not 0.
+    /// Returns a number in `0..end`. `end` must not be 0.
     fn below(&mut self, end: usize) -> usize;
 
-    /// A number from `from` on and below `end`.
+    /// Returns a number in `from..end`.
     fn within(&mut self, from: i64, end: i64) -> i64 {
         from + self.below((end - from) as usize) as i64
     }
 
-    /// One of these.
+    /// Picks one of `choices`.
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
@@ -110,11 +110,11 @@ impl Source for fastrand::Rng {
 pub struct Generator<S> {
     templates: Vec<Vec<&'static str>>,
     pub source: S,
-    /// What the keys of the next commands begin with.
+    /// Key prefix for subsequent commands.
     pub prefix: &'static str,
     /// Unix time in milliseconds.
     now: u64,
-    /// The time of the last ID of a stream: those of new entries must grow.
+    /// The timestamp of the last stream ID, since new IDs must increase.
     last_id: i64,
 }
 
@@ -123,7 +123,8 @@ impl<S: Source> Generator<S> {
         Self::of_some(source, |_, _| true)
     }
 
-    /// A generator for the templates that `takes` accepts. It gets the mark, which may be empty, and the command's name.
+    /// Creates a generator for the templates that `takes` accepts. `takes` receives the template's tag, which
+    /// may be empty, and the command name.
     pub fn of_some(source: S, mut takes: impl FnMut(&str, &str) -> bool) -> Self {
         let templates = templates(TEMPLATES).filter_map(|mut tokens| {
             let mark = if tokens[0].starts_with('@') { tokens.remove(0) } else { "" };
@@ -132,7 +133,7 @@ impl<S: Source> Generator<S> {
         Self { templates: templates.collect(), source, prefix: "", now: 0, last_id: 0 }
     }
 
-    /// This generator with further templates, which have no marks.
+    /// Adds more templates, which must not have tags.
     pub fn with(mut self, text: &'static str) -> Self {
         self.templates.extend(templates(text));
         self
@@ -144,15 +145,16 @@ impl<S: Source> Generator<S> {
         let tokens = self.templates[template].clone();
         let mut argv = Vec::new();
         self.expand(&tokens, &mut argv);
-        // Ranges of members need equal scores; what is no place, or a HyperLogLog that was changed as a string, means nothing in
-        // particular: their keys are their own. An odd ID of a new entry would be the last one for good.
+        // Some commands have dedicated keys that must stay well-formed: lexicographic ranges need equal
+        // scores, and results are unspecified for invalid coordinates or a HyperLogLog modified as a string.
+        // An extreme stream ID would block all later entries.
         if !tokens.iter().any(|token| ["$w", "$u", "$m", "SPOP"].contains(token)) {
             self.make_odd(&mut argv, if tokens.contains(&"$g") { 3 } else { 1 });
         }
         argv
     }
 
-    /// Changes some of the arguments from `index` on to what nobody would expect there.
+    /// Randomly corrupts some of the arguments from `index` onward.
     fn make_odd(&mut self, argv: &mut Vec<Vec<u8>>, mut index: usize) {
         while index < argv.len() {
             if self.source.below(ODD_ONE_IN) == ODD_ONE_IN - 1 {
@@ -201,7 +203,7 @@ impl<S: Source> Generator<S> {
         format!("{prefix}{}{rest}", self.value(kind))
     }
 
-    /// What a placeholder of the templates stands for.
+    /// Generates a value for a template placeholder.
     pub fn value(&mut self, kind: &str) -> String {
         let source = &mut self.source;
         let half = |source: &mut S| source.within(-20, 20) as f64 / 2.0;
@@ -287,7 +289,8 @@ impl<S: Source> Generator<S> {
     }
 }
 
-/// Whether a key expires while the test runs: each server then says for itself when it is gone.
+/// Whether the command makes a key expire during the test, which each server would notice at a different
+/// time.
 pub fn expires_soon(name: &str, command: &[Vec<u8>]) -> bool {
     let comes_third = ["EXPIRE", "PEXPIRE", "HEXPIRE", "HPEXPIRE", "SETEX", "PSETEX"].contains(&name);
     command.windows(2).enumerate().any(|(index, pair)| {
@@ -297,7 +300,7 @@ pub fn expires_soon(name: &str, command: &[Vec<u8>]) -> bool {
     })
 }
 
-/// A position below `len`, the first ones more often.
+/// Returns an index below `len`, biased towards low values.
 fn skewed(source: &mut impl Source, len: usize) -> usize {
     source.below(len).min(source.below(len))
 }
@@ -318,7 +321,7 @@ fn tokens(line: &'static str) -> Vec<&'static str> {
     tokens
 }
 
-/// Index of the token that closes the first one.
+/// Index of the bracket that matches the first token.
 fn closing(tokens: &[&str]) -> usize {
     let mut depth = 0;
     for (index, token) in tokens.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Where the replies of other servers are known to differ. docs/compatibility.md lists the rows for Valkey.
+//! Known differences from other servers' replies. docs/reference/compatibility.md lists those for Valkey.
 
 use kv_node::resp::{parse_f64, parse_i64};
 
@@ -7,10 +7,10 @@ use Kind::{Redis7, Redis8, Valkey};
 use super::generate::expires_soon;
 use super::reply::Reply;
 
-/// The servers whose replies differ.
+/// The reference servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Redis 7.0, as Debian has it.
+    /// Redis 7.0, as packaged by Debian.
     Redis7,
     /// Redis 8.4 or later.
     Redis8,
@@ -18,42 +18,42 @@ pub enum Kind {
     Valkey,
 }
 
-/// The server, how the names of the commands begin, a word that the command has, how the server's reply begins, and how
-/// ours does.
+/// Each entry is (server, command name prefix, required argument, prefix of their reply, prefix of our
+/// reply).
 const REPLIES: &[(Kind, &str, &str, &str, &str)] = &[
-    // An empty text is the number 0 for Redis 7, and no number for Valkey.
+    // Redis 7 parses an empty string as 0, whereas Valkey rejects it.
     (Valkey, "SORT", "", "-ERR One or more scores can't be converted", ""),
-    // Valkey finds no last entry if the newest ID is that of none.
+    // Valkey finds no last entry if no entry has the stream's last ID.
     (Valkey, "XREAD", "+", "*-1", "*["),
     (Valkey, "XREAD", "+", "_", "%["),
     (Redis7, "GEO", "", "-ERR could not decode requested zset member", "-ERR member "),
     (Redis7, "GEO", "", "-ERR exactly one of BYRADIUS and BYBOX", "-ERR exactly one of BYRADIUS, BYBOX and"),
     (Redis7, "B", "", "-ERR timeout is negative", "-ERR timeout is out of range"),
     (Redis7, "XREAD", "", "-ERR Unbalanced XREAD list", "-ERR Unbalanced 'xread"),
-    // Valkey, and so the node, refuses these arguments before it looks for keys.
+    // Like Valkey, the node rejects these arguments before looking up keys.
     (Redis7, "GETEX", "", "", "-ERR invalid expire time"),
     (Redis7, "GETEX", "", "", "-ERR value is not an integer"),
     (Redis7, "SCAN", "TYPE", "", "-ERR unknown type name"),
     (Redis7, "", "", "", "-ERR invalid cursor"),
     (Redis8, "SORT", "", "-ERR One or more scores can't be converted", ""),
-    // Valkey refuses a comparison together with these.
+    // Valkey rejects a comparison option combined with these.
     (Redis8, "SET", "NX", "", "-ERR syntax error"),
     (Redis8, "SET", "XX", "", "-ERR syntax error"),
     (Redis8, "SCAN", "TYPE", "", "-ERR unknown type name"),
     (Redis8, "", "", "", "-ERR invalid cursor"),
-    // It refuses an option that is repeated, and looks for the stream before it reads IDs.
+    // Redis 8 rejects repeated options, and looks up the stream before parsing IDs.
     (Redis8, "HSETEX", "", "-ERR Only one of", ""),
     (Redis8, "XDELEX", "", "*[:-1", "-ERR Invalid stream ID"),
     (Redis8, "XACKDEL", "", "*[:-1", "-ERR Invalid stream ID"),
-    // It has more fields, and does not record the gaps that trimming with ACKED leaves.
+    // Redis 8 has more fields, and does not record the gaps left by trimming with ACKED.
     (Redis8, "XINFO", "STREAM", "", ""),
 ];
 
-/// Whether two different replies are in the table.
+/// Whether the difference between two replies is a known one.
 pub fn is_listed(server: Kind, command: &[Vec<u8>], theirs: &Reply, ours: &Reply) -> bool {
     let (theirs, ours) = (format!("{theirs:?}"), format!("{ours:?}"));
     let has = |word: &str| word.is_empty() || command.iter().any(|arg| arg == word.as_bytes());
-    // The texts of errors are those of Valkey, and so is the order in which arguments are checked.
+    // Our error messages and argument validation order follow Valkey.
     (server == Redis8 && theirs.starts_with('-') && ours.starts_with('-'))
         || REPLIES.iter().any(|&(kind, name, word, their_start, our_start)| {
             let is_meant = kind == server && command[0].starts_with(name.as_bytes()) && has(word);
@@ -61,7 +61,7 @@ pub fn is_listed(server: Kind, command: &[Vec<u8>], theirs: &Reply, ours: &Reply
         })
 }
 
-/// Whether the server has the options of the templates with this mark.
+/// Whether the server supports the options used by templates with this tag.
 pub fn has_options(server: Kind, mark: &str) -> bool {
     matches!(
         (mark, server),
@@ -69,24 +69,24 @@ pub fn has_options(server: Kind, mark: &str) -> bool {
     )
 }
 
-/// Whether a command is not sent, because its result is known to differ.
+/// Whether to skip a command because its result is known to differ.
 pub fn is_left_out(server: Kind, name: &str, command: &[Vec<u8>]) -> bool {
     expires_soon(name, command)
         || if server == Redis7 { has_changed_since_7(name, command) } else { is_misread(name, command) }
 }
 
-/// Whether newer servers read the arguments in a way that nobody means.
+/// Whether newer servers misinterpret these arguments.
 fn is_misread(name: &str, command: &[Vec<u8>]) -> bool {
     match name {
-        // They take a key with this name for the option.
+        // They mistake a key with this name for the option.
         "HGETEX" | "HSETEX" => command.get(1).is_some_and(|key| key == b"FIELDS"),
-        // Redis gives two replies to a digest of the wrong length and GET.
+        // Redis sends two replies when GET is combined with a digest of the wrong length.
         "SET" => command.windows(2).any(|pair| pair[0].starts_with(b"IFD") && pair[1].len() != 16),
-        // Valkey overlooks places in a polygon that reaches far around the earth, most of all near a pole.
+        // Valkey misses locations in a polygon that spans many degrees of longitude, especially near a pole.
         "GEOSEARCH" | "GEOSEARCHSTORE" => longitudes_of_polygon(command) > 90.0,
-        // The lowest index overflows in Valkey, and then means an element.
+        // The minimum index overflows in Valkey and selects an element.
         "LINDEX" => command.get(2).is_some_and(|index| parse_i64(index) == Some(i64::MIN)),
-        // Valkey cuts this index to 32 bits.
+        // Valkey truncates this index to 32 bits.
         "LSET" => command
             .get(2)
             .and_then(|index| parse_i64(index))
@@ -99,7 +99,7 @@ fn is_misread(name: &str, command: &[Vec<u8>]) -> bool {
     }
 }
 
-/// How many degrees are between the most western and the most eastern corner; 0 without a polygon.
+/// The polygon's longitude span in degrees, or 0 if there is no polygon.
 fn longitudes_of_polygon(command: &[Vec<u8>]) -> f64 {
     let corners = command.iter().skip_while(|arg| *arg != b"BYPOLYGON").skip(2);
     let longitudes = corners.map_while(|arg| parse_f64(arg)).step_by(2);
@@ -109,11 +109,11 @@ fn longitudes_of_polygon(command: &[Vec<u8>]) -> f64 {
 
 fn has_changed_since_7(name: &str, command: &[Vec<u8>]) -> bool {
     match name {
-        // Has WITHSCORE now.
+        // Newer versions support WITHSCORE.
         "ZRANK" | "ZREVRANK" => command.len() > 3,
-        // Refuse this as a rank or a count now.
+        // Newer versions reject this value as a rank or count.
         "LPOS" | "LREM" => command.iter().any(|arg| *arg == i64::MIN.to_string().as_bytes()),
-        // Redis 7.0 looks for the key first, and wants an end.
+        // Redis 7.0 looks up the key first, and requires an end index.
         "BITCOUNT" | "BITPOS" => {
             let is_unit = |arg: &Vec<u8>| [&b"BYTE"[..], b"BIT"].contains(&&**arg);
             let numbers = if name == "BITCOUNT" { 2 } else { 3 };

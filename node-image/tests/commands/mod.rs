@@ -1,5 +1,5 @@
-//! Random commands, the command table on a keyspace of its own, and what both leave behind: for the comparison with
-//! Redis and for fuzzing.
+//! Shared by the differential tests and the fuzzers: a random command generator, an in-process command
+//! executor, and comparisons of the results.
 #![allow(dead_code, missing_docs, reason = "each user takes a part of it")]
 
 pub mod content;

@@ -1,4 +1,4 @@
-//! The command table on a keyspace of its own.
+//! Executes data commands on a standalone keyspace.
 
 use kv_node::command::{Args, Ctx, Effects, Handler, Settings, table};
 use kv_node::keyspace::{ExpiryMode, Keyspace, Lapse};
@@ -8,16 +8,16 @@ use super::reply::Reply;
 
 pub const DATABASES: usize = 4;
 
-/// What is to be replicated: a database, and a command for it.
+/// A command to replicate, with its database.
 pub type Effect = (usize, Vec<Vec<u8>>);
 
-/// A command as it can be read and typed.
+/// Formats a command so that it can be read and pasted into a client.
 pub fn words(argv: &[Vec<u8>]) -> String {
     let words: Vec<_> = argv.iter().map(|arg| format!("\"{}\"", arg.escape_ascii())).collect();
     words.join(" ")
 }
 
-/// The command table on a keyspace.
+/// An in-process command executor with its own keyspace.
 pub struct Node {
     pub keyspace: Keyspace,
     /// The selected database.
@@ -43,7 +43,7 @@ impl Node {
         Self { keyspace, db: 0, settings, protocol, effects: Effects::default(), random }
     }
 
-    /// Runs a command; returns its reply and what is to be replicated.
+    /// Runs a command and returns its reply and the effects to replicate.
     pub fn execute(&mut self, argv: &[Vec<u8>], now: u64) -> (Reply, Vec<Effect>) {
         let mut out = Vec::new();
         let slices: Vec<&[u8]> = argv.iter().map(Vec::as_slice).collect();
@@ -73,7 +73,7 @@ impl Node {
         (reply, replicated)
     }
 
-    /// What is to be replicated of keys that were removed because their time was over.
+    /// Takes the deletions to replicate for expired keys and fields.
     pub fn take_expired(&mut self) -> Vec<Effect> {
         let expired = self.keyspace.take_expired();
         let keys = expired.into_iter().map(|(db, key)| (db, vec![b"DEL".to_vec(), key.into()]));
@@ -81,7 +81,7 @@ impl Node {
         keys.chain(fields.map(|it| (it.db, it.command().into_iter().map(Vec::from).collect()))).collect()
     }
 
-    /// Repeats what another node says it did; says why if that does not work.
+    /// Applies an effect replicated from another node, or describes why it failed.
     pub fn apply(&mut self, (db, argv): &Effect, now: u64) -> Result<(), String> {
         self.db = *db;
         match self.execute(argv, now).0 {

@@ -1,13 +1,13 @@
-//! Replies, read and made comparable.
+//! Parses replies and normalizes them for comparison.
 
 use std::io::BufRead;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reply {
-    /// Everything that is one line, its kind first.
+    /// Any single-line reply, including its type prefix.
     Line(String),
     Bulk(Vec<u8>),
-    /// Kind and elements.
+    /// The type prefix and the elements.
     Array(char, Vec<Reply>),
 }
 
@@ -47,7 +47,8 @@ impl Reply {
         }
     }
 
-    /// Whether both are moments or spans between which there is no more than the time between two executions.
+    /// Whether both replies are timestamps or durations that differ by no more than the time between the two
+    /// executions.
     pub fn is_about(&self, other: &Self, seconds: bool) -> bool {
         if let (Self::Array(_, these), Self::Array(_, those)) = (self, other) {
             let mut pairs = these.iter().zip(those);
@@ -61,7 +62,7 @@ impl Reply {
         a.abs_diff(b) <= if seconds { 5 } else { 5000 }
     }
 
-    /// Whether both are numbers that differ no more than by the rounding of a sum with an addend of this size.
+    /// Whether both replies are numbers that differ only by the rounding error of adding `addend`.
     pub fn is_near(&self, other: &Self, addend: f64) -> bool {
         let number = |reply: &Self| match reply {
             Self::Bulk(bytes) => std::str::from_utf8(bytes).ok()?.parse::<f64>().ok(),
@@ -71,7 +72,7 @@ impl Reply {
         (a - b).abs() <= a.abs().max(addend.abs()).max(1.0) * 1e-14
     }
 
-    /// Whether it is the reply to a SCAN that has to go on: cursors differ.
+    /// Whether this is the reply to an unfinished SCAN. Cursors differ between servers.
     pub fn is_partial_scan(&self) -> bool {
         matches!(self, Self::Array(_, items) if items.first() != Some(&Self::Bulk(b"0".to_vec())))
     }
@@ -81,15 +82,15 @@ impl Reply {
         matches!(self, Self::Line(line) if line.starts_with('-'))
     }
 
-    /// What has to be the same for the command `name`: not the order of what has none, not the choices of chance, not
-    /// times, and not the sign of 0, which differs between the encodings of Redis. Unless `strict`, neither how many
-    /// digits of a score are shown, nor what versions of Redis count differently.
+    /// Normalizes the reply to command `name`, ignoring unspecified order, random choices, times, and the
+    /// sign of 0, which differs between Redis encodings. Unless `strict`, it also ignores score precision and
+    /// counters that differ between Redis versions.
     pub fn comparable(mut self, name: &str, command: &[Vec<u8>], strict: bool) -> Self {
         let args = command.len();
         let has = |word: &str| command.iter().any(|arg| arg == word.as_bytes());
         let has_scores =
             name.starts_with('Z') || name.starts_with("BZ") || (!strict && name.starts_with("GEO"));
-        // Valkey's ZSCAN writes the scores of a large set as Redis 7.0 does.
+        // Valkey's ZSCAN formats the scores of a large set as Redis 7.0 does.
         self.shorten_numbers(has_scores, strict && name != "ZSCAN");
         match name {
             "SCAN" | "SSCAN" => self.map_items(1, |items| items.sort()),
@@ -103,7 +104,7 @@ impl Reply {
             }
             "XINFO" => self.without_layout(strict),
             "XREADGROUP" if has("CLAIM") => self.without_idle_times(),
-            // How long an entry has been pending.
+            // Drop each pending entry's idle time.
             "XPENDING" => self.map_all(|items| {
                 for item in items {
                     if let Self::Array(_, parts) = item
@@ -125,8 +126,8 @@ impl Reply {
         }
     }
 
-    /// Forgets how a stream is laid out, and its times. Unless `strict`, also what newer servers count otherwise:
-    /// consumers that got nothing yet, and entries of a stream from which some were deleted.
+    /// Masks a stream's internal layout and times. Unless `strict`, it also masks what newer servers count
+    /// differently: consumers that have not received anything, and entries in a stream with deletions.
     fn without_layout(self, strict: bool) -> Self {
         let is_any = |name: &Self, names: &[&str]| names.iter().any(|it| *name == Self::Bulk((*it).into()));
         self.map_all(|items| {
@@ -144,7 +145,7 @@ impl Reply {
         })
     }
 
-    /// Forgets how long claimed entries were pending, which also decides their order.
+    /// Masks the idle times of claimed entries, and the order that results from them.
     fn without_idle_times(self) -> Self {
         self.map_all(|items| {
             if let [Self::Bulk(_), _, Self::Line(idle), Self::Line(_)] = items.as_mut_slice() {
@@ -158,7 +159,8 @@ impl Reply {
     }
 
     fn shorten_numbers(&mut self, has_scores: bool, strict: bool) {
-        // Redis 7.0 shows 17 digits where fewer say the same, and an exponent with large numbers and small ones.
+        // Redis 7.0 prints 17 digits even if fewer suffice, and uses an exponent for very large and very
+        // small numbers.
         let most = if has_scores { usize::MAX } else { 17 };
         let shortened = |text: &str| match text {
             "-0" => Some("0".to_owned()),
@@ -204,7 +206,7 @@ impl Reply {
     }
 }
 
-/// How many digits a number has from the first one on that is not 0.
+/// Counts a number's significant digits.
 fn digits(text: &str) -> usize {
     text.bytes().filter(u8::is_ascii_digit).skip_while(|digit| *digit == b'0').count()
 }
@@ -215,7 +217,7 @@ fn sort_pairs(items: &mut Vec<Reply>) {
     *items = pairs.concat();
 }
 
-/// Forgets contents, keeps shape.
+/// Clears a reply's contents but keeps its shape.
 fn blank(reply: &mut Reply) {
     match reply {
         Reply::Bulk(bytes) => bytes.clear(),

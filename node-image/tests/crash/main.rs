@@ -1,18 +1,22 @@
-//! A node that is killed (SIGKILL), or whose file system fails, at random moments keeps what it acknowledged.
+//! Tests that a node keeps its acknowledged writes when it is killed (SIGKILL) or its file system fails at a
+//! random time.
 //!
-//! Several writers send commands of all types, transactions, expiries and deletions; meanwhile the append-only file is
-//! rewritten and snapshots are saved. After each restart, what each writer finds must be its own state after one of its
-//! steps, and none that is too early:
+//! Several writers send commands for all data types, including transactions, expiries and deletions, while
+//! AOF rewrites and RDB snapshots run. After each restart, each writer's keys must match the state after one
+//! of its steps. How recent that step must be depends on `appendfsync`:
 //!
-//! - `always`: no acknowledged step is missing;
-//! - `everysec`: none that was acknowledged more than 2 s before the kill, and twice as long as the disk took to sync;
-//! - `no`: none either. A kill leaves what was handed to the system.
+//! - `always`: no acknowledged step may be lost.
+//! - `everysec`: a step may be lost only if it was acknowledged within 2 s of the kill, plus twice the disk's
+//!   sync time.
+//! - `no`: no acknowledged step may be lost, because data already passed to the kernel survives a kill.
 //!
-//! A file system that fails is as a machine that crashes: what was not synced is lost, too.
+//! A file system failure simulates a host crash, which also loses unsynced data.
 //!
-//! With tiering, the values of each command go to the disk, collections in parts, and compaction moves those that stay.
+//! With tiering, values are spilled after each command, collections are stored in chunks, and compaction
+//! relocates the long-lived values.
 //!
-//! `KV_CRASH_ROUNDS` sets how often it is killed, `SEED` replays the choices (not the scheduling).
+//! `KV_CRASH_ROUNDS` sets the number of crashes. `SEED` replays the random choices, but not thread
+//! scheduling.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod model;
@@ -34,25 +38,25 @@ use support::{Process, Run, until};
 
 const WRITERS: usize = 4;
 
-/// What `everysec` may lose.
+/// The window of writes that `everysec` may lose.
 const EVERYSEC: Duration = Duration::from_secs(2);
 
-/// Between a look at the clock here and one there, in milliseconds.
+/// Allowed delay between the test's and the node's clock readings, in milliseconds.
 const CLOCK_SLACK: u64 = 100;
 
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-/// One client that writes keys of its own, in a database that it shares with others.
+/// A client that writes its own keys in a database shared with other writers.
 struct Writer {
     name: String,
     db: usize,
     random: fastrand::Rng,
     number: u64,
-    /// After the last restart.
+    /// The state after the last restart.
     model: Model,
-    /// What was sent since then, and when it was acknowledged.
+    /// The steps sent since the last restart, with their acknowledgement times.
     sent: Vec<(Step, Option<Instant>)>,
 }
 
@@ -69,7 +73,7 @@ impl Writer {
         connection
     }
 
-    /// Writes until the connection breaks, in batches as long as the node likes to read at once.
+    /// Sends pipelined batches of writes until the connection breaks.
     fn write(&mut self, mut connection: Connection, acknowledged: &AtomicBool) {
         while self.write_batch(&mut connection).is_ok() {
             acknowledged.store(true, Ordering::Relaxed);
@@ -98,8 +102,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Compares what the node holds with what may be there. Returns how many acknowledged steps are missing, and how
-    /// many are there that were not acknowledged.
+    /// Checks the node's data against the allowed states. Returns the number of acknowledged steps that were
+    /// lost and of unacknowledged steps that survived.
     fn check(&mut self, node: &Process, struck: Instant, bound: Duration) -> (usize, usize) {
         let mut connection = self.connect(node);
         let from = now_ms();
@@ -114,7 +118,7 @@ impl Writer {
             if count > 0 {
                 model.apply(&self.sent[count - 1].0);
             }
-            // The latest that fits: a step that changes nothing leaves no trace.
+            // Take the latest matching state, because a step that changes nothing cannot be detected.
             if fits(&model, &found, read) {
                 kept = Some((count, model.clone()));
             }
@@ -136,12 +140,12 @@ impl Writer {
     }
 }
 
-/// Values that outlive the segments in which they lie, so that compaction must move them.
+/// Values that outlive their segments, which forces compaction to relocate them.
 #[derive(Default)]
 struct Ballast {
-    /// Of each group of keys.
+    /// The current version of each group of keys.
     versions: Vec<usize>,
-    /// Bytes that compaction had moved shortly before each crash.
+    /// Total bytes compacted, sampled shortly before each crash.
     compacted: u64,
 }
 
@@ -149,7 +153,7 @@ impl Ballast {
     const GROUPS: usize = 20;
     const GROUP: usize = 10;
 
-    /// Overwrites most groups. Under `always` they are safe when it returns.
+    /// Overwrites most groups. With `always`, the writes are durable on return.
     fn renew(&mut self, node: &Process, random: &mut fastrand::Rng) {
         self.compacted += tiering::number(node, "tiering_compacted_bytes");
         self.versions.resize(Self::GROUPS, 0);
@@ -186,7 +190,7 @@ fn requests(step: &Step) -> Vec<redis::Cmd> {
     all
 }
 
-/// Whether a node may show this in that state. A key that expired while it was read may be there or not.
+/// Whether `found` is consistent with the model. A key that expired during the read may be present or absent.
 fn fits(model: &Model, found: &BTreeMap<String, Entry>, (from, to): (u64, u64)) -> bool {
     let certain = |key: &String, entry: &Entry| {
         !is_short_lived(key) || entry.expires.is_some_and(|at| at > to + CLOCK_SLACK)
@@ -207,7 +211,7 @@ fn read_all(connection: &mut Connection, pattern: &str) -> BTreeMap<String, Entr
     keys.into_iter().filter_map(|key| Some((read(connection, &key)?, key))).map(|(e, k)| (k, e)).collect()
 }
 
-/// A key; nothing if it expired meanwhile.
+/// Reads a key. Returns `None` if it has expired in the meantime.
 fn read(connection: &mut Connection, key: &str) -> Option<Entry> {
     let kind: String = connection.run(&["TYPE", key]).unwrap();
     let value = match kind.as_str() {
@@ -226,22 +230,22 @@ fn read(connection: &mut Connection, key: &str) -> Option<Entry> {
     }
 }
 
-/// Syncs a file again and again; returns how long it took at most.
+/// Syncs a file repeatedly and returns the longest sync time.
 fn slowest_sync(dir: &Path, over: &AtomicBool) -> Duration {
     let mut slowest = Duration::ZERO;
     while !over.load(Ordering::Relaxed) {
         let start = Instant::now();
-        // In the end the disk may have failed.
+        // Ignore errors, because the test may have failed the disk by now.
         let _ = File::create(dir.join("probe"))
             .and_then(|mut file| file.write_all(b"x").and_then(|()| file.sync_all()));
         slowest = slowest.max(start.elapsed());
-        std::thread::sleep(Duration::from_millis(50)); // it is not to keep the disk busy itself
+        std::thread::sleep(Duration::from_millis(50)); // avoid keeping the disk busy with probes
     }
     slowest
 }
 
-/// Lets all write, with snapshots and rewrites at random moments, and strikes at another, which is up to `most`
-/// milliseconds later. Returns up to when what was acknowledged counts, and how long the disk took to sync.
+/// Runs all writers, with snapshots and rewrites at random times, and crashes the node at a random time
+/// within `most` milliseconds. Returns the cutoff time for acknowledgements and the longest sync time.
 fn write_until_struck(
     node: &mut Process,
     disk: Option<&Volume>,
@@ -254,7 +258,7 @@ fn write_until_struck(
     let over = &AtomicBool::new(false);
     let connections: Vec<_> = writers.iter().map(|writer| writer.connect(node)).collect();
     let mut control = node.connect();
-    // Nothing in here may panic before the node is killed: the writers would go on for ever.
+    // Do not panic here before the node is killed, or the writers would run forever.
     let (struck, failed, slowest) = std::thread::scope(|scope| {
         let slowest = scope.spawn(move || slowest_sync(&dir, over));
         for ((writer, connection), acknowledged) in writers.iter_mut().zip(connections).zip(&acknowledged) {
@@ -267,11 +271,11 @@ fn write_until_struck(
         let end = Instant::now() + Duration::from_millis(random.u64(..most));
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             let wait = Duration::from_millis(random.u64(..100));
-            std::thread::sleep(wait.min(left)); // the moment is what is drawn
+            std::thread::sleep(wait.min(left)); // the delay is deliberately random
             let command = random.choice(["BGREWRITEAOF", "BGSAVE", "PING"]).unwrap();
-            let _ = control.run::<redis::Value>(&[command]); // one may be under way
+            let _ = control.run::<redis::Value>(&[command]); // fails if one is already in progress
         }
-        // While ext4 gives up, fdatasync may report success for what is lost (seen on Linux 6.18).
+        // While ext4 shuts down, fdatasync may report success for data that is lost (seen on Linux 6.18).
         let before = Instant::now();
         let failed = disk.map_or(Ok(()), Volume::fail);
         node.kill();
@@ -283,7 +287,7 @@ fn write_until_struck(
     (struck, slowest.unwrap())
 }
 
-/// Whether the snapshot, if one was saved, reads.
+/// Checks that the RDB snapshot, if there is one, can be loaded.
 fn check_dump(dir: &Path) {
     let dump = dir.join("dump.rdb");
     if dump.exists() {
@@ -298,14 +302,14 @@ fn crash(policy: &str, bound: Duration, volume: Option<Volume>) {
     crash_with(policy, bound, volume, None);
 }
 
-/// With ballast, the node has its values on disk.
+/// Passing `ballast` enables tiering.
 fn crash_with(policy: &str, bound: Duration, mut volume: Option<Volume>, mut ballast: Option<Ballast>) {
     let number = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (seed, rounds) = (number("SEED", 1), number("KV_CRASH_ROUNDS", 4));
     let what = if volume.is_some() { format!("{policy}, failing disk") } else { policy.to_owned() };
     println!("SEED={seed} ({what})");
     let mut random = fastrand::Rng::with_seed(seed);
-    // Small enough that it is rewritten on its own account, too.
+    // The threshold is low enough to trigger automatic rewrites too.
     let mut args =
         vec!["--appendonly", "yes", "--appendfsync", policy, "--auto-aof-rewrite-min-size", "200kb"];
     if let Some(volume) = &volume {
@@ -321,16 +325,16 @@ fn crash_with(policy: &str, bound: Duration, mut volume: Option<Volume>, mut bal
     let (mut steps, mut acknowledged, mut lost, mut more) = (0, 0, 0, 0);
     for round in 0..rounds {
         ballast.iter_mut().for_each(|ballast| ballast.renew(&node, &mut random));
-        // Long enough now and then that something is to be found which was acknowledged before the bound.
+        // Sometimes run long enough for some acknowledged writes to be older than the loss window.
         let most = if random.u8(..3) == 0 { 250 + 2 * bound.as_millis() as u64 } else { 250 };
         let (struck, slowest) =
             write_until_struck(&mut node, volume.as_ref(), &mut writers, &mut random, most);
         let bound = if bound.is_zero() { bound } else { bound + 2 * slowest };
         volume.iter_mut().for_each(Volume::mount_again);
         while random.u8(..4) == 0 {
-            // Killed while it loads.
+            // Kill the node while it is loading.
             node.spawn_again();
-            std::thread::sleep(Duration::from_millis(random.u64(..200))); // the moment is what is drawn
+            std::thread::sleep(Duration::from_millis(random.u64(..200))); // the delay is deliberately random
             node.kill();
         }
         node.restart();

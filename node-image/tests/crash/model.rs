@@ -1,8 +1,8 @@
-//! What a writer does, and what its keys hold after each step of it.
+//! Generates a writer's steps and models its keys after each step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Keys of each type that a writer has.
+/// Number of keys per type for each writer.
 const KEYS: u64 = 4;
 
 /// Far in the future, in Unix milliseconds.
@@ -11,7 +11,7 @@ const FAR: u64 = 9_000_000_000_000;
 /// One command.
 pub type Command = Vec<String>;
 
-/// The commands of a step; several are a transaction.
+/// The commands in a step. Multiple commands run as a transaction.
 pub type Step = Vec<Command>;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -34,12 +34,12 @@ pub struct Entry {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Model(pub BTreeMap<String, Entry>);
 
-/// A key that expires soon: it is written once and never looked at by a command.
+/// Whether the key has a short TTL. Such a key is written once and never used by another command.
 pub fn is_short_lived(key: &str) -> bool {
     key.contains(":e")
 }
 
-/// Draws the next step of the writer called `name`. Every argument tells the steps apart by their `number`.
+/// Generates the next step for writer `name`. The arguments include `number` to make steps distinguishable.
 pub fn draw(random: &mut fastrand::Rng, name: &str, number: u64, now: u64) -> Step {
     let count = if random.u8(..5) == 0 { random.usize(2..5) } else { 1 };
     (0..count).map(|index| draw_command(random, name, number * 10 + index as u64, now)).collect()
@@ -50,7 +50,7 @@ fn draw_command(random: &mut fastrand::Rng, name: &str, number: u64, now: u64) -
     let key = |kind: &str| format!("{name}:{kind}{index}");
     let field = random.u64(..6).to_string();
     let any = random.choice(["s", "l", "h", "m", "z"]).unwrap();
-    // Up to some thousand bytes, so that a write can be cut in the middle.
+    // Use up to a few kilobytes, so that a write can be torn.
     let size = if random.u8(..20) == 0 { 5000 } else { random.usize(..30) };
     let text = format!("{number}{}", "x".repeat(size));
     let words: Vec<String> = match random.u8(..22) {
@@ -137,7 +137,7 @@ impl Model {
         }
     }
 
-    /// Forgets the keys that expire soon and are expired.
+    /// Removes the short-lived keys that have expired.
     pub fn expire(&mut self, now: u64) {
         self.0.retain(|key, entry| !is_short_lived(key) || entry.expires.is_none_or(|at| at > now));
     }

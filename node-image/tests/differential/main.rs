@@ -1,14 +1,15 @@
-//! Random commands, run by a real Redis or Valkey and by the command table: the replies must be the same, except for
-//! those in `commands/known.rs`. What the table says is to be replicated goes to a second keyspace, which must hold the same data.
+//! Runs random commands on both a real Redis or Valkey and our command table. The replies must match, except
+//! as listed in `commands/known.rs`. Replicated effects are applied to a second keyspace, which must end up
+//! with the same data.
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `SEED` | replays a failure, which prints it |
-//! | `KV_DIFFERENTIAL_COMMANDS` | how many commands run in each protocol |
-//! | `KV_DIFFERENTIAL_SERVER` | another program than `redis-server` |
-//! | `KV_DIFFERENTIAL_NODE` | a `kv-node` that answers in place of the table; replication is not checked then |
-//! | `KV_TEST_ALL_COLD` | that node sends the values of each command to the disk after it |
-//! | `KV_DIFFERENTIAL_SKIP` | names of commands to leave out, with commas between them |
+//! | `SEED` | replays a failure, using the seed that it printed |
+//! | `KV_DIFFERENTIAL_COMMANDS` | number of commands per protocol |
+//! | `KV_DIFFERENTIAL_SERVER` | binary to use instead of `redis-server` |
+//! | `KV_DIFFERENTIAL_NODE` | `kv-node` binary to test instead of the table; skips replication checks |
+//! | `KV_TEST_ALL_COLD` | makes that node spill values to disk after each command |
+//! | `KV_DIFFERENTIAL_SKIP` | comma-separated commands to skip |
 
 #![allow(
     clippy::unwrap_used,
@@ -45,16 +46,16 @@ use redis::{BLOCK_ENTRIES, Redis};
 
 type Argv = Vec<Vec<u8>>;
 
-/// Commands between two comparisons of all the data with those of Redis.
+/// Number of commands between full data comparisons with Redis.
 const ROUND: usize = 2000;
 
-/// The most commands that are sent at once. After them all the data are compared with those of the replica.
+/// Maximum batch size. After each batch, all data is compared with the replica.
 const BATCH: usize = 50;
 
-/// How many earlier commands are kept, and how many of those on the same keys are shown with a difference.
+/// How many earlier commands are kept, and how many of those on the same keys are printed with a difference.
 const HISTORY: (usize, usize) = (2000, 8);
 
-/// The comparison ends at this number of kinds of differences.
+/// The comparison stops after this many distinct kinds of difference.
 const DIFFERENCES: usize = 60;
 
 fn number(variable: &str, default: u64) -> u64 {
@@ -83,7 +84,7 @@ fn name_of(command: &Argv) -> &str {
     std::str::from_utf8(&command[0]).unwrap()
 }
 
-/// What gives our replies.
+/// The implementation under test.
 enum Subject {
     /// The command table, and its replica.
     Table(Box<[Node; 2]>),
@@ -122,7 +123,7 @@ impl Subject {
                     panic!("{failure}, an effect of {}", words(command));
                 }
             }
-            // The next command may cover a difference up.
+            // Check now, because the next command may hide a difference.
             assert_eq!(difference(node, replica, command), None, "the replica after {}", words(command));
             reply
         };
@@ -159,7 +160,8 @@ impl Comparison {
         Self { redis, kind, subject, history: VecDeque::new(), compared: 0, differences: BTreeMap::new() }
     }
 
-    /// Runs commands at both, and returns our replies. After a difference that may have changed data, both begin anew.
+    /// Runs commands on both sides and returns our replies. Both sides are flushed after a difference that
+    /// may have changed data.
     fn run(&mut self, commands: Vec<Argv>) -> Vec<Reply> {
         self.redis.send(&commands);
         let ours = self.subject.execute(&commands);
@@ -187,7 +189,7 @@ impl Comparison {
         ours
     }
 
-    /// Whether two replies that are not the same mean the same.
+    /// Whether two unequal replies are equivalent.
     fn agree(&mut self, command: &Argv, theirs: &Reply, ours: &Reply) -> bool {
         let name = name_of(command);
         let is_partial =
@@ -198,7 +200,8 @@ impl Comparison {
         if let (true, Reply::Bulk(sum)) = (is_float_sum(command), ours)
             && theirs.is_near(ours, addend(command))
         {
-            // Redis' 80-bit floats show noise where decimals are added exactly here. Both go on with the exact sum.
+            // Redis's 80-bit floats have rounding errors, whereas we add decimals exactly. Continue with the
+            // exact sum on both sides.
             let text = |bytes| std::str::from_utf8(bytes).unwrap();
             match name {
                 "INCRBYFLOAT" => self.redis.ask(&["SET", text(&command[1]), text(sum), "KEEPTTL"]),
@@ -236,7 +239,7 @@ impl Comparison {
             .or_insert(example);
     }
 
-    /// Compares all the data of database 0.
+    /// Compares all data in database 0.
     fn compare_data(&mut self) {
         let kinds = ["s", "h", "l", "e", "z", "w", "c", "g", "r"];
         let keys: Vec<_> =
@@ -250,12 +253,12 @@ impl Comparison {
     }
 }
 
-/// Whether the reply may have to be written to the other server before the next command runs.
+/// Whether our result may have to be copied to the reference server before the next command runs.
 fn is_float_sum(command: &Argv) -> bool {
     command[0].ends_with(b"INCRBYFLOAT")
 }
 
-/// Where the keys of a command differ between a node and its replica.
+/// Describes the first of the command's keys that differs between a node and its replica.
 fn difference(node: &Node, replica: &Node, command: &[Vec<u8>]) -> Option<String> {
     let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
     let keys = table::lookup(args[0])?.keys.positions(Args::new(&args));
@@ -265,7 +268,7 @@ fn difference(node: &Node, replica: &Node, command: &[Vec<u8>]) -> Option<String
     })
 }
 
-/// The command that shows all of a value.
+/// The command that reads an entire value.
 fn read_whole<'k>(kind: &Reply, key: &'k str) -> Vec<&'k str> {
     match &format!("{kind:?}")[1..] {
         "list" => vec!["LRANGE", key, "0", "-1"],
@@ -277,12 +280,13 @@ fn read_whole<'k>(kind: &Reply, key: &'k str) -> Vec<&'k str> {
     }
 }
 
-/// Compares so many commands, unless `KV_DIFFERENTIAL_COMMANDS` says how many. Returns the subject as they left it.
+/// Compares this many commands, unless `KV_DIFFERENTIAL_COMMANDS` overrides the count. Returns the subject in
+/// its final state.
 fn compare(protocol: Protocol, commands: u64, subject: impl FnOnce(Protocol, u64) -> Subject) -> Subject {
     compare_but("", protocol, commands, subject)
 }
 
-/// Like [`compare`], without one command.
+/// Like [`compare`], but skips the command `left_out`.
 fn compare_but(
     left_out: &str,
     protocol: Protocol,
@@ -352,7 +356,7 @@ fn replies_are_those_of_redis_with_all_collections_in_parts() {
     assert!(node.number("tiering_keys_in_parts") > 0);
 }
 
-/// Whether the row of a command says that this request needs the value of a key. Subcommands count as if they did.
+/// Whether the command table says that this request needs a key's value. Subcommands are assumed to need it.
 fn needs_a_value(command: &[Vec<u8>]) -> bool {
     let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
     let args = Args::new(&args);
@@ -366,7 +370,8 @@ fn needs_a_value(command: &[Vec<u8>]) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// Whatever the arguments, a command has one whole reply, and what it replicates works elsewhere.
+    /// For any arguments, a command produces exactly one complete reply, and its effects can be applied on a
+    /// replica.
     #[test]
     fn no_arguments_panic(
         stream in prop::collection::vec((any::<prop::sample::Index>(), prop::collection::vec(0..ANY.len(), 0..8)), 1..300),
@@ -377,7 +382,7 @@ proptest! {
         for (spec, args) in stream {
             let spec = spec.get(&specs);
             let mut command = argv(&[spec.name]);
-            // Arguments begin with a key more often than not.
+            // The first argument is usually a key.
             command.extend(args.iter().enumerate().map(|(i, arg)| ANY[if i == 0 { arg % 4 } else { *arg }].into()));
             let (reply, replicated) = node.execute(&command, now());
             let is_wrong_type = format!("{reply:?}").contains("WRONGTYPE");

@@ -1,4 +1,4 @@
-//! A server that is compared: a Redis, a Valkey, or a node.
+//! A server process to compare: Redis, Valkey or a node.
 
 use std::io::{BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -12,10 +12,10 @@ use crate::commands::known::Kind;
 use crate::commands::node::DATABASES;
 use crate::commands::reply::Reply;
 
-/// The most entries in a block of a stream.
+/// Maximum number of entries per stream block.
 pub const BLOCK_ENTRIES: usize = 5;
 
-/// A server process that ends with this value.
+/// A server process that is killed on drop.
 pub struct Redis {
     process: Child,
     stream: BufReader<UnixStream>,
@@ -52,7 +52,7 @@ impl Redis {
         Self { process, stream: BufReader::new(stream), _dir: dir }
     }
 
-    /// Must be asked in RESP2.
+    /// Detects the server type. Must be called before switching to RESP3.
     pub fn kind(&mut self) -> Kind {
         match format!("{:?}", self.ask(&["INFO", "server"])) {
             info if info.contains("valkey_version:") => Kind::Valkey,
@@ -61,7 +61,7 @@ impl Redis {
         }
     }
 
-    /// A number of `INFO`.
+    /// Reads a numeric `INFO` field.
     pub fn number(&mut self, field: &str) -> usize {
         let info = format!("{:?}", self.ask(&["INFO"]));
         let (_, rest) = info.split_once(&format!("{field}:")).expect("a field of INFO");
@@ -79,7 +79,7 @@ impl Redis {
         self.receive(&commands).remove(0)
     }
 
-    /// Sends commands at once. One that may wait is sent in a transaction, where it does not.
+    /// Pipelines commands. Blocking commands are wrapped in a transaction so that they do not block.
     pub fn send(&mut self, commands: &[Argv]) {
         let mut request = Vec::new();
         for command in commands {

@@ -1,4 +1,5 @@
-//! What the fuzzers check, on seeds, on chance inputs, and on what they found once. The fuzzers: `node-image/fuzz`.
+//! Runs the fuzz checks on seeds, random inputs and past findings. The fuzzers themselves are in
+//! `node-image/fuzz`.
 
 #![allow(
     clippy::unwrap_used,
@@ -14,7 +15,7 @@ mod commands;
 
 use checks::{aof, commands as table, rdb, resp};
 
-/// Checks the seeds, and what comes of random changes to them. `SEED` replays a failure.
+/// Checks the seeds and random mutations of them. `SEED` replays a failure.
 fn check_seeds(check: fn(&[u8]), seeds: &[Vec<u8>], changed: usize) {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("SEED={seed}");
@@ -62,6 +63,6 @@ fn command_sequences() {
 
 #[test]
 fn what_was_found_stays_found() {
-    // A watched key that was removed while it was hidden did not count as changed.
+    // Regression: removing a watched key while it was hidden did not count as a change.
     table::check(include_bytes!("found/commands-watch-hidden"));
 }

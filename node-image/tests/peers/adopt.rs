@@ -1,4 +1,4 @@
-//! A shard follows a server of others instead of taking writes (`spec.source`), and is cut over from it.
+//! Tests for a shard that replicates from an external server (`spec.source`), and for the cutover.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -31,7 +31,7 @@ fn of(source: &Process, writers: Writers) -> Option<Source> {
     Some(Source { host: "127.0.0.1".into(), port: source.port, secret: None, tls: None, writers })
 }
 
-/// A shard that follows the source; its replicas stream.
+/// Starts a shard that follows the source, and waits until its replicas are streaming.
 fn shard(source: &Process, writers: Writers, replicas: usize) -> Shard {
     Shard::with(&[], replicas, |config| config.source = of(source, writers))
 }
@@ -56,7 +56,7 @@ fn is_complete(node: &Process) -> bool {
 fn get(node: &Process, key: &str) -> Option<String> {
     let mut connection = node.connect();
     let () = connection.run(&["READONLY"]).unwrap();
-    // It may have no data yet (LOADING).
+    // The node may have no data yet (LOADING).
     connection.run(&["GET", key]).unwrap_or_default()
 }
 
@@ -110,7 +110,7 @@ fn it_is_read_while_it_follows_and_written_once_all_is_here() {
         assert!(held.try_recv().is_err(), "the source's writers are held still");
         assert_eq!(get(master, "too-late"), None);
 
-        // The way back: the source goes on below the cluster, where it stands.
+        // Rollback: the source becomes a replica of the cluster.
         let () = source.run(&["CLIENT", "UNPAUSE"]).unwrap();
         assert!(held.recv_timeout(Duration::from_secs(30)).unwrap());
         writer.join().unwrap();
@@ -139,7 +139,7 @@ fn another_node_goes_on_to_follow_where_the_master_stood() {
             assert_eq!(node.report().full_syncs, 1, "{}", node.log());
         }
         assert_eq!(number(&source, "sync_full"), 1);
-        // The old one comes back as a replica, and a cut-over is the new one's.
+        // The old master returns as a replica, and the new master performs the cutover.
         shard.nodes[0].restart();
         let next = ShardConfig { epoch: kv_core::id::Epoch(34), ..next };
         accept(&shard.nodes[1], &next).unwrap();
@@ -152,7 +152,7 @@ fn another_node_goes_on_to_follow_where_the_master_stood() {
     }
 }
 
-/// Answers as a master does until it has begun to send its data. Then it closes the connection when others wait, too.
+/// Acts as a master until the start of the RDB transfer, then waits at the barrier and closes the connection.
 fn break_off(mut stream: TcpStream, cut: &Barrier) {
     let mut buffer = [0; 4096];
     while let Ok(count @ 1..) = stream.read(&mut buffer) {
@@ -208,7 +208,7 @@ fn all_databases_are_adopted_and_count_as_keys_outside_the_slots() {
             config.slots = [kv_core::slot::key_slot(b"x")].into_iter().collect();
         });
         let master = &shard.nodes[0];
-        until("it counts the key", || problem(master).contains("1 key of it is outside"));
+        until("it counts the key", || problem(master).contains("1 key from the source is outside"));
         let () = connection.run(&["DEL", "stray"]).unwrap();
         let () = connection.run(&["SET", "{x}streamed", "2"]).unwrap();
         until("all is here", || cut_over(master).source.unwrap().complete);
@@ -233,7 +233,7 @@ fn what_has_no_place_here_is_named() {
         assert_eq!(error.code(), Some("LOADING"), "{error}");
         let () = connection.run(&["FLUSHDB"]).unwrap();
         until("it goes on by itself", || get(master, "key:1").is_some());
-        // In the stream.
+        // The same problem again, this time in the replication stream.
         let () = connection.run(&["SET", "elsewhere", "1"]).unwrap();
         until("it names the database again", || problem(master).contains("database 3"));
         assert_eq!(get(master, "key:1").as_deref(), Some("1"), "what it holds stays readable");
@@ -257,7 +257,7 @@ fn a_source_that_is_written_to_is_not_cut_over_from_if_its_writers_are_said_to_b
             });
             cut_over(master);
             let told = std::panic::catch_unwind(|| {
-                until("it says why it goes on", || problem(master).contains("still takes writes"));
+                until("it says why it goes on", || problem(master).contains("still receiving writes"));
             });
             stop.store(true, Ordering::SeqCst);
             assert!(told.is_ok() && !is_complete(master), "{}", master.log());
@@ -300,7 +300,7 @@ fn it_logs_in_and_says_what_it_may_not_do() {
         let () = admin.run(&["ACL", "SETUSER", "copy", ">other"]).unwrap();
         tell(r#"{"masteruser":"copy","masterauth":"other"}"#);
         until("the writers are let go, and so is the cut-over", || {
-            problem(master).contains("changed meanwhile")
+            problem(master).contains("changed during the cutover")
         });
         assert!(!is_complete(master));
         let shown: Vec<String> = master.run(&["CONFIG", "GET", "masterauth"]).unwrap();
@@ -317,7 +317,9 @@ fn there_is_no_cut_over_while_keys_are_outside_the_slots() {
         (config.source, config.slots) = (of(&source, Writers::Pause), (0..8192).collect());
     });
     let master = shard.master();
-    until("they are counted", || problem(master).contains("2 keys of it are outside the slots 0-8191"));
+    until("they are counted", || {
+        problem(master).contains("2 keys from the source are outside the slots 0-8191")
+    });
     assert_eq!(master.info("kv_follows_source"), "1");
     assert!(!cut_over(master).source.unwrap().cutting_over, "writers are held in vain");
     let mut next = ShardConfig { source: None, ..shard.config.clone() };

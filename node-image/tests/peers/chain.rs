@@ -1,4 +1,4 @@
-//! Servers that follow one another, through links that can be cut.
+//! A replication chain whose links can be cut.
 
 use redis::Connection;
 
@@ -8,14 +8,14 @@ use crate::support::content::{content, difference, fill};
 use crate::support::proxy::Proxy;
 use crate::support::{Process, eventually, until};
 
-/// Who stands at a place of a chain.
+/// Which implementation runs at a position in the chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
     Ours,
     Theirs,
 }
 
-/// What the first one holds when the others come.
+/// How much data the master has when the replicas attach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Data {
     Nothing,
@@ -35,7 +35,7 @@ const ARGS: [&str; 10] = [
     "10",
 ];
 
-/// The first is master; each of the others follows the one before it.
+/// The first node is the master, and each other node replicates from the previous one.
 pub struct Chain {
     pub what: String,
     pub nodes: Vec<Process>,
@@ -65,7 +65,7 @@ impl Chain {
         let chain = Self { what, nodes, links, load: None };
         chain.until_level();
         if data == Data::Nothing {
-            // Here it matters which data come, not how much.
+            // This case needs a variety of data, not volume.
             fill_all(&mut chain.nodes[0].connect(), keys / 10);
         }
         chain.assert_equal("after the first synchronisation");
@@ -77,20 +77,20 @@ impl Chain {
         self.until_written("the load begins");
     }
 
-    /// Waits until some more was written.
+    /// Waits until more writes have completed.
     pub fn until_written(&self, what: &str) {
         let load = self.load.as_ref().unwrap();
         let before = load.written();
         until(&format!("{}: writes go on: {what}", self.what), || load.written() > before + 300);
     }
 
-    /// Ends the writes, and lets everybody catch up.
+    /// Stops the writes and waits for all replicas to catch up.
     pub fn rest(&mut self) {
         self.load.take().unwrap().stop();
         self.until_level();
     }
 
-    /// Waits until all links are up and everybody stands at the same offset.
+    /// Waits until all links are up and all nodes are at the same offset.
     pub fn until_level(&self) {
         until(&format!("{}: all stand at one offset", self.what), || {
             let up = self.nodes[1..].iter().all(|node| node.info("master_link_status") == "up");
@@ -101,7 +101,7 @@ impl Chain {
 
     pub fn assert_equal(&self, when: &str) {
         self.until_level();
-        // What expires meanwhile goes from one earlier than from the other.
+        // Retry, because keys expire at slightly different times on different nodes.
         eventually(&format!("{}, {when}: the copies are equal", self.what), || {
             let expected = content(&self.nodes[0]);
             let found = self.nodes[1..].iter().find_map(|node| difference(&content(node), &expected));
@@ -116,8 +116,8 @@ impl Chain {
         ["sync_full", "sync_partial_ok"].map(|field| self.nodes[index].info(field).parse().unwrap())
     }
 
-    /// Does something that costs whoever follows `nodes[index]` its link; then it goes on where it was, without a full
-    /// synchronisation. `new_life`: its counters begin anew.
+    /// Runs `event`, which disconnects the replica of `nodes[index]`, and asserts that it recovers with a
+    /// partial resync. `new_life` means that `nodes[index]` restarts, which resets its counters.
     fn is_partial(&mut self, index: usize, new_life: bool, event: impl FnOnce(&mut Self), what: &str) {
         let before = if new_life { [0, 0] } else { self.counts(index) };
         event(self);
@@ -130,7 +130,7 @@ impl Chain {
         self.until_written(what);
     }
 
-    /// The link below `nodes[index]` is cut for a while.
+    /// Temporarily cuts the link between `nodes[index]` and its replica.
     pub fn cut(&mut self, index: usize) {
         let event = |chain: &mut Self| {
             chain.links[index].cut();
@@ -140,7 +140,7 @@ impl Chain {
         self.is_partial(index, false, event, "a cut link");
     }
 
-    /// `nodes[index]`, a replica, is restarted.
+    /// Restarts the replica `nodes[index]`.
     pub fn restart_replica(&mut self, index: usize) {
         let event = |chain: &mut Self| {
             chain.nodes[index].stop();
@@ -150,7 +150,7 @@ impl Chain {
         self.is_partial(index - 1, false, event, "a replica's restart");
     }
 
-    /// The master is restarted.
+    /// Restarts the master.
     pub fn restart_master(&mut self) {
         let event = |chain: &mut Self| {
             chain.nodes[0].stop();
@@ -159,8 +159,8 @@ impl Chain {
         self.is_partial(0, true, event, "the master's restart");
     }
 
-    /// The second becomes master, and the first one follows it. Both stand at the same offset before, and stay there: a ping, or a
-    /// key that expires, which only the first one has is a history of its own.
+    /// Promotes the second node and makes the first its replica. Both must stay at the same offset during the
+    /// switch, because a ping or expiry on the old master alone would make the histories diverge.
     pub fn switch(&mut self) {
         let [first, second] = [0, 1].map(|index| self.nodes[index].port_text());
         self.ping_every("3600");
@@ -181,7 +181,7 @@ impl Chain {
         self.nodes.swap(0, 1);
     }
 
-    /// How often the first one pings its replicas, in seconds.
+    /// Sets how often the master pings its replicas, in seconds.
     fn ping_every(&self, seconds: &str) {
         let () = self.nodes[0].run(&["CONFIG", "SET", "repl-ping-replica-period", seconds]).unwrap();
     }

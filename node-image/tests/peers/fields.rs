@@ -1,4 +1,5 @@
-//! Hashes whose fields expire go from a peer through a node to another peer, in snapshots and in the stream.
+//! Replicates hashes with expiring fields from a peer through a node to another peer, in both snapshots and
+//! the stream.
 
 use crate::servers;
 use crate::support::wire::Wire;
@@ -38,7 +39,7 @@ fn fields_that_expire_pass_through_a_node() {
         until("the field is removed", || writer.run("HLEN hash") == ":3");
         agree(&mut writer);
 
-        // The node leads from here on.
+        // From here on, the node is the master.
         let mut writer = Wire::connect(&node);
         for line in ["REPLICAOF NO ONE", "HINCRBYFLOAT hash b 1", "HSETEX hash EX 2000 FIELDS 1 d 5"] {
             writer.run(line);

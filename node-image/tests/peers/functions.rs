@@ -1,4 +1,4 @@
-//! Libraries of functions go along with the data, from the servers of others and to them.
+//! Tests that function libraries are replicated with the data, both from and to Redis and Valkey.
 
 use crate::servers;
 use crate::support::{Process, until};

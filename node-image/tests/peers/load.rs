@@ -1,4 +1,4 @@
-//! Data in bulk, and writes without end.
+//! Bulk data and a continuous write load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use redis::{Connection, Pipeline};
 
 use crate::support::content::{DATABASES, LATER};
 
-/// So many keys of all types, some of them with a time to live.
+/// Creates `count` keys of all types, some with a TTL.
 pub fn bulk(connection: &mut Connection, count: usize) {
     for start in (0..count).step_by(1000) {
         let mut pipe = redis::pipe();
@@ -31,7 +31,7 @@ pub fn bulk(connection: &mut Connection, count: usize) {
     }
 }
 
-/// A client that writes without end. While nobody takes its writes it tries again.
+/// A client that writes continuously and retries on errors.
 pub struct Load {
     written: Arc<AtomicU64>,
     ended: Arc<AtomicBool>,
@@ -74,7 +74,7 @@ impl Writer {
     fn run(&mut self) {
         while !self.ended.load(Ordering::SeqCst) {
             let _ = self.write_on();
-            thread::sleep(Duration::from_millis(5)); // between two attempts
+            thread::sleep(Duration::from_millis(5)); // retry delay
         }
     }
 
@@ -93,12 +93,12 @@ impl Writer {
             (0..count).for_each(|_| self.add(&mut pipe));
             let () = pipe.query(&mut connection)?;
             self.written.fetch_add(count as u64, Ordering::SeqCst);
-            thread::sleep(Duration::from_micros(500)); // the tests share few cores
+            thread::sleep(Duration::from_micros(500)); // leave some CPU for other tests
         }
         Ok(())
     }
 
-    /// One command. Each type has keys of its own, so that none fails.
+    /// Adds one command. Each type uses separate keys so that no command fails.
     fn add(&mut self, pipe: &mut Pipeline) {
         let (number, member) = (self.random.i64(-1000..1000), self.random.u32(..300));
         let key = |kind: &str| format!("load:{kind}:{}", member % 7);

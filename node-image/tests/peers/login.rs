@@ -1,4 +1,4 @@
-//! Replicas that have to show who they are.
+//! Tests for replica authentication.
 
 use crate::servers;
 use crate::support::{Process, Run, until};
@@ -21,7 +21,7 @@ fn a_node_logs_in_at_a_peer() {
         let master = peer.start(&["--requirepass", "open", "--repl-diskless-sync-delay", "0"]);
         let mut admin = master.connect();
         let () = admin.run(&["AUTH", "open"]).unwrap();
-        // What Redis' documentation says that a replica needs, and nothing else.
+        // Grant only the permissions that the Redis documentation lists for a replica.
         let () =
             admin.run(&["ACL", "SETUSER", "copy", "on", ">secret", "+psync", "+replconf", "+ping"]).unwrap();
         let follow = |more: &[&str]| {

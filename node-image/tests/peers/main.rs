@@ -1,7 +1,7 @@
-//! Replication with real servers of others, in both directions, through what happens to links and processes.
+//! Tests replication to and from real Redis and Valkey servers (*peers*), across link failures and restarts.
 //!
-//! `KV_PEER_KEYS` sets how many keys there are (500), `KV_PEERS` names the servers (programs, separated by colons). A failure prints the seed of
-//! the writes; `SEED` replays it.
+//! `KV_PEER_KEYS` sets the number of keys (default 500), and `KV_PEERS` is a colon-separated list of server
+//! binaries. A failure prints its seed, which `SEED` replays.
 
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
@@ -22,7 +22,7 @@ use std::time::Instant;
 use Who::{Ours, Theirs};
 use chain::{Chain, Data, Who};
 
-/// Everything that can happen to a chain, under load; contents are compared after each part.
+/// Puts a chain through every kind of disruption under load, comparing the data after each phase.
 fn matrix(order: &[Who]) {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     eprintln!("SEED={seed}");

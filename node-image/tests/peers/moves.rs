@@ -1,4 +1,4 @@
-//! A service moves from a server of others to a node, and back, without a write lost.
+//! Migrates a service from Redis or Valkey to a node and back without losing a write.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ fn a_failover_under_writes_there_and_back() {
                 first.run(&["FAILOVER", "TO", "127.0.0.1", &second.port_text(), "TIMEOUT", "20000"]).unwrap();
             assert_changes_places(&first, &second);
             load.stop();
-            // And back, to any replica.
+            // Fail back, without naming a replica.
             let full = first.info("sync_full");
             let () = second.run(&["FAILOVER"]).unwrap();
             until("they are back", || {

@@ -1,4 +1,4 @@
-//! Which servers there are to replicate with.
+//! Finds the Redis and Valkey binaries to test against.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -6,15 +6,15 @@ use std::process::Command;
 
 use crate::support::Process;
 
-/// A server of others.
+/// A Redis or Valkey binary.
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub name: String,
     program: PathBuf,
 }
 
-/// The servers that `KV_PEERS` names (programs, separated by colons). Without it: Debian's Redis, which is always there,
-/// and those that `scripts/peer` built. What is missing is said aloud.
+/// The binaries in the colon-separated `KV_PEERS`. Defaults to Debian's Redis, which is always installed,
+/// plus those built by `scripts/peer`. Prints a notice for each missing binary.
 pub fn all() -> Vec<Peer> {
     if let Ok(named) = std::env::var("KV_PEERS") {
         return named.split(':').map(PathBuf::from).map(Peer::new).collect();
@@ -27,7 +27,7 @@ pub fn all() -> Vec<Peer> {
             programs.push(program);
         } else {
             let text = format!("\nNOT RUN with {}: scripts/peer {name} builds it\n", program.display());
-            // Past the harness, which would keep it to itself.
+            // Write directly to bypass the test harness's output capture.
             std::io::stderr().write_all(text.as_bytes()).unwrap();
         }
     }
@@ -51,7 +51,7 @@ impl Peer {
     }
 }
 
-/// How many keys the tests are to work with.
+/// Number of keys to test with.
 pub fn keys() -> usize {
     std::env::var("KV_PEER_KEYS").map_or(500, |count| count.parse().expect("KV_PEER_KEYS: a number"))
 }

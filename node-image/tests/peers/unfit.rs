@@ -1,4 +1,5 @@
-//! Peers that hold, or send, what a node has no place for: it says so and stops, and takes nothing half.
+//! Tests with peers that have or send unsupported data. The node reports it and stops replicating, without
+//! applying anything partially.
 
 use crate::servers;
 use crate::support::{Process, Run, until};
@@ -37,7 +38,7 @@ fn what_does_not_fit_is_named_and_nothing_of_its_snapshot_is_served() {
         assert_eq!(get(&replica, "before").as_deref(), Some("1"), "what it held stays readable");
         assert_eq!(get(&replica, "other"), None);
         assert_eq!(replica.info("master_link_status"), "down");
-        // Each attempt costs the master a snapshot: they get fewer.
+        // Each attempt costs the master a snapshot, so retries back off.
         assert!(number(&other, "sync_full") <= 3, "{}", other.info("sync_full"));
         let () = connection.run(&["FLUSHDB"]).unwrap();
         until("it goes on by itself when that is gone", || get(&replica, "other").is_some());
@@ -49,7 +50,7 @@ fn what_does_not_fit_is_named_and_nothing_of_its_snapshot_is_served() {
 #[test]
 fn an_unknown_command_ends_the_link_and_is_neither_kept_nor_passed_on() {
     for peer in servers::all() {
-        // It replicates a renamed command by its new name, which nobody else knows.
+        // The source replicates a renamed command under its new name, which the replica does not know.
         let renamed = ["--rename-command", "SETRANGE", "NOVELTY", "--repl-diskless-sync-delay", "0"];
         let source = peer.start(&renamed);
         let () = source.run(&["SET", "a", "1"]).unwrap();
@@ -57,7 +58,7 @@ fn an_unknown_command_ends_the_link_and_is_neither_kept_nor_passed_on() {
         let leaf = follow(&replica, &[]);
         until("they are in sync", || get(&replica, "a").is_some() && get(&leaf, "a").is_some());
         let mut connection = source.connect();
-        // Of a transaction nothing is applied either.
+        // The rest of the transaction is not applied either.
         let () = redis::pipe()
             .atomic()
             .cmd("SET")
@@ -73,7 +74,7 @@ fn an_unknown_command_ends_the_link_and_is_neither_kept_nor_passed_on() {
         assert!(error.contains("'NOVELTY'") && error.contains("\"events\""), "{error}");
         until("the log names it, too", || replica.log().contains("'NOVELTY'"));
         assert_eq!(get(&replica, "b"), None);
-        // The leaf has lost nothing, and is not told either.
+        // The leaf keeps its data and never receives the command.
         assert_eq!(get(&leaf, "a").as_deref(), Some("1"));
         assert_eq!(number(&leaf, "kv_stream_refused"), 0);
         replica.stop();

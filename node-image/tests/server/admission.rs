@@ -1,4 +1,4 @@
-//! Who is let in, and which commands there are for them.
+//! Tests for authentication and for which commands clients may use.
 
 use std::fs;
 use std::net::{IpAddr, TcpStream, UdpSocket};
@@ -8,7 +8,7 @@ use crate::support::wire::Wire;
 use crate::support::{CONF, Process, Run, free_port, until};
 use redis::{Connection, RedisResult};
 
-/// Logs in, and does something.
+/// Authenticates and runs a write.
 fn enter(node: &Process, login: &[&str]) -> RedisResult<String> {
     let mut connection: Connection = node.connect();
     if !login.is_empty() {
@@ -21,7 +21,7 @@ fn code(result: RedisResult<String>) -> String {
     result.unwrap_or_else(|error| error.code().unwrap_or_default().to_owned())
 }
 
-/// A node with this file of users; a real Redis, too.
+/// Starts a real Redis and a node with this ACL file.
 fn with_users(text: &str, args: &[&str]) -> [Process; 2] {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.acl");
@@ -75,7 +75,7 @@ fn what_is_known_of_a_client_has_its_user() {
     assert_eq!(wire.run("GET a").split(' ').next(), Some("-NOAUTH"));
 }
 
-/// Starts a node that is to refuse; what it says.
+/// Starts a node that is expected to fail, and returns its error output.
 fn refusal(args: &[&str]) -> String {
     let port = free_port().to_string();
     let output =
@@ -90,7 +90,7 @@ fn what_cannot_be_obeyed_keeps_a_node_from_starting() {
     let (users, conf) = (dir.path().join("users.acl"), dir.path().join("kv.conf"));
     let folder = dir.path().to_str().unwrap();
     fs::write(&users, "user default on >secret ~* &* +@all\nuser app on >secret ~app:* +nonesuch\n").unwrap();
-    let error = refusal(&["--dir", folder, "--aclfile", "users.acl"]); // as Redis has it, in the folder of the node
+    let error = refusal(&["--dir", folder, "--aclfile", "users.acl"]); // relative to `dir`, as in Redis
     assert!(error.contains("users.acl:2: Error in the rule '+nonesuch'"), "{error}");
     assert!(!error.contains("secret"), "{error}");
     let error = refusal(&["--dir", folder, "--aclfile", "none.acl"]);
@@ -119,7 +119,7 @@ fn users_of_the_configuration_count_and_a_new_password_does() {
     );
 }
 
-/// An address of this machine that is not its loopback; nothing is sent to find it.
+/// A non-loopback address of this host. No packets are sent to find it.
 fn own_address() -> Option<IpAddr> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
     socket.connect(("192.0.2.1", 9)).ok()?;
@@ -227,8 +227,8 @@ fn a_node_follows_a_redis_that_has_the_same_names_for_commands() {
 fn a_command_that_cannot_be_renamed_keeps_a_node_from_starting() {
     for (args, text) in [
         (vec!["nonesuch", "x"], "there is no command 'nonesuch'"),
-        (vec!["keys", "get"], "the new name 'get' is another command's"),
-        (vec!["cluster", "x", "--cluster-enabled", "yes"], "by its own name"),
+        (vec!["keys", "get"], "the new name 'get' is already used by another command"),
+        (vec!["cluster", "x", "--cluster-enabled", "yes"], "under its original name"),
     ] {
         let error = refusal(&[vec!["--rename-command"], args].concat());
         assert!(error.contains(text), "{error}");

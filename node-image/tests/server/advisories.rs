@@ -1,4 +1,5 @@
-//! Requests of the kinds that published advisories of Redis and Valkey describe. docs/security.md says which test is for which.
+//! Regression tests based on published Redis and Valkey security advisories. docs/internals/advisories.md maps advisories
+//! to tests.
 
 use crate::blooms::{OF_REDIS, value_of};
 use crate::support::wire::{Wire, blocked, expect};
@@ -54,7 +55,7 @@ fn xackdel_takes_many_ids() {
     assert_eq!(client.run("XLEN r"), ":0");
 }
 
-/// Restores a value to a key that is free, with a valid checksum.
+/// Restores a value to an unused key, with a valid checksum.
 fn restore(node: &Process, value: &[u8]) -> Result<(), String> {
     let mut payload = [value, &[10, 0]].concat();
     payload.extend(crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(&payload).to_le_bytes());
@@ -72,7 +73,7 @@ fn malformed_payloads_are_refused() {
     let node = Process::node(&[]);
     let zipmap = |body: &[u8]| [&[9, body.len() as u8], body].concat();
     assert_eq!(restore(&node, &zipmap(b"\x01\x01f\x01\0v\xff")), Ok(()));
-    // The field, the value and the free bytes go beyond the end.
+    // In turn, the field, the value and the free bytes extend past the end.
     for body in
         [&b"\x01\xfe\xff\xff\xff\x7ff\x01\0v\xff"[..], b"\x01\x01f\x70\0v\xff", b"\x01\x01f\x01\x70v\xff"]
     {
@@ -87,7 +88,8 @@ fn malformed_payloads_are_refused() {
     expect(&node, script);
     let stream = value_of(&node, "r");
     assert_eq!(restore(&node, &stream), Ok(()));
-    // The value ends with the entries of the second consumer: their number, and an ID. It gets that of the first one, too.
+    // The value ends with the second consumer's pending entries: a count and one ID. Add the first consumer's
+    // ID to them.
     let (head, own) = (&stream[..stream.len() - 17], &stream[stream.len() - 16..]);
     assert!(is_refused(&node, &[head, &[2], &1_u64.to_be_bytes().repeat(2), own].concat()));
 }
@@ -127,7 +129,7 @@ fn values_of_other_modules_are_refused() {
 fn slot_sizes_in_a_snapshot_are_skipped() {
     let mut node = Process::node(&[]);
     node.kill();
-    // The sizes of slot 2^32 - 1, and a key.
+    // A size record for slot 2^32 - 1, followed by a key.
     let file = b"REDIS0012\xfe\0\xf4\x80\xff\xff\xff\xff\x01\0\0\x01k\x01v\xff\0\0\0\0\0\0\0\0";
     std::fs::write(std::path::Path::new(node.arg("--dir")).join("dump.rdb"), file).unwrap();
     node.restart();

@@ -1,4 +1,4 @@
-//! Clients that wait for a key: compared with a real Redis, on the way to a replica, and when the key or the role goes away.
+//! Tests for blocking commands: parity with Redis, replication, and losing the key or the master role.
 
 use std::time::{Duration, Instant};
 
@@ -285,7 +285,7 @@ fn clients_follow_the_master_that_they_waited_at() {
     knows.send(&["BLPOP", "x", "0"]);
     plain.send(&["BLPOP", "x", "0"]);
     until("both wait", || blocked(old) == 2);
-    // The master stays: so do they.
+    // The master is unchanged, so the clients stay blocked.
     accept(old, &config(2, old, &[new])).unwrap();
     Wire::connect(old).run("RPUSH x first");
     assert_eq!(knows.read(), "*[\"x\" \"first\"]");

@@ -28,7 +28,7 @@ fn filters_are_created_filled_and_described() {
         BF.INSERT d CAPACITY 1 ERROR 1e-9 EXPANSION 3 ITEMS 1 2 3 4 5 -> *[:1 :1 :1 :1 :1]
         BF.INFO d CAPACITY -> :13
         BF.CARD d -> :5"#;
-    // With a random seed, a filter this small now and then has an item that was never added.
+    // With a random seed, a filter this small occasionally gives a false positive.
     expect(&Process::node(&["--bf.bloom-use-random-seed", "no"]), script);
 }
 
@@ -87,7 +87,7 @@ fn directives_give_new_filters_and_hyperloglogs_their_properties() {
 
 #[test]
 fn a_filter_is_loaded_from_the_form_that_valkey_bloom_writes_to_its_files() {
-    // The bits are those of the crate bloomfilter for this seed and four items.
+    // These are the bits that the bloomfilter crate produces for this seed and four items.
     let seed: Vec<u8> = (0..32).map(|index| b'a' + index % 26).collect();
     let bits = [0, 12, 129, 15, 200, 8, 128, 4, 1, 8, 3, 28];
     let array = [&[1][..], &12_u64.to_le_bytes(), &7_u32.to_le_bytes(), &seed, &bits].concat();
@@ -104,12 +104,12 @@ fn a_filter_is_loaded_from_the_form_that_valkey_bloom_writes_to_its_files() {
     expect(&node, "BF.MEXISTS b one eight..8 two -> *[:1 :1 :0]\nBF.CARD b -> :4\nBF.INFO b CAPACITY -> :10");
 }
 
-/// What RedisBloom in Redis 8.8 dumps after `BF.RESERVE b 0.01 2` and `BF.MADD b one two three`.
+/// The `DUMP` payload from RedisBloom in Redis 8.8 after `BF.RESERVE b 0.01 2` and `BF.MADD b one two three`.
 pub const OF_REDIS: &[u8] = b"\x07\x810\x16\xe5\xa2\x89\xbe\xf8\x04\x02\x03\x02\x02\x02\x05\x02\x02\x02\x02\x04{\x14\xaeG\xe1zt?\x02\x08\
     \x04\xe9\x86/\xb25\x0e&@\x02@@\x02\x00\x05\x08\x10\x01a\x12D$\x88\x82\x02\x02\x02\x04\x04{\x14\xaeG\xe1zd?\x02\t\x04J\xf7\xd4\x9e\
     \xde\xf0(@\x02@@\x02\x00\x05\x08\x00\x00\x00\x00 \x00\x00\x00\x02\x01\x00\x0e\x00\xb1\xac\x12\xd9\x93\xaf~\xbd";
 
-/// The value in the payload of a key, without version and checksum.
+/// A key's `DUMP` payload without the version and checksum.
 pub fn value_of(node: &Process, key: &str) -> Vec<u8> {
     let payload: Vec<u8> = node.run(&["DUMP", key]).unwrap();
     payload[..payload.len() - 10].to_vec()
@@ -119,7 +119,7 @@ pub fn value_of(node: &Process, key: &str) -> Vec<u8> {
 fn filters_of_redis_are_read_and_built_from_its_commands_bit_for_bit() {
     let mut node = Process::node(&[]);
     node.kill();
-    // RedisBloom writes commands as they came, also those that it refuses.
+    // RedisBloom logs commands verbatim, even those that it rejects.
     let commands = [
         "BF.RESERVE b 0.01 2",
         "BF.MADD b one two three",
@@ -164,7 +164,8 @@ fn filters_of_both_kinds_are_copied_in_chunks() {
     }
 }
 
-/// Makes a filter that has grown, one that is full, and one that snapshots take in parts. `name` begins their keys.
+/// Creates a filter that has grown, a full one, and one large enough to be snapshotted incrementally. `name`
+/// is the key prefix.
 fn fill(node: &Process, name: &str) {
     let mut client = Wire::connect(node);
     let items: String = (0..500).map(|n| format!(" item{n}")).collect();

@@ -1,4 +1,5 @@
-//! Scripts that run for longer than `busy-reply-threshold`: what other clients get meanwhile, and what nobody may see.
+//! Tests for scripts that exceed `busy-reply-threshold`: the replies to other clients, and the isolation of
+//! partial writes.
 
 use rustix::process::Signal;
 
@@ -11,7 +12,7 @@ fn node(more: &[&str]) -> Process {
     Process::node(&[&["--busy-reply-threshold", "1"], more].concat())
 }
 
-/// A new client, which has been told that the node is busy.
+/// Connects a new client and waits until it gets a BUSY reply.
 fn when_busy(node: &Process) -> Wire {
     let mut other = Wire::connect(node);
     until("the node is busy", || other.run("PING").starts_with("-BUSY"));
@@ -111,7 +112,7 @@ fn the_client_of_a_script_is_not_evicted_halfway() {
     let mut caller = Wire::connect(&node);
     caller.send(&["EVAL", script, "0", &"x".repeat(400_000)]);
     let mut other = when_busy(&node);
-    // Each of these takes less memory than the caller.
+    // Each of these clients uses less memory than the script's caller.
     let unfinished = [&b"*2\r\n$4\r\nECHO\r\n$100000\r\n"[..], &[b'x'; 60_000]].concat();
     let mut crowd = [(); 24].map(|()| Wire::connect(&node));
     crowd.iter_mut().for_each(|client| client.send_bytes(&unfinished));
@@ -162,7 +163,7 @@ fn only_force_ends_a_node_whose_first_append_only_file_waits_for_a_script() {
     let mut node = node(&[]);
     let mut caller = Wire::connect(&node);
     let script = format!("redis.call('SET', 'k', 'half') {ENDLESS}");
-    // A directory in the place of the base keeps the file incomplete.
+    // A directory at the base file's path keeps the AOF from being completed.
     std::fs::create_dir_all(node.dir.path().join("appendonlydir/appendonly.aof.1.base.rdb")).unwrap();
     caller.send_bytes(format!("CONFIG SET appendonly yes\r\nEVAL \"{script}\" 0\r\n").as_bytes());
     let mut other = when_busy(&node);

@@ -1,4 +1,4 @@
-//! A node that starts deletes no file whose owner it has not loaded.
+//! Startup cleanup never deletes files that belong to an AOF that the node has not loaded.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! The command line, and what tools look for in it.
+//! Tests for the command line and the output that tools rely on.
 
 use std::process::{Command, Output};
 
@@ -51,7 +51,7 @@ fn a_directive_that_does_nothing_is_not_accepted_silently() {
     assert!(warnings.len() == 1 && warnings[0].contains("activedefrag"), "{log}");
 }
 
-/// As Debian's unit and configuration of Redis have it.
+/// Mirrors Debian's systemd unit and configuration for Redis.
 #[test]
 fn a_service_manager_is_told_that_the_node_is_ready() {
     let dir = tempfile::tempdir().unwrap();

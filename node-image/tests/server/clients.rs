@@ -1,4 +1,4 @@
-//! Clients as other clients see, pause and end them.
+//! Tests for listing, pausing and killing clients.
 
 use crate::support::wire::{Wire, compare, expect};
 use crate::support::{Process, until};
@@ -97,7 +97,7 @@ fn a_pause_holds_what_it_says_and_lets_it_go_in_order() {
     assert_eq!(admin.run("CLIENT UNPAUSE"), "+OK");
     assert_eq!(reader.read(), ":0");
     assert_eq!((writer.read(), writer.read()), ("+OK".into(), "\"new\"".into()));
-    // A pause ends by itself.
+    // A pause expires automatically.
     admin.run("CLIENT PAUSE 200 ALL");
     assert_eq!(reader.run("GET k"), "\"new\"");
     assert_eq!(writer.run("SET k newer"), "+OK");
@@ -138,7 +138,8 @@ fn who_asked_for_no_touch_leaves_no_trace() {
 
 #[test]
 fn replies_are_left_out_as_in_redis() {
-    // What is not answered stands in front of something that is: `wire` reads one reply a line.
+    // Each command without a reply is followed by one that has a reply, because `wire` reads one reply per
+    // line.
     let (redis, node) = (Process::redis(&[]), Process::node(&[]));
     let scripts: [&[&str]; 7] = [
         &["CLIENT REPLY SKIP", "SET k 1", "GET k"],
@@ -183,21 +184,21 @@ fn a_wait_is_ended_by_another_client() {
     }
 }
 
-/// Lines that Redis 7.0 lacks.
+/// HELP lines that Redis 7.0 does not have.
 const LATER: &[&str] = &[
     "CANCELSLOTMIGRATIONS",
-    "    End all moves of slots away from this node that are not decided yet.",
+    "    Cancel all outgoing slot migrations that are not yet committed.",
     "FLUSHSLOT <slot> [ASYNC|SYNC]",
-    "    Delete all keys of <slot>.",
+    "    Delete all keys in <slot>.",
     "MIGRATESLOTS SLOTSRANGE <start slot> <end slot> [...] NODE <node-id> [SLOTSRANGE ...]",
-    "    Move slots with all their keys to other masters.",
+    "    Migrate slots and their keys to other masters.",
     "REPLICATE (<node-id>|NO ONE)",
     "    Configure current node as replica to <node-id>, or make it an empty master.",
     "    * FLAGS <letters> | CAPA <letters>",
     "      Kill connections that have all of these flags or capabilities.",
     "    * NAME <name> | LIB-NAME <name> | LIB-VER <version> | DB <db> | IP <ip> | IDLE <seconds>",
-    "      Kill connections with this property. NOT- before an option chooses the others.",
-    "    The same as those of KILL.",
+    "      Kill connections with this property. Prefix an option with NOT- to negate it.",
+    "    The same as for KILL.",
     "    * ID <client-id>",
     "      Kill connections by client id.",
     "    * MAXAGE <maxage>",
@@ -218,12 +219,12 @@ const LATER: &[&str] = &[
     "    Get information about ongoing and recently finished slot imports and exports.",
     // These are worded differently here.
     "CAPA <capability> [<capability> ...]",
-    "    Say what the client is able to do. With REDIRECT it is sent to the master, and not closed.",
+    "    Declare client capabilities. With REDIRECT, the client is redirected to the master instead of disconnected.",
     "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]] [OPTIN] [OPTOUT] [NOLOOP]",
-    "    Have the server tell when keys change that the client may have cached.",
-    "    Describe the tracking of keys for this connection.",
+    "    Send invalidation messages for keys that the client may have cached.",
+    "    Return this connection's key tracking settings.",
     "    Track the keys of the next command (OPTIN), or leave them out (OPTOUT).",
-    "    Return the ID of the client that gets the invalidations of this one.",
+    "    Return the ID of the client that receives this connection's invalidation messages.",
 ];
 
 #[test]

@@ -1,4 +1,4 @@
-//! Where a node's directives come from, and what CONFIG does with them.
+//! Tests for configuration sources and the CONFIG command.
 
 use std::io::Write;
 use std::path::Path;
@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use crate::support::wire::{Wire, expect};
 use crate::support::{Process, until};
 
-/// Starts a node in `dir` that reads `input`.
+/// Starts a node in `dir` with `input` on standard input.
 fn fed(dir: &Path, args: &[&str], input: &[u8]) -> Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv-node"));
     command.args(args).current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -64,7 +64,7 @@ fn a_replica_comes_from_the_address_that_it_is_told() {
     until("it is attached", || master.info("slave0").starts_with("ip=127.0.0.9,"));
     drop(first);
     until("it is gone", || master.info("connected_slaves") == "0");
-    let _second = replica("203.0.113.1"); // an address that this machine has not
+    let _second = replica("203.0.113.1"); // not an address of this host
     until("another one is attached", || master.info("slave0").starts_with("ip=127.0.0.1,"));
 }
 
@@ -95,7 +95,7 @@ fn config_set_takes_all_pairs_or_none() {
     assert_eq!(get(&["timeout", "save"]), "save 60 5 30 7 timeout 7");
 }
 
-/// Runs `program` with the file, asks it by its Unix socket, and ends it.
+/// Runs `program` with `redis.conf`, sends the requests over its Unix socket, and kills it.
 fn ask(program: &str, dir: &Path, requests: &[&[&str]]) -> Vec<String> {
     let mut server =
         Command::new(program).arg("redis.conf").current_dir(dir).stdout(Stdio::null()).spawn().unwrap();
@@ -107,7 +107,7 @@ fn ask(program: &str, dir: &Path, requests: &[&[&str]]) -> Vec<String> {
     let replies = requests.iter().map(|request| ask(request)).collect();
     server.kill().unwrap();
     server.wait().unwrap();
-    let _ = std::fs::remove_file(dir.join("socket")); // a server that was ending has removed it
+    let _ = std::fs::remove_file(dir.join("socket")); // already gone if the server was shutting down
     replies
 }
 

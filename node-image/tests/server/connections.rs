@@ -1,4 +1,4 @@
-//! Many connections that do little: what each takes.
+//! Tests the memory cost of many mostly idle connections.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -7,11 +7,11 @@ use crate::support::wire::Wire;
 use crate::support::{Process, Run, until};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files that a process needs besides the connections.
+/// File descriptors that a process needs in addition to the connections.
 const OTHERS: u64 = 2000;
 
-/// Has this process, and what it starts, open as many files as the system allows. Returns how many connections there
-/// can be, up to `wanted`.
+/// Raises the open file limit for this process and its children. Returns the number of possible connections,
+/// up to `wanted`.
 fn allow(wanted: u64) -> usize {
     let limit = getrlimit(Resource::Nofile);
     let most = limit.maximum.unwrap_or(u64::MAX);
@@ -54,7 +54,7 @@ fn an_idle_connection_takes_less_than_four_kilobytes() {
     ask(&mut idle, &format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000\r\n{value}\r\n"), "+OK\r\n");
     ask(&mut idle, "*2\r\n$3\r\nGET\r\n$1\r\nk\r\n", &format!("$1000\r\n{value}\r\n"));
     each("that sent a few commands");
-    // Pieces of a request that come apart, and a reply of some size.
+    // Fragmented requests and a medium-sized reply.
     ask(&mut idle, "*1\r\n$4\r\nPI", "");
     ask(&mut idle, "NG\r\n", "+PONG\r\n");
     ask(&mut idle, "*9\r\n$4\r\nMGET\r\n", "");

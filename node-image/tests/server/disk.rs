@@ -1,5 +1,5 @@
-//! A disk that is full, or read-only: writes are refused, reads go on, nothing acknowledged is lost, and with the space
-//! the writes come back, too.
+//! Tests with a full or read-only disk: writes are rejected, reads continue, no acknowledged write is lost,
+//! and writes resume once there is space.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use redis::Connection;
 struct Node {
     process: Process,
     health: u16,
-    /// Keys that it acknowledged.
+    /// Keys whose writes were acknowledged.
     acknowledged: Vec<String>,
 }
 
@@ -24,7 +24,7 @@ impl Node {
         Self { process: Process::node(&all), health, acknowledged: Vec::new() }
     }
 
-    /// Sets a key to its own name and some more; returns the error, which breaks the connection or is a reply.
+    /// Sets the next key to a value derived from its name. Fails on an error reply or a closed connection.
     fn set(&mut self, connection: &mut Connection) -> Result<(), String> {
         let key = format!("key:{}", self.acknowledged.len());
         let value = key.repeat(20);
@@ -38,7 +38,7 @@ impl Node {
         (0..count).for_each(|_| self.set(&mut connection).unwrap());
     }
 
-    /// Writes until the node says that it cannot; returns what it says.
+    /// Writes until the node rejects a write, and returns the error.
     fn write_until_refused(&mut self) -> String {
         eventually("writes are refused", || {
             let mut connection = self.process.connect();
@@ -46,7 +46,8 @@ impl Node {
                 match self.set(&mut connection) {
                     Ok(()) => {}
                     Err(error) if error.contains("MISCONF") => return Some(error),
-                    // What was not written is not acknowledged: the connection was closed.
+                    // The node closed the connection instead of acknowledging a write that it could not
+                    // persist.
                     Err(_) => return None,
                 }
             }
@@ -57,13 +58,13 @@ impl Node {
         until("writes are taken again", || self.set(&mut self.process.connect()).is_ok());
     }
 
-    /// Under everysec what is acknowledged may still wait for a sync that is under way.
+    /// With everysec, acknowledged writes may still be buffered behind a sync in progress.
     fn until_written(&self) {
         until("nothing waits for the disk", || self.process.info("aof_buffer_length") == "0");
     }
 
-    /// Kills it and starts it again. What was acknowledged last, from `certain` on, may be lost then, but not the rest
-    /// of it, and nothing in its middle.
+    /// Kills and restarts the node. Only a suffix of the acknowledged writes may be lost, and the first
+    /// `certain` must survive.
     fn kill_and_restart(&mut self, certain: usize) {
         self.process.kill();
         self.process.restart();
@@ -84,7 +85,7 @@ impl Node {
         }
     }
 
-    /// Status and text of `/readyz`.
+    /// Status and body of `/readyz`.
     fn ready(&self) -> (bool, String) {
         let mut stream = TcpStream::connect(("127.0.0.1", self.health)).unwrap();
         stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").unwrap();
@@ -105,7 +106,7 @@ impl Node {
     }
 }
 
-/// Names of half-made files.
+/// Names of the temporary files on the volume.
 fn temporary(volume: &Volume) -> Vec<String> {
     let names = |dir: &std::path::Path| -> Vec<String> {
         let entries = std::fs::read_dir(dir).into_iter().flatten();
@@ -125,7 +126,7 @@ fn fill_and_recover(policy: &str) {
     node.check();
     assert_eq!(node.process.info("aof_last_write_status"), "err");
     node.until_not_ready("Errors writing to the AOF file");
-    // There is no room for this either, and it does not make things worse.
+    // A rewrite also runs out of space, but must not make things worse.
     let _ = node.process.run::<redis::Value>(&["BGREWRITEAOF"]);
     until("it is over", || node.process.info("aof_rewrite_in_progress") == "0");
     node.check();
@@ -139,7 +140,7 @@ fn fill_and_recover(policy: &str) {
     let written = node.acknowledged.len();
     node.kill_and_restart(written);
 
-    // Killed and started again on the full disk: it serves what it can read.
+    // After a restart on the full disk, the node serves the data that it can load.
     volume.fill();
     node.write_until_refused();
     let certain = if policy == "everysec" { written } else { node.acknowledged.len() };
@@ -170,7 +171,7 @@ fn a_full_disk_refuses_writes_until_there_is_space_no() {
 #[test]
 fn a_snapshot_that_cannot_be_saved_stops_writes_and_leaves_the_old_one() {
     let Some(volume) = Volume::tmpfs("4m") else { return };
-    // No save point falls due in this test.
+    // No save point triggers during this test.
     let mut node = Node::start(&volume, &["--save", "100000 100000"]);
     node.set_some(10);
     let () = node.process.run(&["SAVE"]).unwrap();
@@ -197,13 +198,13 @@ fn a_snapshot_that_cannot_be_saved_stops_writes_and_leaves_the_old_one() {
     node.until_ready();
     let () = node.process.run(&["CONFIG", "SET", "stop-writes-on-bgsave-error", "yes"]).unwrap();
     node.write_until_refused();
-    // Without save points nobody relies on snapshots.
+    // Without save points, a failed snapshot does not block writes.
     let () = node.process.run(&["CONFIG", "SET", "save", ""]).unwrap();
     node.set_some(1);
     let () = node.process.run(&["CONFIG", "SET", "save", "100000 100000"]).unwrap();
     node.write_until_refused();
 
-    // It does not throw away what it cannot save.
+    // The node refuses to shut down rather than lose unsaved data.
     let error = node.process.run::<()>(&["SHUTDOWN"]).unwrap_err().to_string();
     assert!(error.contains("Errors trying to SHUTDOWN"), "{error}");
     node.check();

@@ -1,4 +1,4 @@
-//! What is on disk after a kill.
+//! Tests for what survives on disk after a kill.
 
 use crate::support::wire::{Wire, expect};
 use crate::support::{CLOCK, Process, Run, until};
@@ -133,7 +133,7 @@ fn a_damaged_file_is_refused_by_its_name_and_place() {
     let place = format!("{}, at byte {chunk}: ", path.display());
     assert!(log.contains(&place) && log.contains("do not match their checksum"), "{log}");
     assert_eq!(std::fs::read(&path).unwrap(), bytes, "it is left as it is");
-    // As the message says, for who can bear the loss.
+    // Truncate the file as the message suggests, accepting the data loss.
     std::fs::write(&path, &good[..chunk]).unwrap();
     node.restart();
     assert_eq!(node.run::<String>(&["GET", "key"]).unwrap(), "first");
@@ -258,7 +258,7 @@ fn files_that_a_transaction_asks_for_begin_and_end_after_it() {
 #[test]
 fn a_node_does_not_end_before_its_first_append_only_file_is_complete() {
     let mut node = Process::node(&[]);
-    // A directory in the place of the base makes the rewrite fail at its end.
+    // A directory at the base file's path makes the last step of the rewrite fail.
     let base = node.dir.path().join("appendonlydir/appendonly.aof.1.base.rdb");
     std::fs::create_dir_all(&base).unwrap();
     expect(&node, "SET a 1 -> +OK\nCONFIG SET appendonly yes -> +OK");

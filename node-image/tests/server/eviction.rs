@@ -1,4 +1,4 @@
-//! `maxmemory`: what goes, what stays, and that replicas lose the same keys.
+//! `maxmemory`: which keys are evicted, and that replicas drop the same keys.
 
 use crate::support::{Process, eventually};
 use redis::{Commands, Connection};
@@ -63,7 +63,7 @@ fn volatile_policies_take_only_keys_that_expire_and_then_writes_are_refused() {
 fn the_soonest_to_expire_goes_first_under_volatile_ttl() {
     let node = Process::node(&["--maxmemory-policy", "volatile-ttl", "--maxmemory-samples", "64"]);
     let mut connection = node.connect();
-    // All in one slot, so that each of the many samples sees most of them.
+    // Put all keys in one slot, so that each sampling round sees most of them.
     for key in 0..40 {
         connection.set_ex::<_, _, ()>(format!("{{t}}{key}"), VALUE.repeat(5), 1000 + key).unwrap();
     }
@@ -78,19 +78,19 @@ fn the_soonest_to_expire_goes_first_under_volatile_ttl() {
     }
 }
 
-/// Numbers of keys of which few are asked for often.
+/// Picks a key index from a Zipf-like distribution.
 fn zipf(random: &mut fastrand::Rng, keys: usize) -> usize {
     ((keys as f64).powf(random.f64()) as usize - 1).min(keys - 1)
 }
 
-/// The share of requests that a cache with room for a quarter of the keys answers.
+/// The hit rate of a cache that fits a quarter of the keys.
 fn hit_rate(server: &Process, policy: &str, seed: u64) -> f64 {
     const KEYS: usize = 4_000;
     let mut connection = server.connect();
     connection.flushall::<()>().unwrap();
     configure(&mut connection, "maxmemory", 0);
     configure(&mut connection, "maxmemory-policy", policy);
-    // Large values, so that what a server takes besides them makes no difference.
+    // Use large values, so that differences in server overhead do not matter.
     let value = VALUE.repeat(20);
     fill(&mut connection, 0..KEYS / 4, &value);
     let quarter = used(&mut connection);

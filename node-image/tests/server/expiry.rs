@@ -1,4 +1,4 @@
-//! Keys whose time is over go by themselves, and nobody waits for that.
+//! Tests that expired keys are removed in the background without blocking clients.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -7,7 +7,7 @@ use crate::support::wire::{Wire, expect};
 use crate::support::{Process, Run, until};
 use redis::Connection;
 
-/// Sets keys, with a time to live in milliseconds if `ttl` is above 0.
+/// Sets keys, with a TTL in milliseconds if `ttl` is above 0.
 fn fill(node: &Process, prefix: &str, count: usize, ttl: usize) {
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
     for from in (0..count).step_by(1000) {
@@ -23,7 +23,7 @@ fn fill(node: &Process, prefix: &str, count: usize, ttl: usize) {
     }
 }
 
-/// What INFO says of the keys of database 0: how many there are, and how many expire.
+/// The total and expiring key counts for database 0, from INFO.
 fn keys(connection: &mut Connection) -> (usize, usize) {
     let info: String = connection.run(&["INFO", "keyspace"]).unwrap();
     let field = |name: &str| {
@@ -35,7 +35,7 @@ fn keys(connection: &mut Connection) -> (usize, usize) {
 
 #[test]
 fn most_expired_keys_are_gone_soon_without_being_asked_for() {
-    // The second in a single slot, which is one table.
+    // The second case uses a single slot, and thus a single hash table.
     for (prefix, count) in [("", 100_000), ("{tag}", 50_000)] {
         let node = Process::node(&[]);
         let mut connection = node.connect();
@@ -55,17 +55,17 @@ fn others_are_served_while_many_expire() {
     const COUNT: usize = 100_000;
     let node = Process::node(&["--enable-debug-command", "yes"]);
     let mut connection = node.connect();
-    // All are due when the search begins.
+    // All keys have expired by the time active expiry starts.
     expect(&node, "DEBUG SET-ACTIVE-EXPIRE 0 -> +OK");
     fill(&node, "k", COUNT, 1);
     expect(&node, "DEBUG SET-ACTIVE-EXPIRE 1 -> +OK");
     let mut seen = std::collections::BTreeSet::new();
     until("nearly all are gone", || {
-        // Many questions in a row, since the pause between two checks is longer than a slice.
+        // Send many requests back to back, because the polling interval is longer than an expiry time slice.
         seen.extend((0..100).map(|_| keys(&mut connection).1));
         seen.first().is_some_and(|least| *least < COUNT / 10)
     });
-    // Each number that was seen is a turn of this client between two slices.
+    // Each distinct count means that this client was served between two time slices.
     assert!(seen.len() > 20, "served {} times only: {seen:?}", seen.len());
 }
 
@@ -115,7 +115,8 @@ fn a_writable_replica_removes_its_own_expired_keys_and_not_those_of_its_master()
     expect(&master, "DEBUG SET-ACTIVE-EXPIRE 0 -> +OK\nMSETEX 1 theirs 1 PXAT 1 -> :1");
     let mut client = Wire::connect(&replica);
     until("the replica has the key", || client.run("DBSIZE") == ":1");
-    // A write that only reads a key of the master, or leaves its time alone, does not make it the replica's.
+    // The replica does not take over expiring a master's key when a write only reads the key or leaves its
+    // TTL unchanged.
     expect(&master, "SET source 1 EX 100000 -> +OK");
     until("the replica has that key, too", || client.run("DBSIZE") == ":2");
     expect(&replica, "BITOP OR none theirs -> :0\nSET source 2 NX -> $-1\nINCR source -> :2");

@@ -1,4 +1,4 @@
-//! Fields of hashes that expire.
+//! Tests for hash field expiry.
 
 use kv_core::slot::{SlotSet, key_slot};
 
@@ -87,7 +87,7 @@ fn expired_fields_are_overwritten_without_the_loss_of_their_key() {
     assert_eq!(master.info("expired_fields"), "5");
 }
 
-/// Makes a small hash, and one that snapshots take in parts.
+/// Creates a small hash, and one large enough to be snapshotted incrementally.
 fn fill(node: &Process) {
     let mut client = Wire::connect(node);
     let fields: String = (0..3000).map(|n| format!(" f{n} value")).collect();

@@ -1,9 +1,9 @@
-//! A data directory goes from a real server to the node and back, whole.
+//! Tests that a data directory moves intact from a real server to the node and back.
 
 use crate::support::content::{assert_same, content, fill};
 use crate::support::{Process, Run, until};
 
-/// There and back: each server reads what the other one wrote, and adds to it.
+/// A round trip in which each server reads what the other wrote, and adds to it.
 fn there_and_back(program: &str, args: &[&str]) {
     let with_aof = args.contains(&"--appendonly");
     let keep = |server: &mut Process| {
@@ -21,7 +21,7 @@ fn there_and_back(program: &str, args: &[&str]) {
             theirs.info("aof_rewrite_in_progress") == "0" && theirs.info("aof_rewrite_scheduled") == "0"
         });
         fill(&mut connection, "second");
-        let () = connection.run(&["FUNCTION", "LOAD", LIBRARY]).unwrap(); // which is left out
+        let () = connection.run(&["FUNCTION", "LOAD", LIBRARY]).unwrap(); // not part of the comparison
     }
     let written = content(&theirs);
     assert!(written.len() > 25);

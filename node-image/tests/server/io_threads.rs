@@ -1,5 +1,4 @@
-//! Sockets that other threads than the data thread read and write (`io-threads`). With KV_TEST_IO_THREADS the other tests
-//! run on such nodes, too.
+//! Tests for socket I/O on `io-threads`. Set KV_TEST_IO_THREADS to run the other tests with I/O threads too.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -55,7 +54,7 @@ fn large_values_pass_in_both_directions() {
     let mut connection = node.connect();
     let () = connection.run(&["SET", "k", &value]).unwrap();
     assert!(connection.run::<String>(&["GET", "k"]).unwrap() == value);
-    // A reader that stops in the middle holds up nobody, and gets the rest.
+    // A client that stops reading mid-reply does not block others, and gets the rest later.
     let mut slow = stream(&node);
     slow.write_all(b"GET k\r\n").unwrap();
     let mut head = vec![0; 1000];
@@ -98,7 +97,7 @@ fn subscribers_get_all_messages_though_they_say_nothing() {
     }
 }
 
-/// How often the kernel has let each thread of a process run, by its name and id.
+/// How many times each thread of a process has been scheduled, keyed by thread name and id.
 fn runs(pid: &str) -> BTreeMap<String, u64> {
     let threads =
         std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().map(|thread| thread.unwrap().path());
@@ -117,12 +116,12 @@ fn threads_sleep_while_there_is_nothing_to_do() {
     let _idle: Vec<_> = (0..10).map(|_| node.connect()).collect();
     let before = runs(&pid);
     let data = before.keys().find(|name| name.starts_with("kv-node")).unwrap();
-    // The data thread looks around ten times a second.
+    // The data thread wakes up ten times per second.
     until("some time has passed", || runs(&pid)[data] > before[data] + 20);
     let after = runs(&pid);
     let io: Vec<_> = before.keys().filter(|name| name.starts_with("kv-io-")).collect();
     assert_eq!(io.len(), 2, "{before:?}");
-    // They may have had something left to do when the first look was taken.
+    // The I/O threads may still have had work at the time of the first sample.
     io.iter().for_each(|name| assert!(after[*name] <= before[*name] + 5, "{name}: {before:?} {after:?}"));
 }
 

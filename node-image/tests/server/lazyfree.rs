@@ -1,4 +1,4 @@
-//! Large values are freed on a thread of its own, as the directives say.
+//! Tests that large values are freed on a background thread, as configured.
 
 use crate::support::{Process, Run, until};
 

@@ -1,4 +1,4 @@
-//! Hostile and slow clients: what they cost is bounded, and others are served meanwhile.
+//! Tests that hostile and slow clients use bounded resources and do not starve other clients.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -25,7 +25,7 @@ fn raw(node: &Process) -> TcpStream {
     stream
 }
 
-/// Writes as much as the other end takes at once; returns how much that was.
+/// Writes as much as possible without blocking, and returns the byte count.
 fn write_what_goes(stream: &mut TcpStream, bytes: &[u8]) -> usize {
     stream.set_nonblocking(true).unwrap();
     let count = stream.write(bytes).unwrap_or(0);
@@ -49,7 +49,7 @@ fn number(node: &Process, field: &str) -> usize {
     node.info(field).parse().unwrap_or_else(|_| panic!("no {field} in INFO"))
 }
 
-/// A field of the line of CLIENT LIST that belongs to the other end of this stream.
+/// Reads a numeric field from this connection's CLIENT LIST entry.
 fn field(node: &Process, stream: &TcpStream, name: &str) -> usize {
     let list: String = node.run(&["CLIENT", "LIST"]).unwrap();
     let address = format!(" addr={} ", stream.local_addr().unwrap());
@@ -68,11 +68,11 @@ fn store(node: &Process, key: &str, len: usize) {
 #[test]
 fn who_asks_for_much_and_does_not_read_is_not_read_from() {
     let node = Process::node(&[]);
-    let key = "k".repeat(1000); // so that the requests are more than sockets hold
+    let key = "k".repeat(1000); // so that the requests overflow the socket buffers
     store(&node, &key, MB);
     let before = number(&node, "used_memory_rss");
     let mut greedy = raw(&node);
-    let gets = request(&[b"GET", key.as_bytes()]).repeat(150_000); // would take 150 GB
+    let gets = request(&[b"GET", key.as_bytes()]).repeat(150_000); // the replies would total 150 GB
     let mut sent = 0;
     until("the node takes no more of its requests", || {
         sent += write_what_goes(&mut greedy, &gets[sent..]);
@@ -80,12 +80,12 @@ fn who_asks_for_much_and_does_not_read_is_not_read_from() {
         let waiting = field(&node, &greedy, "omem") > MB;
         waiting && write_what_goes(&mut greedy, &gets[sent..]) == 0
     });
-    // Some replies, and as many requests as a pipeline may well be sent with before they are read.
+    // Allow for some replies, plus the requests of a reasonably large pipeline.
     assert!(field(&node, &greedy, "tot-mem") < 160 * MB);
     assert!(number(&node, "used_memory_rss") < before + 256 * MB);
     assert!(number(&node, "mem_clients_normal") > MB);
     assert!(number(&node, "client_recent_max_output_buffer") > MB);
-    // It may read late: nothing is lost.
+    // The client can still read its replies later.
     let mut reply = vec![0; MB];
     for _ in 0..20 {
         let mut head = [0; 10];
@@ -127,7 +127,7 @@ fn one_reply_does_not_grow_beyond_the_limit_of_its_class() {
         assert!(is_closed(&mut greedy));
     }
     assert_eq!(number(&node, "client_output_buffer_limit_disconnections"), 2);
-    // The request itself takes some, too.
+    // Allow for the memory of the request itself.
     assert!(number(&node, "used_memory_rss") < before + 128 * MB);
     assert!(number(&node, "client_recent_max_output_buffer") < 10 * MB);
 }
@@ -155,9 +155,9 @@ fn a_replica_that_stays_above_the_soft_limit_is_closed() {
     let mut replica = raw(&node);
     replica.write_all(&request(&[b"PSYNC", b"?", b"-1"])).unwrap();
     until("it gets its snapshot", || node.info("slave0").contains("state=online"));
-    (0..48).for_each(|_| store(&node, "k", MB)); // more than sockets hold
+    (0..48).for_each(|_| store(&node, "k", MB)); // more than the socket buffers hold
     assert_eq!(number(&node, "connected_slaves"), 1, "not for longer than it may");
-    // What waits for it counts for itself, and not against maxmemory.
+    // The replica's pending data is accounted separately and does not count against maxmemory.
     let (used, uncounted) = (number(&node, "used_memory"), number(&node, "mem_not_counted_for_evict"));
     assert!(
         number(&node, "mem_total_replication_buffers") > 8 * MB && uncounted > 8 * MB && used > uncounted
@@ -186,7 +186,7 @@ fn who_reads_but_never_all_of_it_takes_no_more_than_what_waits() {
     let frame = request(&[b"message", b"c", message.as_bytes()]).len();
     let mut publisher = node.connect();
     let mut publish = || assert_eq!(publisher.run::<usize>(&["PUBLISH", "c", &message]).unwrap(), 1);
-    (0..24).for_each(|_| publish()); // more than sockets hold
+    (0..24).for_each(|_| publish()); // more than the socket buffers hold
     let mut read = vec![0; frame];
     for _ in 0..100 {
         publish();
@@ -208,7 +208,7 @@ fn an_announced_argument_takes_no_memory_before_it_comes() {
     }
     let read = |bytes: &str| node.run::<String>(&["CLIENT", "LIST"]).unwrap().matches(bytes).count() == 200;
     until("all was read", || read(" qbuf=36 "));
-    // More comes, and is no whole argument yet.
+    // Send more bytes without completing the argument.
     clients.iter_mut().for_each(|client| client.write_all(b"ning").unwrap());
     until("all was read", || read(" qbuf=40 "));
     let each = (number(&node, "used_memory_rss").saturating_sub(before)) / clients.len();
@@ -236,7 +236,8 @@ fn many_arguments_are_given_back() {
     client.write_all(&request(&words(b"DEL"))).unwrap();
     client.read_exact(&mut reply).unwrap();
     assert_eq!(&reply, b":500000\r\n");
-    // What took the arguments may have gone to another request; all of that is small again.
+    // The argument buffer may have been reused for another client, so check that all clients use little
+    // memory.
     let mut others: Vec<_> = (0..10).map(|_| raw(&node)).collect();
     for other in &mut others {
         other.write_all(&request(&[b"PING"])).unwrap();
@@ -256,7 +257,7 @@ fn strangers_get_little() {
     let mut stranger = raw(&node);
     stranger.write_all(b"*2\r\n$4\r\nAUTH\r\n$16385\r\n").unwrap();
     assert!(is_closed(&mut stranger));
-    // Refusals that are not read do not add up either.
+    // Unread error replies do not accumulate either.
     let mut stranger = raw(&node);
     let pings = request(&[b"PING"]).repeat(2_000_000);
     let mut sent = 0;
@@ -297,7 +298,7 @@ fn a_query_that_is_too_large_ends_its_client_only() {
             if refused {
                 break;
             }
-            // The rest of the replies.
+            // Drain the remaining replies.
             client.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
             while client.read(&mut [0; 4096]).is_ok_and(|count| count > 0) {}
             client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
@@ -349,7 +350,7 @@ fn the_largest_clients_go_first() {
     for client in [&spared, &large, &small] {
         assert!(field(&node, client, "qbuf") >= 2 * MB);
     }
-    // A percentage of maxmemory that is below what they take: the largest that may go goes.
+    // With a percentage of maxmemory below current usage, the largest evictable client is evicted.
     let bound = number(&node, "mem_clients_normal") - MB;
     let _: () = node.run(&["CONFIG", "SET", "maxmemory", &(bound * 10).to_string()]).unwrap();
     let _: () = node.run(&["CONFIG", "SET", "maxmemory-clients", "10%"]).unwrap();
@@ -408,7 +409,7 @@ fn a_flood_of_connections_is_refused_and_who_is_there_is_served() {
     let mut flood: Vec<_> = (0..300).map(|_| raw(&node)).collect();
     flood.iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
     let _: String = first.run(&["PING"]).unwrap();
-    // They need not have come in the order in which they were made.
+    // Connections are not necessarily accepted in the order in which they were opened.
     let mut refused = 0;
     until("the rest is refused", || {
         flood.retain_mut(|stream| {
@@ -429,7 +430,7 @@ fn the_idle_are_closed_and_who_reads_is_not_idle() {
     store(&node, "k", 64 * MB);
     let (mut idle, mut reader) = (raw(&node), raw(&node));
     reader.write_all(&request(&[b"GET", b"k"])).unwrap();
-    // It reads on until the other one was closed, and some time after that.
+    // Keep reading until after the idle client has been closed.
     let mut read = 0;
     let mut piece = vec![0; 256 * 1024];
     idle.set_nonblocking(true).unwrap();
@@ -462,7 +463,7 @@ fn the_health_port_bears_floods_and_comes_back_after_the_files_ran_out() {
     until("it answers", is_well);
     node.limit_open_files(Some(3));
     let waiting = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    until("it takes nobody any more", || node.log().contains("Cannot take a connection to the health port"));
+    until("it takes nobody any more", || node.log().contains("Cannot accept a connection on the health port"));
     node.limit_open_files(None);
     until("it goes on", is_well);
     drop(waiting);
@@ -471,7 +472,7 @@ fn the_health_port_bears_floods_and_comes_back_after_the_files_ran_out() {
     drop(silent);
 }
 
-/// What the operator is answered.
+/// Runs a command as the operator and returns the reply.
 fn asks(node: &Process, words: &[&str]) -> String {
     let mut wire = Wire::connect(node);
     wire.send(&["AUTH", "kv-operator", "secret"]);
@@ -510,7 +511,7 @@ fn the_operator_is_not_closed_for_being_idle() {
     for _ in 0..2 {
         let mut client = raw(&node);
         client.write_all(&request(&[b"PING"])).unwrap();
-        assert!(is_closed(&mut client)); // it came later, and was idle for less long
+        assert!(is_closed(&mut client)); // this client has been idle for less time than the operator
     }
     operator.send(&["KV", "REPORT"]);
     assert!(operator.read().contains("runId"));

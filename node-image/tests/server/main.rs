@@ -1,4 +1,5 @@
-//! One server as its clients and its user see it: commands, logins, limits, files, memory, and what it shows of itself.
+//! Black-box tests of a single server: commands, authentication, limits, persistence, memory and
+//! introspection.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod admission;
@@ -20,6 +21,7 @@ mod expiry;
 mod field_expiry;
 mod interop;
 mod io_threads;
+mod large_replies;
 mod lazyfree;
 mod limits;
 mod memory;

@@ -1,4 +1,4 @@
-//! What nodes take of the system's memory, and do where it is short.
+//! Tests of a node's memory footprint and its behaviour under memory pressure.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 const MB: u64 = 1 << 20;
 
-/// Writes so many megabytes, in keys of two kilobytes, into the memory that small things have in common.
+/// Writes `megabytes` of 2 kB values, which are served by the small-object heap.
 fn fill(node: &Process, name: &str, megabytes: usize) {
     let (value, mut connection) = ("x".repeat(2000), node.connect());
     for first in (0..megabytes * 500).step_by(500) {
@@ -23,7 +23,7 @@ fn fill(node: &Process, name: &str, megabytes: usize) {
     }
 }
 
-/// Nodes with old data, in a group with room for those, but not for others beside them.
+/// Sizes chosen so that the cgroup fits the old dataset, but not a second dataset alongside it.
 const OLD: usize = 40;
 const LIMIT: u64 = 85 * MB;
 
@@ -31,7 +31,7 @@ fn said(node: &Process, text: &str) -> bool {
     node.log().contains(text)
 }
 
-const FREED: &str = "the old data are freed before they are loaded";
+const FREED: &str = "freeing the old data before loading";
 
 #[test]
 fn a_replica_frees_old_data_first_where_there_is_no_room_for_both() {
@@ -49,7 +49,7 @@ fn a_replica_frees_old_data_first_where_there_is_no_room_for_both() {
     assert_eq!(refused.code(), Some("LOADING"), "{refused}");
     assert!(replica.run::<()>(&["SAVE"]).is_err(), "there is nothing to be saved");
 
-    // Until all the new data are there the old ones can be had from the disk, by the process and by the next one.
+    // Until the new dataset is fully loaded, the old one can be reloaded from disk, even after a restart.
     slow.cut();
     until("the old data are back", || replica.run::<String>(&["GET", "old:1"]).is_ok());
     assert_eq!(replica.info("db0").split(',').next(), Some(&*format!("keys={}", OLD * 500)));
@@ -79,7 +79,7 @@ fn a_node_of_a_shard_says_that_it_has_nothing_while_its_data_make_room() {
     let mut shard = Shard::with(&["--appendonly", "yes"], 1, |_| {});
     fill(shard.master(), "key", OLD);
     until("the replica has it", || shard.nodes[1].report().offset == shard.master().report().offset);
-    // Who was away for a moment has missed too much.
+    // Make even a short disconnect require a full resync.
     let limit = ["CONFIG", "SET", "client-output-buffer-limit", "replica 1mb 1mb 1"];
     let () = shard.master().run(&limit).unwrap();
     shard.nodes[1].stop();
@@ -101,7 +101,7 @@ fn a_node_of_a_shard_says_that_it_has_nothing_while_its_data_make_room() {
     assert_eq!(reader.run("READONLY"), "+OK");
     assert!(reader.run("GET key:1").starts_with("-MOVED "));
 
-    // It is asked to promise that another one will lead: it has what its files hold, and says so.
+    // When asked for a promise, the replica restores the data from its files and reports that.
     replica.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
     let report = replica.report();
     assert_eq!((report.data, report.keys), (DataState::Restored, OLD as u64 * 500));
@@ -123,7 +123,8 @@ fn a_master_whose_memory_is_short_goes_on_while_a_replica_gets_what_is_written_a
     let slow = Proxy::slow(master.port, Duration::from_millis(5));
     let replica = Process::node(&["--replicaof", "127.0.0.1", &slow.port_text()]);
     until("a snapshot begins", || said(&master, "Starting a snapshot for 1 replica"));
-    // Each of the first ones brings out a part of it; what is written after that is kept until the replica takes it.
+    // The first writes force parts of the snapshot out early. Later writes are buffered until the replica
+    // reads them.
     (0..3).for_each(|_| fill(&master, "key", OLD));
     until("all data are there", || replica.info("master_link_status") == "up");
     until("and what was written", || replica.info("master_repl_offset") == master.info("master_repl_offset"));
@@ -139,7 +140,7 @@ fn a_master_whose_memory_is_short_waits_for_no_replica_that_hangs() {
     group.take(&master);
     replica.signal(Signal::STOP);
     (0..3).for_each(|_| fill(&master, "key", OLD));
-    assert!(said(&master, "takes nothing: closing it"));
+    assert!(said(&master, "is not reading: closing it"));
     replica.signal(Signal::CONT);
     until("it has all data", || replica.info("master_repl_offset") == master.info("master_repl_offset"));
     assert_eq!(replica.run::<usize>(&["DBSIZE"]).unwrap(), OLD * 500);
@@ -156,7 +157,7 @@ fn a_master_whose_memory_is_short_waits_for_no_tool_that_stops_reading_its_snaps
     tool.send(&["SYNC"]);
     until("the snapshot has begun", || master.log().contains("Starting a snapshot"));
     (0..2).for_each(|_| fill(&master, "key", OLD));
-    assert!(said(&master, "takes nothing: closing it"));
+    assert!(said(&master, "is not reading: closing it"));
 }
 
 #[test]
@@ -166,7 +167,7 @@ fn memory_that_was_freed_goes_back_to_the_system() {
     fill(&node, "key", 150);
     let full = node.resident();
     assert!(full > empty + 150 * MB);
-    let () = node.run(&["SET", "last", "1"]).unwrap(); // at the end of the heap, which cannot shrink beyond
+    let () = node.run(&["SET", "last", "1"]).unwrap(); // pins the top of the heap, so that it cannot simply shrink
     let mut connection = node.connect();
     for n in 0..150 * 500 {
         redis::cmd("DEL").arg(format!("key:{n}")).exec(&mut connection).unwrap();
@@ -184,14 +185,14 @@ fn memory_stats_has_the_ratios_that_libraries_parse() {
     }
 }
 
-/// The figure of `/proc/PID/status` with this name, in bytes.
+/// Reads a field of `/proc/PID/status`, in bytes.
 fn status(node: &Process, name: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     line.trim_matches([':', '\t', ' ', 'k', 'B']).parse::<u64>().unwrap() * 1024
 }
 
-/// Sends the commands in pipelines, and returns how many were refused for lack of memory.
+/// Pipelines the commands, and returns how many were rejected with OOM.
 fn send(node: &Process, commands: impl Iterator<Item = redis::Cmd>) -> usize {
     let (mut connection, mut commands, mut refused) = (node.connect(), commands.peekable(), 0);
     while commands.peek().is_some() {
@@ -207,7 +208,7 @@ fn send(node: &Process, commands: impl Iterator<Item = redis::Cmd>) -> usize {
     refused
 }
 
-/// Commands that write about so many megabytes, in values of about `bytes` bytes of the type that `command` makes.
+/// Generates `command` requests that write about `megabytes` in total, in values of about `bytes` each.
 fn values(command: &str, bytes: usize, megabytes: usize) -> impl Iterator<Item = redis::Cmd> {
     let mut random = fastrand::Rng::with_seed(bytes as u64);
     (0..(megabytes << 20) / bytes).map(move |n| {
@@ -230,7 +231,7 @@ fn values(command: &str, bytes: usize, megabytes: usize) -> impl Iterator<Item =
 #[test]
 fn master_and_replica_stay_near_maxmemory_while_sizes_and_types_shift() {
     const MAX: u64 = 48 * MB;
-    // Evicted at random, the old values leave holes everywhere.
+    // Random eviction fragments the whole heap.
     let limit =
         ["--maxmemory", "48mb", "--maxmemory-policy", "allkeys-random", "--enable-debug-command", "yes"];
     let (master, replica) = (Process::node(&limit), Process::node(&limit));
@@ -242,7 +243,7 @@ fn master_and_replica_stay_near_maxmemory_while_sizes_and_types_shift() {
         [("SET", 20_000), ("ZADD", 4000), ("SET", 150_000), ("HSET", 9000), ("XADD", 2000), ("RPUSH", 30_000)]
     {
         for part in 0..8 {
-            // In parts, so that the stream for the replica takes little memory.
+            // Write in batches to keep the replication buffer small.
             assert_eq!(send(&master, values(command, bytes + part, 3)), 0);
             assert_eq!(master.run::<u64>(&["WAIT", "1", "0"]).unwrap(), 1);
         }
@@ -309,7 +310,7 @@ fn a_full_cache_lives_through_a_slow_snapshot_while_large_values_replace_small_o
     let slow = Proxy::slow(master.port, Duration::from_millis(2));
     let replica = Process::node(&["--replicaof", "127.0.0.1", &slow.port_text()]);
     until("a snapshot begins", || said(&master, "Starting a snapshot for 1 replica"));
-    // Each evicts hundreds of keys, and each of those brings out its page.
+    // Each write evicts hundreds of keys, and each eviction forces a page into the snapshot.
     assert_eq!(send(&master, values("SET", 100_000, 20)), 0);
     until("the replica has it all", || {
         replica.info("master_repl_offset") == master.info("master_repl_offset")
@@ -323,7 +324,7 @@ fn clients_that_do_not_read_are_closed_before_the_container_is_full() {
     group.take(&node);
     let () = node.run(&["SET", "large", &"x".repeat(500_000)]).unwrap();
     let requests = redis::cmd("GET").arg("large").get_packed_command().repeat(400);
-    let mut idle: Vec<_> = (0..4).map(|_| node.connect()).collect();
+    let mut idle: Vec<_> = (0..150).map(|_| node.connect()).collect();
     idle.iter_mut().for_each(|client| client.send_packed_command(&requests).unwrap());
     until("one is closed", || node.info("evicted_clients") != "0");
     assert_eq!(node.run::<usize>(&["STRLEN", "large"]).unwrap(), 500_000);

@@ -1,10 +1,10 @@
-//! Which events subscribers get of keys that change: those of a real Redis.
+//! Tests that keyspace notifications match those of a real Redis.
 
 use crate::support::Process;
 use crate::support::shard::Shard;
 use crate::support::wire::{Wire, compare};
 
-/// Commands of each kind that writes. What they are told apart by is that all of them succeed.
+/// Write commands of every kind. All of them must succeed.
 const COMMANDS: &str = "
     SET s 1
     SET s 2 EX 1000
@@ -100,7 +100,7 @@ const COMMANDS: &str = "
     EVAL return(redis.call('SET','t','1')) 0
     FLUSHALL";
 
-/// Keys that are new, and others.
+/// Writes to both new and existing keys.
 const NEW: &str = "
     SET a 1
     SET a 2
@@ -116,7 +116,7 @@ const NEW: &str = "
     XADD x 1-1 f v
     COPY a e";
 
-/// What a subscriber to everything is told of each command.
+/// The events that a subscriber to all channels receives for each command.
 fn told(server: &Process, letters: &str, commands: &str) -> Vec<(String, Vec<String>)> {
     let [mut listener, mut client, mut other] = [(); 3].map(|()| Wire::connect(server));
     assert_eq!(client.run(&format!("CONFIG SET notify-keyspace-events {letters}")), "+OK");
@@ -167,7 +167,7 @@ fn letters_are_shown_as_redis_does() {
     compare(&letters.map(script).concat(), &[]);
 }
 
-/// A subscriber to everything, and who else is there. Events with these letters are on.
+/// Enables these event flags, and returns a subscriber to all channels and a regular client.
 fn listen(server: &Process, letters: &str) -> [Wire; 2] {
     let [mut listener, mut client] = [(); 2].map(|()| Wire::connect(server));
     assert_eq!(client.run(&format!("CONFIG SET notify-keyspace-events {letters}")), "+OK");

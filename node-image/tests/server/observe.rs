@@ -19,7 +19,7 @@ fn what_was_slow_is_logged_and_the_log_is_bounded() {
         "{entry}"
     );
     client.run("SLOWLOG RESET");
-    // Anything now, and no secret.
+    // Now every command is logged, with secrets redacted.
     client.run("CONFIG SET slowlog-log-slower-than 0 slowlog-max-len 3");
     client.run("CONFIG SET masterauth secret");
     client.run("GET x");
@@ -89,7 +89,7 @@ fn info_counts_commands_errors_and_hits_as_redis_does() {
         let info = client.read().replace("\\r\\n", "\n");
         let counts = ["cmdstat_", "errorstat_", "keyspace_hits", "keyspace_misses", "total_error_replies"];
         let lines = info.lines().filter(|line| counts.iter().any(|count| line.starts_with(count)));
-        // Times differ; commands about the server are not what is compared.
+        // Ignore timings and server commands.
         let of_server = ["cmdstat_config", "cmdstat_info", "cmdstat_client"];
         let lines = lines.filter(|line| !of_server.iter().any(|name| line.starts_with(name)));
         let is_time = |part: &&str| !part.starts_with("usec");
@@ -115,7 +115,7 @@ fn a_monitor_sees_what_others_ask_for_as_in_redis() {
         client.send(&["ECHO", "a\"b\\\r\n\u{1}é"]);
         client.read();
         let lines = (0..7).map(|_| monitor.read());
-        // Without the time and the port.
+        // Strip the timestamp and port.
         let parts = |line: String| {
             let (head, command) = line.split_once("] ").unwrap();
             let db = head.split_once('[').unwrap().1.split(' ').next().unwrap().to_owned();
@@ -262,6 +262,6 @@ fn errors_of_scripts_are_counted_under_their_bytes() {
 #[test]
 fn the_documentation_of_a_command_has_its_complexity_and_its_changes() {
     let docs = Wire::connect(&Process::node(&[])).run("COMMAND DOCS exists");
-    let part = r#""complexity" "O(N) for N arguments." "history" *[*["3.0.3" "One call takes several keys."]] "arguments""#;
+    let part = r#""complexity" "O(N) for N arguments." "history" *[*["3.0.3" "Accepts multiple keys."]] "arguments""#;
     assert!(docs.contains(part), "{docs}");
 }

@@ -1,4 +1,4 @@
-//! The node as a process on a machine: signals, its log, its folder, its Unix socket, the background.
+//! Process-level tests: signals, logging, the data directory, Unix sockets and daemonizing.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -19,7 +19,7 @@ fn a_closed_terminal_does_not_end_a_node() {
     for signal in [Signal::HUP, Signal::PIPE, Signal::ALARM] {
         node.signal(signal);
     }
-    // The thread that watches signals takes them in their order.
+    // The signal thread handles signals in order.
     node.signal(Signal::HUP);
     assert_eq!(node.run::<String>(&["GET", "order"]).unwrap(), "17");
     let mut node = node;
@@ -68,7 +68,7 @@ fn a_log_that_nobody_reads_holds_up_neither_clients_nor_the_end() {
         .spawn()
         .unwrap();
     until("it answers", || ask(&socket, "PING").is_some_and(|reply| reply == "+PONG"));
-    // Each of them has a line, and a pipe holds 64 KB.
+    // Each request logs a line, which overflows the pipe's 64 KB buffer.
     for _ in 0..1500 {
         let reply = ask(&socket, "*1\r\nno request").unwrap();
         assert!(reply.contains("Protocol error"), "{reply}");
@@ -125,8 +125,8 @@ fn a_place_where_no_client_could_come_is_refused_with_what_to_do() {
     let port = taken.local_addr().unwrap().port().to_string();
     for (args, text) in [
         (&["--port", "0"][..], "neither tls-port nor unixsocket is set"),
-        // An address for documentation, which no machine has.
-        (&["--port", "1", "--bind", "192.0.2.1"], "this machine has no such address"),
+        // This address is reserved for documentation, so no host has it.
+        (&["--port", "1", "--bind", "192.0.2.1"], "this host has no such address"),
         (&["--port", &port, "--bind", "127.0.0.1"], "another process uses the port"),
         (&["--port", &port, "--bind", "localhost"], "another process uses the port"),
     ] {
@@ -141,7 +141,7 @@ fn run(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_kv-node")).args(args).output().unwrap()
 }
 
-/// Asks by a Unix socket; the first line of the reply, or, of a text, the second.
+/// Sends a request over a Unix socket. Returns the first line of the reply, or of the body for a bulk string.
 fn ask(socket: &Path, line: &str) -> Option<String> {
     let mut stream = BufReader::new(UnixStream::connect(socket).ok()?);
     stream.get_ref().set_read_timeout(Some(Duration::from_secs(30))).unwrap();
@@ -181,7 +181,7 @@ fn clients_of_this_machine_come_by_a_unix_socket() {
     }
 }
 
-/// Starts a node in the background; its process id.
+/// Starts a daemonized node and returns the output and its process id.
 fn start(dir: &Path, args: &[&str]) -> (Output, Option<Pid>) {
     let file = dir.join("pid");
     let all = ["--daemonize", "yes", "--save", "", "--dir", dir.to_str().unwrap()];

@@ -1,4 +1,4 @@
-//! Publishing and subscribing: compared with a real Redis, on the way to replicas, and its bounds.
+//! Pub/Sub tests: parity with Redis, replication and limits.
 
 use crate::support::wire::{Wire, compare, transcript};
 use crate::support::{Process, until};
@@ -130,7 +130,7 @@ fn a_subscriber_of_a_replica_gets_what_the_master_publishes() {
     }
     assert_eq!(relay.run::<i64>(&["PUBLISH", "x", "here only"]).unwrap(), 2);
     assert_eq!(relay.info("master_repl_offset"), master.info("master_repl_offset"));
-    // The append-only file holds the stream, and its messages are not sent again.
+    // The AOF contains the replication stream, but its messages are not published again on load.
     master.kill();
     master.restart();
     assert_eq!(master.run::<i64>(&["GET", "a"]).unwrap(), 1);
@@ -144,7 +144,7 @@ fn a_subscriber_that_does_not_read_is_closed() {
         slow.run("SUBSCRIBE x");
         let mut publisher = Wire::connect(&node);
         let message = "m".repeat(100_000);
-        // Beyond what the sockets between them hold.
+        // Publish more than the socket buffers hold.
         until("the subscriber is closed", || publisher.run(&format!("PUBLISH x {message}")) == ":0");
         assert_eq!(node.info("pubsub_channels"), "0");
         assert_eq!(publisher.run("PING"), "+PONG", "the publisher's class has no limit");

@@ -1,10 +1,10 @@
-//! Scripts that ended the whole process, or kept it from everybody else, in some version of Redis, of Lua or of this node.
+//! Scripts that crashed or hung some version of Redis, Lua or this node.
 
 use crate::support::wire::Wire;
 use crate::support::{Process, until};
 use rustix::process::Signal;
 
-/// What a script is told, or `None` if it replies. The node must answer afterwards.
+/// Returns the script's error, or `None` on success. Asserts that the node still responds.
 fn told(node: &Process, script: &str) -> Option<String> {
     let reply = node.run::<redis::Value>(&["EVAL", script, "0"]);
     assert_eq!(node.run::<String>(&["PING"]).unwrap(), "PONG", "after {script}");
@@ -90,12 +90,12 @@ fn a_command_replies_no_more_than_a_script_can_hold() {
     let many = "redis.call('SET', 'long', string.rep('x', 2^24)) local keys = {} \
         for i = 1, 5000 do keys[i] = 'long' end return redis.call('MGET', unpack(keys))";
     let error = told(&node, many).unwrap();
-    assert!(error.contains("larger than scripts"), "{error}");
+    assert!(error.contains("larger than the limit for scripts"), "{error}");
 }
 
 #[test]
 fn chunks_keep_their_names_while_the_collector_runs() {
-    // Nothing else holds any of these names, and each text is long enough for the collector to come by.
+    // Nothing else references these names, and each source is long enough to trigger garbage collection.
     let script = "local text = string.rep('local a = {1, \"' .. 'x' .. '\"} ', 150) .. ' return ]' \
         for i = 1, 3000 do \
           local made, problem = loadstring(text, '@' .. string.rep('n', 20) .. i) \
@@ -107,7 +107,7 @@ fn chunks_keep_their_names_while_the_collector_runs() {
 #[test]
 fn tables_that_lie_deep_in_each_other_leave_room_on_the_stack() {
     let node = Process::node(&[]);
-    // The libraries are called where Lua has called itself as often as it may.
+    // Call the libraries near Lua's recursion limit.
     let deep = "cjson.encode_max_depth(1e9) local t = {} t[1] = t \
         local function down(n, call) \
           if n == 0 then return call() end \

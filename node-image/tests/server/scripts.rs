@@ -1,9 +1,10 @@
-//! Scripts on a real node: the same replies as Redis', atomic for replicas and files, and routed by their keys.
+//! Tests that scripts reply as in Redis, are replicated and persisted atomically, and are routed by their
+//! keys.
 
 use crate::support::{Process, until};
 use redis::Value;
 
-/// A line for each command; arguments are divided by `|`. Lines that begin with `3` are run with RESP3.
+/// One command per line, with arguments separated by `|`. Lines that start with `3` use RESP3.
 const SCRIPTS: &str = include_str!("../support/scripts.txt");
 
 fn commands() -> impl Iterator<Item = (bool, Vec<String>)> {
@@ -27,7 +28,7 @@ fn reply(server: &Process, three: bool, words: &[String]) -> Result<Value, Strin
 
 use redis::ConnectionLike;
 
-/// Parts of errors in which Redis 7.0, on the left, differs from Valkey 9.1 and from the node.
+/// Error fragments that differ between Redis 7.0 (left) and both Valkey 9.1 and the node (right).
 const TEXTS: [(&str, &str); 9] = [
     ("Unknown Redis command", "Unknown command"),
     ("calling Redis command", "calling command"),
@@ -40,7 +41,8 @@ const TEXTS: [(&str, &str); 9] = [
     ("Unexpected engine in script shebang: #!js", "Could not find scripting engine 'js'"),
 ];
 
-/// A text of Redis 7.0 in the words of Valkey 9.1, which does not name the script in front of the line.
+/// Converts a Redis 7.0 error to the wording of Valkey 9.1, which omits the script name before the line
+/// number.
 fn as_valkey(text: &str) -> String {
     let text = TEXTS.iter().fold(text.to_owned(), |text, (old, new)| text.replace(old, new));
     match text.rsplit_once(" script: ").and_then(|(error, rest)| Some((error, rest.split_once(", on ")?.1))) {
@@ -228,7 +230,7 @@ fn samples_of_replies_are_those_of_redis() {
         "string integer double bignum null array set map attrib verbatim true false nonesuch".split(' ')
     {
         let words = ["DEBUG", "PROTOCOL", name].map(str::to_owned);
-        // Redis 7.0 writes more digits of the same number.
+        // Redis 7.0 prints the same double with more digits.
         for three in [true, false].into_iter().filter(|three| *three || name != "double") {
             assert_eq!(reply(&node, three, &words), reply(&redis, three, &words), "{name}");
         }
@@ -284,6 +286,6 @@ fn the_debugger_can_only_be_switched_off() {
     assert_eq!(node.run::<String>(&["SCRIPT", "DEBUG", "no"]).unwrap(), "OK");
     for mode in ["YES", "SYNC"] {
         let error = node.run::<String>(&["SCRIPT", "DEBUG", mode]).unwrap_err();
-        assert!(error.to_string().contains("no debugger"), "{error}");
+        assert!(error.to_string().contains("debugging is not supported"), "{error}");
     }
 }

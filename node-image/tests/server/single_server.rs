@@ -1,4 +1,4 @@
-//! A shard that has all slots serves clients that know no cluster as a single server does.
+//! Tests that a shard with all slots behaves like a standalone server for non-cluster-aware clients.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use crate::support::wire::{Wire, blocked};
 use crate::support::{FREE, Process, until};
 use kv_core::slot::SlotSet;
 
-/// Commands of applications that use a queue, a cache and locks, with keys of many slots. All of them are `redis-server`'s.
+/// Typical queue, cache and lock commands, with keys in many slots. `redis-server` supports all of them.
 const SESSION: &str = "\
 a MSET user:1 ann user:2 bob\n\
 a MGET user:1 user:2 user:3\n\
@@ -46,7 +46,7 @@ fn clients_that_know_no_cluster_see_what_one_server_does() {
     assert_eq!(crate::support::wire::transcript(shard.master(), SESSION), theirs);
     assert!(theirs.iter().any(|line| line.contains("GET other -> \"1\"")), "{theirs:#?}");
 
-    // The replica has it all, in each database, and has it after a restart.
+    // The replica has the data of every database, and serves it after a failover.
     let mut nodes = shard.nodes;
     let offset = |node: &Process| node.report().offset;
     until("the replica has everything", || offset(&nodes[0]) == offset(&nodes[1]));
@@ -113,7 +113,7 @@ fn it_ends_before_slots_go_to_a_second_shard() {
         let port = pair.nodes[node].report().sentinel_port;
         Wire::to(port).run(&format!("SENTINEL GET-MASTER-ADDR-BY-NAME {name}"))
     };
-    // Clients of Sentinel ask any node for the one name that they know.
+    // Sentinel clients may ask any node for the one master name that they know.
     let master = format!("*[\"127.0.0.1\" \"{}\"]", pair.nodes[0].port);
     assert_eq!([names(0, "s"), names(1, "s")], [master.clone(), master]);
     let (mut client, mut waiting) = (Wire::connect(&pair.nodes[0]), Wire::connect(&pair.nodes[0]));
@@ -125,7 +125,8 @@ fn it_ends_before_slots_go_to_a_second_shard() {
     client.run("SET other 1");
     assert_eq!(pair.nodes[0].report().single_server.unwrap().database, None, "it is no obstacle");
 
-    // From then on commands are of one slot; who waits for keys of several is told to connect anew.
+    // Once the migration starts, commands are limited to one slot. A client blocked on several slots is told
+    // to reconnect.
     waiting.send(&["BLPOP", "x", "y", "0"]);
     until("a client waits", || blocked(&pair.nodes[0]) == 1);
     pair.import_and_follow(&slots);
@@ -137,7 +138,7 @@ fn it_ends_before_slots_go_to_a_second_shard() {
     assert_eq!(pair.nodes[0].run::<i64>(&["DBSIZE"]).unwrap(), 2);
 }
 
-/// Slots are not to go to a second shard because another node leads since a moment.
+/// A recent failover must not allow slots to migrate to a second shard.
 #[test]
 fn a_new_master_knows_how_clients_used_the_one_before() {
     let shard = Shard::new(2, |_| {});
@@ -176,7 +177,7 @@ fn a_client_that_follows_redirections_is_told_the_new_master_and_stays() {
     assert!(is_moved(idle.run("MGET a b")));
     assert!(plain.is_closed());
 
-    // A client that was redirected later is closed, so the time for these two is over as well.
+    // A client that was redirected later has been closed, so the deadline for these two has also passed.
     let mut late = Wire::connect(&nodes[0]);
     assert!(is_moved(late.run("GET a")) && late.is_closed());
     assert_eq!([idle.run("PING"), waiting.run("PING")], ["+PONG", "+PONG"]);

@@ -1,4 +1,4 @@
-//! Commands that make snapshots, what INFO says of them, and how a node behaves while it loads one.
+//! Tests for snapshot commands, their INFO fields, and the node's behavior while loading.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use crate::support::wire::expect;
 use crate::support::{Process, eventually, until};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
-/// The replies' first lines to commands that are sent together, so that one tick executes them all.
+/// Pipelines commands so that they run in one tick, and returns the first line of each reply.
 fn together(node: &Process, commands: &[&str]) -> Vec<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
     stream.write_all(format!("{}\r\n", commands.join("\r\n")).as_bytes()).unwrap();
@@ -101,7 +101,7 @@ fn without_a_checksum_a_snapshot_ends_with_zeros() {
     );
 }
 
-/// A snapshot without an end, in a pipe, so that whoever loads it goes on loading until [`Endless::end`].
+/// An endless snapshot in a FIFO, which keeps a node loading until [`Endless::end`] is called.
 struct Endless {
     enough: Arc<AtomicBool>,
     writer: JoinHandle<()>,
@@ -116,9 +116,9 @@ impl Endless {
         let writer = std::thread::spawn(move || {
             let mut pipe = std::fs::OpenOptions::new().write(true).open(path).unwrap();
             let mut next = b"REDIS0009".to_vec();
-            // A reader that ended makes this an error.
+            // The write fails once the reader has exited.
             while pipe.write_all(&next).is_ok() && !told.load(Ordering::Relaxed) {
-                next = b"\xfa\x01a\x01b".to_vec(); // a note that nobody knows
+                next = b"\xfa\x01a\x01b".to_vec(); // an unknown aux field
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
             let _ = pipe.write_all(b"\x00\x01k\x01v\xff\0\0\0\0\0\0\0\0");
@@ -132,7 +132,7 @@ impl Endless {
     }
 }
 
-/// A node that loads an endless snapshot and answers already.
+/// Starts a node that is loading an endless snapshot and already accepts connections.
 fn loading(args: &[&str]) -> (Process, Endless) {
     let mut node = Process::node(args);
     node.kill();
@@ -202,7 +202,7 @@ fn a_snapshot_is_added_to_the_present_data_whole_or_not_at_all() {
         SAVE -> +OK
         FLUSHDB -> +OK
         MSET both present only-present 2 -> +OK
-        DEBUG RELOAD NOSAVE NOFLUSH -> -ERR Error trying to load the RDB dump: the snapshot does not fit the present data: the key "both" exists; MERGE replaces keys and libraries of the same name
+        DEBUG RELOAD NOSAVE NOFLUSH -> -ERR Error trying to load the RDB dump: the snapshot conflicts with existing data: the key "both" exists; MERGE replaces keys and libraries of the same name
         MGET both only-saved only-present -> *["present" $-1 "2"]
         DEBUG RELOAD NOSAVE NOFLUSH MERGE -> +OK
         MGET both only-saved only-present -> *["saved" "1" "2"]

@@ -1,4 +1,4 @@
-//! Nodes of a shard that are asked to stop: nothing is lost by it, and nobody is sent to them in vain.
+//! Graceful shutdown tests: no data is lost, and no client is routed to a stopped node.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,13 +12,13 @@ use kv_core::control::{DataState, LinkState};
 use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
 
-/// A master and a replica under epoch 1.
+/// Starts a master and a replica at epoch 1.
 fn shard(args: &[&str]) -> (Process, Process) {
     let mut nodes = Shard::with(args, 1, |_| {}).nodes.into_iter();
     (nodes.next().unwrap(), nodes.next().unwrap())
 }
 
-/// `new` leads from now on, under epoch 2.
+/// Makes `new` the master at epoch 2.
 fn switch_over(old: &Process, new: &Process) {
     for node in [old, new] {
         node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
@@ -28,7 +28,7 @@ fn switch_over(old: &Process, new: &Process) {
     accept(old, &second).unwrap();
 }
 
-/// Whether clients are to be sent to it.
+/// Whether the readiness probe succeeds.
 fn is_ready(node: &Process) -> bool {
     let port: u16 = node.arg("--kv-health-port").parse().unwrap();
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -38,7 +38,7 @@ fn is_ready(node: &Process) -> bool {
     text.contains(" 200 ")
 }
 
-/// So long that it does not end by itself within a test.
+/// A timeout that never expires during a test.
 const LONG: &str = "3600000";
 
 #[test]
@@ -103,13 +103,13 @@ fn new_clients_of_a_master_that_was_relieved_and_ends_are_connected_through() {
     assert_eq!(a.report().name, "s-0-0", "the operator still talks to this node");
     assert_eq!(a.info("role"), "slave", "and so does who looks at it from its own machine");
 
-    // A client that waits for something holds up nobody.
+    // A blocked client does not delay shutdown.
     client.write_all(b"BLPOP list 0\r\n").unwrap();
     a.signal(Signal::TERM);
     a.wait_until_gone();
 }
 
-/// A connection that comes from another address than the node's.
+/// Connects from a source address other than the node's.
 fn connect_from_elsewhere(node: &Process) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.bind(&SocketAddr::from(([127, 0, 0, 9], 0)).into()).unwrap();
@@ -125,7 +125,7 @@ fn read(stream: &mut TcpStream, len: usize) -> Vec<u8> {
 
 #[test]
 fn a_node_that_clients_are_sent_elsewhere_from_ends_by_itself() {
-    // A master that waited for one of the others to take over would do so for an hour.
+    // If the master waited for a replica to take over, it would wait for an hour.
     let args = ["--kv-linger", "300", "--kv-handover-timeout", LONG];
     let Shard { mut nodes, .. } = Shard::with(&args, 2, |_| {});
     nodes.iter().for_each(|node| node.signal(Signal::TERM));
@@ -245,7 +245,7 @@ fn without_an_operator_a_master_switches_over_before_it_ends_if_it_is_asked_to()
     let () = b.run(&["CLUSTER", "MEET", "127.0.0.1", &a.port_text()]).unwrap();
     let [id, first] = [&a, &b].map(|node| node.run::<String>(&["CLUSTER", "MYID"]).unwrap());
     until("the replica knows its master", || a.run::<()>(&["CLUSTER", "REPLICATE", &first]).is_ok());
-    // The successor has become a replica by a switchover, as in a rolling restart.
+    // Make the successor a replica through a switchover, as in a rolling restart.
     until("it is in sync", || a.info("master_link_status") == "up");
     let () = a.run(&["CLUSTER", "FAILOVER"]).unwrap();
     until("it leads", || a.run::<()>(&["SET", "first", "1"]).is_ok());

@@ -1,4 +1,4 @@
-//! Streams as clients see them: waiting for entries, groups, and what stays after a restart, on a replica and in a script.
+//! Stream tests: blocking reads, consumer groups, and behavior across restarts, on replicas and in scripts.
 
 use crate::support::content::{assert_same, content, fill};
 use crate::support::wire::{Wire, blocked, compare, expect, transcript};
@@ -105,7 +105,7 @@ fn wrong_arguments_are_refused_as_in_redis() {
     );
 }
 
-/// As Redis does since 7.2; older ones have other words for it.
+/// Matches Redis 7.2 and later. Older versions word the error differently.
 #[test]
 fn who_waits_for_a_group_is_told_when_it_goes() {
     let node = Process::node(&[]);
@@ -144,7 +144,7 @@ fn everything_stays_after_a_restart_and_arrives_at_a_replica() {
         let replica = Process::node(&["--replicaof", "127.0.0.1", &node.port_text()]);
         until("it is in sync", || replica.info("master_link_status") == "up");
         assert_same(&content(&replica), &before, "the replica");
-        // What is delivered, and how often, is known there as well.
+        // Deliveries and delivery counts are replicated too.
         let groups = "all:stream:groups";
         for from in ["0", "0", ">"] {
             let args = ["XREADGROUP", "GROUP", "busy", "one", "STREAMS", groups, from];
@@ -171,11 +171,11 @@ fn a_replica_serves_who_waits() {
     assert_eq!(reader.read(), "*[*[\"s\" *[*[\"7-7\" *[\"f\" \"v\"]]]]]");
 }
 
-/// Readers of snapshots look at blocks themselves, and at how many elements they say that they have.
+/// RDB readers parse the blocks directly, including their element counts.
 #[test]
 fn blocks_are_byte_for_byte_those_of_redis() {
     let dumped = |server: &Process| -> Vec<u8> { server.run(&["DUMP", "s"]).unwrap() };
-    // The version of the format and the checksum come last.
+    // Strip the trailing format version and checksum.
     let value = |dump: Vec<u8>| dump[..dump.len() - 10].to_vec();
     let mut servers =
         [Process::redis(&["--rdbcompression", "no"]), Process::node(&["--rdbcompression", "no"])];

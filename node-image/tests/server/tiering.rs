@@ -1,4 +1,4 @@
-//! Values on disk: more data than `maxmemory`, with the same commands.
+//! Tiering tests: the same commands work on a dataset larger than `maxmemory`.
 
 mod commands;
 mod faults;
@@ -19,7 +19,7 @@ use crate::support::{Process, until};
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 
-/// Values with parts that neither [`content`] nor a digest shows.
+/// Creates values with state that neither [`content`] nor a digest covers.
 fn fill_rare_types(node: &Process) {
     let script = format!(
         "a HSET fields f 1 g 2 h 3
@@ -53,7 +53,7 @@ fn several_times_maxmemory_read_back_and_memory_holds() {
     assert!(number(&node, "tiering_cold_bytes") >= (KEYS * VALUE_LEN) as u64 - MAXMEMORY);
     check(&node, 0..KEYS, 0);
     assert!(number(&node, "tiering_reads") >= KEYS as u64 / 2);
-    // A value can leave again while its client waits for the others.
+    // A value can be spilled again while its client waits for other values.
     assert!(number(&node, "tiering_blocking_reads") < number(&node, "tiering_reads") / 4);
     assert_eq!(number(&node, "evicted_keys"), 0);
     let peak = number(&node, "used_memory_peak");
@@ -67,7 +67,7 @@ fn every_type_comes_back_as_it_was() {
     for node in [&plain, &node] {
         fill(&mut node.connect(), "all");
         fill_rare_types(node);
-        // Large encodings with few elements: a value that is built anew would get a small one.
+        // Shrink values that have a large encoding. Rebuilding them would switch to the compact one.
         transcript(node, "a SREM all:set:packed a b\na LTRIM all:list:plain 1 1\na HDEL all:hash:table f");
     }
     let keys: Vec<String> = plain.run(&["KEYS", "*"]).unwrap();
@@ -85,7 +85,7 @@ fn every_type_comes_back_as_it_was() {
     cool();
     assert_eq!(rare_types(&node), rare_types(&plain));
     assert_eq!(digest(&node), digest(&plain));
-    // `content` reads no filters, and the two nodes have delivered entries at different times.
+    // `content` cannot read Bloom filters, and stream delivery times differ between the two nodes.
     for node in [&plain, &node] {
         let () = node.run(&["DEL", "bloom", "stream", "all:stream:groups"]).unwrap();
     }
@@ -105,7 +105,7 @@ fn keys_that_are_in_use_stay_in_memory() {
     assert!(number(&node, "tiering_cold_keys") > 0);
     let reads = number(&node, "tiering_reads");
     check(&node, 0..20, 0);
-    // The choice is among few values at the end of each round.
+    // Allow a few misses, because there are few spill candidates at the end of each round.
     assert!(number(&node, "tiering_reads") <= reads + 2);
 }
 

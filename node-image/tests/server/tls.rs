@@ -1,4 +1,4 @@
-//! TLS with clients, with a parent and with replicas, theirs being a real Redis.
+//! Tests TLS with clients, upstreams and replicas, using a real Redis as the peer.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -16,7 +16,7 @@ use tokio_rustls::rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion,
 };
 
-/// An authority, and files of certificates that it signed.
+/// A CA and the certificate files that it has issued.
 struct Authority {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -43,7 +43,7 @@ impl Authority {
         self.dir.path().join(name).display().to_string()
     }
 
-    /// Signs a certificate for `dns`; returns the names of its file and of its key's.
+    /// Issues a certificate for `dns`, and returns the certificate and key paths.
     fn sign(&self, dns: &str) -> (String, String) {
         let key = KeyPair::generate().unwrap();
         let params = params(dns, &[dns]);
@@ -54,7 +54,8 @@ impl Authority {
         (certificate, secret)
     }
 
-    /// What a server on this port needs, and a replica: `tls-replication` says that it speaks TLS with its master.
+    /// Arguments for serving TLS on this port. `tls-replication` makes a replica use TLS to its master as
+    /// well.
     fn args(&self, port: &str, dns: &str) -> Vec<String> {
         let (certificate, key) = self.sign(dns);
         let ca = self.file("ca.crt");
@@ -71,7 +72,7 @@ impl Authority {
 
 type Start = fn(&[&str]) -> Process;
 
-/// A server whose clients speak TLS on the port that is returned.
+/// Starts a server and returns it with its TLS port.
 fn start(kind: Start, authority: &Authority, dns: &str, more: &[&str]) -> (Process, u16) {
     let args = authority.args(FREE, dns);
     let args: Vec<&str> = args.iter().map(String::as_str).chain(more.iter().copied()).collect();
@@ -90,7 +91,7 @@ fn stream_and_snapshot_pass_between_node_and_redis_both_ways() {
     for (master, replica) in
         [(Process::redis as Start, Process::node as Start), (Process::node, Process::redis)]
     {
-        // As with Redis, who signed a certificate counts, not the name in it.
+        // As in Redis, the certificate's issuer is verified, but not its name.
         let (master, port) =
             start(master, &authority, "master.example", &["--repl-diskless-sync-delay", "0"]);
         fill(&mut master.connect(), "before");
@@ -168,7 +169,7 @@ fn authorities_may_be_files_of_a_folder() {
     assert_ne!(ask(stranger.sign("client")).stdout, b"PONG\n", "it is not trusted");
 }
 
-/// As `openssl req -x509` makes them.
+/// Uses self-signed certificates like those from `openssl req -x509`.
 #[test]
 fn one_certificate_may_serve_the_node_and_its_clients() {
     let dir = tempfile::tempdir().unwrap();
@@ -290,7 +291,7 @@ fn clients_with_unread_requests_can_kill_each_other() {
     let (node, port) = start(Process::node, &authority, "localhost", &["--tls-auth-clients", "no"]);
     let mut clients = [(); 4].map(|()| secured(port, &authority, &TLS13));
     assert!(clients.iter_mut().all(pings));
-    // All requests are there at once, and each client has more than one read takes.
+    // All requests arrive at once, and each client sends more than fits in one read.
     node.signal(rustix::process::Signal::STOP);
     let requests = format!("CLIENT KILL TYPE normal\r\nECHO {}\r\nQUIT\r\n", "x".repeat(40_000));
     clients.iter_mut().for_each(|client| client.write_all(requests.as_bytes()).unwrap());

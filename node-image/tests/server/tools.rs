@@ -1,4 +1,4 @@
-//! What monitoring and command-line tools ask a server for, compared with a real Redis.
+//! Compares the commands used by monitoring and command-line tools with a real Redis.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use crate::support::wire::Wire;
 use crate::support::{Process, Run};
 use redis::Value;
 
-/// The fields of INFO by their sections.
+/// INFO field names, grouped by section.
 fn fields(server: &Process, words: &[&str]) -> BTreeMap<String, BTreeSet<String>> {
     let mut all = vec!["INFO"];
     all.extend(words);
@@ -27,7 +27,7 @@ fn fields(server: &Process, words: &[&str]) -> BTreeMap<String, BTreeSet<String>
 
 #[test]
 fn info_has_the_fields_of_redis() {
-    /// What tells of how Redis is built.
+    /// Fields that describe the Redis build.
     const NOT_HERE: [&str; 1] = ["atomicvar_api"];
     let (redis, node) = (Process::redis(&["--appendonly", "yes"]), Process::node(&["--appendonly", "yes"]));
     for server in [&redis, &node] {
@@ -104,7 +104,7 @@ fn how_long_commands_take_is_told_unless_nobody_wants_it() {
     assert_eq!(client.run("LATENCY HISTOGRAM"), "*[]");
 }
 
-/// The rows of COMMAND and of its subcommands by name: arity, first key, last key, step, and the categories.
+/// Maps each command and subcommand in COMMAND to its arity, first key, last key, step and categories.
 fn commands(server: &Process) -> BTreeMap<String, (Vec<i64>, BTreeSet<String>)> {
     fn text(value: &Value) -> String {
         redis::from_redis_value(value.clone()).unwrap()
@@ -125,7 +125,7 @@ fn commands(server: &Process) -> BTreeMap<String, (Vec<i64>, BTreeSet<String>)> 
 
 #[test]
 fn commands_are_described_as_redis_does() {
-    /// What Valkey 9.1 says otherwise, as here.
+    /// Commands for which the node follows Valkey 9.1 rather than Redis.
     const LATER: [&str; 8] = [
         "cluster|replicate",
         "command|getkeys",

@@ -1,4 +1,4 @@
-//! Client-side caching: who is told of which keys, and when.
+//! Client-side caching tests: which clients get which invalidations, and when.
 
 use kv_core::quorum::Acknowledge;
 use kv_core::slot::{SlotSet, key_slot};
@@ -15,7 +15,7 @@ fn invalidation(key: &str) -> String {
     format!(r#">["invalidate" *["{key}"]]"#)
 }
 
-/// A client of RESP3 that tracks keys with these options.
+/// Connects a RESP3 client that tracks keys with these options.
 fn caching(node: &Process, options: &str) -> Wire {
     let mut client = Wire::connect(node);
     client.run("HELLO 3");
@@ -104,7 +104,7 @@ fn keys_that_expire_are_evicted_swapped_or_too_many_are_invalidated() {
     other.run("DEBUG SET-ACTIVE-EXPIRE 0");
     other.run("SET brief 1 PX 1");
     until("the key has expired", || other.run("KEYS *") == "*[]");
-    // The client's own look-up removes the key, but the client has not written it.
+    // The client's own lookup expires the key, but NOLOOP does not apply because that is not a write.
     let mut listener = caching(&node, "BCAST NOLOOP");
     assert_eq!([listener.run("GET brief"), listener.read()], ["_", &invalidation("brief")]);
 

@@ -1,4 +1,4 @@
-//! Transactions: compared with a real Redis, on the way to replicas, in the append-only file, and at a switchover.
+//! Transaction tests: parity with Redis, replication, the AOF and switchovers.
 
 use std::io::{BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -10,7 +10,7 @@ use crate::commands::reply::Reply;
 use crate::support::wire::{Wire, compare};
 use crate::support::{Process, Run, until};
 
-/// Redis 7.0 does not name the command, and goes on after a second MULTI and after WATCH.
+/// Redis 7.0 does not name the command, and does not abort the transaction on a nested MULTI or WATCH.
 #[test]
 fn a_command_that_is_not_allowed_fails_the_transaction_as_in_valkey() {
     let node = Process::node(&[]);
@@ -203,7 +203,7 @@ fn a_watched_key_that_expires_is_a_change_unless_it_was_expired_when_watched() {
     assert_eq!(a.run("PING"), "+QUEUED");
     assert_eq!(a.run("EXEC"), "*-1");
 
-    // On a replica the key stays, hidden, until the master says to delete it.
+    // A replica hides the expired key until the master replicates the deletion.
     let master = Process::node(&["--enable-debug-command", "yes"]);
     let () = master.run(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]).unwrap();
     let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
@@ -251,7 +251,7 @@ fn sessions_are_shown_and_end_with_their_client() {
     until("nothing is watched", || node.info("total_watched_keys") == "0");
 }
 
-/// A connection to compare on.
+/// A connection to one of the servers being compared.
 struct Peer(BufReader<TcpStream>);
 
 impl Peer {
@@ -267,8 +267,8 @@ impl Peer {
     }
 }
 
-/// What is left to chance, or known to differ. In Redis LTRIM is a change for those who watch even if it trims nothing, and
-/// 7.0 looks for the key before it reads what BITCOUNT and BITPOS are asked.
+/// Commands that are random or known to differ. In Redis, LTRIM triggers WATCH even if it trims nothing, and
+/// 7.0 looks up the key before parsing the arguments of BITCOUNT and BITPOS.
 const LEFT_OUT: [&str; 13] = [
     "LTRIM",
     "BITCOUNT",
@@ -289,7 +289,7 @@ fn name_of(command: &[Vec<u8>]) -> String {
     String::from_utf8_lossy(&command[0]).to_uppercase()
 }
 
-/// Makes comparable what clocks and orders make different.
+/// Normalizes differences caused by timing and ordering.
 fn comparable(reply: Reply, command: &[Vec<u8>]) -> Reply {
     let name = name_of(command);
     if name.contains("TTL") || name.contains("EXPIRETIME") || name.contains("SCAN") {
@@ -303,7 +303,7 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-/// Random transactions of three clients that watch each other's keys.
+/// Random transactions from three clients that watch each other's keys.
 #[test]
 fn random_transactions_come_out_as_in_redis() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
@@ -345,7 +345,7 @@ fn random_transactions_come_out_as_in_redis() {
             _ => generator.next(now()),
         };
         let name = name_of(&command);
-        // Within a transaction, Redis 7.0 goes on after these two, and Valkey does not.
+        // These two abort a transaction in Valkey, but not in Redis 7.0.
         if LEFT_OUT.contains(&&*name)
             || (is_open[who] && ["MULTI", "WATCH"].contains(&&*name))
             || (name == "LPOS" && command.len() > 3)
@@ -439,7 +439,7 @@ fn a_real_redis_and_a_node_follow_each_others_transactions() {
     assert_eq!(follower.info("kv_full_syncs"), "1");
 }
 
-/// A master made by hand: takes a replica in, and sends it what the test wants.
+/// A fake master that accepts a replica and replies to its PSYNC with `answer`.
 fn feed(listener: &TcpListener, answer: &[u8]) -> TcpStream {
     let (stream, _) = listener.accept().unwrap();
     let mut input = BufReader::new(stream.try_clone().unwrap());
@@ -482,7 +482,7 @@ fn of_a_transaction_that_is_cut_off_nothing_stays() {
         let half = transaction.len() - 30;
         stream.write_all(&transaction[..half]).unwrap();
         let replica = starting.join().unwrap();
-        // It comes back to ask for the rest: from the beginning of the transaction.
+        // The replica reconnects and resumes from the start of the transaction.
         drop(stream);
         let mut stream = feed(&listener, b"+CONTINUE\r\n");
         assert_eq!(replica.info("slave_repl_offset"), "1000");

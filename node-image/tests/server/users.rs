@@ -1,11 +1,11 @@
-//! Users that may do only a part, and the command ACL.
+//! Tests for restricted users and the ACL command.
 
 use std::fs;
 
 use crate::support::wire::{Wire, transcript};
 use crate::support::{CONF, FREE, Process};
 
-/// Runs a script as [`transcript`] does. Each line ends with ` => ` and a part of the reply that it must get.
+/// Runs a script as [`transcript`] does. Each line ends with ` => ` and a substring of the expected reply.
 fn play(node: &Process, script: &str) {
     let lines = script.lines().map(str::trim).filter(|line| !line.is_empty());
     let (requests, wanted): (Vec<_>, Vec<_>) = lines.map(|line| line.split_once(" => ").unwrap()).unzip();

@@ -1,11 +1,14 @@
-//! No acknowledged write is missing after an election: shards under Quorum whose nodes are cut off, restarted and elected at
-//! random, in worlds drawn from a seed. What nodes hold and who may go on where is decided by the node's own code
-//! ([`History`] and its backlog), what is acknowledged and who leads by kv-core ([`ShardConfig::durable`], `plan::succeed`).
+//! Checks that no acknowledged write is lost in an election. Each seeded simulation (a *world*) randomly
+//! partitions, restarts and elects the nodes of a Quorum shard. Replication and resync decisions use the
+//! node's real code ([`History`] and its backlog). Acknowledgements and elections use kv-core
+//! ([`ShardConfig::durable`], `plan::succeed`).
 //!
-//! Nodes lose what they did not save when they are restarted. It is never so many at a time that an acknowledged write may be on none of
-//! the others: that is what `copies` promises. Leases and clocks are in the simulation of kv-core (`tests/shard`).
+//! A restarted node loses its unsaved data. Fewer than `copies` nodes do so at a time, because that is the
+//! limit of the durability guarantee. Leases and clocks are covered by the kv-core simulation
+//! (`crates/kv-core/tests/worlds`).
 //!
-//! `WORLD=7 cargo test -p kv-node --test acknowledged` replays one world, `SEEDS=1000000` runs more of them.
+//! `WORLD=7 cargo test -p kv-node --test shard acknowledged::` replays one world, and `SEEDS=1000000` runs
+//! more of them.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +26,7 @@ use kv_node::replication::{History, ResyncVerdict};
 const STEPS: usize = 200;
 const BACKLOG: usize = 1;
 
-/// All that a node's stream has brought, so that its length is the offset; and where a master's epoch began in it.
+/// A node's entire replication stream, whose length is its offset, and the positions at which epochs began.
 #[derive(Clone, Default)]
 struct Content {
     bytes: Vec<u8>,
@@ -35,7 +38,7 @@ impl Content {
         self.barriers.last().map_or(Epoch(0), |(_, epoch)| *epoch)
     }
 
-    /// Takes the next bytes of a stream in which epochs began there.
+    /// Appends the next bytes of a stream, along with the barriers that fall within them.
     fn take(&mut self, bytes: &[u8], barriers: &[(usize, Epoch)]) {
         let range = self.bytes.len()..self.bytes.len() + bytes.len();
         self.bytes.extend_from_slice(bytes);
@@ -46,23 +49,23 @@ impl Content {
 struct Node {
     id: NodeId,
     name: String,
-    // On the disk.
+    // Persistent state.
     promised: Epoch,
     config: ShardConfig,
     saved: Option<(Content, String)>,
-    // In memory.
+    // Volatile state.
     running: bool,
     confirmed: bool,
     history: History,
     content: Content,
     data: DataState,
-    /// Whose stream flows to it.
+    /// The connected upstream.
     fed_by: Option<usize>,
-    /// Whether its data count once it has all that its master has.
+    /// Whether the node's data becomes live once it has caught up with its master.
     catching_up: bool,
-    /// What those that it feeds have acknowledged, and under which config.
+    /// The offset that each replica has acknowledged, and at which epoch.
     acked: BTreeMap<NodeId, (u64, Epoch)>,
-    /// Where the barrier of its epoch ends.
+    /// The end offset of the current epoch's barrier.
     barrier: u64,
 }
 
@@ -99,11 +102,11 @@ struct World {
     nodes: Vec<Node>,
     rng: fastrand::Rng,
     copies: usize,
-    /// What happened, for a failed world.
+    /// Event log, printed on failure.
     told: Vec<String>,
-    /// The longest stream of which every byte was acknowledged.
+    /// The longest fully acknowledged stream prefix.
     acknowledged: Vec<u8>,
-    /// Masters that were elected since something was acknowledged.
+    /// Number of masters elected since the last acknowledged write.
     elected: u64,
 }
 
@@ -188,7 +191,7 @@ impl World {
         node.content.bytes.extend_from_slice(bytes);
     }
 
-    /// A node's epoch begins with a barrier.
+    /// Starts the node's epoch by writing a barrier.
     fn begin_epoch(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         node.content.barriers.push((node.content.bytes.len(), node.config.epoch));
@@ -196,7 +199,7 @@ impl World {
         self.nodes[at].barrier = self.nodes[at].history.offset();
     }
 
-    /// A node gets more of its parent's stream.
+    /// Delivers more of the upstream's stream to a node.
     fn feed(&mut self, at: usize) {
         let Some(parent) = self.nodes[at].fed_by else { return };
         let position = self.nodes[at].history.offset();
@@ -209,7 +212,8 @@ impl World {
         node.content.take(&bytes, &barriers);
     }
 
-    /// A node tells its parent how far it is. Its master lets the replies go that waited for that.
+    /// A node acknowledges its offset to its upstream, and the master releases the replies that were waiting
+    /// for it.
     fn acknowledge(&mut self, at: usize) {
         let Some(parent) = self.nodes[at].fed_by else { return };
         let node = &self.nodes[at];
@@ -238,14 +242,14 @@ impl World {
         }
     }
 
-    /// What was restored counts once the node has all that its master has.
+    /// Marks restored data as live once the node has caught up with its master.
     fn catch_up(&mut self, at: usize) {
         if self.nodes[at].catching_up && self.has_all(at) {
             (self.nodes[at].catching_up, self.nodes[at].data) = (false, DataState::Live);
         }
     }
 
-    /// Whether a node has all that its master has.
+    /// Whether a node has caught up with its master.
     fn has_all(&self, at: usize) -> bool {
         let node = &self.nodes[at];
         let master = &self.nodes[self.place(node.config.master)];
@@ -255,7 +259,7 @@ impl World {
             && master.history.offset() <= node.history.offset()
     }
 
-    /// A node asks its parent to go on, or to get everything.
+    /// A node attaches to its upstream with a partial or full resync.
     fn attach(&mut self, at: usize) {
         let node = &self.nodes[at];
         let parent = node.config.member(node.id).and_then(|member| member.parent);
@@ -266,7 +270,8 @@ impl World {
             && feeder.data == DataState::Live
             && matches!(feeder.state(), NodeState::Master | NodeState::Replica)
             && (feeder.state() == NodeState::Master || feeder.fed_by.is_some());
-        // A config of the same epoch names the same parent; who is ahead of its parent waits for it.
+        // Configurations with the same epoch agree on the upstream. A node at a newer epoch waits for its
+        // upstream to catch up.
         if !replicates || !feeds || node.config.epoch > feeder.config.epoch {
             return;
         }
@@ -291,7 +296,7 @@ impl World {
                     self.drop_replicas(at);
                 }
             }
-            // A relay copies nothing before it has all that its master has.
+            // A relay serves no full resync until it has caught up with its master.
             _ if !self.has_all(parent) => return,
             ResyncVerdict::Ahead(_) | ResyncVerdict::Full => {
                 let content = self.nodes[parent].content.clone();
@@ -319,7 +324,7 @@ impl World {
         }
     }
 
-    /// A node ends, and what it had not saved is gone.
+    /// Crashes a node, losing its unsaved data.
     fn crash(&mut self, at: usize) {
         let whole = |node: &&Node| node.running && node.data == DataState::Live;
         let others = self.nodes.iter().enumerate().filter(|(other, _)| *other != at);
@@ -352,12 +357,13 @@ impl World {
         self.tell(format!("{at} starts with {}", self.nodes[at].content.bytes.len()));
     }
 
-    /// A node plans and acts as it does when it has not heard its master for long, and reaches some of the others.
+    /// Runs an election from a node that has lost contact with its master and can reach only some of the
+    /// others.
     fn elect(&mut self, proposer: usize) {
         if !self.nodes[proposer].running {
             return;
         }
-        // Mostly it is the master that is not reached.
+        // The master is the most likely node to be unreachable.
         let chance = |node: &Node| if node.leads() { 0.3 } else { 0.9 };
         let chances: Vec<_> = self.nodes.iter().map(|node| (node.running, chance(node))).collect();
         let mut reached: Vec<_> =
@@ -427,7 +433,7 @@ impl World {
         assert!(!matches!(consent, Consent::Renewal(_)), "nobody changes the members");
         let at = self.place(id);
         let node = &mut self.nodes[at];
-        // Some do not get it.
+        // Some requests are lost.
         if epoch > node.promised && self.rng.u8(..10) > 0 {
             (node.promised, node.fed_by) = (epoch, None);
         }
@@ -468,7 +474,7 @@ impl World {
     }
 }
 
-/// Runs a world; returns how often a master was elected that had to have acknowledged writes.
+/// Runs a simulation and returns the number of elections that followed an acknowledged write.
 fn run(seed: u64) -> u64 {
     let ran = std::panic::catch_unwind(|| {
         let mut world = World::new(seed);
@@ -498,6 +504,6 @@ fn whoever_is_elected_has_every_acknowledged_write() {
     let seeds = std::env::var("SEEDS").map_or(2000, |seeds| seeds.parse().expect("SEEDS is a number"));
     let began = std::env::var("FROM").map_or(0, |first| first.parse().expect("FROM is a number"));
     let elected: u64 = (began..began + seeds).map(run).sum();
-    // Else this would have shown nothing.
+    // Guard against a vacuous pass.
     assert!(elected > seeds, "{elected} elections after an acknowledged write in {seeds} worlds");
 }

@@ -1,4 +1,5 @@
-//! A node that works on a long command is not taken for dead, and no script stops a shard for good.
+//! Tests that a node running a long command is not considered dead, and that no script can block a shard
+//! forever.
 
 use std::time::Duration;
 
@@ -15,17 +16,17 @@ use crate::support::{Process, Run, eventually, until};
 
 const ENDLESS: &str = "redis.call('incr', KEYS[1]) while true do end";
 
-/// A shard whose lease lasts 600 ms, and whose nodes hold no election of their own.
+/// Starts a shard with a 600 ms lease, whose nodes do not start elections themselves.
 fn shard(replicas: usize, args: &[&str]) -> Shard {
     let failover = Failover { down_after_ms: 60_000, lease_ms: 600, ..Failover::default() };
     let shard = Shard::with(args, replicas, |config| config.failover = failover);
-    // By then the nodes have connected to each other for heartbeats, too.
+    // By then, the heartbeat connections are also established.
     let begun = shard.master().report().clock_ms;
     until("a lease has passed", || shard.master().report().clock_ms > begun + failover.lease_ms);
     shard
 }
 
-/// A connection for heartbeats. It must be made before the node is busy.
+/// A heartbeat connection. It must be opened before the node becomes busy.
 struct Beats(redis::Connection);
 
 impl Beats {
@@ -53,12 +54,12 @@ fn prepare(node: &Process) -> redis::RedisResult<NodeReport> {
     node.control(&["PREPARE", "uid", "0", "2"])
 }
 
-/// The config in which the two nodes have changed roles. It must be made before one of them is busy.
+/// A configuration with the two nodes' roles swapped. It must be built before either node becomes busy.
 fn second_config(shard: &Shard) -> ShardConfig {
     ShardConfig { failover: shard.config.failover, ..config(2, &shard.nodes[1], &[shard.master()]) }
 }
 
-/// Makes the second node the master, as soon as it lets go of the first.
+/// Promotes the second node as soon as the lease that it granted has expired.
 fn replace_master(shard: &Shard, second: &ShardConfig) {
     until("the voter lets go", || prepare(&shard.nodes[1]).is_ok());
     accept(&shard.nodes[1], second).unwrap();
@@ -156,12 +157,12 @@ fn a_master_that_was_replaced_during_an_endless_command_ends() {
     let second = second_config(&shard);
     let (mut beats, mut client) = (Beats::of(shard.master()), Wire::connect(shard.master()));
     until("it takes writes", || client.run(&format!("SET k {}", "ab".repeat(1000))) == "+OK");
-    // Each comparison is short. Together they are one tick of many minutes.
+    // Each LCS is fast, but together they make a single tick last many minutes.
     client.send_bytes(format!("MULTI\r\n{}EXEC\r\n", "LCS k k LEN\r\n".repeat(20_000)).as_bytes());
     until("it runs EXEC", || beats.next().busy.is_some_and(|busy| busy.command.as_deref() == Some("EXEC")));
     replace_master(&shard, &second);
     until("it has ended", || !shard.nodes[0].is_running());
-    assert!(shard.master().log().contains("was replaced, and is still busy with EXEC of client"));
+    assert!(shard.master().log().contains("was replaced while still busy with EXEC from client"));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::support::wire::Wire;
 use crate::support::{Process, until};
 use crate::unmanaged::{Client, id, owners, pair};
 
-/// The keys of a whole scan.
+/// Runs a scan to completion and returns the keys.
 fn scan(client: &mut Client, options: &[&str]) -> BTreeSet<String> {
     let (mut cursor, mut found) = ("0".to_owned(), BTreeSet::new());
     loop {
@@ -23,7 +23,7 @@ fn scan(client: &mut Client, options: &[&str]) -> BTreeSet<String> {
     }
 }
 
-/// Writes keys of many slots, and many of one slot. Then checks each option.
+/// Writes keys across many slots and many keys in one slot, then checks each option.
 fn check_options(node: &Process) {
     let mut client = Client::new(node);
     let spread: BTreeSet<_> = (0..100).map(|n| format!("key:{n}")).collect();
@@ -51,7 +51,7 @@ fn a_scan_goes_from_node_to_node() {
     assert_eq!(wire.run("CLUSTERSCAN 0-{06S}-0"), r#"*["0-{Qi}-0" *[]]"#);
     assert_eq!(wire.run("CLUSTERSCAN 0-{Qi}-0"), format!("-MOVED 1 127.0.0.1:{}", b.port));
 
-    // A cursor is no key.
+    // A cursor is not subject to key permissions.
     assert_eq!(wire.run("ACL SETUSER few on nopass ~only +@all"), "+OK");
     assert_eq!(wire.run("ACL DRYRUN few CLUSTERSCAN 0-{06S}-0"), "+OK");
     assert_eq!(wire.run(&format!("CLUSTER SETSLOT 0 MIGRATING {} TIMEOUT 10", id(&b))), "+OK");

@@ -1,4 +1,4 @@
-//! What clients are told of a cluster: its shards, who leads them, and by which addresses.
+//! Tests the topology reported to clients: shards, masters and addresses.
 
 use crate::support::Run;
 use crate::support::pair::Pair;
@@ -7,7 +7,7 @@ use crate::support::wire::Wire;
 use kv_core::shard::{ClusterMap, NodeAddress};
 use kv_core::slot::SlotSet;
 
-/// Tells the first node of the pair who has which half of the slots, with host names, and who is down.
+/// Sends the first node a cluster map with slot owners, hostnames and down nodes.
 fn tell(pair: &Pair, down: &[usize]) {
     let ids = pair.nodes.each_ref().map(|node| node.report().id);
     let at = |index: usize| {
@@ -52,7 +52,7 @@ fn endpoints_are_what_the_directive_says() {
     tell(&pair, &[]);
     let port = pair.nodes[1].port;
     let mut client = Wire::connect(&pair.nodes[0]);
-    // Some clients take a host name for the address, and refuse to be sent to an IP address then.
+    // Some clients treat the hostname as the node's address, and then reject redirects to an IP address.
     for question in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES"] {
         assert!(!client.run(question).contains("node-1.shop"), "{question}");
     }

@@ -1,4 +1,4 @@
-//! Nodes of a shard that start with damaged files, or without files.
+//! Shard members that start with damaged or missing files.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +23,7 @@ fn shard_with(args: &[&str]) -> Shard {
     shard
 }
 
-/// The newest part of the append-only file whose name ends like this.
+/// The newest AOF file with this suffix.
 fn part(node: &Process, end: &str) -> PathBuf {
     let is_part = |path: &Path| {
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -39,7 +39,7 @@ fn overwrite(path: &Path, at: usize, with: &[u8]) {
     std::fs::write(path, bytes).unwrap();
 }
 
-/// Writes to the master until the replica has the write in a complete append-only file, and stops the replica.
+/// Waits until the replica has a complete AOF, replicates one more write to it, and stops it.
 fn stop_with_files(shard: &mut Shard) {
     until("the replica has written its copy", || {
         let manifest = std::fs::read_to_string(part(&shard.nodes[1], "aof.manifest")).unwrap();
@@ -85,10 +85,10 @@ fn damaged_files_stay_while_they_may_be_the_only_copy() {
     let path = part(&shard.nodes[1], "incr.aof");
     overwrite(&path, 300, &[0; 200]);
     let log = shard.nodes[1].restart_in_vain();
-    assert!(log.contains("is damaged, and no master answers with the shard's data"), "{log}");
+    assert!(log.contains("is damaged, and no reachable master has the shard's data"), "{log}");
     assert!(path.exists());
 
-    // The master has restarted, and waits for the replica before it leads again.
+    // The restarted master waits for the replica before resuming its role.
     shard.nodes[0].restart();
     shard.nodes[1].restart();
     assert!(shard.nodes[1].dir.path().join("damaged").exists());
@@ -106,7 +106,7 @@ fn nodes_that_have_lost_their_files_elect_no_empty_master() {
     }
     shard.nodes.iter_mut().for_each(Process::restart);
     until("an election is given up", || {
-        shard.nodes.iter().any(|node| node.log().contains("a user's consent"))
+        shard.nodes.iter().any(|node| node.log().contains("a user's confirmation"))
     });
     assert!(shard.nodes.iter().all(|node| node.report().state != NodeState::Master));
 }

@@ -1,4 +1,5 @@
-//! A cluster of several shards has databases, and a slot moves with its keys in all of them.
+//! Tests that a multi-shard cluster supports databases, and that a slot migrates with its keys in all of
+//! them.
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -13,7 +14,7 @@ use crate::support::wire::{Wire, blocked};
 use crate::support::{Process, Run, eventually, until};
 use crate::unmanaged::{id, pair};
 
-/// The slot of the tag `{x}`.
+/// The slot for hash tag `{x}`.
 fn slots() -> SlotSet {
     [key_slot(b"x")].into_iter().collect()
 }
@@ -149,7 +150,8 @@ fn import_error(pair: &Pair) -> String {
     eventually("the import fails", || pair.nodes[1].report().import?.error)
 }
 
-/// The source is a listener that sends what a node of that release does when it is asked for slots that were given away.
+/// The source is a fake that replies as an older, single-database node does when asked for slots that it has
+/// handed over.
 #[test]
 fn slots_with_databases_are_not_taken_from_a_source_that_sends_only_database_0() {
     let mut pair = Pair::new();

@@ -1,4 +1,4 @@
-//! Shards without an operator: their nodes elect a new master themselves.
+//! Tests that nodes elect a new master themselves when no operator is running.
 
 use crate::support::shard::{Shard, accept, config, streaming, tell_map};
 use crate::support::{Process, eventually, until};
@@ -28,7 +28,7 @@ fn the_replicas_of_a_dead_master_elect_one_of_themselves() {
     assert!(epoch > shard.config.epoch && epoch.is_for(leader as u16), "{epoch}");
     until("it takes writes", || shard.nodes[leader].run::<String>(&["SET", "b", "1"]).is_ok());
     assert_eq!(shard.nodes[leader].run::<String>(&["GET", "a"]).unwrap(), "1");
-    // The old one comes back, learns of it from the others and follows.
+    // The old master restarts, learns of the election from the others, and becomes a replica.
     shard.nodes[0].restart();
     until("the old master follows", || {
         shard.nodes[0].report().state == NodeState::Replica && streaming(&shard.nodes[0])
@@ -51,7 +51,8 @@ fn a_minority_elects_nobody() {
 #[test]
 fn who_is_cut_off_from_a_master_that_others_hear_deposes_nobody() {
     let shard = Shard::new(2, short);
-    // It is frozen for longer than a master may be silent, and wakes up with nothing heard.
+    // Freeze a replica for longer than the failure timeout, so that it wakes up without having heard from the
+    // master.
     shard.signal(&[2], Signal::STOP);
     let since = shard.nodes[1].report().clock_ms;
     until("it missed enough", || shard.nodes[1].report().clock_ms > since + 3000);
@@ -75,7 +76,8 @@ fn who_asks_a_master_to_step_down_has_time_to_elect_another_one() {
     for node in &shard.nodes {
         node.control(&["PREPARE", "uid", "0", &epoch.to_string(), "ENDED"]).unwrap();
     }
-    // Who asked does not go on. The nodes do, as if their master had been silent from then on.
+    // The proposer never follows up, so the nodes hold an election as if the master had been unresponsive
+    // since then.
     let report = eventually("an election by the nodes", || {
         let report = shard.master().report();
         (report.promised > epoch || report.config.as_ref()?.epoch >= epoch).then_some(report)
@@ -126,7 +128,7 @@ fn a_master_that_is_asked_to_stop_switches_over_without_an_operator() {
 fn who_missed_changes_of_members_finds_the_new_ones() {
     let mut shard = Shard::new(2, short);
     let new: Vec<_> = (3..5).map(|n| Process::managed(&format!("s-0-{n}"), &[])).collect();
-    // Node 2 misses that the others are replaced one after the other; it is only told where all are.
+    // Node 2 misses the gradual replacement of the other members, and receives only the new addresses.
     let last = ShardConfig { failover: shard.config.failover, ..config(36, &new[0], &[&new[1]]) };
     for node in &new {
         accept(node, &last).unwrap();

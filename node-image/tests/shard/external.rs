@@ -1,4 +1,4 @@
-//! Each client is told the addresses of the side that it came from.
+//! Tests that internal and external clients each get the addresses for their own network.
 
 use std::process::Command;
 
@@ -17,8 +17,8 @@ fn connect(node: &Process, flag: &str) -> Wire {
     Wire::to(node.arg(flag).parse().unwrap())
 }
 
-/// Sends a map in which node N has the Nth host, the name `nN.example.com`, and the ports 3000N and 3100N. Nobody
-/// connects to them. Nodes beyond the hosts have no external address.
+/// Sends a map in which node N has the Nth host, the name `nN.example.com`, and ports 3000N and 3100N.
+/// Nothing connects to these addresses. Nodes without an entry in `hosts` have no external address.
 fn expose(nodes: &[Process], configs: &[ShardConfig], hosts: &[&str]) {
     let addresses = (0..).zip(nodes).map(|(index, node): (u16, _)| {
         let external = hosts.get(usize::from(index)).map(|host| ExternalAddress {
@@ -54,7 +54,7 @@ fn prefer_names(node: &Process) {
     node.control(&["CONFIG", r#"{"cluster-preferred-endpoint-type":"hostname"}"#]).unwrap();
 }
 
-/// Checks that each answer has its part, and no internal address.
+/// Checks that each reply contains the expected text and no internal address.
 fn answers(client: &mut Wire, cases: &[(&str, &str)]) {
     for (question, part) in cases {
         let answer = client.run(question);
@@ -154,7 +154,7 @@ fn sentinel_clients_are_told_the_addresses_or_names_of_their_side() {
     assert_eq!(internal.run(WHERE), format!(r#"*["localhost" "{port}"]"#));
 }
 
-/// Reads events until one has `wanted`. No event may have `foreign`.
+/// Reads events until one contains `wanted`, asserting that none contains `foreign`.
 fn await_event(subscriber: &mut Wire, wanted: &str, foreign: &str) {
     until(wanted, || {
         let event = subscriber.read();
@@ -176,7 +176,7 @@ fn events_name_the_addresses_of_the_subscribers_side() {
     assert_eq!(connect(&shard.nodes[1], "--sentinel-port").run("SENTINEL RESET s"), ":1");
     await_event(&mut external, r#""+reset-master" "master s 192.0.2.10 30000""#, "127.0.0.1");
 
-    // A master whose load balancer changes is another master for external clients.
+    // To external clients, a new load balancer address looks like a new master.
     expose(&shard.nodes, std::slice::from_ref(&shard.config), &["192.0.2.20", HOSTS[1], HOSTS[2]]);
     await_event(&mut external, r#""+switch-master" "s 192.0.2.10 30000 192.0.2.20 30000""#, "127.0.0.1");
 

@@ -1,4 +1,4 @@
-//! A node's part in a change of key groups.
+//! Tests the node's side of a key group change.
 
 use std::time::{Duration, Instant};
 

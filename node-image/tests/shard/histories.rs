@@ -1,11 +1,13 @@
-//! Who may go on where: the replication histories of nodes that are cut off, restarted, promoted and hung below others at
-//! random, by the node's own code ([`History`] and its backlog), in worlds drawn from a seed.
+//! Checks that partial resyncs are safe. Each seeded simulation (a *world*) randomly disconnects, restarts,
+//! promotes and re-parents nodes, using the node's real code ([`History`] and its backlog).
 //!
-//! What a history is worth is its promise: whoever is told that it can go on has, byte by byte, what the other one had at
-//! that offset. The worlds are wild on purpose: several nodes may lead and take writes at once, as unmanaged ones can, and a
-//! node loads snapshots of any age. In the end all hang below one, and must hold the same.
+//! The invariant is that a replica that is granted a partial resync has exactly the bytes that its upstream
+//! had at that offset. The simulations are deliberately chaotic: several masters may accept writes at once,
+//! as unmanaged nodes can, and nodes load snapshots of any age. At the end, all nodes replicate from one
+//! master and must have the same data.
 //!
-//! `WORLD=7 cargo test -p kv-node --test histories` replays one world, `SEEDS=1000000` runs more of them.
+//! `WORLD=7 cargo test -p kv-node --test shard histories::` replays one world, and `SEEDS=1000000` runs more
+//! of them.
 
 use std::ops::Range;
 
@@ -14,7 +16,7 @@ use kv_node::replication::{History, ResyncVerdict};
 const STEPS: usize = 160;
 const BACKLOG: usize = 1;
 
-/// A file that a node has saved.
+/// A snapshot that a node has saved.
 #[derive(Clone)]
 struct Saved {
     content: Vec<u8>,
@@ -23,11 +25,11 @@ struct Saved {
 
 struct Node {
     history: History,
-    /// All that it holds: what its stream has brought since the beginning, so that its length is its offset.
+    /// The node's entire replication stream, whose length is its offset.
     content: Vec<u8>,
-    /// Who feeds it, if its link is up.
+    /// The upstream, if the link is up.
     fed_by: Option<usize>,
-    /// Whether it follows somebody, be the link up or not. Who does not takes writes.
+    /// The configured upstream, whether or not the link is up. A node without one accepts writes.
     follows: Option<usize>,
     saved: Option<Saved>,
 }
@@ -35,10 +37,10 @@ struct Node {
 struct World {
     nodes: Vec<Node>,
     rng: fastrand::Rng,
-    /// What happened, for a failed world.
+    /// Event log, printed on failure.
     told: Vec<String>,
     partial: u64,
-    /// Whether so much is written that the backlog cannot keep all.
+    /// Whether writes are large enough to overflow the backlog.
     large: bool,
 }
 
@@ -84,7 +86,7 @@ impl World {
         self.check();
     }
 
-    /// A client writes to a node that follows nobody.
+    /// Writes to the node if it is a master.
     fn write(&mut self, at: usize) {
         let len = if self.large && self.rng.u8(0..10) == 0 { 70_000 } else { self.rng.usize(1..200) };
         let bytes: Vec<u8> = (0..len).map(|_| self.rng.u8(..)).collect();
@@ -97,7 +99,7 @@ impl World {
         }
     }
 
-    /// A node gets more of its parent's stream, or all that there is.
+    /// Delivers some or all of the upstream's pending stream to a node.
     fn feed(&mut self, at: usize) {
         let Some(parent) = self.nodes[at].fed_by else { return };
         let mut left = if self.rng.bool() { usize::MAX } else { self.rng.usize(1..300) };
@@ -115,22 +117,23 @@ impl World {
         }
     }
 
-    /// What nobody needs and the backlog's size does not ask for is dropped.
+    /// Trims the backlog to its configured size, keeping what replicas still need.
     fn trim(&mut self, at: usize) {
         let fed = self.nodes.iter().filter(|node| node.fed_by == Some(at));
         let needed = fed.map(|node| node.history.offset()).min().unwrap_or(u64::MAX);
         self.nodes[at].history.backlog.trim(needed);
         if needed == u64::MAX && self.rng.u8(0..20) == 0 {
-            // It had no replica for long.
+            // Simulate backlog expiry after a long time without replicas.
             let end = self.nodes[at].history.offset();
             self.nodes[at].history.backlog.reset(end);
         }
     }
 
-    /// A node whose link is down asks its parent to go on, or to get everything.
+    /// A disconnected node attaches to its upstream with a partial or full resync.
     fn attach(&mut self, at: usize) {
         let Some(parent) = self.nodes[at].follows.filter(|_| self.nodes[at].fed_by.is_none()) else { return };
-        // As a node does: who waits for a parent itself may be about to hold something else.
+        // As in the real node, an upstream whose own link is down serves no replicas, because its data may be
+        // about to be replaced.
         if self.nodes[parent].follows.is_some() && self.nodes[parent].fed_by.is_none() {
             return;
         }
@@ -142,7 +145,7 @@ impl World {
         let verdict = self.nodes[parent].history.resync(&asks.0, asks.1);
         let (replid, previous) = {
             let history = &self.nodes[parent].history;
-            // Nodes of a shard say which history they continue, and Redis does not.
+            // Shard nodes report their previous replication ID, but Redis does not.
             (history.replid.clone(), history.previous.clone().filter(|_| self.rng.bool()))
         };
         self.tell(format!("{at} asks {parent} for {asks:?}: {verdict:?}"));
@@ -191,7 +194,7 @@ impl World {
         self.drop_replicas(at);
     }
 
-    /// Follows another one, unless that is fed by it.
+    /// Sets a node's upstream, unless that would create a cycle.
     fn follow(&mut self, at: usize, parent: usize) {
         let mut above = Some(parent);
         while let Some(node) = above {
@@ -211,7 +214,7 @@ impl World {
         }
     }
 
-    /// A node ends and starts again with what it has saved, which may be old; with nothing, it is empty.
+    /// Restarts a node from its last snapshot, which may be old. Without one, it starts empty.
     fn restart(&mut self, at: usize) {
         let follows = self.nodes[at].follows;
         self.drop_replicas(at);
@@ -232,7 +235,8 @@ impl World {
         (node.history, node.content, node.fed_by) = (history, content, None);
     }
 
-    /// A node's offset counts what it holds, its backlog holds the end of that, and who is fed holds what its parent held.
+    /// Checks that each node's offset equals its data length, its backlog is a suffix of its data, and each
+    /// connected replica's data is a prefix of its upstream's.
     fn check(&self) {
         for (at, node) in self.nodes.iter().enumerate() {
             assert_eq!(node.history.offset(), node.content.len() as u64, "{at}");
@@ -245,7 +249,7 @@ impl World {
         }
     }
 
-    /// Everybody hangs below one, in some shape, and nothing goes wrong any more.
+    /// Arranges all nodes in a random tree under one master, and lets them converge without further failures.
     fn heal(&mut self) {
         let master = self.any();
         self.promote(master);
@@ -286,7 +290,7 @@ fn read(node: &Node, from: usize) -> Vec<u8> {
     all
 }
 
-/// Runs a world; returns how often a node went on where it stood.
+/// Runs a simulation and returns the number of partial resyncs.
 fn run(seed: u64) -> u64 {
     let ran = std::panic::catch_unwind(|| {
         let mut world = World::new(seed);
@@ -312,6 +316,6 @@ fn who_goes_on_has_what_the_other_one_had() {
     let seeds = std::env::var("SEEDS").map_or(2000, |seeds| seeds.parse().expect("SEEDS is a number"));
     let began = std::env::var("FROM").map_or(0, |first| first.parse().expect("FROM is a number"));
     let partial: u64 = (began..began + seeds).map(run).sum();
-    // Else this would have shown nothing.
+    // Guard against a vacuous pass.
     assert!(partial > seeds, "{partial} partial resynchronisations in {seeds} worlds");
 }

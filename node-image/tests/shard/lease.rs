@@ -1,4 +1,5 @@
-//! Masters that hear nobody acknowledge nothing, and voters that hear their master elect no other.
+//! Lease tests: an isolated master acknowledges no writes, and voters in contact with their master do not
+//! elect another.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +29,7 @@ fn shard_of_two() -> Shard {
     shard(1, SHORT)
 }
 
-/// A control command for an epoch, with what follows.
+/// Sends `KV PREPARE` for an epoch, with extra arguments.
 fn prepare(node: &Process, epoch: &str, rest: &[&str]) -> redis::RedisResult<NodeReport> {
     node.control(&[&["PREPARE", "uid", "0", epoch][..], rest].concat())
 }
@@ -95,12 +96,12 @@ fn who_hears_the_master_does_not_vote_against_it() {
         prepare(&shard.nodes[1], "5", &[]).is_ok() && prepare(&shard.nodes[2], "5", &[]).is_ok()
     });
     shard.signal(&[0], Signal::CONT);
-    // A switchover that the master agrees to, or a master that has ended, needs no patience.
+    // There is no need to wait for the lease if the master agrees to a switchover or has exited.
     let two = shard_of_two();
     assert!((0..2).all(|node| prepare(&two.nodes[node], "5", &["ENDED"]).is_ok()));
 }
 
-/// Else a promise that led to nothing, as its proposer ended, could leave a shard without a master for good.
+/// Otherwise a proposer that dies after collecting a promise could leave the shard without a master forever.
 #[test]
 fn a_master_that_has_stepped_down_binds_nobody() {
     let shard = shard(2, Failover { down_after_ms: 5000, ..SHORT });
@@ -114,7 +115,7 @@ fn a_frozen_master_that_wakes_up_acknowledges_nothing() {
     let mut client = Wire::connect(shard.master());
     assert_eq!(client.run("SET a old"), "+OK");
     shard.signal(&[0], Signal::STOP);
-    // These wait in its socket, and are the first thing that it sees.
+    // These requests queue in the socket and are the first thing that the master sees when it resumes.
     (0..100).for_each(|n| client.send(&["SET", "a", &n.to_string()]));
     until("its voters let go", || {
         prepare(&shard.nodes[1], "2", &[]).is_ok() && prepare(&shard.nodes[2], "2", &[]).is_ok()
@@ -144,7 +145,8 @@ fn who_let_its_master_go_does_not_go_on_with_it_when_it_is_renewed() {
     let shard = shard(2, SHORT);
     assert_eq!(prepare(&shard.nodes[2], "2", &["RENEWAL", "1"]).unwrap().state, NodeState::Replica);
     assert_eq!(prepare(&shard.nodes[1], "5", &["ENDED"]).unwrap().state, NodeState::Fenced);
-    // Who was elected by that promise may write a barrier at any time, and outrank what would be acknowledged here.
+    // A master elected with that promise may write a barrier at any time, which would supersede writes
+    // acknowledged here.
     let renewed = prepare(&shard.nodes[1], "17", &["RENEWAL", "1"]).unwrap();
     assert_eq!((renewed.promised, renewed.state), (Epoch(17), NodeState::Fenced));
     let config = ShardConfig { epoch: Epoch(17), ..shard.config.clone() };
@@ -152,7 +154,8 @@ fn who_let_its_master_go_does_not_go_on_with_it_when_it_is_renewed() {
     assert_eq!(accept(&shard.nodes[1], &config).unwrap().state, NodeState::Replica);
 }
 
-/// Whoever sets a clock, or a time server that was away: nobody is deposed for it, and nobody stops writing.
+/// A clock jump, whether manual or from a returning time server, causes no failover and does not interrupt
+/// writes.
 #[test]
 fn a_clock_that_is_set_changes_what_time_it_is_and_nothing_else() {
     let shard = Shard::with(&[CLOCK], 2, |config| {
@@ -168,7 +171,7 @@ fn a_clock_that_is_set_changes_what_time_it_is_and_nothing_else() {
         client.run::<()>(&["SET", "minute", "v", "EX", "60"]).unwrap();
         shard.nodes[node].set_clock(clock);
         let set = Instant::now();
-        // For as long as an election takes, if there were a reason for one.
+        // Keep writing long enough for a spurious election to happen.
         while set.elapsed() < Duration::from_millis(3 * SHORT.down_after_ms) {
             let number: i64 = client.run(&["INCR", "n"]).unwrap();
             assert_eq!(number, last + 1);

@@ -1,4 +1,4 @@
-//! Nodes together: replication, elections, leases, moves of slots, and what clients see of them meanwhile.
+//! Multi-node tests: replication, elections, leases and slot migration, and their effect on clients.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod acknowledged;

@@ -1,4 +1,4 @@
-//! The control protocol: how a node of a managed shard obeys its config, and nothing older.
+//! Control protocol tests: a managed node obeys its shard configuration and rejects older ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use kv_core::pulse::Answer;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::{SLOT_COUNT, SlotSet, key_slot};
 
-/// A master and a replica under epoch 1.
+/// Starts a master and a replica at epoch 1.
 fn shard() -> (Process, Process) {
     shard_of(&[])
 }
@@ -55,7 +55,7 @@ fn control_needs_its_own_user_and_that_user_can_do_nothing_else() {
     assert_eq!(connection.run::<String>(&["FLUSHALL"]).unwrap_err().code(), Some("NOPERM"));
 }
 
-/// A KvCluster that is deleted and made again has another UID, and its pods get the volumes that were retained.
+/// A KvCluster that is deleted and recreated has a new UID, and its pods reuse the retained volumes.
 #[test]
 fn a_cluster_that_is_made_again_has_the_data_of_its_volumes() {
     let (mut a, mut b) = shard_of(&["--appendonly", "yes"]);
@@ -79,13 +79,13 @@ fn a_cluster_that_is_made_again_has_the_data_of_its_volumes() {
     until("the replica streams", || streaming(&a));
     assert_eq!(b.run::<String>(&["GET", "a"]).unwrap(), "1");
 
-    // So it is with one that was deleted before it had a config.
+    // The same applies to a node that was deleted before it had a configuration.
     let mut blank = Process::managed("s-0-0", &[]);
     blank.stop();
     blank.restart_with(&reborn);
     assert_eq!(blank.report().uid.0, "another");
 
-    // The volume of another node, or shard, is none of its own.
+    // A node rejects the volume of another node or shard.
     a.stop();
     let log = a.restart_in_vain_with(&["--kv-cluster-uid", "third", "--kv-node-name", "s-0-7"]);
     assert!(log.contains("WRONGCLUSTER"), "{log}");
@@ -105,7 +105,7 @@ fn who_has_a_report_is_told_only_what_grew_until_something_changes() {
         Answer::Pulse(..) => panic!("{answer:?}"),
     };
     let (mut report, mut digest) = whole(ask(&[]));
-    // What clients do, and the replica's acknowledgements, are numbers that grow.
+    // Client activity and replica acknowledgements change only counters.
     let () = master.run(&["SET", "a", "1"]).unwrap();
     until("a short answer tells of the write", || match ask(&["SINCE", &digest]) {
         Answer::Pulse(since, pulse) => {
@@ -187,7 +187,7 @@ fn a_returning_master_tells_how_many_bytes_it_discarded() {
     assert_eq!((discarded.master, discarded.epoch), (b.report().id, Epoch(2)));
     assert_eq!(discarded.bytes, Some(held - shared));
     assert_eq!(a.info("kv_discarded_bytes"), (held - shared).to_string());
-    // It stays told as long as the master does, though the link is made anew and goes on where it was.
+    // The discarded data is reported for as long as the master stays the same, even across a partial resync.
     let _: i64 = b.run(&["CLIENT", "KILL", "TYPE", "replica"]).unwrap();
     until("it follows again", || a.report().partial_syncs == 1 && streaming(&a));
     assert_eq!(a.report().discarded, Some(discarded));
@@ -229,7 +229,7 @@ fn a_restarted_master_serves_nothing_until_a_newer_config_says_so() {
     accept(&a, &config(1, &a, &[&b])).unwrap();
     assert_eq!(a.report().state, NodeState::Joining, "the config that it had is no news");
     let unasked = accept(&a, &config(2, &a, &[&b])).unwrap_err();
-    assert!(unasked.to_string().contains("started again"), "it may have been sent before: {unasked}");
+    assert!(unasked.to_string().contains("has restarted"), "it may have been sent before: {unasked}");
     let promised = a.report().promised;
     assert!(promised > Epoch(2), "all see that it has to be asked: {promised}");
     a.control(&["PREPARE", "uid", "0", &promised.to_string(), "ENDED"]).unwrap();
@@ -295,7 +295,8 @@ fn a_pause_holds_a_transaction_as_a_whole() {
     assert_eq!(writer.run("EXEC"), "-ERR EXEC without MULTI");
     assert_eq!(b.run::<Option<String>>(&["GET", "{k}a"]).unwrap(), None);
 
-    // Transactions are of one slot, and queueing is refused where the slot is not.
+    // A transaction is limited to one slot, and a node that does not own the slot rejects commands as they
+    // are queued.
     let mut writer = Wire::connect(&b);
     for line in ["READWRITE", "MULTI", "SET a 1", "SET b 1"] {
         assert!(writer.run(line).starts_with('+'));
@@ -324,7 +325,7 @@ fn shard_channels_go_where_their_slots_are() {
     assert_eq!(master.run("READWRITE"), "+OK", "who knows no cluster may use channels of several slots");
     assert!(master.run("SSUBSCRIBE s t").starts_with("-CROSSSLOT "));
 
-    // What is published while a switchover waits for equal offsets is held.
+    // PUBLISH is paused while a switchover waits for the offsets to match.
     let report = a.control(&["PAUSE", "uid", "0", "1", "100"]).unwrap();
     master.send(&["PUBLISH", "x", "1"]);
     until("the message is held", || a.info("blocked_clients") == "1" || !a.report().paused);
@@ -333,7 +334,7 @@ fn shard_channels_go_where_their_slots_are() {
 
     let mut second = config(2, &a, &[&b]);
     second.slots = SlotSet::default();
-    // A serving master gives nothing away that was not sent elsewhere.
+    // Fence the master first, because a serving master does not give up slots that it has not migrated.
     a.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
     accept(&a, &second).unwrap();
     assert_eq!(at_master.read(), "*[\"sunsubscribe\" \"s\" :0]");
@@ -421,7 +422,7 @@ fn a_node_whose_disk_is_full_says_so_and_can_still_switch_over() {
     let (a, b) = shard_of(&["--appendonly", "yes", "--appendfsync", "always"]);
     let () = a.run(&["SET", "kept", "1"]).unwrap();
     assert_eq!(a.report().disk_error, None);
-    // What is there already can be overwritten on a full disk, as the file with its promises is.
+    // Existing data can be overwritten on a full disk, which is how the promise file is updated.
     a.limit_files(Some(16 * 1024));
     until("the disk is full", || a.run::<String>(&["SET", "big", &"x".repeat(32 * 1024)]).is_err());
     until("it says so", || a.report().disk_error.is_some());
@@ -470,7 +471,7 @@ fn a_replica_does_not_take_another_node_for_its_parent() {
     for node in [&a, &b] {
         accept(node, &first).unwrap();
     }
-    // An address out of date: at the parent's there is the replica itself now.
+    // A stale map, in which the upstream's address now belongs to the replica itself.
     let mut map = ClusterMap {
         uid: first.uid.clone(),
         shards: vec![first.clone()],
@@ -478,7 +479,7 @@ fn a_replica_does_not_take_another_node_for_its_parent() {
         down: vec![],
     };
     b.control(&["MAP", &serde_json::to_string(&map).unwrap()]).unwrap();
-    until("it has tried", || b.log().contains("Attaching to the parent failed"));
+    until("it has tried", || b.log().contains("Attaching to the upstream failed"));
     assert!(!streaming(&b));
     map.addresses.insert(a.report().id, address(&a));
     b.control(&["MAP", &serde_json::to_string(&map).unwrap()]).unwrap();
@@ -561,7 +562,7 @@ fn a_change_of_a_user_writes_only_that_user_and_is_there_after_a_kill() {
     for n in 0..USERS / 2 {
         connection.run::<()>(&["ACL", "DELUSER", &format!("u{n}")]).unwrap();
     }
-    // The whole table each time would be 100 MB. It is written once a second.
+    // Writing the whole table on each change would total 100 MB. It is written once per second instead.
     assert!(written(&node) - before < 20_000_000);
     let (users, digest) = (node.run::<Vec<String>>(&["ACL", "LIST"]).unwrap(), node.report().users_digest);
     assert_eq!(users.len(), USERS / 2 + 1);

@@ -1,4 +1,5 @@
-//! DUMP, RESTORE and MIGRATE: with real servers of others at the other end, with one that hangs, and through replication.
+//! Tests DUMP, RESTORE and MIGRATE against real Redis and Valkey servers, against a hung target, and with
+//! replication.
 
 use std::net::TcpListener;
 
@@ -37,12 +38,12 @@ fn replies_are_those_of_redis() {
     );
 }
 
-/// The first database of what a server holds.
+/// The contents of a server's database 0.
 fn first(server: &Process) -> Content {
     content(server).into_iter().filter(|((db, _), _)| *db == 0).collect()
 }
 
-/// Has a server send keys to another one. Returns what it answers.
+/// Migrates keys from one server to another and returns the reply.
 fn migrate(from: &Process, to: &Process, options: &[&str], keys: &[String]) -> redis::RedisResult<String> {
     let port = to.port_text();
     let mut words = vec!["MIGRATE", "127.0.0.1", &port, "", "0", "20000"];

@@ -1,4 +1,4 @@
-//! CLUSTER MIGRATESLOTS: masters without an operator move slots with all their keys, also when one of them is killed.
+//! CLUSTER MIGRATESLOTS: slot migration between unmanaged masters, including when one of them is killed.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -18,14 +18,14 @@ fn slot() -> String {
     key_slot(b"x").to_string()
 }
 
-/// Begins to move the slot of the tag `{x}`.
+/// Starts migrating the slot for hash tag `{x}`.
 fn migrate(source: &Process, target: &Process) {
     let () = source
         .run(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &slot(), &slot(), "NODE", &id(target)])
         .unwrap();
 }
 
-/// A field of the latest move of a node.
+/// Reads a field of the node's latest migration.
 fn latest(node: &Process, field: &str) -> String {
     let moves: Vec<BTreeMap<String, String>> = node.run(&["CLUSTER", "GETSLOTMIGRATIONS"]).unwrap();
     moves.first().map(|latest| latest[field].clone()).unwrap_or_default()
@@ -36,19 +36,19 @@ fn outcome(node: &Process) -> String {
     eventually("the move ends", || Some(latest(node, "state")).filter(is_over))
 }
 
-/// How many keys a node stores, also those that clients do not see.
+/// Number of keys stored on a node, including those hidden from clients.
 fn keys(node: &Process) -> usize {
     let info: String = node.run(&["INFO", "keyspace"]).unwrap();
     info.split_once("keys=").map_or(0, |(_, rest)| rest.split(',').next().unwrap().parse().unwrap())
 }
 
-/// The states of a node's moves, the latest first.
+/// The states of a node's migrations, newest first.
 fn states(node: &Process) -> Vec<String> {
     let moves: Vec<BTreeMap<String, String>> = node.run(&["CLUSTER", "GETSLOTMIGRATIONS"]).unwrap();
     moves.iter().map(|one| one["state"].clone()).collect()
 }
 
-/// Lets the moves of a source stop before a step, or go on.
+/// Stalls or resumes the source's migrations before a step.
 fn prevent(source: &Process, step: &str, on: bool) {
     let () = source
         .run(&["DEBUG", "SLOTMIGRATION", &format!("PREVENT-{step}"), if on { "1" } else { "0" }])
@@ -80,7 +80,7 @@ fn assert_owns(owner: &Process, other: &Process, count: usize) {
     assert_eq!(keys(owner), count);
 }
 
-/// Two masters in the middle of a slow move, and the number of keys.
+/// Returns two masters in the middle of a throttled migration, and the key count.
 fn moving() -> (Process, Process, usize) {
     let (source, target) = pair(&[&DURABLE[..], &DEBUG].concat());
     let mut client = source.connect();
@@ -157,8 +157,8 @@ fn a_node_that_is_killed_while_keys_are_copied_leaves_the_slot_with_the_source()
     }
 }
 
-/// Two masters of which the source has given up the slot, and the target is frozen before it has heard of that. A frozen
-/// replica of the target delays its answer, so that the source can be frozen first.
+/// Returns a source that has handed over the slot, and a target that was frozen before learning of it. A
+/// frozen replica delays the target's reply, so that the source can be frozen first.
 fn undecided() -> (Process, Process) {
     let (source, target) = pair(&DURABLE);
     let () = source.run(&["MSET", "{x}1", "v", "{x}2", "v"]).unwrap();
@@ -185,7 +185,7 @@ fn undecided() -> (Process, Process) {
 fn a_target_that_is_killed_before_it_decides_leaves_the_slot_with_the_source() {
     let (source, mut target) = undecided();
     let mut client = Wire::connect(&source);
-    assert!(client.run("CLUSTER CANCELSLOTMIGRATIONS").contains("The target decides"));
+    assert!(client.run("CLUSTER CANCELSLOTMIGRATIONS").contains("depends on the target"));
     client.send(&["SET", "{x}3", "v"]);
     target.kill();
     assert!(client.is_silent(), "the target may have claimed the slot");
@@ -207,7 +207,7 @@ fn a_source_that_is_killed_after_it_gave_up_waits_for_the_decision() {
     client.send(&["GET", "{x}1"]);
     assert!(client.is_silent(), "the target may have claimed the slot");
     target.signal(Signal::CONT);
-    // The target may first see that its connection has ended, or that the slot was given up.
+    // The target may notice either the closed connection or the handover first.
     let takes = client.read().starts_with("-MOVED");
     target.kill();
     target.restart();
@@ -241,7 +241,7 @@ fn moves_exclude_each_other_and_can_be_cancelled() {
         let reply = wire.run(&format!("CLUSTER {line}"));
         assert!(reply.contains(refusal), "{line}: {reply}");
     }
-    // This is the word of valkey-cli.
+    // valkey-cli sends the keyword with a trailing NUL.
     prevent(&source, "PAUSE", true);
     wire.send(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE\0", "1", "5", "NODE", &to]);
     assert_eq!(wire.read(), "+OK");

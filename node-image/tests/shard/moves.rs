@@ -1,4 +1,4 @@
-//! Slots move from the master of one shard to the master of another, with everything that is in them.
+//! Tests that slots migrate between shard masters with all their data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ fn is_moved<T: std::fmt::Debug>(result: RedisResult<T>) -> bool {
     matches!(result, Err(error) if error.kind() == redis::ErrorKind::Server(redis::ServerErrorKind::Moved))
 }
 
-/// A key of the low half of the slots.
+/// A key in the lower half of the slot range.
 fn low(n: usize) -> String {
     (0..).map(|salt| format!("k{n}-{salt}")).find(|key| key_slot(key.as_bytes()) < 8192).unwrap()
 }
@@ -43,7 +43,7 @@ fn fill(connection: &mut Connection) -> Vec<String> {
     keys
 }
 
-/// What a key holds, with when it expires.
+/// A key's value and expiry time.
 fn content(connection: &mut Connection, n: usize, key: &str) -> String {
     let read: &[&str] = match n % 5 {
         0 => &["GET", key],
@@ -56,7 +56,7 @@ fn content(connection: &mut Connection, n: usize, key: &str) -> String {
     let mut text = format!("{value:?}");
     if n % 5 == 2 || n % 5 == 3 {
         let mut parts: Vec<char> = text.chars().collect();
-        parts.sort_unstable(); // in no order
+        parts.sort_unstable(); // the order is unspecified
         text = parts.into_iter().collect();
     }
     let expires: i64 = connection.run(&["PEXPIRETIME", key]).unwrap();
@@ -97,7 +97,7 @@ fn every_key_is_there_after_a_move_and_only_there() {
     source.run::<()>(&["SET", &stays, "1"]).unwrap();
     let before: Vec<_> = keys.iter().enumerate().map(|(n, key)| content(&mut source, n, key)).collect();
 
-    // Written to all the time: each acknowledged write counts once, wherever it is done.
+    // Write throughout the migration. Each acknowledged write must be applied exactly once, on either node.
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..3)
         .map(|n| {
@@ -190,7 +190,7 @@ fn how_keys_were_used_moves_with_them() {
         let mut target = pair.nodes[1].connect();
         for key in &keys {
             let told: i64 = target.run(&["OBJECT", word, key]).unwrap();
-            // A frequency falls by one a minute.
+            // The LFU counter decays by one per minute.
             assert!((wanted - 5..=most).contains(&told), "{key}: {word} {told}");
         }
     }
@@ -207,12 +207,12 @@ fn how_often_slots_are_asked_for_is_known_where_they_are() {
             node.connect().run(&["CLUSTER", "SLOT-STATS", "SLOTSRANGE", &slot, &slot]).unwrap();
         stats.first().map_or(0, |(_, stats)| stats["commands-per-minute"])
     };
-    until("they are counted", || told(&pair.nodes[0]) >= 18); // a minute, in the mean of five
+    until("they are counted", || told(&pair.nodes[0]) >= 18); // per minute, averaged over five minutes
     pair.move_slots(&low_slots());
     assert!(told(&pair.nodes[1]) >= 14, "{}", told(&pair.nodes[1]));
 }
 
-/// What CLUSTER GETSLOTMIGRATIONS says, the latest move first.
+/// The reply to CLUSTER GETSLOTMIGRATIONS, newest migration first.
 fn migrations(node: &Process) -> Vec<BTreeMap<String, redis::Value>> {
     node.connect().run(&["CLUSTER", "GETSLOTMIGRATIONS"]).unwrap()
 }
@@ -252,7 +252,7 @@ fn keys_are_sent_no_faster_than_told_until_that_is_taken_back() {
     pair.import(&low_slots()).unwrap();
     let export = || pair.nodes[0].report().export;
     until("the first keys were sent", || export().is_some_and(|export| export.keys > 0));
-    // The loop turns for each report, and could send more.
+    // Each report triggers an event loop iteration, which gives the node a chance to send more.
     let last = (0..100).filter_map(|_| export()).next_back().unwrap();
     assert!(!last.following && last.keys < keys.len() as u64 / 2, "{last:?}");
     assert!(last.progress.done_bytes < last.progress.total_bytes, "{last:?}");
@@ -305,15 +305,15 @@ fn nothing_is_given_or_taken_that_was_not_sent() {
     fill(&mut pair.nodes[0].connect());
     let slots = low_slots();
     let made_up = Transfer { slots: slots.clone(), from: 0, to: 1, id: "x".into() };
-    assert!(pair.give(&made_up).unwrap_err().to_string().contains("cannot be given away"));
+    assert!(pair.give(&made_up).unwrap_err().to_string().contains("cannot be handed over"));
     assert!(pair.take(&made_up).unwrap_err().to_string().contains("cannot be taken"));
     let lost = pair.change(0, |config| config.slots = SlotSet::default()).unwrap_err();
-    assert!(lost.to_string().contains("cannot be given away"), "{lost}");
+    assert!(lost.to_string().contains("cannot be handed over"), "{lost}");
     assert!(pair.hold(&slots, "100").is_err(), "nothing is exported");
     pair.import_and_follow(&slots);
     assert!(pair.give(&made_up).is_err(), "writes are not held");
 
-    // A hold ends by itself, and what was decided under it counts no more.
+    // The write pause expires automatically, which invalidates a transfer based on it.
     let held = pair.hold(&slots, "200").unwrap();
     let key = low(0);
     let mut writer = pair.nodes[0].connect();
@@ -400,10 +400,10 @@ fn what_is_still_coming_in_is_seen_by_nobody_and_goes_when_it_is_given_up() {
     assert_eq!((cursor, seen), (0, vec![]));
     assert_eq!(target.run::<Option<String>>(&["RANDOMKEY"]).unwrap(), None);
     assert!(is_moved(target.run::<String>(&["GET", &keys[0]])));
-    // The source says when a key expires.
+    // The source controls key expiry.
     until("it expires", || pair.nodes[0].report().keys == keys.len() as u64);
     until("it does here", || stored() == keys.len());
-    // It would be lost with the rest.
+    // Canceling the import discards the imported keys.
     pair.import(&SlotSet::default()).unwrap();
     until("they are deleted", || stored() == 0);
     until("the source knows", || pair.nodes[0].report().export.is_none());
@@ -423,14 +423,14 @@ fn slots_that_were_given_away_are_sent_again_to_who_lost_them() {
     let transfer = Transfer { slots: slots.clone(), from: 0, to: 1, id: pair.arrived(&held) };
     pair.give(&transfer).unwrap();
     pair.tell_map();
-    // The target loses it: its memory was all that it had.
+    // The target loses the keys, which were only in memory.
     pair.nodes[1].kill();
     pair.nodes[1].restart();
     pair.nodes[1].control(&["PREPARE", "uid", "1", "2", "ENDED"]).unwrap();
     pair.change(1, |_| {}).unwrap();
     pair.tell_map();
     assert!(pair.take(&transfer).is_err());
-    // Who asks meanwhile waits.
+    // Requests for the slot wait in the meantime.
     let mut asking = pair.nodes[0].connect();
     let key = keys[0].clone();
     let asks = std::thread::spawn(move || asking.run::<String>(&["GET", &key]));

@@ -1,4 +1,4 @@
-//! Commands and options that are newer than the Redis that the others are compared with.
+//! Tests for commands and options that are newer than the reference Redis used by the other tests.
 
 use crate::support::wire::{Wire, expect, transcript};
 use crate::support::{Process, until};

@@ -1,11 +1,11 @@
-//! `WAITOFFSET`: what was written at the master is read at a replica.
+//! `WAITOFFSET`: read-your-writes consistency on replicas.
 
 use crate::support::shard::{Shard, accept, config, tell_map};
 use crate::support::{Process, Run, until};
 use redis::{Connection, RedisResult, Value};
 use rustix::process::Signal;
 
-/// Where a master's stream is, as a client learns it.
+/// The master's replication ID and offset, read as a client would.
 fn mark(master: &Process) -> [String; 2] {
     ["master_replid", "master_repl_offset"].map(|field| master.info(field))
 }
@@ -23,12 +23,12 @@ fn a_client_reads_its_own_writes_at_a_replica_that_is_behind() {
     for n in 0..200 {
         let () = master.run(&["SET", "a", &n.to_string()]).unwrap();
         let [replid, offset] = mark(&master);
-        // In one pipeline: the read waits behind the command before it.
+        // In a pipeline, the read waits for the preceding WAITOFFSET.
         let mut pipe = redis::pipe();
         pipe.cmd("WAITOFFSET").arg(&replid).arg(&offset).arg(3_600_000).cmd("GET").arg("a");
         assert_eq!(pipe.query::<(bool, u64)>(&mut reader).unwrap(), (true, n));
     }
-    // What has not come yet is waited for, and no longer than was asked.
+    // For a future offset, the command blocks until the offset is reached or the timeout expires.
     let [replid, offset] = mark(&master);
     let next = [replid, (offset.parse::<u64>().unwrap() + 1).to_string()];
     assert!(!wait(&mut reader, &next, "50").unwrap());
@@ -45,7 +45,7 @@ fn it_waits_across_a_change_of_master_and_is_told_what_was_lost() {
     let () = old.run(&["SET", "a", "1"]).unwrap();
     let kept = mark(old);
     until("all have it", || [new, replica, other].iter().all(|node| mark(node) == kept));
-    // As if it had written more, which nobody got.
+    // Simulate writes on the old master that no replica received.
     let lost = [kept[0].clone(), (kept[1].parse::<u64>().unwrap() + 1_000_000).to_string()];
     let next = config(18, new, &[replica, other]);
     tell_map(&[new, replica, other], &next);
@@ -56,7 +56,7 @@ fn it_waits_across_a_change_of_master_and_is_told_what_was_lost() {
     let written = mark(new);
     assert_ne!(written[0], kept[0], "the history has another name");
 
-    // It is asked while it knows the old one only.
+    // Ask the replica while it knows only the old replication ID.
     let waiting = std::thread::spawn(move || (wait(&mut reader, &written, "3600000"), reader));
     shard.signal(&[2], Signal::CONT);
     accept(replica, &next).unwrap();
@@ -73,7 +73,7 @@ fn it_refuses_what_makes_no_sense() {
     let node = Process::node(&[]);
     let id = "a".repeat(40);
     for (args, text) in [
-        (["WAITOFFSET", "?", "1", "0"], "replid is not the 40 characters"),
+        (["WAITOFFSET", "?", "1", "0"], "replid must be the 40-character"),
         (["WAITOFFSET", &id, "-1", "0"], "must be positive"),
         (["WAITOFFSET", &id, "1", "-1"], "timeout is negative"),
         (["WAITOFFSET", &id, "1", "x"], "timeout is not an integer"),

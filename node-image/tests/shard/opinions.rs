@@ -1,4 +1,4 @@
-//! What nodes think of each other, and tell: who is silent, to whom, and why. And the faults of game days.
+//! Tests how nodes detect and report unresponsive peers, and fault injection for game days.
 
 use crate::support::shard::{Shard, tell_map_at};
 use crate::support::wire::Wire;
@@ -16,7 +16,7 @@ fn thinks(node: &Process, of: &Process) -> Opinion {
     *opinion::of(&node.report(), of.report().id).unwrap()
 }
 
-/// The line of CLUSTER NODES about a node, as another one shows it: its flags.
+/// The flags that `node` shows for node `of` in CLUSTER NODES.
 fn flags(node: &Process, of: &str) -> String {
     let text: String = node.run(&["CLUSTER", "NODES"]).unwrap();
     let line = text.lines().find(|line| line.starts_with(of)).unwrap();
@@ -38,7 +38,7 @@ fn who_answers_nobody_is_named_with_the_reason() {
     assert!(tells("name=s-0-0,status=ok,trouble=none,"));
     shard.signal(&[2], Signal::CONT);
     until("it is heard", || known(&shard.nodes[0]) == Opinion { id, down: false, trouble: None });
-    // What it slept through is not the silence of the others.
+    // A node does not count the time that it was frozen against its peers.
     assert!(!thinks(&shard.nodes[2], &shard.nodes[0]).down);
     shard.nodes[2].kill();
     until("it has ended", || known(&shard.nodes[0]).trouble == Some(Trouble::Ended));
@@ -49,7 +49,7 @@ fn who_answers_only_some_is_suspected_by_the_others_alone() {
     let shard = shard(&[]);
     let [a, b, c] = &shard.nodes[..] else { panic!() };
     let id = c.report().id;
-    // Where the first looks for the third nobody listens, and yet that one asks.
+    // Give the first node a dead address for the third, which can still reach the first.
     tell_map_at(&[a], &shard.config, &[(id, crate::support::free_port())]);
     until("it is rejected", || thinks(a, c).trouble == Some(Trouble::Rejected));
     until("it is suspected", || flags(a, &id.to_string()) == "slave,fail?");

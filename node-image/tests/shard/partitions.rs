@@ -1,5 +1,5 @@
-//! A shard whose nodes reach each other over networks that fail one way or both, and are slow: whatever is lost on the way, no
-//! two masters take writes, and none that was acknowledged under Quorum is lost. The nodes elect their masters themselves.
+//! Runs a shard over a slow network with one-way and two-way partitions, and lets the nodes elect their own
+//! masters. Two masters must never accept writes at once, and no write acknowledged under Quorum may be lost.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,10 +25,10 @@ struct Ack {
     sent: Instant,
 }
 
-/// Writes unique values to one node until it is to stop. Only masters take them.
+/// Writes unique values to one node until stopped. Only a master accepts them.
 fn write(port: u16, node: usize, next: &AtomicU64, acks: &Mutex<Vec<Ack>>, stop: &AtomicBool) {
     let mut wire = Wire::to(port);
-    wire.run("CLUSTER MYID"); // who knows a cluster is not closed when another one leads
+    wire.run("CLUSTER MYID"); // cluster-aware clients stay connected across a failover
     while !stop.load(Ordering::SeqCst) {
         let value = next.fetch_add(1, Ordering::SeqCst);
         let sent = Instant::now();
@@ -39,23 +39,23 @@ fn write(port: u16, node: usize, next: &AtomicU64, acks: &Mutex<Vec<Ack>>, stop:
     }
 }
 
-/// How often another node than before acknowledged writes. Two masters at a time would take turns at every write.
+/// How often the acknowledging node changed. With two concurrent masters, it would alternate on every write.
 fn changes(acks: &[Ack]) -> u64 {
     let mut sorted = acks.to_vec();
     sorted.sort_by_key(|ack| ack.sent);
     sorted.windows(2).filter(|pair| pair[0].node != pair[1].node).count() as u64
 }
 
-/// The links between nodes: from one to another.
+/// The links between nodes, keyed by (from, to).
 type Links = BTreeMap<(usize, usize), Proxy>;
 
-/// Breaks some links around a node, each in one of the ways in which networks do.
+/// Partitions some of a node's links in a random way.
 fn hurt(links: &Links, around: usize, random: &mut Rng) -> String {
     let mut told = Vec::new();
     let way = random.u8(0..4);
     for ((from, to), link) in links.iter().filter(|((from, to), _)| *from == around || *to == around) {
         let (there, back) = match way {
-            // What it sends is lost, or what it is sent, or both, or by chance.
+            // Block the node's outgoing traffic, its incoming traffic, both, or a random mix.
             0 => (*from == around, *to == around),
             1 => (*to == around, *from == around),
             2 => (true, true),
@@ -67,7 +67,7 @@ fn hurt(links: &Links, around: usize, random: &mut Rng) -> String {
     told.join(", ")
 }
 
-/// `KV_PARTITIONS` for more than 4, `SEED` to replay a run's choices.
+/// Set `KV_PARTITIONS` to run more than 4 partitions, and `SEED` to replay a run's random choices.
 #[test]
 fn no_partition_makes_two_masters_or_loses_what_was_acknowledged() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());

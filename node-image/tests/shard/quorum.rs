@@ -1,4 +1,4 @@
-//! Replies that wait for other nodes: SemiSync and Quorum.
+//! Tests for replies that wait for replication under SemiSync and Quorum.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -43,7 +43,7 @@ fn change(shard: &mut Shard, change: impl FnOnce(&mut ShardConfig)) {
     shard.accept();
 }
 
-/// Has replies wait only briefly from now on. Writes that must succeed come before.
+/// Shortens the acknowledgement timeout. Writes that must succeed have to come first.
 fn shorten_timeout(shard: &mut Shard) {
     change(shard, |config| config.acknowledge = quorum(2, SHORT));
     until("the master knows who has what", || settled(shard));
@@ -71,7 +71,7 @@ fn a_reply_waits_for_its_copies_and_only_its_own_connection_does() {
     ["SET a 2", "PING", "GET a"].iter().for_each(|line| writer.send(&words(line)));
     let mut other = Wire::connect(shard.master());
     assert_eq!(other.run("PING"), "+PONG", "who asked for no data is not held");
-    // It reads what may still vanish: it waits as well.
+    // A read of data that could still be lost also waits.
     let mut reader = Wire::connect(shard.master());
     reader.send(&["GET", "a"]);
     until("both wait", || shard.master().info("kv_held_clients") == "2");
@@ -114,7 +114,7 @@ fn who_waited_for_a_key_while_a_write_was_not_confirmed_is_answered() {
         shard.nodes[1].signal(Signal::STOP);
         writer.send(&["SET", "a", "1"]);
         until("it is held", || shard.master().info("kv_held_clients") == "1");
-        assert_eq!(worker.run("PING"), "+PONG"); // for `cmd=` to change
+        assert_eq!(worker.run("PING"), "+PONG"); // resets `cmd=` in CLIENT LIST
         worker.send(&["BRPOP", "jobs", "0.5"]);
         until("the worker waits", || Wire::connect(shard.master()).run("CLIENT LIST").contains("cmd=brpop"));
         shard.nodes[1].signal(Signal::CONT);
@@ -137,7 +137,7 @@ fn what_is_not_confirmed_in_time_is_said_to_be_uncertain() {
     let reply = client.read() + &client.read();
     assert_eq!(reply.matches("-UNCERTAIN ").count(), 2, "{reply}");
     shard.nodes[1].signal(Signal::CONT);
-    // The connection goes on, and what was uncertain is certain now.
+    // The connection remains usable, and the uncertain write is now confirmed.
     until("the replica has it", || client.run("GET a").starts_with('"'));
     assert_eq!(shard.nodes[1].report().offset, shard.master().report().offset);
 }
@@ -196,7 +196,7 @@ fn semisync_recovers_under_steady_load_as_soon_as_replicas_keep_up() {
     until("the master knows who has what", || settled(&shard));
     let ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Something is always on its way: there is no moment in which the replica has everything.
+        // Keep writes in flight, so that the replica is never fully caught up.
         for _ in 0..2 {
             let mut client = Wire::connect(shard.master());
             let ended = &ended;
@@ -286,7 +286,7 @@ fn semisync_degrades_when_replicas_do_not_keep_up_and_recovers_when_they_do() {
     until("it recovers", || !degraded(&shard));
 }
 
-/// What was degraded under SemiSync is nothing that Quorum knows.
+/// The degraded state from SemiSync does not carry over to Quorum.
 #[test]
 fn a_degraded_master_that_gets_quorum_waits_for_copies() {
     let mut shard = shard(1, Acknowledge::SemiSync { replicas: 1, timeout_ms: SHORT });
@@ -308,7 +308,8 @@ fn a_change_of_who_acknowledges_asks_both_until_it_is_settled() {
     let mut shard = shard(2, Acknowledge::Async);
     let mut client = Wire::connect(shard.master());
     let before = Electorate { copies: 0, ..shard.config.electorate() };
-    // Of three that may elect by any two, two must know of the new config before it counts.
+    // Any two of the three nodes can elect a master, so two must have the new configuration before it takes
+    // effect.
     shard.nodes[1].signal(Signal::STOP);
     shard.nodes[2].signal(Signal::STOP);
     shard.config.epoch.0 += 1;
@@ -325,7 +326,7 @@ fn a_change_of_who_acknowledges_asks_both_until_it_is_settled() {
     shard.nodes[2].signal(Signal::CONT);
     change(&mut shard, |config| config.overlap.clear());
     assert_eq!(client.run("SET a 2"), "+OK");
-    // Back to Async: nobody waits any more.
+    // Back under Async, replies no longer wait.
     change(&mut shard, |config| config.acknowledge = Acknowledge::Async);
     shard.nodes[1].signal(Signal::STOP);
     shard.nodes[2].signal(Signal::STOP);
@@ -338,7 +339,7 @@ fn a_change_of_who_acknowledges_asks_both_until_it_is_settled() {
 fn data_are_of_an_epoch_when_they_hold_its_barrier() {
     let shard = shard(2, quorum(2, LONG));
     until("the barrier arrives", || shard.nodes.iter().all(|node| written_epoch(&node.report()) == 1));
-    // The second node is to lead. The third one is told, and cannot follow yet.
+    // The second node will be the master. The third gets the configuration first, and cannot replicate yet.
     shard.nodes.iter().for_each(|node| drop(node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap()));
     let second = ShardConfig {
         acknowledge: shard.config.acknowledge,
@@ -361,7 +362,7 @@ fn who_was_answered_as_the_master_stepped_down_is_not_told_that_all_is_well() {
     let mut client = Wire::connect(shard.master());
     assert_eq!(client.run("PING"), "+PONG");
     shard.signal(&[0, 1], Signal::STOP);
-    // Both wait in their sockets, and are taken in one tick.
+    // Both requests queue in their sockets and are processed in the same tick.
     client.send(&["SET", "a", "1"]);
     operator.send(&["KV", "PREPARE", "uid", "0", "9", "ENDED"]);
     shard.signal(&[0], Signal::CONT);
@@ -380,7 +381,7 @@ fn a_client_whose_large_replies_became_errors_is_read_on() {
     shorten_timeout(&mut shard);
     shard.signal(&[1], Signal::STOP);
     client.send(&["SET", "a", "1"]);
-    // More than a client may have unread: the rest of its requests wait until these are gone.
+    // Exceed the limit on unread replies, so that the remaining requests wait until these are sent.
     (0..20).for_each(|_| client.send(&["GET", "large"]));
     for _ in 0..21 {
         assert!(client.read().starts_with("-UNCERTAIN "));
@@ -421,7 +422,8 @@ fn a_replica_that_came_back_counts_though_its_old_connection_hangs() {
 #[test]
 fn a_master_that_stays_begins_each_epoch_with_a_barrier() {
     let mut shard = shard(1, quorum(2, LONG));
-    // A rival may have been elected meanwhile that led nobody: it has the barrier of its own epoch.
+    // A rival may have been elected in between. Even without any replicas, it has the barrier of its own
+    // epoch.
     change(&mut shard, |config| config.epoch.0 += 15);
     until("the barrier arrives", || shard.nodes.iter().all(|node| written_epoch(&node.report()) == 17));
     assert_eq!(shard.master().run::<String>(&["SET", "a", "1"]).unwrap(), "OK");
@@ -431,7 +433,7 @@ fn a_master_that_stays_begins_each_epoch_with_a_barrier() {
 fn a_relay_copies_nothing_that_may_lack_what_its_master_acknowledged() {
     let mut shard = Shard::new(2, |config| {
         config.members[2].parent = Some(config.members[1].id);
-        config.failover.down_after_ms = 3_600_000; // nobody is elected
+        config.failover.down_after_ms = 3_600_000; // prevents elections
     });
     let () = shard.master().run(&["SET", "a", "1"]).unwrap();
     shard.signal(&[0], Signal::STOP);

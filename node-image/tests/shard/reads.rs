@@ -1,4 +1,4 @@
-//! Under SemiSync and Quorum, a master shows data only while it has its lease.
+//! Under SemiSync and Quorum, a master serves reads only while it holds its lease.
 
 use kv_core::lease::Failover;
 use kv_core::quorum::Acknowledge;
@@ -12,7 +12,7 @@ use crate::support::{Process, until};
 const QUORUM: Acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 3_600_000 };
 const SEMI_SYNC: Acknowledge = Acknowledge::SemiSync { replicas: 1, timeout_ms: 3_600_000 };
 
-/// Requests whose last reply shows data, or that nothing was changed.
+/// Requests whose last reply reveals data, if only by showing that a write had no effect.
 const READS: [&[&[&str]]; 16] = [
     &[&["GET", "token"]],
     &[&["EXISTS", "token"]],
@@ -32,7 +32,8 @@ const READS: [&[&[&str]]; 16] = [
     &[&["READONLY"], &["READWRITE"], &["GET", "token"]],
 ];
 
-/// Three nodes with the key `token`. The lease is short, and the nodes elect nobody by themselves.
+/// Starts three nodes with the key `token`. The lease is short, and the nodes do not start elections
+/// themselves.
 fn shard(args: &[&str], acknowledge: Acknowledge) -> Shard {
     let failover = Failover { lease_ms: 600, down_after_ms: 3_600_000, ..Failover::default() };
     let shard =
@@ -41,14 +42,15 @@ fn shard(args: &[&str], acknowledge: Acknowledge) -> Shard {
     shard
 }
 
-/// A client that knows of clusters, so that it stays connected when the master changes.
+/// Connects a cluster-aware client, which stays connected when the master changes.
 fn client(node: &Process) -> Wire {
     let mut client = Wire::connect(node);
     assert_eq!(client.run("READWRITE"), "+OK");
     client
 }
 
-/// Freezes the master and elects the second node. The first one cannot learn of that before it gets the config.
+/// Freezes the master and elects the second node. The old master cannot find out until it is sent the
+/// configuration.
 fn replace_master(shard: &Shard) -> ShardConfig {
     let [old, new, third] = &shard.nodes[..] else { panic!("three nodes") };
     let members = config(2, new, &[third, old]);
@@ -64,7 +66,7 @@ fn replace_master(shard: &Shard) -> ShardConfig {
     second
 }
 
-/// Sends each of [`READS`] by a client of its own.
+/// Sends each of [`READS`] on a separate connection.
 fn send_reads(clients: &mut [Wire]) {
     for (client, requests) in clients.iter_mut().zip(READS) {
         requests.iter().for_each(|request| client.send(request));
@@ -129,7 +131,7 @@ fn a_wait_that_ends_at_a_master_that_has_stepped_down_is_an_error() {
         shard.master().info("blocked_clients") == "1" || client.read().is_empty()
     });
     shard.master().control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
-    // On a slow machine the wait may have ended before the promise.
+    // On a slow host, the blocking command may have timed out before the promise.
     let waited = shard.master().info("blocked_clients") == "1";
     let reply = client.read();
     assert!(!waited || reply.starts_with("-CLUSTERDOWN "), "{reply}");
@@ -147,7 +149,7 @@ fn a_reply_that_was_computed_without_a_lease_leaves_when_the_lease_is_back() {
         shard.signal(&[1, 2], Signal::STOP);
         let is_held = || shard.master().info("kv_held_clients") == "1";
         until("the wait ends", || is_held() || !client.is_silent());
-        // On a slow machine the lease may have ended before the request came, or after the wait.
+        // On a slow host, the lease may have expired before the request arrived or after it timed out.
         is_held() || [client.read(), client.read()].is_empty()
     });
     assert!(client.is_silent());

@@ -1,4 +1,4 @@
-//! What a master owes its replicas, and what they cost it: snapshots, memory, what it tells of them.
+//! Tests the master's side of replication: snapshots, memory usage and replica status reporting.
 
 use crate::support::content::{assert_same, content};
 use crate::support::wire::Wire;
@@ -42,7 +42,8 @@ fn a_frozen_replica_costs_its_master_no_more_than_the_limit_and_comes_back() {
     let mut connection = master.connect();
     let value = "x".repeat(10_000);
     let mut most = 0;
-    // 50 MB of stream, more than the kernel's buffers and the limit hold; the healthy one is never far behind.
+    // Write 50 MB, which exceeds the kernel buffers plus the limit. The healthy replica never falls far
+    // behind.
     for i in 0..50 {
         let mut pipe = redis::pipe();
         (0..100).for_each(|_| _ = pipe.cmd("SET").arg(i % 10).arg(&value).ignore());
@@ -74,7 +75,7 @@ fn a_short_freeze_costs_nothing() {
     replica.signal(rustix::process::Signal::STOP);
     let mut connection = master.connect();
     let value = "x".repeat(100_000);
-    // More than the backlog is to keep, less than a replica may be behind.
+    // Write more than the backlog size, but less than the replica output limit.
     for i in 0..200 {
         let () = connection.run(&["SET", &(i % 10).to_string(), &value]).unwrap();
     }
@@ -102,7 +103,7 @@ fn a_replica_that_knows_no_marks_gets_its_snapshot_by_a_file() {
     let master = Process::node(&[]);
     fill(&master);
     let mut wire = Wire::connect(&master);
-    // Not what the node itself can do: neither EOF marks nor PSYNC.
+    // Act as a legacy replica that supports neither EOF markers nor PSYNC.
     wire.send(&["SYNC"]);
     let snapshot = wire.read_snapshot();
     assert!(snapshot.starts_with(b"REDIS0009"), "{:?}", &snapshot[..9]);
@@ -173,7 +174,7 @@ fn waitaof_counts_disks() {
     assert!(error.contains("cannot be used with replica instances"), "{error}");
 }
 
-/// The names of the fields of `INFO replication`.
+/// The field names in `INFO replication`.
 fn fields(server: &Process) -> Vec<String> {
     let text: String = server.run(&["INFO", "replication"]).unwrap();
     text.lines().filter_map(|line| Some(line.split_once(':')?.0.to_owned())).collect()
@@ -275,7 +276,7 @@ fn nobody_is_a_replica_of_itself_neither_at_once_nor_through_others() {
     let _: () = top.run(&["REPLICAOF", "127.0.0.1", &low.port_text()]).unwrap();
     until("it is told why not", || top.log().contains("it is a replica of this node"));
     assert_eq!(top.info("master_link_status"), "down");
-    // Once the other is a master, it is one to follow.
+    // Once the former replica is a master, replicating from it is allowed.
     let _: () = low.run(&["REPLICAOF", "NO", "ONE"]).unwrap();
     let _: () = top.run(&["REPLICAOF", "NO", "ONE"]).unwrap();
     let _: () = top.run(&["REPLICAOF", "127.0.0.1", &low.port_text()]).unwrap();

@@ -72,7 +72,7 @@ fn a_cut_link_goes_on_where_it_was() {
     assert_eq!(replica.info("kv_partial_syncs"), "1");
 }
 
-/// Answers as a master does, and sends a write together with its data; then nothing more.
+/// Acts as a master that sends the snapshot and one command in a single write, and then goes quiet.
 fn send_all_at_once(mut stream: TcpStream) {
     let mut buffer = [0; 4096];
     while let Ok(count @ 1..) = stream.read(&mut buffer) {
@@ -93,7 +93,7 @@ fn what_comes_with_the_data_is_applied_at_once() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port().to_string();
     std::thread::spawn(move || listener.incoming().for_each(|stream| send_all_at_once(stream.unwrap())));
-    // It would tire of the silence after that time, and not before the test does.
+    // Use a replication timeout that cannot expire during the test.
     let node = Process::node(&["--replicaof", "127.0.0.1", &port, "--repl-timeout", "3600"]);
     until("the write is there", || value(&node, "k").as_deref() == Some("v"));
 }
@@ -113,7 +113,7 @@ fn after_a_promotion_the_others_go_on_without_a_full_synchronisation() {
     let () = second.run(&["REPLICAOF", "127.0.0.1", &first.port_text()]).unwrap();
     until("the new master's write arrives", || value(&second, "new").is_some());
     assert_eq!(second.info("kv_full_syncs"), "1");
-    // The old master holds nothing that the new one lacks: it goes on, too.
+    // The old master has nothing that the new one lacks, so it also gets a partial resync.
     let () = master.run(&["REPLICAOF", "127.0.0.1", &first.port_text()]).unwrap();
     until("the old master has it, too", || value(&master, "new").is_some());
     assert_eq!(master.info("kv_full_syncs"), "0");
@@ -219,13 +219,13 @@ fn a_replica_with_too_few_databases_stops_instead_of_losing_writes() {
     let () = connection.run(&["SELECT", "4"]).unwrap();
     let () = connection.run(&["SET", "a", "1"]).unwrap();
     until("it says why it stops", || replica.log().contains("database 4 does not exist here"));
-    // No data are there that it has no place for, but there may be more to come.
+    // The unsupported database is now empty, but the stream still has it selected.
     let () = connection.run(&["DEL", "a"]).unwrap();
     until("the relay has that, too", || {
         relay.info("master_repl_offset") == master.info("master_repl_offset")
     });
     let leaf = follow(&relay);
-    until("it says what is to come", || leaf.log().contains("stream is in database 4"));
+    until("it says what is to come", || leaf.log().contains("stream uses database 4"));
     let () = connection.run(&["SELECT", "0"]).unwrap();
     let () = connection.run(&["SET", "b", "2"]).unwrap();
     for replica in [&replica, &leaf] {
@@ -233,7 +233,7 @@ fn a_replica_with_too_few_databases_stops_instead_of_losing_writes() {
     }
 }
 
-/// The first word of the answer to PSYNC, or the whole of an error.
+/// The first word of the PSYNC reply, or the entire error.
 fn psync(server: &Process, replid: &str, offset: u64) -> String {
     let mut wire = crate::support::wire::Wire::connect(server);
     assert_eq!(wire.run("REPLCONF capa eof capa psync2"), "+OK");
@@ -241,14 +241,14 @@ fn psync(server: &Process, replid: &str, offset: u64) -> String {
     if answer.starts_with('-') { answer } else { answer.split(' ').next().unwrap().to_owned() }
 }
 
-/// What a server that was promoted answers to those who come with the one history or the other.
+/// A promoted server's PSYNC replies for both its old and its new replication ID.
 fn answers(first: &Process, promoted: &Process) -> Vec<String> {
     let () = first.run(&["SET", "a", "1"]).unwrap();
     until("it has the write", || {
         first.info("master_repl_offset") == promoted.info("master_repl_offset")
             && value(promoted, "a").is_some()
     });
-    // A Redis begins a new history when its first replica comes.
+    // Redis generates a new replication ID when its first replica connects.
     let old = first.info("master_replid");
     let () = promoted.run(&["REPLICAOF", "NO", "ONE"]).unwrap();
     let switch: u64 = promoted.info("second_repl_offset").parse().unwrap();

@@ -1,4 +1,4 @@
-//! A replica that starts again goes on where its files stand.
+//! Tests that a restarted replica resumes from the offset in its files.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use kv_core::control::DataState;
 
 const DURABLE: [&str; 2] = ["--appendonly", "yes"];
 
-/// Writes to the master until it is told to stop.
+/// Writes to the master until the returned closure is called.
 fn writes(port: u16) -> impl FnOnce() -> u64 {
     let stop = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&stop);
@@ -24,7 +24,7 @@ fn writes(port: u16) -> impl FnOnce() -> u64 {
             }
             pipe.exec(&mut connection).unwrap();
             count += 20;
-            std::thread::sleep(std::time::Duration::from_millis(2)); // the pace of the load
+            std::thread::sleep(std::time::Duration::from_millis(2)); // throttles the load
         }
         count
     });
@@ -42,7 +42,7 @@ fn assert_same(master: &Process, replica: &Process) {
 
 #[test]
 fn a_replica_of_a_shard_goes_on_where_it_stood_while_others_write() {
-    // More is on its way to a replica at any time than this backlog holds.
+    // The backlog is smaller than the data in flight to the replica at any time.
     let args = ["--enable-debug-command", "yes", "--repl-backlog-size", "16kb"];
     let mut shard = Shard::with(&[&DURABLE[..], &args].concat(), 1, |_| {});
     let stop = writes(shard.master().port);
@@ -104,7 +104,7 @@ fn a_master_that_comes_back_as_a_replica_goes_on_unless_it_wrote_what_nobody_got
         }
         nodes[old].kill();
         if tail {
-            nodes[new].restart(); // it finds nobody who has that
+            nodes[new].restart(); // no running node has the last write
         }
         nodes[new].control(&["PREPARE", "uid", "0", &epoch.to_string(), "ENDED"]).unwrap();
         nodes[old].restart();
@@ -141,7 +141,7 @@ fn a_replica_by_replicaof_goes_on_too_in_the_database_that_the_stream_is_in() {
     assert_eq!((replica.info("kv_full_syncs"), replica.info("kv_partial_syncs")), ("0".into(), "1".into()));
 }
 
-/// Its first append-only file is made from a snapshot, and does not begin in the database that the stream is in.
+/// The first AOF is created from a snapshot, so it does not start in the stream's selected database.
 #[test]
 fn a_replica_that_begins_an_append_only_file_stays_in_its_database() {
     let master = Process::node(&[]);

@@ -1,4 +1,5 @@
-//! The Sentinel protocol: its forms beside a real Sentinel, its events, and what it does for clients that know no cluster.
+//! Sentinel protocol tests: reply formats compared with a real Sentinel, events, and support for
+//! non-cluster-aware clients.
 
 use std::collections::BTreeMap;
 use std::process::{Child, Command, Stdio};
@@ -38,7 +39,7 @@ fn sentinel(node: &Process) -> Wire {
     Wire::to(node.report().sentinel_port)
 }
 
-/// A subscriber to all events of a node.
+/// Subscribes to all of a node's Sentinel events.
 fn listener(node: &Process) -> Wire {
     let mut wire = sentinel(node);
     assert_eq!(wire.run("PSUBSCRIBE *"), "*[\"psubscribe\" \"*\" :1]");
@@ -52,7 +53,7 @@ fn event(wire: &mut Wire) -> String {
     text.unwrap().replacen("\" \"", " ", 1)
 }
 
-/// Reads events until one begins so.
+/// Reads events until one has this prefix.
 fn await_event(wire: &mut Wire, start: &str) -> String {
     loop {
         let event = event(wire);
@@ -62,7 +63,7 @@ fn await_event(wire: &mut Wire, start: &str) -> String {
     }
 }
 
-/// Where a Sentinel says that the master is.
+/// The master port that the node's Sentinel reports.
 fn master_port(node: &Process) -> Option<u16> {
     let reply = sentinel(node).run("SENTINEL GET-MASTER-ADDR-BY-NAME s");
     reply.strip_prefix("*[\"127.0.0.1\" \"")?.strip_suffix("\"]")?.parse().ok()
@@ -72,7 +73,7 @@ fn is_master_at(node: &Process, master: &Process) {
     assert_eq!(master_port(node), Some(master.port));
 }
 
-/// Makes `to` the master in place of `from`, in an orderly way.
+/// Performs a switchover to node `to`.
 fn switch_over(shard: &Shard, epoch: u64, to: usize) {
     let nodes: Vec<_> = shard.nodes.iter().collect();
     let others: Vec<_> = nodes.iter().enumerate().filter(|(n, _)| *n != to).map(|(_, node)| *node).collect();
@@ -85,7 +86,7 @@ fn switch_over(shard: &Shard, epoch: u64, to: usize) {
     tell_map(&nodes, &next);
 }
 
-/// A Redis with a replica and two Sentinels; the first is the one that is asked.
+/// A real Redis with a replica and two Sentinels. Tests query the first Sentinel.
 struct Real {
     _servers: [Process; 2],
     sentinels: Vec<(Child, u16)>,
@@ -139,7 +140,7 @@ impl Drop for Real {
     }
 }
 
-/// A reply with what differs from server to server taken out: numbers, ids, and what stands for a state.
+/// Masks the server-specific parts of a reply: numbers, ids and states.
 fn form(reply: &str) -> String {
     let words = reply.split(' ').map(|word| {
         let start = word.len() - word.trim_start_matches(['*', '%', '[', '"', '$', ':']).len();
@@ -178,7 +179,7 @@ fn replies_have_the_form_of_a_real_sentinels() {
             let (ours, theirs) = (ours.run(line), theirs.run(line));
             assert_eq!(form(&ours), form(&theirs), "{line}");
         }
-        // What is wrong is refused in the same words.
+        // Invalid requests get identical errors.
         for line in [
             "SENTINEL MASTER none",
             "SENTINEL REPLICAS none",
@@ -214,7 +215,7 @@ fn a_new_master_is_told_to_subscribers_of_every_node() {
     let mut exact = sentinel(c);
     exact.run("HELLO 3");
     assert_eq!(exact.run("SUBSCRIBE +switch-master"), ">[\"subscribe\" \"+switch-master\" :1]");
-    // Its channels are not those of the data port.
+    // The Sentinel port's channels are separate from the data port's.
     let mut data = Wire::connect(a);
     data.run("PSUBSCRIBE *");
     assert_eq!(Wire::connect(a).run("PUBLISH +switch-master x"), ":1");
@@ -255,7 +256,7 @@ fn a_new_master_is_told_to_subscribers_of_every_node() {
 
 #[test]
 fn a_master_that_moves_is_another_one_to_clients_and_a_shard_among_several_has_a_name_of_its_own() {
-    // With all slots it would be the one master of the cluster.
+    // With all slots, it would count as the cluster's only master.
     let shard = shard_with(&[], 1, |config| config.slots = (0..8192).collect());
     let [a, b] = &shard.nodes[..] else { panic!() };
     let mut listener = listener(b);
@@ -271,7 +272,7 @@ fn a_master_that_moves_is_another_one_to_clients_and_a_shard_among_several_has_a
     tell(&map);
     let moved = format!("+switch-master s 127.0.0.1 {0} 127.0.0.2 {0}", a.port);
     assert_eq!(event(&mut listener), moved);
-    // One that cannot be reached any more stays known where it was.
+    // A master that no longer has an address is reported at its last known one.
     map.addresses.remove(&a.report().id);
     tell(&map);
     let known = format!("*[\"127.0.0.2\" \"{}\"]", a.port);
@@ -323,7 +324,7 @@ fn a_lost_master_is_down_to_one_then_to_all_and_is_replaced() {
     }
     let leader = eventually("a new master", || shard.leader(&[1, 2]));
     shard.signal(&[0], Signal::CONT);
-    // It may say that it does not know, but not for long, and never that it is itself.
+    // The old master may briefly report no master, but must never report itself.
     until("the old one knows, too", || master_port(a).inspect(|port| assert_ne!(*port, a.port)).is_some());
     is_master_at(a, &shard.nodes[leader]);
     await_event(&mut old, "+convert-to-slave ");
@@ -367,7 +368,7 @@ fn clients_that_know_no_cluster_are_closed_where_they_are_wrong() {
     cluster.run("CLUSTER SLOTS");
     switch_over(&shard, 2, 1);
     let moved = format!("-MOVED 15495 127.0.0.1:{}", b.port);
-    // All that was sent is answered.
+    // Every request that was already sent gets a reply.
     (0..10).for_each(|_| plain.send(&["SET", "a", "2"]));
     (0..10).for_each(|_| assert_eq!(plain.read(), moved));
     assert_eq!(cluster.run("SET a 3"), moved);
@@ -420,7 +421,7 @@ fn the_port_asks_for_the_password_and_takes_no_other_commands() {
         assert!(wire.run(command).starts_with("-ERR "), "{command}");
     }
     assert!(wire.run("SENTINEL FAILOVER s").starts_with("-NOGOODSLAVE "));
-    // Each port has its own clients, and pausing those of the data port does not concern the others.
+    // Each port has its own clients, and pausing the data port does not affect Sentinel clients.
     let mut data = Wire::connect(node);
     assert_eq!(data.run("AUTH secret"), "+OK");
     assert_eq!(wire.run("CLIENT LIST").matches("id=").count(), 1);
@@ -453,16 +454,16 @@ fn a_failover_can_be_asked_for_at_any_node_and_loses_nothing() {
     let shard = shard_with(&[], 2, short);
     let () = shard.master().run(&["SET", "a", "1"]).unwrap();
     assert_eq!(sentinel(shard.master()).run("SENTINEL FAILOVER other"), "-ERR No such master with that name");
-    // The master is asked to make way, and nobody but the nodes sees to it.
+    // Ask the master to step down. The nodes handle this without an operator.
     assert_eq!(sentinel(shard.master()).run("SENTINEL FAILOVER s"), "+OK");
     assert_eq!(sentinel(shard.master()).run("SENTINEL FAILOVER s"), "-INPROG Failover already in progress");
     let leader = eventually("another master", || shard.leader(&[0, 1, 2]).filter(|leader| *leader != 0));
     assert_eq!(shard.nodes[leader].run::<String>(&["GET", "a"]).unwrap(), "1");
     until("they know", || shard.nodes.iter().all(|node| master_port(node) == Some(shard.nodes[leader].port)));
-    // A replica is asked, and leads itself.
+    // A replica that receives the command becomes the master itself.
     let replica = 3 - leader;
     until("it follows", || crate::support::shard::streaming(&shard.nodes[replica]));
-    // Not at once: clients are to keep up.
+    // Failovers are rate-limited so that clients can keep up.
     until("it takes the wish", || sentinel(&shard.nodes[replica]).run("SENTINEL FAILOVER s") == "+OK");
     until("it leads", || shard.leader(&[0, 1, 2]) == Some(replica));
 }

@@ -1,4 +1,4 @@
-//! `replica-max-staleness`: a replica whose data are too old sends readers to the master.
+//! `replica-max-staleness`: a replica with stale data redirects readers to the master.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ const BOUND: &[&str] = &["--replica-max-staleness", "2000"];
 
 fn get(node: &Process) -> RedisResult<Option<String>> {
     let mut connection = node.connect();
-    // Unknown to a node in no cluster, which does not ask for it either.
+    // Ignore errors, since a standalone node does not need READONLY.
     let _: RedisResult<()> = connection.run(&["READONLY"]);
     connection.run(&["GET", "a"])
 }
@@ -26,7 +26,7 @@ fn clients_of_a_cluster_are_sent_to_the_master() {
     let shard = Shard::with(BOUND, 2, |_| {});
     let () = shard.master().run(&["SET", "a", "1"]).unwrap();
     until("the replica answers", || get(&shard.nodes[1]).is_ok_and(|found| found.as_deref() == Some("1")));
-    // Without any write its data are as new as the master's.
+    // Even without writes, the replica's data counts as fresh.
     let age = || shard.nodes[1].info("kv_data_age_ms").parse::<u64>().unwrap();
     until("idle for longer than the bound", || shard.nodes[1].report().uptime_ms > 4000);
     let mut fresh_since = Instant::now();

@@ -1,4 +1,4 @@
-//! The reader of the stream: what it gets, and what it does not count for.
+//! Tests what the backup reader receives, and that it does not count as a replica.
 
 use kv_core::backup::stream::{Head, Mark, SnapshotStart};
 use kv_core::quorum::Acknowledge;

@@ -1,4 +1,5 @@
-//! Values on disk reach replicas and other shards, and each node keeps to its own `maxmemory`.
+//! Tests that cold values reach replicas and other shards, and that each node stays within its own
+//! `maxmemory`.
 
 use kv_core::slot::key_slot;
 
@@ -141,7 +142,7 @@ fn collections_larger_than_memory_move_with_their_slot() {
     until("the source has freed them", || number(source, "tiering_cold_bytes") == 0);
 }
 
-/// Has `fill` write six times the memory limit of master and replica.
+/// Uses `fill` to write six times the memory limit of the master and the replica.
 fn assert_containers_hold(megabytes: usize, maxmemory: &str, fill: impl FnOnce(&Process, usize)) {
     let count = 6 * (megabytes << 20) / VALUE_LEN;
     let [Some(first), Some(second)] = [(); 2].map(|()| Group::with_memory((megabytes as u64) << 20)) else {

@@ -1,4 +1,4 @@
-//! A real Sentinel watches nodes as it does Redis servers.
+//! Tests that a real Sentinel can monitor nodes just like Redis servers.
 
 use std::process::{Child, Command, Stdio};
 
@@ -20,7 +20,8 @@ impl Sentinel {
     fn on(port: u16, master: &Process) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("sentinel.conf");
-        // It pings each second, and takes as long to connect anew: less than three are too few.
+        // Sentinel pings once per second and takes another second to reconnect, so the timeout must be at
+        // least 3 s.
         let text = format!(
             "port {port}\ndir {}\nsentinel monitor s 127.0.0.1 {} 1\nsentinel down-after-milliseconds s 3000\n\
              sentinel failover-timeout s 5000\n",
@@ -36,7 +37,7 @@ impl Sentinel {
             let listens = std::net::TcpStream::connect(("127.0.0.1", port)).is_ok();
             (ended || listens).then_some(!ended)
         });
-        // Who listens may be another one, which took the port first.
+        // The listener may be another process that took the port first.
         (listens && sentinel.run("SENTINEL MASTERS").contains(&master.port_text())).then_some(sentinel)
     }
 
@@ -77,7 +78,7 @@ fn it_makes_a_node_the_master_and_whoever_is_left_its_replicas() {
     let port = nodes[master].port_text();
     let () = nodes[master].run(&["SET", "k", "w"]).unwrap();
     let other = &mut nodes[1 - master];
-    // Sentinel closes the connections of whom it turns.
+    // Sentinel disconnects the clients of a server that it reconfigures.
     let get = |server: &Process, words: &[&str]| {
         server.try_connect().and_then(|mut client| client.run::<Option<String>>(words)).ok().flatten()
     };
@@ -86,14 +87,14 @@ fn it_makes_a_node_the_master_and_whoever_is_left_its_replicas() {
     redis.restart();
     until("the old one follows", || get(&redis, &["GET", "k"]).as_deref() == Some("w"));
 
-    // What Sentinel said is in the node's file. Without one nobody says it again.
+    // The change must be in the node's configuration file, since Sentinel is no longer there to repeat it.
     drop(sentinel);
     other.stop();
     other.restart();
     assert_eq!(other.info("master_port"), port);
 }
 
-/// These are the transactions of `SENTINEL FAILOVER ... COORDINATED`, which Debian's Sentinel lacks.
+/// Replays the transactions of `SENTINEL FAILOVER ... COORDINATED`, which Debian's Sentinel does not support.
 #[test]
 fn a_transaction_switches_over_unless_it_writes() {
     let master = Process::node(&["--repl-diskless-sync-delay", "0"]);

@@ -1,4 +1,4 @@
-//! A cluster that no operator manages: redis-cli makes it, checks it, moves slots and fixes it, while a client writes.
+//! Tests an unmanaged cluster that redis-cli creates, checks, reshards and fixes while a client writes.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -24,13 +24,13 @@ fn at(node: &Process) -> String {
     format!("127.0.0.1:{}", node.port)
 }
 
-/// Runs `redis-cli --cluster`, which has to succeed. Returns what it says.
+/// Runs `redis-cli --cluster`, asserts success, and returns its output.
 fn manage(args: &[&str]) -> String {
     let mut command = Command::new("redis-cli");
     command.arg("--cluster").args(args).arg("--cluster-yes");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = command.spawn().unwrap();
-    // `fix` asks all the same; others may have ended by now.
+    // `fix` prompts despite --cluster-yes. Other subcommands may already have exited.
     let _ = running.stdin.take().unwrap().write_all(b"yes\nyes\nyes\n");
     let output = running.wait_with_output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -38,7 +38,7 @@ fn manage(args: &[&str]) -> String {
     text
 }
 
-/// Checks that `redis-cli` finds nothing wrong, once all have heard what was done.
+/// Waits until all changes have propagated and `redis-cli` finds no problems.
 pub fn check(node: &Process) {
     let at = at(node);
     let mut said = String::new();
@@ -53,7 +53,7 @@ pub fn check(node: &Process) {
     });
 }
 
-/// A client that goes where it is sent.
+/// A client that follows redirects.
 pub struct Client {
     connections: BTreeMap<u16, Connection>,
     slots: BTreeMap<u16, u16>,
@@ -95,7 +95,7 @@ impl Client {
     }
 }
 
-/// Has the writers end, also when a check fails.
+/// Stops the writers on drop, even if an assertion fails.
 pub struct End<'a>(pub &'a AtomicBool);
 
 impl Drop for End<'_> {
@@ -104,7 +104,7 @@ impl Drop for End<'_> {
     }
 }
 
-/// Writes until it is told to end. Returns how often it wrote to each key; every write was taken.
+/// Writes until stopped, asserting that every write succeeds. Returns the number of writes per key.
 fn write(node: &Process, name: &str, ends: &AtomicBool) -> BTreeMap<String, i64> {
     let mut client = Client::new(node);
     let mut written = BTreeMap::new();
@@ -124,7 +124,7 @@ fn write(node: &Process, name: &str, ends: &AtomicBool) -> BTreeMap<String, i64>
     written
 }
 
-/// Sends all keys of the first database elsewhere, one by one.
+/// Migrates all keys in database 0, one by one.
 pub fn send_all(from: &Process, mut to: impl FnMut(u16) -> u16) -> usize {
     let keys: Vec<String> = from.run(&["KEYS", "*"]).unwrap();
     for key in &keys {
@@ -151,7 +151,7 @@ fn redis_cli_makes_checks_moves_and_fixes_a_cluster_under_writes() {
     let masters: Vec<usize> = (0..6).filter(|n| nodes[*n].info("role") == "master").collect();
     assert_eq!(masters.len(), 3);
 
-    // Data of every type, with times to live, comes from a server on its own.
+    // Import data of every type, with TTLs, from a standalone server.
     let source = Process::node(&[]);
     fill(&mut source.connect(), "data");
     let data = first(&source);
@@ -172,7 +172,7 @@ fn redis_cli_makes_checks_moves_and_fixes_a_cluster_under_writes() {
         let seventh = start(&[]);
         manage(&["add-node", &at(&seventh), &places[0]]);
         check(&seventh);
-        // Slots of every other master go to the new one, which then gives them back.
+        // Migrate slots from all other masters to the new one, and then back.
         let new = id(&seventh);
         let knows = |node: &Process| node.run::<String>(&["CLUSTER", "NODES"]).unwrap().contains(&new);
         until("all know the new one", || nodes.iter().all(knows));
@@ -197,7 +197,7 @@ fn redis_cli_makes_checks_moves_and_fixes_a_cluster_under_writes() {
         writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect::<BTreeMap<_, _>>()
     });
 
-    // A move that was broken off, and a slot that nobody has.
+    // Create an interrupted migration and an unassigned slot.
     let (source, target) = (&nodes[masters[0]], &nodes[masters[1]]);
     let slot = key_slot(b"a:0").to_string();
     let owner = |slot: &str| nodes.iter().find(|node| owners_of(node, slot)).unwrap();
@@ -217,7 +217,7 @@ fn redis_cli_makes_checks_moves_and_fixes_a_cluster_under_writes() {
     manage(&["fix", &places[0]]);
     check(&nodes[0]);
 
-    // All nodes end, and come back with what they knew.
+    // Restart all nodes, which must keep their cluster state.
     for node in &mut nodes {
         let () = node.run(&["SAVE"]).unwrap();
         node.stop();
@@ -242,7 +242,7 @@ fn owners_of(node: &Process, slot: &str) -> bool {
     owners(node).get(&slot.parse().unwrap()) == Some(&node.port)
 }
 
-/// Which port each slot is at, as a node tells it.
+/// Maps each slot to its master's port, according to this node.
 pub fn owners(node: &Process) -> BTreeMap<u16, u16> {
     type Range = (u16, u16, (String, u16, String, Vec<String>));
     let ranges: Vec<redis::Value> = node.run(&["CLUSTER", "SLOTS"]).unwrap();
@@ -273,7 +273,8 @@ fn slots_go_to_real_servers_and_back() {
         });
         send_all(&source, |_| theirs.port);
         for (from, to) in [(&theirs, &node), (&node, &theirs)] {
-            // There is no bus between them: the receiver only knows that keys of the slot come in, or that it has it.
+            // There is no cluster bus between them, so the target only knows that it is importing or owns the
+            // slot.
             let own = id(to);
             let takes = if to.port == node.port {
                 vec!["CLUSTER", "SETSLOT", &slot, "IMPORTING", &own]
@@ -315,7 +316,7 @@ fn messages_reach_the_other_shards() {
     assert_eq!(listener.run("PSUBSCRIBE n*"), "*[\"psubscribe\" \"n*\" :1]");
     let () = a.run(&["PUBLISH", "news", "1"]).unwrap();
     assert_eq!(listener.read(), "*[\"pmessage\" \"n*\" \"news\" \"1\"]");
-    // What nodes send each other has no reply, which a transaction would lack.
+    // This internal command has no reply, which would leave a gap in the EXEC reply.
     let mut client = Wire::connect(&a);
     let replies = ["MULTI", "CLUSTER KV-PUBLISH news 2", "EXEC"].map(|line| client.run(line));
     assert!(replies[2].contains("not allowed inside a transaction"), "{replies:?}");

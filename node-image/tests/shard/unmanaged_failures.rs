@@ -1,4 +1,4 @@
-//! What nodes without an operator do when one of them is lost.
+//! Tests how an unmanaged cluster handles the loss of a node.
 
 use crate::support::wire::Wire;
 use crate::support::{Process, eventually, until};
@@ -42,7 +42,7 @@ fn force_replaces_a_lost_master_only_if_most_masters_are_there() {
     assert!(says(&nodes[2], "state:ok"));
     assert_eq!(Wire::connect(&nodes[2]).run("SET a v"), "+OK", "the other slots are served");
     let refused = Wire::connect(&nodes[3]).run("CLUSTER FAILOVER FORCE");
-    assert!(refused.contains("hears 1 of 3"), "{refused}");
+    assert!(refused.contains("can reach only 1 of 3"), "{refused}");
     nodes[1].restart();
     until("it has taken over", || {
         let _ = nodes[3].run::<()>(&["CLUSTER", "FAILOVER", "FORCE"]);

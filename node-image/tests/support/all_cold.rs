@@ -1,9 +1,10 @@
-//! The options of nodes that keep no value in memory.
+//! Options that make a node keep all values on disk.
 
-/// The values of each command go to the disk after it.
+/// Spills each command's values to disk right after it runs.
 pub const ALL_COLD: [&str; 6] = ["--kv-tiering", "yes", "--kv-tiering-all-cold", "yes", "--maxmemory", "4gb"];
 
-/// With [`ALL_COLD`], these have even the smallest collections in parts: they get no small encoding.
+/// Combined with [`ALL_COLD`], disables the compact encodings so that even the smallest collections are
+/// chunked.
 pub const IN_PARTS: [&str; 10] = [
     "--hash-max-listpack-entries",
     "0",

@@ -1,4 +1,5 @@
-//! What a server holds, by type and element, so that two servers can be compared; and data of every type and encoding.
+//! Reads a server's logical contents so that two servers can be compared, and generates data of every type
+//! and encoding.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +10,16 @@ use super::{Process, Run};
 /// Far in the future, in Unix milliseconds.
 pub const LATER: &str = "4102444800123";
 
-/// The databases that are looked at.
+/// The databases to compare.
 pub const DATABASES: [usize; 2] = [0, 9];
 
-/// What stands at a key: type, elements in an order of their own, and when it expires in Unix milliseconds, or -1.
+/// A key's type, its elements in canonical order, and its expiry in Unix milliseconds or -1.
 pub type Item = (String, Vec<Vec<u8>>, i64);
 
-/// What stands at which key of which database.
+/// A dataset, indexed by database and key.
 pub type Content = BTreeMap<(usize, Vec<u8>), Item>;
 
-/// All that a server shows.
+/// Reads a server's entire dataset.
 pub fn content(server: &Process) -> Content {
     let mut connection = server.connect();
     let mut content = Content::new();
@@ -27,7 +28,7 @@ pub fn content(server: &Process) -> Content {
         let keys: Vec<Vec<u8>> = connection.run(&["KEYS", "*"]).unwrap();
         for some in keys.chunks(500) {
             for (key, item) in some.iter().zip(items(&mut connection, some)) {
-                // A key may expire while it is looked at.
+                // A key may expire while it is being read.
                 content.extend(item.map(|item| ((db, key.clone()), item)));
             }
         }
@@ -73,7 +74,7 @@ fn items(connection: &mut Connection, keys: &[Vec<u8>]) -> Vec<Option<Item>> {
     kinds.into_iter().zip(values).zip(expiries).map(|((kind, value), at)| item((kind, value, at))).collect()
 }
 
-/// The elements of what has no order, in groups of `width`.
+/// Sorts the elements of an unordered collection, in groups of `width`.
 fn sorted(reply: Value, width: usize) -> Vec<Vec<u8>> {
     let elements: Vec<Vec<u8>> = redis::from_redis_value(reply).unwrap();
     let mut groups: Vec<_> = elements.chunks(width).map(<[_]>::to_vec).collect();
@@ -81,14 +82,14 @@ fn sorted(reply: Value, width: usize) -> Vec<Vec<u8>> {
     groups.concat()
 }
 
-/// Members and scores, each score in one form: servers differ in how many digits they print.
+/// Members with normalized scores, because servers differ in how many digits they print.
 fn ranked(reply: Value) -> Vec<Vec<u8>> {
     let pairs: Vec<(Vec<u8>, f64)> = redis::from_redis_value(reply).unwrap();
     pairs.into_iter().flat_map(|(member, score)| [member, score.to_string().into_bytes()]).collect()
 }
 
-/// What a stream holds, and what its groups have, by the reply to `XINFO STREAM key FULL COUNT 0`: not how it is laid out, nor
-/// when a consumer was seen.
+/// Extracts a stream's entries and group state from `XINFO STREAM key FULL COUNT 0`, ignoring internal layout
+/// and consumer timestamps.
 pub fn of_stream(reply: Value) -> Vec<Vec<u8>> {
     let mut texts = Vec::new();
     let mut fields = fields(reply);
@@ -121,7 +122,7 @@ fn flatten(value: Option<Value>, texts: &mut Vec<Vec<u8>>) {
     }
 }
 
-/// The content with times to live that are only roughly right: Redis sends what is left of them when it migrates keys.
+/// Rounds expiry times. They drift slightly because Redis sends relative TTLs when it migrates keys.
 pub fn rounded(content: Content) -> Content {
     let round = |(at, (kind, elements, expires)): (_, Item)| (at, (kind, elements, expires / 10_000));
     content.into_iter().map(round).collect()
@@ -146,7 +147,7 @@ pub fn assert_same(found: &Content, expected: &Content, what: &str) {
     }
 }
 
-/// Keys of every type in every encoding of it, below a prefix.
+/// Creates keys of every type and encoding under `prefix`.
 pub fn fill(connection: &mut Connection, prefix: &str) {
     let mut run = |command: &str, key: &str, args: &[&str]| {
         let key = format!("{prefix}:{key}");

@@ -1,4 +1,4 @@
-//! Control groups with a memory limit, as containers have them. Making them takes root.
+//! Memory-limited cgroups that simulate containers. Creating them requires root.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::{Process, until};
 
-/// A group of its own; it is removed with the test, after its processes.
+/// A dedicated cgroup, removed on drop once its processes have exited.
 pub struct Group(PathBuf);
 
 impl Group {
-    /// Processes in it are killed when they take more than so many bytes together.
+    /// Creates a cgroup whose processes are OOM-killed if they use more than `bytes` in total.
     pub fn with_memory(bytes: u64) -> Option<Self> {
         static NUMBER: AtomicUsize = AtomicUsize::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("kv-test-{}-{number}", std::process::id());
-        // Version 1, and 2 of the kernel's interface.
+        // cgroup v1 and v2.
         let ways = [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
         let (top, limit) = ways.into_iter().find(|(top, _)| Path::new(top).exists())?;
         let group = Self(Path::new(top).join(name));
@@ -26,14 +26,14 @@ impl Group {
             let test = std::thread::current().name().unwrap_or_default().to_owned();
             let text = format!("\nNOT RUN: {test}: no memory can be limited here (it takes root): {error}\n");
             assert!(std::env::var_os("CI").is_none(), "{text}");
-            // Past the harness, which would keep it to itself.
+            // Bypass the test harness's output capture.
             std::io::stderr().write_all(text.as_bytes()).unwrap();
             return None;
         }
         Some(group)
     }
 
-    /// What the process takes from now on counts here.
+    /// Moves a process into the cgroup. Only its subsequent allocations count.
     pub fn take(&self, process: &Process) {
         std::fs::write(self.0.join("cgroup.procs"), process.pid().to_string()).unwrap();
     }

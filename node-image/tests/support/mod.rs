@@ -1,4 +1,4 @@
-//! Nodes and real Redis servers as child processes, on free ports and in directories of their own.
+//! Runs nodes and real Redis servers as child processes, each with a free port and a temporary directory.
 #![allow(dead_code, missing_docs, reason = "each test uses a part of it")]
 
 mod all_cold;
@@ -21,29 +21,29 @@ use kv_core::control::NodeReport;
 use redis::{Connection, FromRedisValue, RedisResult};
 use tempfile::TempDir;
 
-/// How long any event may take; `KV_TEST_PATIENCE` (seconds) allows more for tests of much data.
+/// Timeout for any awaited event. `KV_TEST_PATIENCE` (seconds) raises it for tests with large datasets.
 fn patience() -> Duration {
     let seconds = std::env::var("KV_TEST_PATIENCE").ok().and_then(|text| text.parse().ok());
     Duration::from_secs(seconds.unwrap_or(120))
 }
 
-/// The program under test. `KV_TEST_IO_THREADS` has every node start with so many threads, unless its test says how many.
-/// With `KV_TEST_ALL_COLD`, the values of each command go to the disk after it.
+/// The binary under test. `KV_TEST_IO_THREADS` sets the default `io-threads` for every node.
+/// `KV_TEST_ALL_COLD` makes nodes spill each command's values to disk right after it runs.
 const NODE: &str = env!("CARGO_BIN_EXE_kv-node");
 
-/// Stands for a port that nobody listens on, another one each time.
+/// Placeholder for a free port. Each occurrence gets a different one.
 pub const FREE: &str = "{free}";
 
-/// Stands for the file with the control password, which is in the node's own directory.
+/// Placeholder for the control password file in the node's directory.
 pub const SECRET: &str = "{secret}";
 
-/// As the first argument, stands for an empty configuration file in the node's own directory.
+/// Placeholder for an empty configuration file in the node's directory. Must be the first argument.
 pub const CONF: &str = "{conf}";
 
-/// Anywhere among the arguments: the process has a clock that [`Process::set_clock`] sets.
+/// Marker argument that gives the process a fake clock, controlled by [`Process::set_clock`].
 pub const CLOCK: &str = "{clock}";
 
-/// The file with what that clock differs by, in the node's own directory.
+/// The file in the node's directory that holds the fake clock's offset.
 const CLOCK_FILE: &str = "clock";
 
 pub struct Process {
@@ -54,8 +54,8 @@ pub struct Process {
     program: String,
 }
 
-/// A port that nobody listens on now, below the ephemeral range, so that no outgoing connection takes it. Tests that nextest runs at
-/// one time have ranges of their own: none takes the port of another's node while that restarts.
+/// Finds a free port below the ephemeral range, so that no outgoing connection can take it. Concurrent
+/// nextest tests use disjoint ranges, so one test cannot take the port of another's restarting node.
 pub fn free_port() -> u16 {
     static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(fastrand::u16(..)));
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
@@ -71,17 +71,17 @@ impl Process {
         Self::start(NODE, args)
     }
 
-    /// A real Redis, from Debian's package redis-server.
+    /// Starts a real Redis from the Debian redis-server package.
     pub fn redis(args: &[&str]) -> Self {
         Self::start("redis-server", args)
     }
 
-    /// Another server that speaks the protocol.
+    /// Starts another Redis-compatible server.
     pub fn other(program: &str, args: &[&str]) -> Self {
         Self::start(program, args)
     }
 
-    /// A managed node of shard 0 of the cluster `uid`.
+    /// Starts a managed node in shard 0 of the cluster `uid`.
     pub fn managed(name: &str, args: &[&str]) -> Self {
         let mut all = vec!["--kv-cluster-uid", "uid", "--kv-shard", "0", "--kv-node-name", name];
         all.extend(["--kv-control-password-file", SECRET, "--cluster-enabled", "yes"]);
@@ -89,7 +89,7 @@ impl Process {
         Self::node(&all)
     }
 
-    /// Another process may take the port between its choice and its use: then another one is chosen.
+    /// Starts a server, retrying on another port if some other process takes the chosen one first.
     fn start(program: &str, args: &[&str]) -> Self {
         (0..10).find_map(|_| Self::start_on(program, args, free_port())).expect("a server on a free port")
     }
@@ -143,12 +143,12 @@ impl Process {
         })
     }
 
-    /// Starts it again, and does not wait.
+    /// Restarts the process without waiting for it to be ready.
     pub fn spawn_again(&mut self) {
         self.child = spawn(&self.program, &self.args, &self.dir);
     }
 
-    /// Starts it again with more arguments from now on, and does not wait.
+    /// Restarts the process with additional arguments, without waiting for it to be ready.
     pub fn spawn_again_with(&mut self, args: &[&str]) {
         self.args.extend(args.iter().map(ToString::to_string));
         self.spawn_again();
@@ -159,13 +159,13 @@ impl Process {
         assert!(self.wait_until_up(), "its port was taken meanwhile");
     }
 
-    /// Starts it again, with more arguments from now on.
+    /// Restarts the process with additional arguments, which also apply to later restarts.
     pub fn restart_with(&mut self, args: &[&str]) {
         self.args.extend(args.iter().map(ToString::to_string));
         self.restart();
     }
 
-    /// Starts it again though it is going to end by itself; returns its log.
+    /// Restarts the process, expects it to exit, and returns its log.
     pub fn restart_in_vain(&mut self) -> String {
         self.child = spawn(&self.program, &self.args, &self.dir);
         self.wait_until_gone();
@@ -178,7 +178,7 @@ impl Process {
         self.restart_in_vain()
     }
 
-    /// Has the process believe in another time of day: `+3600` is an hour later than it is.
+    /// Offsets the process's wall clock: `+3600` sets it one hour ahead.
     pub fn set_clock(&self, seconds: &str) {
         let file = self.dir.path().join(CLOCK_FILE);
         std::fs::write(file.with_extension("new"), seconds).unwrap();
@@ -194,22 +194,22 @@ impl Process {
         self.child.id()
     }
 
-    /// What it has from the system, in bytes.
+    /// Resident memory in bytes.
     pub fn resident(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        // The pages of the program itself are left out: the system may drop them at any time.
+        // Exclude the executable's pages, which the kernel may drop at any time.
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
         line.split_whitespace().next().unwrap().parse::<u64>().unwrap() * 1024
     }
 
-    /// Lets no file of the process grow beyond so many bytes from now on: to it the disk is full. `None`: as ever.
+    /// Limits the process's file size to simulate a full disk. `None` removes the limit.
     pub fn limit_files(&self, bytes: Option<u64>) {
         let pid = rustix::process::Pid::from_child(&self.child);
         let limit = rustix::process::Rlimit { current: bytes, maximum: None };
         rustix::process::prlimit(Some(pid), rustix::process::Resource::Fsize, limit).unwrap();
     }
 
-    /// Lets the process have no more than so many files open; `None`: as ever.
+    /// Limits the process's open files. `None` removes the limit.
     pub fn limit_open_files(&self, number: Option<u64>) {
         use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
         let ours = getrlimit(Resource::Nofile);
@@ -222,7 +222,7 @@ impl Process {
         self.child.wait().unwrap();
     }
 
-    /// Asks it to end, and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self) {
         self.signal(rustix::process::Signal::TERM);
         self.wait_until_gone();
@@ -253,7 +253,7 @@ impl Process {
         self.port.to_string()
     }
 
-    /// What it was given after this directive.
+    /// The value of the command-line option `name`.
     pub fn arg(&self, name: &str) -> &str {
         let place = self.args.iter().position(|arg| arg == name).unwrap();
         &self.args[place + 1]
@@ -302,7 +302,7 @@ fn spawn(program: &str, args: &[String], dir: &TempDir) -> Child {
         .unwrap_or_else(|error| panic!("cannot start {program}: {error}"))
 }
 
-/// The library of Debian's package faketime, which lies in the folder of the architecture.
+/// Locates the library from the Debian faketime package, in the multiarch directory.
 fn faketime() -> std::path::PathBuf {
     let tools = std::env::var("KV_TOOLS").unwrap_or_default();
     let folders = ["/usr/lib".to_owned(), format!("{tools}/usr/lib")]
@@ -334,7 +334,7 @@ impl Run for Connection {
     }
 }
 
-/// Waits until `check` finds what it looks for.
+/// Polls until `check` returns `Some`.
 pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + patience();
     loop {

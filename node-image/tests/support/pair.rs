@@ -1,4 +1,4 @@
-//! Two shards, told what they are by the test, between which slots move.
+//! A two-shard fixture for slot migration, with the test acting as the operator.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use redis::RedisResult;
 use super::shard::{accept, address, config};
 use super::{Process, until};
 
-/// Two shards of one node each: the first has all slots.
+/// Two single-node shards. The first starts with all slots.
 pub struct Pair {
     pub nodes: [Process; 2],
     pub configs: [ShardConfig; 2],
@@ -22,12 +22,12 @@ impl Pair {
         Self::with(&[])
     }
 
-    /// Both nodes with these directives.
+    /// Starts both nodes with the same directives.
     pub fn with(args: &[&str]) -> Self {
         Self::with_each(args, args)
     }
 
-    /// Each node with directives of its own.
+    /// Starts each node with its own directives.
     pub fn with_each(first: &[&str], second: &[&str]) -> Self {
         let second = [second, &["--kv-shard", "1"]].concat();
         let nodes = [Process::managed("s-0-0", first), Process::managed("s-1-0", &second)];
@@ -64,7 +64,7 @@ impl Pair {
         until("all keys were sent", || self.nodes[0].report().export.is_some_and(|export| export.following));
     }
 
-    /// Waits until the target has all that was written until the hold, and returns its id.
+    /// Waits until the target has received all writes up to the hold, and returns the hold's ID.
     pub fn arrived(&self, held: &NodeReport) -> String {
         let id = held.export.as_ref().unwrap().held.clone().unwrap();
         until("everything has arrived", || {
@@ -99,7 +99,7 @@ impl Pair {
         })
     }
 
-    /// The whole of a move.
+    /// Runs a complete slot migration.
     pub fn move_slots(&mut self, slots: &SlotSet) {
         self.import_and_follow(slots);
         let held = self.hold(slots, "10000").unwrap();

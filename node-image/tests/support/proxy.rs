@@ -1,4 +1,4 @@
-//! A network that can be cut: what connects to it is passed on to a server.
+//! A TCP proxy for injecting network faults.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-/// Passes connections on to a port of this machine, as long as it is not cut.
+/// Forwards connections to a local port until it is cut.
 pub struct Proxy {
     pub port: u16,
     shared: Arc<Shared>,
@@ -15,10 +15,10 @@ pub struct Proxy {
 
 struct Shared {
     target: u16,
-    /// How long each piece is under way.
+    /// Latency added to each chunk of data.
     delay: Duration,
     cut: AtomicBool,
-    /// Whether what goes to the server, and what comes from it, stands still on the way.
+    /// Whether traffic to and from the server, respectively, is stalled.
     stalled: [AtomicBool; 2],
     ended: AtomicBool,
     open: Mutex<Vec<TcpStream>>,
@@ -32,7 +32,7 @@ impl Shared {
     }
 
     fn pass_on(self: &Arc<Self>, client: TcpStream) {
-        // Under the lock: a cut closes all that was let through before it.
+        // Hold the lock so that a concurrent cut cannot miss this connection.
         let mut open = self.open.lock().unwrap();
         let cut = self.cut.load(Ordering::SeqCst);
         let (false, Ok(server)) = (cut, TcpStream::connect(("127.0.0.1", self.target))) else {
@@ -65,7 +65,7 @@ impl Proxy {
         Self::slow(target, Duration::ZERO)
     }
 
-    /// A network on which everything is under way for a while.
+    /// Creates a proxy that adds latency.
     pub fn slow(target: u16, delay: Duration) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -93,14 +93,14 @@ impl Proxy {
         self.port.to_string()
     }
 
-    /// Closes every connection, and lets none through from now on.
+    /// Closes all connections and rejects new ones.
     pub fn cut(&self) {
         self.shared.cut.store(true, Ordering::SeqCst);
         self.shared.close_all();
     }
 
-    /// Has what is sent to the server, or what comes from it, arrive only when that is over: nobody is told that a network is
-    /// gone.
+    /// Stalls traffic to the server (`there`) or from it (`back`) without closing connections, like a silent
+    /// network partition.
     pub fn stall(&self, there: bool, back: bool) {
         self.shared.stalled[0].store(there, Ordering::SeqCst);
         self.shared.stalled[1].store(back, Ordering::SeqCst);
@@ -115,6 +115,6 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         self.shared.ended.store(true, Ordering::SeqCst);
         self.cut();
-        let _ = TcpStream::connect(("127.0.0.1", self.port)); // it waits for one
+        let _ = TcpStream::connect(("127.0.0.1", self.port)); // unblocks the accept loop
     }
 }

@@ -1,4 +1,4 @@
-//! Shards of managed nodes, told what they are by the test.
+//! Shard fixtures of managed nodes, with the test acting as the operator.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub fn config(epoch: u64, master: &Process, replicas: &[&Process]) -> ShardConfi
     ShardConfig::new(ClusterUid("uid".into()), 0, Epoch(epoch), id(master), members, SlotSet::all())
 }
 
-/// A lease that outlasts a test, also while the replicas that grant it are frozen.
+/// Sets a lease that outlasts the test, even if the replicas that grant it are frozen.
 pub fn long_lease(config: &mut ShardConfig) {
     (config.failover.lease_ms, config.failover.down_after_ms) = (300_000, 400_000);
 }
@@ -43,7 +43,7 @@ pub fn tell_map(nodes: &[&Process], config: &ShardConfig) {
     tell_map_at(nodes, config, &[]);
 }
 
-/// Tells the nodes a map with other ports in place of some nodes' own.
+/// Sends the nodes a cluster map in which some ports are overridden.
 pub fn tell_map_at(nodes: &[&Process], config: &ShardConfig, ports: &[(NodeId, u16)]) {
     let mut addresses: BTreeMap<_, _> = nodes.iter().map(|node| (node.report().id, address(node))).collect();
     for &(id, port) in ports {
@@ -66,19 +66,19 @@ pub fn streaming(node: &Process) -> bool {
     node.report().link.is_some_and(|link| link.state == LinkState::Streaming)
 }
 
-/// A shard of managed nodes under one config; the first node is its first master.
+/// A shard of managed nodes. The first node is the initial master.
 pub struct Shard {
     pub nodes: Vec<Process>,
     pub config: ShardConfig,
 }
 
 impl Shard {
-    /// Under epoch 1, as `adapt` makes the config.
+    /// Creates a shard at epoch 1. `adapt` customizes its configuration.
     pub fn new(replicas: usize, adapt: impl FnOnce(&mut ShardConfig)) -> Self {
         Self::with(&[], replicas, adapt)
     }
 
-    /// A shard of nodes with these arguments.
+    /// Creates a shard whose nodes are started with `args`.
     pub fn with(args: &[&str], replicas: usize, adapt: impl FnOnce(&mut ShardConfig)) -> Self {
         let nodes: Vec<_> = (0..=replicas).map(|n| Process::managed(&format!("s-0-{n}"), args)).collect();
         let others: Vec<_> = nodes.iter().skip(1).collect();
@@ -95,7 +95,7 @@ impl Shard {
         &self.nodes[0]
     }
 
-    /// Sends the config to all.
+    /// Sends the configuration to all nodes.
     pub fn accept(&self) {
         self.nodes.iter().for_each(|node| drop(accept(node, &self.config).unwrap()));
     }
@@ -104,7 +104,7 @@ impl Shard {
         nodes.iter().for_each(|&node| self.nodes[node].signal(signal));
     }
 
-    /// Which of these nodes says that it is the serving master.
+    /// The node in `among` that reports being the serving master.
     pub fn leader(&self, among: &[usize]) -> Option<usize> {
         among.iter().copied().find(|&node| self.nodes[node].report().state == NodeState::Master)
     }

@@ -1,4 +1,4 @@
-//! Nodes with values on disk, and data that do not fit their memory.
+//! Helpers for tiered storage tests with datasets larger than memory.
 
 use std::fs::File;
 use std::ops::Range;
@@ -14,19 +14,19 @@ use super::{Process, until};
 /// The `maxmemory` of [`TIERED`], in bytes.
 pub const MAXMEMORY: u64 = 2 << 20;
 
-/// Values go to the disk when memory is full.
+/// Spills values to disk when memory is full.
 pub const TIERED: [&str; 6] = ["--kv-tiering", "yes", "--maxmemory", "2mb", "--enable-debug-command", "yes"];
 
 /// The length of each [`value`].
 pub const VALUE_LEN: usize = 4000;
 
-/// So many values take three times [`MAXMEMORY`].
+/// Number of values that add up to three times [`MAXMEMORY`].
 pub const KEYS: usize = 1600;
 
-/// Commands that are sent at once.
+/// Number of commands per pipeline.
 const BATCH: usize = 20;
 
-/// Whether `KV_TEST_ALL_COLD` has every node start with [`ALL_COLD`].
+/// Whether `KV_TEST_ALL_COLD` is set, which starts every node with [`ALL_COLD`].
 pub fn is_all_cold() -> bool {
     std::env::var_os("KV_TEST_ALL_COLD").is_some()
 }
@@ -35,7 +35,7 @@ pub fn key(n: usize) -> String {
     format!("key:{n}")
 }
 
-/// Differs for each key and version, and cannot be compressed.
+/// An incompressible value that is unique to the key and version.
 pub fn value(n: usize, version: usize) -> String {
     static TEXT: LazyLock<String> = LazyLock::new(|| {
         let mut random = fastrand::Rng::with_seed(1);
@@ -46,7 +46,7 @@ pub fn value(n: usize, version: usize) -> String {
     name.clone() + &TEXT[from..from + VALUE_LEN - name.len()]
 }
 
-/// Sets keys, up to the first batch with an error.
+/// Sets keys, stopping at the first batch that fails.
 pub fn try_write(connection: &mut Connection, keys: Range<usize>, version: usize) -> RedisResult<()> {
     keys.collect::<Vec<_>>().chunks(BATCH).try_for_each(|batch| {
         let mut pipe = redis::pipe();
@@ -59,7 +59,7 @@ pub fn write(node: &Process, keys: Range<usize>, version: usize) {
     try_write(&mut node.connect(), keys, version).unwrap();
 }
 
-/// Reads keys, and compares them with what [`write`] gave them.
+/// Asserts that the keys hold the values stored by [`write`].
 pub fn check(node: &Process, keys: impl IntoIterator<Item = usize>, version: usize) {
     let mut connection = node.connect();
     for batch in keys.into_iter().collect::<Vec<_>>().chunks(BATCH) {
@@ -79,7 +79,7 @@ pub fn delete(node: &Process, keys: impl IntoIterator<Item = usize>) {
     assert_eq!(deleted, keys.len());
 }
 
-/// A number of `INFO`.
+/// A numeric `INFO` field.
 pub fn number(node: &Process, field: &str) -> u64 {
     node.info(field).parse().unwrap_or_else(|_| panic!("INFO has no number {field}"))
 }
@@ -92,7 +92,7 @@ pub fn digest(node: &Process) -> String {
     node.run(&["DEBUG", "DIGEST"]).unwrap()
 }
 
-/// The number of keys whose values are on disk, whole or in parts.
+/// The number of keys whose values are on disk, whole or chunked.
 pub fn on_disk(node: &Process) -> u64 {
     number(node, "tiering_cold_keys") + number(node, "tiering_keys_in_parts")
 }
@@ -112,13 +112,13 @@ pub fn segments(node: &Process) -> Vec<PathBuf> {
     files.filter(|path| path.extension().is_some_and(|extension| extension == "segment")).collect()
 }
 
-/// What the segments take, according to the file system.
+/// The total size of the segment files.
 pub fn bytes_of_segments(node: &Process) -> u64 {
-    // One may be deleted meanwhile.
+    // A segment may be deleted concurrently.
     segments(node).iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum()
 }
 
-/// Changes one byte of a value in each segment that has it.
+/// Corrupts one byte of a value in every segment that contains it.
 pub fn damage(node: &Process, n: usize, version: usize) {
     until("no value waits in memory for the disk", || number(node, "tiering_pending_bytes") == 0);
     let (value, mut copies) = (value(n, version), 0);
@@ -134,10 +134,10 @@ pub fn damage(node: &Process, n: usize, version: usize) {
     assert!(copies > 0, "no segment has {}", key(n));
 }
 
-/// The keys of [`fill_large`]. They have one slot.
+/// The keys used by [`fill_large`], all in the same slot.
 pub const LARGE: [&str; 5] = ["{large}hash", "{large}set", "{large}zset", "{large}list", "{large}stream"];
 
-/// So many elements take more than [`MAXMEMORY`].
+/// Enough elements to exceed [`MAXMEMORY`].
 pub const ELEMENTS: usize = 5000;
 
 /// An element of 500 bytes.

@@ -1,4 +1,4 @@
-//! Small file systems that can be filled and made read-only. Mounting them takes root.
+//! Small file systems that tests can fill or make read-only. Mounting them requires root.
 
 use std::fs::File;
 use std::io::Write;
@@ -7,15 +7,15 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// A mounted file system of its own; it is unmounted with the test.
+/// A dedicated file system, unmounted on drop.
 pub struct Volume {
     dir: TempDir,
     mounts: usize,
-    /// The directory of the file that holds an ext4.
+    /// The directory that contains the ext4 image.
     image: Option<TempDir>,
 }
 
-/// Runs a command; its error output if it fails.
+/// Runs a command, returning its stderr on failure.
 fn run(words: &[&str]) -> Result<(), String> {
     let output = Command::new(words[0]).args(&words[1..]).output();
     let output = output.map_err(|error| format!("{}: {error}", words[0]))?;
@@ -24,12 +24,12 @@ fn run(words: &[&str]) -> Result<(), String> {
 }
 
 impl Volume {
-    /// In memory.
+    /// Mounts an in-memory file system.
     pub fn tmpfs(size: &str) -> Option<Self> {
         Self::mount(None, |path| run(&["mount", "-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs", path]))
     }
 
-    /// An ext4 of 32 MB in a file.
+    /// Mounts a 32 MB ext4 image through a loop device.
     pub fn ext4() -> Option<Self> {
         let image = tempfile::tempdir().unwrap();
         let file = image.path().join("image");
@@ -49,7 +49,7 @@ impl Volume {
                 let text =
                     format!("\nNOT RUN: {name}: nothing can be mounted here (it takes root): {error}\n");
                 assert!(std::env::var_os("CI").is_none(), "{text}");
-                // Past the harness, which would keep it to itself.
+                // Bypass the test harness's output capture.
                 std::io::stderr().write_all(text.as_bytes()).unwrap();
                 None
             }
@@ -68,7 +68,7 @@ impl Volume {
         self.path().join("ballast")
     }
 
-    /// Takes all the space that is left.
+    /// Fills all remaining space.
     pub fn fill(&self) {
         let mut file = File::options().append(true).create(true).open(self.ballast()).unwrap();
         for size in [1 << 16, 1 << 12] {
@@ -80,7 +80,7 @@ impl Volume {
         std::fs::remove_file(self.ballast()).unwrap();
     }
 
-    /// Makes it read-only for whoever opens a file from now on.
+    /// Makes the volume read-only for newly opened files.
     pub fn close_to_writers(&mut self) {
         run(&["mount", "--bind", self.name(), self.name()]).unwrap();
         self.mounts += 1;
@@ -92,13 +92,12 @@ impl Volume {
         self.mounts -= 1;
     }
 
-    /// What the kernel does to an ext4 whose device fails: it turns read-only, whatever is open, and what was not
-    /// synced is lost.
+    /// Simulates a device failure: ext4 becomes read-only, even for open files, and unsynced data is lost.
     pub fn fail(&self) -> Result<(), String> {
         run(&["mount", "-o", "remount,abort", self.name()])
     }
 
-    /// Mounts an ext4 again that failed. No process may have a file open there. The journal is replayed.
+    /// Remounts a failed ext4 volume, which replays its journal. No process may have files open on it.
     pub fn mount_again(&mut self) {
         let image = self.image.as_ref().unwrap().path().join("image");
         run(&["umount", self.name()]).unwrap();

@@ -1,4 +1,5 @@
-//! Connections on which every byte of a reply is seen, and scripts that are run on a node and on a real Redis.
+//! Raw RESP connections that expose every byte of a reply, and scripted comparisons between a node and a real
+//! Redis.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -29,12 +30,12 @@ impl Wire {
         self.0.get_mut().write_all(bytes).unwrap();
     }
 
-    /// Closes the connection in one direction: replies still arrive.
+    /// Half-closes the connection. Replies can still be read.
     pub fn stop_sending(&mut self) {
         self.0.get_ref().shutdown(Shutdown::Write).unwrap();
     }
 
-    /// The next reply or push: its lines, separated by spaces, without the lengths of strings.
+    /// Reads the next reply or push, formatted on one line without string lengths.
     pub fn read(&mut self) -> String {
         let mut line = String::new();
         self.0.read_line(&mut line).unwrap();
@@ -61,7 +62,7 @@ impl Wire {
         }
     }
 
-    /// The snapshot that SYNC brings, if its length is said.
+    /// Reads the length-prefixed snapshot that SYNC returns.
     pub fn read_snapshot(&mut self) -> Vec<u8> {
         let mut line = String::new();
         while line.trim_end().is_empty() {
@@ -78,7 +79,7 @@ impl Wire {
         self.read()
     }
 
-    /// Whether nothing has come from the server that was not read yet.
+    /// Whether there is no unread data from the server.
     pub fn is_silent(&mut self) -> bool {
         self.0.get_ref().set_nonblocking(true).unwrap();
         let waits = self.0.fill_buf().is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
@@ -90,23 +91,23 @@ impl Wire {
     pub fn is_closed(&mut self) -> bool {
         match self.0.fill_buf() {
             Ok(bytes) => bytes.is_empty(),
-            Err(error) => error.kind() != std::io::ErrorKind::WouldBlock, // it stayed open for as long as was waited
+            Err(error) => error.kind() != std::io::ErrorKind::WouldBlock, // a timeout means that the connection is still open
         }
     }
 }
 
-/// Number of clients that wait.
+/// Number of blocked clients.
 pub fn blocked(server: &Process) -> usize {
     server.info("blocked_clients").parse().unwrap()
 }
 
-/// Runs a script: on each line the name of a client, and a command, `>` with a command that blocks the client, or `<` to read
-/// one more reply. Returns the lines with the replies.
+/// Runs a script and returns its lines with their replies. Each line is a client name followed by a command,
+/// by `>` and a command that blocks, or by `<` to read one more reply.
 pub fn transcript(server: &Process, script: &str) -> Vec<String> {
     transcript_with(server, script, || {})
 }
 
-/// Like [`transcript`], and calls `before` ahead of each line.
+/// Like [`transcript`], but calls `before` ahead of each line.
 pub fn transcript_with(server: &Process, script: &str, before: impl Fn()) -> Vec<String> {
     let mut clients = BTreeMap::new();
     let mut lines = Vec::new();
@@ -129,11 +130,11 @@ pub fn transcript_with(server: &Process, script: &str, before: impl Fn()) -> Vec
     lines
 }
 
-/// Checks that a script gives the same on a real Redis and on a node.
+/// Asserts that a script produces the same replies on a real Redis and on a node.
 pub fn compare(script: &str, args: &[&str]) {
     let (redis, node) = (Process::redis(args), Process::node(args));
     let (theirs, ours) = (transcript(&redis, script), transcript(&node, script));
-    // HELLO tells the version.
+    // HELLO replies include the server version.
     for index in (0..theirs.len()).filter(|index| !theirs[*index].contains(" HELLO ")) {
         let before = &theirs[index.saturating_sub(10)..index];
         assert_eq!(theirs[index], ours[index], "Redis is on the left; before that: {before:#?}");

@@ -1,4 +1,4 @@
-// The backups, and the span that can be restored.
+// The backup list and the recovery window.
 
 import { h } from "../dom.js";
 import { age, bytes, duration, moment, number, percent } from "../format.js";
@@ -6,10 +6,10 @@ import { condition } from "../health.js";
 import { state } from "../store.js";
 import { banner, empty, figures, message, meter, note, panel, table } from "../widgets.js";
 
-/** The most backups that are listed. */
+/** Maximum number of backups listed. */
 const ROWS = 100;
 
-/** The span as a bar, with a mark for each backup and a hole for each gap. @param {NonNullable<Archive["contents"]>} contents */
+/** Draws the recovery window as a bar that shows backups and gaps. @param {NonNullable<Archive["contents"]>} contents */
 function restorable({ restorableFrom: from, restorableUntil: until, gaps, backups: all }) {
   if (!from || !until) return empty("Nothing can be restored yet.");
   const length = Math.max(1, Date.parse(until) - Date.parse(from));
@@ -40,7 +40,7 @@ function details({ contents, lagMs, running, drill, problems }) {
     ]);
   const share = running ? running[1].doneBytes / Math.max(1, running[1].totalBytes) : 0;
   const numbers = figures([
-    ["Writes that would be lost now", lagMs === null ? "all" : duration(lagMs)],
+    ["Unarchived writes (RPO)", lagMs === null ? "all" : duration(lagMs)],
     ["Last backup", all[0] ? `${age(all[0].time)} ago` : "none"],
     drill ? ["Last drill", drill.problem ? "failed" : "passed", `${age(drill.timeMs)} ago`] : ["Last drill", "none"],
   ]);
@@ -48,15 +48,15 @@ function details({ contents, lagMs, running, drill, problems }) {
     [...problems, drill?.problem?.message].map(
       (cause) => cause && banner({ level: "warn", title: "kv-backup has a problem", cause }),
     ),
-    contents && panel("What can be restored", note("◆ marks a backup"), restorable(contents), numbers),
+    contents && panel("Recovery window", note("◆ marks a backup"), restorable(contents), numbers),
     panel(
       "Backups",
       all.length > ROWS && note(`the latest ${ROWS} of ${number(all.length)}`),
       running &&
-        h("div.progress", {}, h("div.line", {}, `${running[0]} is being made`, note(percent(share))), meter(share)),
+        h("div.progress", {}, h("div.line", {}, `${running[0]} is in progress`, note(percent(share))), meter(share)),
       rows.length > 0
         ? table(["Name", "Time", ">Shards", ">Keys", ">Size"], rows)
-        : empty(contents ? "There is no backup yet." : "The store has not been read yet."),
+        : empty(contents ? "No backups yet." : "The store has not been read yet."),
     ),
   ];
 }
@@ -66,15 +66,16 @@ export const backups = {
   title: "Backups",
   topics: (cluster) => (cluster.hasBackups ? ["backups"] : []),
   render(cluster) {
-    if (!cluster.hasBackups) return empty(message("this cluster has no backups. Name a store in `spec.backup.store`."));
+    if (!cluster.hasBackups)
+      return empty(message("backups are not configured. Set `spec.backup.store` to enable them."));
     const { answer, error } = state.shown.backups;
     if (answer) return details(answer);
     const [denial, told] = [state.shown.denials?.nodes, condition(cluster, "Restorable")];
     return [
-      told && panel("What the status says", undefined, h("p", {}, message(told.message))),
-      denial && banner({ level: "idle", title: "Your rights hide the list of backups", cause: denial }),
+      told && panel("Backup status", undefined, h("p", {}, message(told.message))),
+      denial && banner({ level: "idle", title: "You do not have permission to list backups", cause: denial }),
       error && banner({ level: "warn", title: "The backups cannot be listed", cause: error }),
-      !denial && !error && empty("Asking…"),
+      !denial && !error && empty("Loading…"),
     ];
   },
 };

@@ -1,13 +1,13 @@
-// The connections of all nodes, by the program that has them.
+// Client connections across all nodes, grouped by application.
 
 import { bytes, count, number, span, sum } from "../format.js";
 import { answers } from "../store.js";
 import { fromNodes, name, note, nothing, panel, table } from "../widgets.js";
 
-/** The most rows. */
+/** Maximum number of rows. */
 const ROWS = 100;
 
-/** The groups of all nodes. Each has the last command of its connection that was used last. */
+/** Merges the client groups of all nodes. Each shows the last command of its most recently active connection. */
 function groups() {
   /** @type {Map<string, ClientGroup[]>} */
   const same = new Map();
@@ -41,11 +41,11 @@ function list(cluster) {
   const left = all - sum(shown, (group) => group.connections);
   const headings = ["Name", "Host", "User", "Library", ">Connections", ">Blocked", ">Buffers", "Last command"];
   return panel(
-    "Clients of the nodes",
+    "Node connections",
     note(count(all, "connection")),
-    rows.length > 0 ? table(headings, rows) : nothing("clients", "No node has answered."),
-    left > 0 && note(`${count(left, "connection")} of smaller groups are not listed.`),
-    cluster.proxy && note("The clients of a proxy share its connections. The overview has their number."),
+    rows.length > 0 ? table(headings, rows) : nothing("clients", "No node has responded."),
+    left > 0 && note(`${count(left, "connection")} in smaller groups not shown.`),
+    cluster.proxy && note("Proxy clients share the proxy's connections. See the overview for their count."),
   );
 }
 

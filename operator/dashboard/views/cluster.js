@@ -1,4 +1,4 @@
-// The frame of one cluster: its state, what is wrong, its actions, and a tab for each view.
+// The cluster page: its state, problems and actions, and a tab for each view.
 
 import { action, dialog } from "../actions.js";
 import { h } from "../dom.js";
@@ -18,7 +18,7 @@ import { slow } from "./slow.js";
 /** @type {Map<string, View>} */
 const VIEWS = new Map(Object.entries({ overview, slots, load, keys, slow, clients, failovers, backups }));
 
-/** What the nodes are asked for a view. Charts that have begun go on in all views.
+/** The topics to query for a view. Once started, the charts keep updating in every view.
  * @param {Cluster} cluster @param {string} name */
 export function topicsOf(cluster, name) {
   const { denials, asked } = state.shown;
@@ -31,11 +31,11 @@ export function topicsOf(cluster, name) {
 function rights(cluster) {
   const { change, nodes } = state.shown.denials ?? {};
   const limits = [
-    change && `nothing can be changed: ${change}`,
+    change && `changes are disabled: ${change}`,
     nodes && `load, keys, slow commands, clients and the list of backups are hidden: ${nodes}`,
     ...cluster.hidden,
   ].flatMap((text) => (text ? [h("li", {}, message(text))] : []));
-  const title = change ? "Read-only: your rights limit this page" : "Some things are not shown";
+  const title = change ? "Read-only: your permissions are limited" : "Some information is hidden";
   return limits.length > 0 && h("details.rights", {}, h("summary", {}, title), h("ul", {}, limits));
 }
 
@@ -47,7 +47,10 @@ export function clusterPage(cluster, name) {
   const actions = h(
     "div.toolbar",
     {},
-    action(cluster, `${areMovesPaused ? "Resume" : "Pause"} moves`, { kind: "pauseMoves", paused: !areMovesPaused }),
+    action(cluster, `${areMovesPaused ? "Resume" : "Pause"} migration`, {
+      kind: "pauseMoves",
+      paused: !areMovesPaused,
+    }),
     cluster.hasBackups && action(cluster, "Back up", { kind: "backup" }),
     action(cluster, "Scale", { kind: "scale", shards: null, replicas: null }, { class: "primary" }),
   );

@@ -1,4 +1,4 @@
-// All clusters, those that need attention first.
+// The cluster list, with unhealthy clusters first.
 
 import { entered, h } from "../dom.js";
 import { bytes, compact, count } from "../format.js";
@@ -47,7 +47,7 @@ export function clustersPage(clusters) {
       hasFilter &&
         h("input", { type: "search", "aria-label": "Filter", placeholder: "Filter", value: filter, on: { input } }),
     ),
-    clusters.length === 0 && empty("There is no cluster yet. It shows here as soon as it is created."),
+    clusters.length === 0 && empty("No clusters yet. New clusters appear here automatically."),
     h(
       "ul.stack.clusters",
       {},

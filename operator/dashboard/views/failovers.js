@@ -1,4 +1,4 @@
-// The changes of master, each as a timeline from its receipt.
+// Failovers and switchovers, each drawn as a timeline from its receipt.
 
 import { h } from "../dom.js";
 import { age, bytes, duration, moment, number, spaced } from "../format.js";
@@ -6,17 +6,17 @@ import { badge, empty, note, panel, symbol, table } from "../widgets.js";
 
 /** @param {Receipt} receipt */
 export function headline({ shard, from, to }) {
-  return `${to} leads shard ${shard} ${from === to ? "after a restart" : `in place of ${from}`}`;
+  return `${to} is the master of shard ${shard} ${from === to ? "after a restart" : `in place of ${from}`}`;
 }
 
-/** Each step as a bar from the step before. @param {Receipt} receipt */
+/** Draws each step as a bar that starts at the previous step. @param {Receipt} receipt */
 export function timeline(receipt) {
   const steps = [
     { label: "Old master last served", at: receipt.lastServed },
     { label: "Detected", at: receipt.detected },
     { label: "Votes promised", at: receipt.promised },
     { label: "New master accepted", at: receipt.accepted },
-    { label: "Takes writes", at: receipt.served },
+    { label: "Writes resumed", at: receipt.served },
   ].flatMap(({ label, at }) => (at ? [{ label, time: Date.parse(at) }] : []));
   steps.sort((a, b) => a.time - b.time);
   const first = steps[0]?.time ?? 0;
@@ -30,18 +30,18 @@ export function timeline(receipt) {
   return h("ol.timeline", { "aria-label": "Timeline" }, rows);
 }
 
-/** What clients have noticed. @param {Receipt} receipt */
+/** The impact on clients. @param {Receipt} receipt */
 export function loss({ lost, discardedBytes = 0, interruption }) {
   /** @type {Record<string, [Level, string]>} */
   const texts = {
     None: ["good", "Nothing was lost."],
-    NoneByQuorum: ["good", "No acknowledged write was lost, by quorum."],
+    NoneByQuorum: ["good", "No acknowledged write was lost (guaranteed by quorum)."],
     Discarded: ["bad", `${bytes(discardedBytes)} of the replication stream were lost.`],
     AtLeast: ["bad", `At least ${bytes(discardedBytes)} of the replication stream were lost.`],
     All: ["bad", "All data was lost."],
   };
   const [level, text] = texts[lost] ?? ["warn", "It is not known whether writes were lost."];
-  const held = interruption && ` Writes were held or refused for at most ${spaced(interruption)}.`;
+  const held = interruption && ` Writes were paused or rejected for at most ${spaced(interruption)}.`;
   return h("ul.steps", {}, h("li", {}, symbol(level), h("div", {}, h("strong", {}, text), held)));
 }
 
@@ -66,7 +66,7 @@ function whole(receipt) {
     h("p", {}, h("strong", {}, `${receipt.reason}: `), receipt.message),
     timeline(receipt),
     loss(receipt),
-    rows.length > 0 && table(["Candidate", ">Offset", ">Epoch of its data", "Data", "Promised"], rows),
+    rows.length > 0 && table(["Candidate", ">Offset", ">Data epoch", "Data", "Promised"], rows),
   );
 }
 
@@ -75,5 +75,7 @@ export const failovers = {
   title: "Failovers",
   topics: () => [],
   render: (cluster) =>
-    cluster.failovers.length > 0 ? cluster.failovers.map(whole) : empty("No master has changed, as far as is known."),
+    cluster.failovers.length > 0
+      ? cluster.failovers.map(whole)
+      : empty("No failovers or switchovers have been recorded."),
 };

@@ -1,16 +1,16 @@
-// Hot keys, busy slots and large keys. Only their names are known here.
+// Hot keys, busy slots and large keys. The page receives only key names, never values.
 
 import { h } from "../dom.js";
 import { bytes, compact, count, number, sum } from "../format.js";
 import { answers, state, update } from "../store.js";
 import { button, empty, fromNodes, gaps, isAwaited, isWhole, name, note, nothing, panel, table } from "../widgets.js";
 
-/** The most rows of a table. */
+/** Maximum number of rows per table. */
 const ROWS = 20;
 
 const scanTopic = () => (state.shown.scansAll ? "allKeys" : "someKeys");
 
-/** A scan of all keys is not repeated by itself: it ends when each master has finished or failed. */
+/** A full scan does not repeat automatically. It ends when each master has finished or failed. */
 const isScanOver = () =>
   state.shown.scansAll && !isAwaited("allKeys") && answers("allKeys").every(({ answer }) => answer.isDone);
 
@@ -23,10 +23,10 @@ function hot(cluster) {
   }
   const rows = [...rates].sort(([, a], [, b]) => b - a).map(([key, rate]) => [name(key), compact(rate)]);
   const none = cluster.proxy
-    ? nothing("proxies", "No key is used often through the proxies.")
-    : empty("Only proxies count the requests for each key. The busiest slots show where the load is.");
+    ? nothing("proxies", "The proxies have seen no hot keys.")
+    : empty("Hot key tracking requires a proxy. The busiest slots show where the load is.");
   const content = rows.length > 0 ? table(["Key", ">Requests/s"], rows.slice(0, ROWS / 2)) : none;
-  return panel("Hot keys", note("sampled by the proxies, of all shards"), gaps("proxies"), content);
+  return panel("Hot keys", note("sampled by the proxies across all shards"), gaps("proxies"), content);
 }
 
 function busy() {
@@ -44,9 +44,9 @@ function busy() {
     ]);
   const content =
     rows.length > 0
-      ? table(["Slot", ">Commands/s", "Its keys"], rows)
+      ? table(["Slot", ">Commands/s", "Keys"], rows)
       : nothing("busySlots", "No slot gets more than a few commands a minute.");
-  return panel("Busiest slots", note("average of five minutes"), content);
+  return panel("Busiest slots", note("five-minute average"), content);
 }
 
 function large() {

@@ -1,4 +1,4 @@
-// The load as charts, by command, and by node.
+// Load charts, and breakdowns by command and by node.
 
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
@@ -10,7 +10,7 @@ import { empty, fromNodes, note, panel, table } from "../widgets.js";
 /** @typedef {ReturnType<import("../samples.js").Samples["nodes"]>} Nodes */
 /** @typedef {Parameters<typeof chart>[1]} Chart */
 
-/** The most commands in the table. */
+/** Maximum number of commands in the table. */
 const COMMANDS = 15;
 
 /** @type {Chart[]} */
@@ -18,14 +18,14 @@ const CHARTS = [
   {
     title: "Requests per second",
     series: [
-      ["requests", "At masters"],
-      ["replicaReads", "Reads at replicas"],
+      ["requests", "Masters"],
+      ["replicaReads", "Replica reads"],
       ["errors", "Errors, redirects"],
     ],
     format: compact,
   },
   {
-    title: "Latency within masters",
+    title: "Command latency on masters",
     series: [
       ["p99", "p99"],
       ["p50", "Median"],
@@ -34,7 +34,7 @@ const CHARTS = [
     least: 0.01,
   },
   {
-    title: "Memory of masters",
+    title: "Master memory",
     series: [
       ["used", "Used"],
       ["maxmemory", "maxmemory"],
@@ -106,9 +106,9 @@ function commands(nodes) {
     ]);
   const headings = ["Command", ">Calls/s", ">Errors, redirects/s", ">Mean", ">p99"];
   return panel(
-    "Commands at masters",
+    "Commands on masters",
     undefined,
-    cells.length > 0 ? table(headings, cells) : empty("No client sends commands."),
+    cells.length > 0 ? table(headings, cells) : empty("No client commands."),
   );
 }
 
@@ -158,7 +158,7 @@ export const load = {
           charts.map((one) => chart(samples.points, one)),
         ),
         note(
-          "The charts begin when this view is opened, and keep 15 minutes. Logins and commands of monitoring, such as INFO, are left out.",
+          "Charts start when you open this view, and show up to 15 minutes. Authentication and monitoring commands, such as INFO, are excluded.",
         ),
         nodes.length > 0 && h("div.halves", {}, commands(nodes), byNode(nodes)),
         tiered.length > 0 && onDisk(tiered),

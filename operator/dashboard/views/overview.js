@@ -1,4 +1,4 @@
-// One cluster at a glance: its figures, its picture, what comes next, and what happened last.
+// One cluster at a glance: key figures, topology, next steps and the last failover.
 
 import { action } from "../actions.js";
 import { h } from "../dom.js";
@@ -9,7 +9,7 @@ import { headline, loss, timeline } from "./failovers.js";
 import { progress } from "./slots.js";
 import { machines, topology } from "./topology.js";
 
-/** Conditions that hold something back, or that want a look.
+/** Conditions that block progress or need attention.
  * @type {[type: string, status: string][]} */
 const REMARKS = [
   ["Paused", "True"],
@@ -27,7 +27,7 @@ const REMARKS = [
 /** @param {Level} level @param {Content[]} content */
 const step = (level, ...content) => h("li", {}, symbol(level), h("div", {}, content));
 
-/** The steps in a message of the planner, each with the shards that take it. @param {string} planned */
+/** Splits a planner message into steps, each with the shards that it applies to. @param {string} planned */
 function stepsIn(planned) {
   /** @type {Map<string, string[]>} */
   const steps = new Map();
@@ -50,20 +50,20 @@ function next(cluster) {
   const remarks = REMARKS.flatMap(([type, status]) => condition(cluster, type, status)?.message ?? []);
   const wishes = Object.entries(cluster.wishes).map(([shard, node]) => {
     const cancel = action(cluster, "Cancel", { kind: "cancelSwitchover", shard: Number(shard) }, { class: "quiet" });
-    return step("busy", `Shard ${shard}: ${node} is asked to lead `, cancel);
+    return step("busy", `Shard ${shard}: switchover to ${node} requested `, cancel);
   });
   const all = [
-    ...(cluster.isOutdated ? [step("busy", "The operator has not taken up the last change of the spec yet")] : []),
+    ...(cluster.isOutdated ? [step("busy", "The operator has not processed the latest spec change yet")] : []),
     ...[...steps].map(([text, shards]) => step("busy", message(subject(shards) + brief(text)))),
     ...wishes,
     ...[...new Set(remarks)].filter(isNew).map((text) => step("warn", message(text))),
   ];
   const isWell = cluster.state === "Ready" && cluster.caveats.length === 0;
   const rest = isWell
-    ? step("good", "Nothing: the cluster is as specified.")
-    : step("idle", "No step is known. The message above says why.");
+    ? step("good", "None: the cluster matches its spec.")
+    : step("idle", "No known next step. See the message above.");
   return panel(
-    "What comes next",
+    "Next steps",
     undefined,
     h("ul.steps", {}, all.length > 0 ? all : rest),
     progress(cluster),
@@ -75,9 +75,9 @@ function next(cluster) {
 function lastFailover({ id, failovers: [last] }) {
   if (!last) return undefined;
   return panel(
-    "Last change of master",
+    "Last master change",
     h("a", { href: `#/${id}/failovers` }, `${age(last.detected)} ago`),
-    h("p", {}, h("strong", {}, unbroken(headline(last))), unbroken(`, since ${brief(last.message)}.`)),
+    h("p", {}, h("strong", {}, unbroken(headline(last))), unbroken(`, because ${brief(last.message)}.`)),
     timeline(last),
     loss(last),
   );
@@ -97,11 +97,12 @@ function proxies({ proxy, readsFrom, processes }) {
       problem && h("p.problem", {}, message(problem)),
     );
   };
-  const reads = readsFrom === "Master" ? "Masters answer all reads." : "Replicas share the reads by their weights.";
+  const reads =
+    readsFrom === "Master" ? "Masters serve all reads." : "Reads are distributed across replicas by weight.";
   return panel("Proxies", h("code", {}, proxy.address), h("ul.rows", {}, proxy.instances?.map(row)), note(reads));
 }
 
-/** The role of this site, the lag of the standby or behind each peer, and receipts. The banner has them while something is wrong.
+/** This site's role, replication lag and receipts. While the sites are out of sync, the banner shows these instead.
  * @param {Cluster} cluster */
 function sites(cluster) {
   const told = condition(cluster, "SitesInSync", "True");
@@ -117,15 +118,15 @@ export const overview = {
   render(cluster) {
     const most = sum(cluster.shards, (shard) => shard.usage?.maxBytes);
     const numbers = figures([
-      ["Shards that take writes", cluster.masters || "–"],
-      ["Nodes ready / wanted", cluster.ready || "–"],
+      ["Writable shards", cluster.masters || "–"],
+      ["Nodes ready / desired", cluster.ready || "–"],
       ["Keys", compact(cluster.keys)],
       [
         cluster.hasTiering ? "Memory and disk" : "Memory",
         bytes(cluster.usedBytes),
         most > 0 ? `of ${bytes(most)}` : "",
       ],
-      ["Commands/s at masters", compact(cluster.commandsPerSecond)],
+      ["Commands/s on masters", compact(cluster.commandsPerSecond)],
     ]);
     const side = h("div.stack.side", {}, next(cluster), sites(cluster), lastFailover(cluster), proxies(cluster));
     return [

@@ -1,17 +1,17 @@
-// What a change of shards or replicas would do.
+// Previews the effect of changing the shard or replica count.
 
 import { h } from "../dom.js";
 import { bytes, count, number, percent, slotCount, span, sum } from "../format.js";
 import { NEARLY_FULL } from "../health.js";
 import { badge, banner, figures, meter, note, table } from "../widgets.js";
 
-/** The most shards that are listed; of more, the fullest. */
+/** Maximum number of shards listed. Larger clusters show only the fullest. */
 const ROWS = 12;
 
 /** @param {Cluster} cluster @param {Plan} plan */
 function resharding(cluster, { moves, shards, bytesPerSecond, notes }) {
   const moved = sum(moves, (move) => move.bytes);
-  // A new shard will have the limit of the others.
+  // A new shard gets the same limit as the others.
   const usualLimit = shards.find((shard) => shard.maxBytes)?.maxBytes;
   const share = (/** @type {Plan["shards"][number]} */ shard) =>
     shard.isRemoved ? 0 : shard.usedBytes / (shard.maxBytes ?? usualLimit ?? Number.POSITIVE_INFINITY);
@@ -27,20 +27,20 @@ function resharding(cluster, { moves, shards, bytesPerSecond, notes }) {
       title,
       `${number(slotCount(now?.slots))} → ${number(shard.slots)}`,
       `${bytes(now?.usage?.usedBytes ?? 0)} → ${bytes(shard.usedBytes)}`,
-      fill > 1 ? badge({ word: `${percent(fill)}: too much`, level: "bad" }) : usualLimit ? limit : "no limit",
+      fill > 1 ? badge({ word: `${percent(fill)}: over limit`, level: "bad" }) : usualLimit ? limit : "no limit",
     ];
   });
   const over = shards.filter((shard) => share(shard) > 1).length;
-  const cause = `${count(over, "shard")} would be over the limit. Slots move only to a shard that has room for them.`;
+  const cause = `${count(over, "shard")} would be over the limit. Slots migrate only to shards with enough free capacity.`;
   return [
     figures([
-      ["Slots that move", number(sum(moves, (move) => move.slots))],
-      ["Data that moves", bytes(moved)],
+      ["Slots to migrate", number(sum(moves, (move) => move.slots))],
+      ["Data to migrate", bytes(moved)],
       bytesPerSecond
         ? ["Time", `about ${span(Math.max(1000, (moved / bytesPerSecond) * 1000))}`, `at ${bytes(bytesPerSecond)}/s`]
-        : ["Time", "unknown", "until slots have moved"],
+        : ["Time", "unknown", "until the first migration"],
     ]),
-    table(["Shard", ">Slots", cluster.hasTiering ? ">Data" : ">Memory", "Of its limit"], rows),
+    table(["Shard", ">Slots", cluster.hasTiering ? ">Data" : ">Memory", "Utilization"], rows),
     shards.length > ROWS && note(`These are the ${ROWS} fullest of ${number(shards.length)} shards.`),
     over > 0 && banner({ level: "bad", title: "The data does not fit", cause }),
     notes.length > 0 && banner({ level: "warn", title: "Before you apply this", cause: notes.join("\n") }),
@@ -53,7 +53,7 @@ export function consequences(cluster, { change, plan }) {
   const [shards, replicas] = [change.shards ?? cluster.shardCount, change.replicas ?? cluster.replicas];
   const nodes = `The cluster goes from ${number(cluster.shardCount * (cluster.replicas + 1))} to ${count(shards * (replicas + 1), "node")}.`;
   const copied = (replicas - cluster.replicas) * sum(cluster.shards, (shard) => shard.usage?.dataBytes);
-  const cause = "without a replica, a shard serves nothing while its master is down";
+  const cause = "without a replica, a shard is unavailable while its master is down";
   return [
     h("p", {}, nodes, copied > 0 && ` The new replicas copy ${bytes(copied)} from their shards.`),
     change.replicas === 0 && banner({ level: "warn", title: "No failover", cause }),

@@ -1,4 +1,4 @@
-// The 16384 slots as a map, and their moves.
+// The slot map and slot migrations.
 
 import { h } from "../dom.js";
 import { bytes, compact, count, number, percent, ranges, SLOTS, slotCount, spaced, span, sum } from "../format.js";
@@ -6,20 +6,20 @@ import { shardState } from "../health.js";
 import { answers, state, update } from "../store.js";
 import { badge, button, gaps, meter, note, panel, table } from "../widgets.js";
 
-/** The most shards in the table. */
+/** Maximum number of shards in the table. */
 const ROWS = 32;
 
-/** The shades of a measure, from none to the highest. */
+/** Number of steps in the heat map's colour scale. */
 const SHADES = 8;
 
 /** @type {"Owner" | "Memory" | "Load"} */
 let colouring = "Owner";
-/** The slot that the pointer or the arrow keys are at. @type {number | undefined} */
+/** The slot selected with the pointer or arrow keys. @type {number | undefined} */
 let pointed;
 
 /** @typedef {{shard?: Shard, move?: Move, keys: number, bytes: number, load: number, isExact?: boolean}} Slot */
 
-/** Each slot with the figures that its master tells, or else with the average of its shard.
+/** Per-slot statistics as reported by the masters, falling back to the shard average.
  * @param {Cluster} cluster @returns {Slot[]} */
 function survey(cluster) {
   /** @type {Slot[]} */
@@ -64,7 +64,7 @@ function paint(canvas, cluster, all, columns, most) {
   Object.assign(canvas, { width, height: Math.round((SLOTS / columns) * cell) });
   const pen = canvas.getContext("2d");
   if (!pen) return;
-  /** The whole pixels of a slot. @param {number} slot @returns {[number, number, number, number]} */
+  /** A slot's rectangle, rounded to whole pixels. @param {number} slot @returns {[number, number, number, number]} */
   const at = (slot) => {
     const [x, y] = [(slot % columns) * cell, Math.floor(slot / columns) * cell];
     return [Math.round(x), Math.round(y), Math.round(x + cell) - Math.round(x), Math.round(y + cell) - Math.round(y)];
@@ -74,7 +74,7 @@ function paint(canvas, cluster, all, columns, most) {
   let last = "";
   all.forEach((slot, index) => {
     if (!slot.shard) return;
-    // By the root, a few large slots leave the others apart.
+    // A square root scale keeps small slots distinguishable when a few are very large.
     const step = Math.ceil(Math.sqrt(measure(slot) / (most || 1)) * SHADES);
     const isStripe = slot.move && (index + Math.floor(index / columns)) % 4 < 2;
     const colour = isStripe ? paper : colouring === "Owner" ? hue(slot.shard.index) : shade(step);
@@ -106,18 +106,18 @@ function paint(canvas, cluster, all, columns, most) {
 
 /** @param {Slot | undefined} slot */
 function describe(slot) {
-  if (!slot) return "Point at a slot, or use the arrow keys.";
-  if (!slot.shard) return `Slot ${pointed}: no shard is known to have it`;
+  if (!slot) return "Hover over a slot, or use the arrow keys.";
+  if (!slot.shard) return `Slot ${pointed}: no known owner`;
   const figures = `${compact(slot.keys)} keys · ${bytes(slot.bytes)} · ${compact(slot.load)} commands/s`;
-  const moving = slot.move ? ` · moves to shard ${slot.move.to}` : "";
-  return `Slot ${pointed} · shard ${slot.shard.index} · ${figures}${slot.isExact ? "" : " (average of the shard)"}${moving}`;
+  const moving = slot.move ? ` · migrating to shard ${slot.move.to}` : "";
+  return `Slot ${pointed} · shard ${slot.shard.index} · ${figures}${slot.isExact ? "" : " (shard average)"}${moving}`;
 }
 
 /** @param {Cluster} cluster */
 function map(cluster) {
   const all = survey(cluster);
   const columns = innerWidth < 700 ? 128 : 256;
-  // Slots that are all alike get a shade in the middle.
+  // If all slots are equal, they get a mid-range shade.
   const most = all.reduce((highest, slot) => Math.max(highest, measure(slot)), (4 * sum(all, measure)) / SLOTS);
   const point = (/** @type {number} */ slot) => {
     pointed = Math.max(0, Math.min(SLOTS - 1, slot));
@@ -147,7 +147,7 @@ function map(cluster) {
   );
   const highest = colouring === "Memory" ? bytes(most) : `${compact(most)} commands/s`;
   const isAverage = all.some((slot) => slot.shard && !slot.isExact);
-  const label = `The slots by ${colouring.toLowerCase()}`;
+  const label = `Slots by ${colouring.toLowerCase()}`;
   return panel(
     "16,384 slots",
     h("div.choices", { role: "group", "aria-label": "Colour by" }, choices),
@@ -157,17 +157,15 @@ function map(cluster) {
       {},
       h("p.note", { "aria-live": "polite" }, describe(all[pointed ?? -1])),
       colouring === "Owner"
-        ? note("Striped slots are moving.")
-        : h("p.note.scale", {}, "0", h("span", {}, swatches), `${highest} a slot`),
+        ? note("Striped slots are migrating.")
+        : h("p.note.scale", {}, "0", h("span", {}, swatches), `${highest} per slot`),
     ),
-    colouring === "Load" && note("The load of a slot is an average over about five minutes."),
-    colouring !== "Owner" &&
-      isAverage &&
-      note("Where a master is not asked or does not tell, its slots show the average of the shard."),
+    colouring === "Load" && note("Slot load is averaged over about five minutes."),
+    colouring !== "Owner" && isAverage && note("Slots without per-slot statistics show the shard average."),
   );
 }
 
-/** How far all moves are. The time left goes by the slots that have moved while this page has looked on.
+/** Overall migration progress. The remaining time is estimated from the progress that this page has observed.
  * @param {Cluster} cluster */
 export function progress(cluster) {
   if (!cluster.moved) return undefined;
@@ -178,7 +176,7 @@ export function progress(cluster) {
   return h(
     "div.progress",
     {},
-    h("div.line", {}, `${number(done)} of ${number(all)} slots moved`, note(pace)),
+    h("div.line", {}, `${number(done)} of ${number(all)} slots migrated`, note(pace)),
     meter(done / all),
   );
 }
@@ -194,10 +192,10 @@ function moves(cluster) {
     spaced(move.timeLeft ?? "–"),
     spaced(move.pause ?? "–"),
   ]);
-  const headings = ["Move", ">Slots", "State", ">Sent", ">Speed", ">Time left", ">Writes waited"];
+  const headings = ["Migration", ">Slots", "State", ">Sent", ">Speed", ">Time left", ">Write pause"];
   return (
     (rows.length > 0 || Boolean(cluster.moved)) &&
-    panel("Moves", undefined, progress(cluster), rows.length > 0 && table(headings, rows))
+    panel("Migrations", undefined, progress(cluster), rows.length > 0 && table(headings, rows))
   );
 }
 

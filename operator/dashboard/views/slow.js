@@ -5,7 +5,7 @@ import { age, duration, moment } from "../format.js";
 import { answers, update } from "../store.js";
 import { button, fromNodes, name, note, nothing, panel, table } from "../widgets.js";
 
-/** The most rows. */
+/** Maximum number of rows. */
 const ROWS = 100;
 
 /** @type {"time" | "micros"} */
@@ -37,7 +37,7 @@ function list() {
     "Slow commands",
     h("div.choices", { role: "group", "aria-label": "Order" }, choice("Latest", "time"), choice("Slowest", "micros")),
     rows.length > 0
-      ? table(["When", ">Took", "Command", "Keys", "Node", "Client"], rows)
+      ? table(["When", ">Duration", "Command", "Keys", "Node", "Client"], rows)
       : nothing("slow", "No command was slower than slowlog-log-slower-than."),
     note("Arguments other than keys are not shown."),
   );

@@ -1,4 +1,4 @@
-// The picture of a cluster: each shard as a tree of nodes. Of many shards, only those that are not well or that the user opens.
+// The cluster topology, with each shard drawn as a tree. Large clusters show only unhealthy or selected shards.
 
 import { action } from "../actions.js";
 import { h } from "../dom.js";
@@ -7,13 +7,13 @@ import { NEARLY_FULL, nodeLevel, shardState } from "../health.js";
 import { answers, state, update } from "../store.js";
 import { badge, empty, facts, gaps, message, meter, note, panel, shardField, symbol, table } from "../widgets.js";
 
-/** The most shards that are drawn as trees. */
+/** Maximum number of shards drawn as trees. */
 const TREES = 12;
 
-/** The most machines that are listed. */
+/** Maximum number of Kubernetes nodes listed. */
 const MACHINES = 50;
 
-/** The weight of a replica for reads; a range if proxies differ. @param {string} name */
+/** A replica's read weight, shown as a range if the proxies disagree. @param {string} name */
 function weight(name) {
   const all = answers("proxies").flatMap(({ answer }) => answer.weights[name] ?? []);
   all.sort((a, b) => a.percent - b.percent);
@@ -58,7 +58,7 @@ function box(cluster, shard, node) {
   );
 }
 
-/** The master, and below each node those that it feeds. Nodes without a known parent stand apart.
+/** The replication tree, rooted at the master. Nodes without a known upstream are shown separately.
  * @param {Cluster} cluster @param {Shard} shard */
 function tree(cluster, shard) {
   const nodes = shard.nodes ?? [];
@@ -75,7 +75,7 @@ function tree(cluster, shard) {
 
 /** @param {Cluster} cluster @param {Shard} shard */
 function card(cluster, shard) {
-  // A master that does not answer has zeros in the status.
+  // The status reports zero usage for an unresponsive master.
   const [usage, source] = [shard.usage?.usedBytes ? shard.usage : undefined, shard.source];
   const share = usage?.maxBytes ? usage.usedBytes / usage.maxBytes : undefined;
   const size = [
@@ -102,12 +102,12 @@ function card(cluster, shard) {
         "div.line",
         {},
         share !== undefined && meter(share, share >= NEARLY_FULL ? "warn" : undefined),
-        note(cluster.hasTiering ? `${memory} with disk` : share === undefined ? `${memory} of memory` : memory),
+        note(cluster.hasTiering ? `${memory} including disk` : share === undefined ? `${memory} of memory` : memory),
       ),
-    source && note(`Follows ${source.address}${source.problem ? `: ${source.problem}` : ""}`),
+    source && note(`Replicating from ${source.address}${source.problem ? `: ${source.problem}` : ""}`),
     tree(cluster, shard),
     !shard.nodes?.length &&
-      note(`The status of so large a cluster leaves out these nodes. Master: ${shard.master ?? "none"}`),
+      note(`Node details are omitted from the status of large clusters. Master: ${shard.master ?? "none"}`),
   );
 }
 
@@ -116,7 +116,7 @@ function open(index) {
   state.shown.opened = index;
 }
 
-/** A tile for each shard. The field beside the title does for the keyboard what a click does. @param {Cluster} cluster */
+/** A tile for each shard. The input next to the title provides keyboard access. @param {Cluster} cluster */
 function tiles(cluster) {
   const states = cluster.shards.map((shard) => ({ index: shard.index, ...shardState(shard) }));
   const tile = (/** @type {(typeof states)[number]} */ { index, word, level }) =>
@@ -159,11 +159,11 @@ export function topology(cluster) {
   );
   const shown = [...new Set([...opened, ...unwell])];
   const more =
-    shown.length > TREES && note(`And ${count(shown.length - TREES, "more shard")}: open them by their tiles.`);
+    shown.length > TREES && note(`And ${count(shown.length - TREES, "more shard")}. Click a tile to open one.`);
   return [tiles(cluster), cards(shown.length > 0 ? shown.slice(0, TREES) : shards.slice(0, 2)), more, missing];
 }
 
-/** What each machine has, and so what would be lost with it. @param {Cluster} cluster */
+/** The nodes on each Kubernetes node, which shows the impact of losing it. @param {Cluster} cluster */
 export function machines(cluster) {
   /** @type {Map<string, {zone: string, nodes: KvNode[]}>} */
   const all = new Map();
@@ -204,9 +204,5 @@ export function machines(cluster) {
         : badge(isKnown ? { word: "None down", level: "good" } : { word: "Not listed", level: "idle" }),
     ]);
   const more = rows.length > MACHINES && note(`${MACHINES} of ${number(rows.length)}`);
-  return panel(
-    "Machines and zones",
-    more,
-    table(["Machine", "Zone", ">Masters", ">Replicas", ">Share", "Nodes"], cells),
-  );
+  return panel("Hosts and zones", more, table(["Host", "Zone", ">Masters", ">Replicas", ">Share", "Nodes"], cells));
 }

@@ -1,4 +1,5 @@
-//! A KvCluster whose operator takes requests as annotations, on Kubernetes or in a folder.
+//! Access to a KvCluster, on Kubernetes or in a local directory, for sending requests to its operator as
+//! annotations.
 
 use super::Failure;
 use crate::crd::{KvCluster, ShardStatus};
@@ -7,7 +8,7 @@ pub(super) trait Annotated {
     /// Reads the KvCluster with its status.
     async fn read(&self) -> Result<KvCluster, Failure>;
 
-    /// Sets an annotation, or removes it.
+    /// Sets an annotation, or removes it if `value` is `None`.
     async fn annotate(&self, name: &str, value: Option<&str>) -> Result<(), Failure>;
 }
 
@@ -21,12 +22,12 @@ pub(super) fn shards(cluster: &KvCluster) -> impl Iterator<Item = &ShardStatus> 
     cluster.status.iter().flat_map(|status| &status.shards)
 }
 
-/// What the cluster waits for, according to its status.
+/// Explains what the cluster is waiting for, based on its status conditions.
 pub(super) fn why(cluster: &KvCluster) -> &str {
     let conditions = || cluster.status.iter().flat_map(|status| &status.conditions);
     let find =
         |type_: &str, status: &str| conditions().find(|one| one.type_ == type_ && one.status == status);
     find("Degraded", "True")
         .or_else(|| find("Ready", "False"))
-        .map_or("does an operator run?", |one| &one.message)
+        .map_or("is an operator running?", |one| &one.message)
 }

@@ -1,4 +1,4 @@
-//! `backup` and `backups`: make a backup now, and show what can be restored.
+//! The `backup` and `backups` commands, which take an on-demand backup and list what can be restored.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,64 +13,67 @@ use super::show::{Format, columns, size, words};
 use super::{Failure, note, print};
 use crate::engine::{moment, percent};
 
-/// How often `kv-backup` is asked.
+/// Interval at which `kv-backup` is polled.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// For how long a fault is waited out. `kv-backup` may be restarting, or a shard may be changing its master.
+/// How long transient errors are tolerated. `kv-backup` may be restarting, or a shard may be failing over.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// The way to the `kv-backup` of one cluster.
+/// Access to a cluster's archiver, `kv-backup`.
 pub(super) trait Archive {
-    /// Asks it for its report.
+    /// Fetches the archiver's report.
     async fn report(&self) -> Result<Report, Failure>;
 
     /// Asks the operator for a backup with this name.
     async fn request(&self, name: &str) -> Result<(), Failure>;
 
-    /// Takes back a request that has failed, so that it is not tried again.
+    /// Withdraws a failed request so that it is not retried.
     async fn withdraw(&self, name: &str) -> Result<(), Failure>;
 }
 
 /// The arguments of `backup`.
 #[derive(Debug, clap::Args)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub(super) struct Backup {
     /// Name of the backup. Default: manual-DATE-TIME.
     #[arg(value_name = "BACKUP", value_parser = name)]
     pub backup: Option<String>,
-    /// Form of the output.
+    /// Output format.
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Format,
 }
 
 /// The arguments of `backups`.
 #[derive(Debug, clap::Args)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub(super) struct Backups {
-    /// Form of the output.
+    /// Output format.
     #[arg(short, long, value_enum, default_value = "table")]
     output: Format,
 }
 
 fn name(text: &str) -> Result<String, &'static str> {
-    let rule = "a name has up to 253 letters, digits, '-', '.' and '_', and begins with a letter or digit";
+    let rule = "a name must consist of at most 253 letters, digits, '-', '.' and '_', and start with a letter or \
+         digit";
     if is_name(text) { Ok(text.to_owned()) } else { Err(rule) }
 }
 
-/// Fails unless a cluster has a `kv-backup` that keeps backups.
+/// Returns an error unless `kv-backup` is archiving the cluster.
 pub(super) fn check_archived(cluster: &crate::crd::KvCluster) -> Result<(), Failure> {
     if cluster.spec.added::<crate::crd::Backup>().is_none() {
-        return Err("the cluster has no backups: name a store in spec.backup.store".into());
+        return Err("backups are not configured for this cluster: set spec.backup.store".into());
     }
     match crate::provider::backup::BackupWork::of(cluster) {
         None => Err(super::IS_HIBERNATED.into()),
-        Some(work) if work.backup.is_none() => Err("backups begin when the restore is finished".into()),
+        Some(work) if work.backup.is_none() => {
+            Err("backups are not available until the restore has finished".into())
+        }
         Some(_) => Ok(()),
     }
 }
 
 impl Backup {
-    /// Has a backup made, shows its progress, and prints it when it is complete.
+    /// Requests a backup, shows its progress, and prints the result when it completes.
     pub(super) async fn run(&self, archive: &impl Archive) -> Result<ExitCode, Failure> {
         let (known, _) = contents(archive).await?;
         let name = self.name(&known.backups, Timestamp::now())?;
@@ -79,17 +82,17 @@ impl Backup {
             Ok(backup) => self.print(&backup),
             Err(why) => {
                 archive.withdraw(&name).await?;
-                Err(format!("backup {name} has failed: {why}").into())
+                Err(format!("backup {name} failed: {why}").into())
             }
         }
     }
 
-    /// A name that no backup has. An older backup must not pass for the new one.
+    /// Returns an unused backup name, so that an older backup cannot be mistaken for the new one.
     fn name(&self, known: &[Manifest], now: Timestamp) -> Result<String, Failure> {
         let find = |name: &str| known.iter().find(|backup| backup.name == name);
         if let Some(name) = &self.backup {
             let taken =
-                |old: &Manifest| format!("there is a backup {name} already, of {}", moment(old.time_ms));
+                |old: &Manifest| format!("backup {name} already exists (taken at {})", moment(old.time_ms));
             return find(name).map_or_else(|| Ok(name.clone()), |old| Err(taken(old).into()));
         }
         Ok(unused_name(known, now))
@@ -111,7 +114,7 @@ impl Backup {
     }
 }
 
-/// A name by the time, which none of these backups has.
+/// Generates a timestamp-based name that none of the `known` backups uses.
 pub(super) fn unused_name(known: &[Manifest], now: Timestamp) -> String {
     let first = format!("manual-{}", now.strftime("%Y%m%d-%H%M%S"));
     let further = (2..=known.len() + 1).map(|number| format!("{first}-{number}"));
@@ -119,7 +122,7 @@ pub(super) fn unused_name(known: &[Manifest], now: Timestamp) -> String {
     std::iter::once(first.clone()).chain(further).find(is_unused).unwrap_or_default()
 }
 
-/// Waits until a backup is complete. Fails if it is hindered for [`PATIENCE`].
+/// Waits for a backup to complete. Fails if the backup stays blocked for [`PATIENCE`].
 async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Failure> {
     let (mut deadline, mut told) = (Instant::now() + PATIENCE, String::new());
     loop {
@@ -134,14 +137,15 @@ async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Fail
                 }
                 let progress = report.running.as_ref().map(|(running, progress)| match running == name {
                     true => format!("backup {name}: {} %", percent(*progress)),
-                    false => format!("backup {name} waits for backup {running}"),
+                    false => format!("backup {name} is waiting for backup {running}"),
                 });
                 if let Some(progress) = progress.as_ref().filter(|progress| **progress != told) {
                     note(progress);
                     told.clone_from(progress);
                 }
-                fault(&report)
-                    .or_else(|| progress.is_none().then(|| "it has not begun; does an operator run?".into()))
+                fault(&report).or_else(|| {
+                    progress.is_none().then(|| "it has not started; is an operator running?".into())
+                })
             }
             Err(why) => Some(why),
         };
@@ -154,12 +158,12 @@ async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Fail
     }
 }
 
-/// What keeps backups from being made.
+/// Returns the problem that is blocking backups, if any.
 fn fault(report: &Report) -> Option<Failure> {
     crate::engine::hindrance(report).map(|problem| problem.message.clone().into())
 }
 
-/// What the store has, and the report that says so. Waits for a `kv-backup` that starts.
+/// Returns the store's contents and the report they came from. Waits if `kv-backup` is still starting.
 async fn contents(archive: &impl Archive) -> Result<(Contents, Report), Failure> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -179,7 +183,7 @@ async fn contents(archive: &impl Archive) -> Result<(Contents, Report), Failure>
 }
 
 impl Backups {
-    /// Prints the backups, and the times that can be restored.
+    /// Prints the backups and the recovery window.
     pub(super) async fn run(&self, archive: &impl Archive) -> Result<ExitCode, Failure> {
         let (contents, report) = contents(archive).await?;
         report.problems.values().for_each(|problem| note(&format!("Warning: {}", problem.message)));
@@ -200,7 +204,7 @@ fn described(backup: &Manifest) -> Value {
     json!({ "name": name, "time": time(*time_ms), "shards": shards, "keys": keys, "bytes": bytes })
 }
 
-/// The backups and the span that can be restored, for programs.
+/// Returns the backups and the recovery window in machine-readable form.
 pub(super) fn listed(contents: &Contents) -> Value {
     let gaps =
         contents.gaps.iter().map(|(from, until)| json!({ "from": time(*from), "until": time(*until) }));
@@ -219,7 +223,7 @@ fn table(contents: &Contents, report: &Report) -> Vec<String> {
     };
     let head = words(&["NAME", "TIME", "SHARDS", "KEYS", "SIZE"]);
     let mut lines = match contents.backups.is_empty() {
-        true => vec!["There is no backup yet.".to_owned()],
+        true => vec!["There are no backups yet.".to_owned()],
         false => columns(&std::iter::once(head).chain(contents.backups.iter().map(row)).collect::<Vec<_>>()),
     };
     let span =
@@ -231,10 +235,10 @@ fn table(contents: &Contents, report: &Report) -> Vec<String> {
     let running = report
         .running
         .iter()
-        .map(|(name, done)| format!("Backup {name} is being made: {} %", percent(*done)));
+        .map(|(name, done)| format!("Backup {name} is in progress: {} %", percent(*done)));
     let drill = report.drill.iter().map(|drill| match &drill.problem {
-        None => format!("The drill of {} has passed, with {} keys", time(drill.time_ms), drill.keys),
-        Some(problem) => format!("The drill of {} has failed: {}", time(drill.time_ms), problem.message),
+        None => format!("The drill at {} passed with {} keys", time(drill.time_ms), drill.keys),
+        Some(problem) => format!("The drill at {} failed: {}", time(drill.time_ms), problem.message),
     });
     let remarks: Vec<_> = span.into_iter().chain(gaps).chain(running).chain(drill).collect();
     lines.extend((!remarks.is_empty()).then(String::new));
@@ -264,11 +268,11 @@ mod tests {
         assert_eq!(name(None, &[made("manual-19700101-000000")]).unwrap(), "manual-19700101-000000-2");
         assert_eq!(
             name(Some("a"), &[made("a")]).unwrap_err(),
-            "there is a backup a already, of 1970-01-01T00:00:01.5Z"
+            "backup a already exists (taken at 1970-01-01T00:00:01.5Z)"
         );
     }
 
-    /// A store that refuses, and the requests that stand.
+    /// A store that rejects writes. Holds the pending backup requests.
     #[derive(Default)]
     struct Full(Mutex<Vec<String>>);
 
@@ -294,7 +298,7 @@ mod tests {
     async fn a_backup_that_keeps_failing_is_given_up_with_its_cause() {
         let (store, backup) = (Full::default(), Backup { backup: Some("a".into()), output: Format::Table });
         let error = backup.run(&store).await.unwrap_err();
-        assert_eq!(error.to_string(), "backup a has failed: the store is full");
+        assert_eq!(error.to_string(), "backup a failed: the store is full");
         assert!(store.0.lock().unwrap().is_empty());
     }
 }

@@ -10,13 +10,13 @@ use crate::crd;
 /// Print the CustomResourceDefinition as YAML.
 #[derive(Debug, Parser)]
 pub struct Args {
-    /// Whose definition.
+    /// Resource whose definition is printed.
     #[arg(value_enum, default_value = "kvclusters", conflicts_with = "reference")]
     resource: Resource,
-    /// Print it as a template of the Helm chart.
+    /// Print the definition as a Helm chart template.
     #[arg(long)]
     template: bool,
-    /// Print a page of all fields in Markdown instead.
+    /// Print a Markdown reference of all fields instead.
     #[arg(long, conflicts_with = "template")]
     reference: bool,
 }
@@ -30,7 +30,7 @@ enum Resource {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// If the definition cannot be written as YAML.
+/// Fails if the definition cannot be serialized as YAML.
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     let definition = match args.resource {
         Resource::Kvclusters => crd::definition(),

@@ -11,27 +11,28 @@ use super::Failure;
 use super::receipts::Form;
 use crate::gameday::{Fault, Ground, Options, Outcome, hold};
 
-/// A game day that a user wants.
+/// The arguments of `gameday`.
 #[derive(Debug, Parser)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub struct GameDay {
-    /// Shard whose master is hit; can be given several times. Default: all, one after another.
+    /// Shard whose master is targeted; can be repeated. Default: all shards, one at a time.
     #[arg(long)]
     shard: Vec<u16>,
-    /// What is done to each master, in this order.
+    /// Faults to inject into each master, in order.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "kill,freeze,isolate")]
     fault: Vec<Fault>,
-    /// Seconds for which a shard may take no writes until a fault counts as failed. Default: spec.failover.downAfter and 3 s.
+    /// Maximum write downtime of a shard, in seconds, before a test counts as failed. Default:
+    /// spec.failover.downAfter plus 3 s.
     #[arg(long)]
     within: Option<u64>,
-    /// Form of the output.
+    /// Output format.
     #[arg(short, long, value_enum, default_value = "text")]
     output: Form,
 }
 
 impl GameDay {
-    /// Holds the game day, and prints the outcome of each fault. The exit code says whether all went as it should.
-    /// Fails if the game day cannot be held, or was ended early.
+    /// Runs the game day and prints the outcome of each fault. The exit code indicates whether all tests
+    /// passed. Fails if the game day cannot start or is interrupted.
     pub(crate) async fn run(self, ground: impl Ground) -> Result<ExitCode, Failure> {
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -45,7 +46,7 @@ impl GameDay {
         let options = Options { shards: self.shard, faults: self.fault, within };
         let show = |outcome: &Outcome| {
             if matches!(self.output, Form::Text) {
-                // If nobody reads the output any more, the exit code still tells.
+                // If the output is closed, the exit code still reports the result.
                 let _ = super::print(&text(outcome));
             }
         };
@@ -62,15 +63,15 @@ impl GameDay {
     }
 }
 
-/// An outcome in one line, and another line for each problem.
+/// Formats an outcome as one line, plus one line per problem.
 fn text(outcome: &Outcome) -> String {
     let Outcome { shard, node, interrupted_ms, acknowledged, lost, .. } = outcome;
     let verdict = if outcome.passed { "pass" } else { "FAIL" };
     let fault = format!("{:?}", outcome.fault).to_lowercase();
     let successor = outcome.successor.as_deref().unwrap_or("nobody");
     let settled = outcome.settled_ms.map_or_else(
-        || "not as specified again".to_owned(),
-        |ms| format!("as specified again after {}.{} s", ms / 1000, ms % 1000 / 100),
+        || "not fully recovered".to_owned(),
+        |ms| format!("fully recovered after {}.{} s", ms / 1000, ms % 1000 / 100),
     );
     let mut lines = vec![format!(
         "{verdict}  shard {shard}  {fault:7}  {node} -> {successor}: no writes for {interrupted_ms} ms, {settled}; {lost} of \
@@ -97,11 +98,11 @@ mod tests {
             acknowledged: 90,
             lost: 2,
             passed: false,
-            problems: vec!["2 writes are lost that were acknowledged under Quorum".into()],
+            problems: vec!["2 writes acknowledged under Quorum were lost".into()],
         };
         let expected = "\
-FAIL  shard 1  kill     a-1-0 -> a-1-1: no writes for 412 ms, as specified again after 2.1 s; 2 of 90 acknowledged writes lost
-      2 writes are lost that were acknowledged under Quorum";
+FAIL  shard 1  kill     a-1-0 -> a-1-1: no writes for 412 ms, fully recovered after 2.1 s; 2 of 90 acknowledged writes lost
+      2 writes acknowledged under Quorum were lost";
         assert_eq!(text(&outcome), expected);
     }
 }

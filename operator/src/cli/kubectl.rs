@@ -1,5 +1,5 @@
-//! `kubectl kv`: commands for KvClusters beyond `kubectl get` and `apply`. kubectl finds the program `kubectl-kv` on
-//! PATH.
+//! The `kubectl kv` plugin, which adds KvCluster commands beyond `kubectl get` and `apply`. kubectl finds the
+//! `kubectl-kv` binary on PATH.
 
 use std::io;
 use std::process::ExitCode;
@@ -44,149 +44,158 @@ mod reach;
 use archive::Forwarded;
 use reach::InNamespace;
 
-/// Works with KvClusters, as `kubectl kv`.
+/// Inspect and manage KvClusters.
 #[derive(Debug, Parser)]
 #[command(name = "kubectl-kv", bin_name = "kubectl kv", version = kv_core::commit::version())]
 pub struct Kubectl {
-    /// Namespace of the KvCluster. Default: that of the context.
+    /// Namespace of the KvCluster. Default: the context's namespace.
     #[arg(short, long, global = true)]
     namespace: Option<String>,
-    /// Context of the kubeconfig. Default: the current one.
+    /// The kubeconfig context to use. Default: the current context.
     #[arg(long, global = true)]
     context: Option<String>,
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show a KvCluster with its shards and nodes, what it waits for, and what is wrong. Without a name: all of the namespace.
+    /// Show a KvCluster's shards, nodes, pending operations and problems. Without a name, list all KvClusters
+    /// in the namespace.
     Status(Status),
-    /// Show the KvClusters on a page in the browser, with your own rights. Without --namespace: those of all namespaces, if you may
-    /// list them.
+    /// Open a web dashboard that runs with your permissions. Without --namespace, it shows KvClusters in all
+    /// namespaces, if you are allowed to list them.
     Dashboard {
-        /// Name of the KvCluster that is shown first.
+        /// Name of the KvCluster to show first.
         name: Option<String>,
         #[command(flatten)]
         dashboard: Dashboard,
     },
-    /// Open a prompt at the cluster, or run one command, logged in. Needs the rights to read the KvCluster, its pods and its Secrets, and to
-    /// forward ports of its pods.
+    /// Open an authenticated prompt for the cluster, or run a single command. Requires permission to read the
+    /// KvCluster, its pods and its Secrets, and to port-forward to its pods.
     Cli {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         client: super::client::Client,
     },
-    /// Show the logs of all nodes, proxies and kv-backup, and the operator's lines on the cluster, merged by time.
+    /// Show the logs of all nodes, proxies and kv-backup, plus the operator's log lines about the cluster, in
+    /// time order.
     Logs {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         logs: Logs,
-        /// Show the logs of containers that have ended and were restarted.
+        /// Show logs from the previous instance of restarted containers.
         #[arg(short, long, conflicts_with = "follow")]
         previous: bool,
     },
-    /// Write one archive for a bug report: objects, events, logs and what the nodes say, without passwords, keys or values.
+    /// Write an archive for a bug report, with objects, events, logs and node diagnostics. Passwords, keys
+    /// and values are excluded.
     Report {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         report: Report,
     },
-    /// Have another node lead a shard: writes wait until it has all of the data, and go on there. None is lost or refused.
+    /// Make another node the master of a shard. Writes are paused until that node has caught up; none are
+    /// lost or rejected.
     Switchover {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         change: Switchover,
     },
-    /// Give a node an empty volume, and wait until it has copied its master. A master switches over first. Refused where data or a
-    /// quorum would be lost.
+    /// Replace a node's volume with an empty one and wait for the node to resync. A master is switched over
+    /// first. Rejected if data or quorum would be lost.
     #[command(allow_missing_positional = true)]
     Rebuild {
-        /// Name of the KvCluster. Default: that in the name of the node.
+        /// Name of the KvCluster. Default: derived from the node name.
         name: Option<String>,
         #[command(flatten)]
         rebuild: Rebuild,
     },
-    /// Let a shard that has lost its volumes start without its data. Works only while the status says VolumesLost of it.
+    /// Allow a shard that has lost its volumes to start without its data. Only works while the status reports
+    /// VolumesLost for that shard.
     StartEmpty {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         consent: StartEmpty,
     },
-    /// Restart all nodes and proxies, or one node, and wait for it: one node at a time in each shard, a master after a switchover. No
-    /// write is lost. This does not wait for an update window.
+    /// Restart all nodes and proxies, or a single node, and wait for completion. Each shard restarts one node
+    /// at a time, and a master is switched over first, so no writes are lost. Ignores update windows.
     Restart {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         restart: Restart,
-        /// Return at once. The restart goes on.
+        /// Return immediately, without waiting for the restart to finish.
         #[arg(long)]
         no_wait: bool,
     },
-    /// Make a backup in the store of spec.backup now, by a KvBackup, and wait until it is complete. Needs the rights of `backups`, and to
-    /// create KvBackups.
+    /// Back up the cluster to the store in spec.backup by creating a KvBackup, and wait for completion.
+    /// Requires the same permissions as `backups`, plus permission to create KvBackups.
     Backup {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         backup: Backup,
     },
-    /// Show the backups, and the times that can be restored. Needs the rights to read the KvCluster, its pods and its Secrets, and to
-    /// forward ports of its pods.
+    /// Show the backups and the recovery window. Requires permission to read the KvCluster, its pods and its
+    /// Secrets, and to port-forward to its pods.
     Backups {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         backups: Backups,
     },
-    /// Show the keys of an active-active cluster whose writes have lately lost against those of another site. Needs the rights of `cli`.
+    /// Show keys with recent write conflicts between the sites of an active-active cluster. Requires the same
+    /// permissions as `cli`.
     Conflicts {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         conflicts: Conflicts,
     },
-    /// Show which shard serves which slots, and what their data take.
+    /// Show which shard serves which slots, and how much memory their data uses.
     Slots {
         /// Name of the KvCluster.
         name: String,
     },
-    /// Show what would move if there were another number of shards: slots, data, time, and the memory of each shard after it.
-    /// Nothing is changed.
+    /// Preview scaling to a different number of shards: the slots and data to migrate, the estimated time,
+    /// and each shard's memory usage afterwards. Changes nothing.
     Plan {
         /// Name of the KvCluster.
         name: String,
-        /// Number of shards.
+        /// Target number of shards.
         #[arg(long)]
         shards: u16,
     },
-    /// Inflict faults on masters, one at a time, and show what clients notice of it. Only where spec.failover.gameDays is
-    /// Allowed. Needs the rights to read the KvCluster and its Secrets, and to forward ports of its pods.
+    /// Inject faults into masters, one at a time, and report the impact on clients. Requires
+    /// spec.failover.gameDays to be Allowed, and permission to read the KvCluster and its Secrets and to
+    /// port-forward to its pods.
     Gameday {
         /// Name of the KvCluster.
         name: String,
         #[command(flatten)]
         day: GameDay,
     },
-    /// Show receipts of the last changes of master: why, when each step was, who could have led, and what was lost.
+    /// Show the records (receipts) of recent failovers and switchovers: cause, timeline, candidates and any
+    /// data loss.
     Receipts {
         /// Name of the KvCluster.
         name: String,
-        /// Form of the output.
+        /// Output format.
         #[arg(short, long, value_enum, default_value = "text")]
         output: Form,
     },
 }
 
 impl Command {
-    /// The KvCluster on whose status the output rests. `status` and `report` show the caveats themselves.
+    /// Returns the KvCluster whose status the command relies on. `status` and `report` print their own
+    /// staleness warnings.
     fn reads_status(&self) -> Option<&str> {
         match self {
             Self::Switchover { name, .. }
@@ -202,12 +211,12 @@ impl Command {
     }
 }
 
-/// The name of the KvCluster within that of a node.
+/// Extracts the KvCluster name from a node name.
 fn cluster_of(node: &str) -> Option<&str> {
     node.rsplitn(3, '-').nth(2)
 }
 
-/// A refusal in the words of the API server, or another error with its causes.
+/// Converts an API error to the API server's message. Other errors keep their chain of causes.
 fn failure(error: kube::Error) -> Failure {
     match error {
         kube::Error::Api(_) => explain(&error).into(),
@@ -218,7 +227,7 @@ fn failure(error: kube::Error) -> Failure {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// What failed, in words for the user.
+/// Returns a user-facing description of the failure.
 pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
     let client = connect(args.context.clone()).await?;
     let is_one_namespace = args.namespace.is_some();
@@ -247,8 +256,9 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
         Command::Switchover { name, change } => change.run(&of(name)).await,
         Command::Rebuild { name, rebuild } => {
             let name = name.or_else(|| cluster_of(&rebuild.node).map(str::to_owned));
-            let name =
-                name.ok_or_else(|| format!("{} is no name of a node, such as shop-0-1", rebuild.node))?;
+            let name = name.ok_or_else(|| {
+                format!("{} is not a node name; expected a name such as shop-0-1", rebuild.node)
+            })?;
             rebuild.run(&of(name)).await
         }
         Command::StartEmpty { name, consent } => consent.run(&of(name)).await,
@@ -269,7 +279,7 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
 }
 
 async fn connect(context: Option<String>) -> Result<Client, Failure> {
-    let failed = |error: &dyn std::fmt::Display| format!("no connection to Kubernetes: {error}");
+    let failed = |error: &dyn std::fmt::Display| format!("cannot connect to Kubernetes: {error}");
     let config = match context {
         None => Config::infer().await.map_err(|error| failed(&error))?,
         Some(context) => {
@@ -281,7 +291,7 @@ async fn connect(context: Option<String>) -> Result<Client, Failure> {
     Ok(Client::try_from(config).map_err(|error| failed(&error))?)
 }
 
-/// A KvCluster of the API server.
+/// A handle to a KvCluster on the API server.
 struct Named {
     api: Api<KvCluster>,
     name: String,
@@ -340,7 +350,8 @@ struct Pods {
 }
 
 impl Pods {
-    /// Reads the password of clients from the Secret that the spec names, or that the operator generated.
+    /// Reads the client password from the Secret named in the spec, or from the one that the operator
+    /// generated.
     async fn of(client: &Client, cluster: Named, namespace: &str) -> Result<Self, Failure> {
         let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
         let object = cluster.get().await?;
@@ -352,7 +363,7 @@ impl Pods {
         let name = spec.password_secret().map_or_else(|| names::auth(&cluster.name), str::to_owned);
         let data = secrets.get(&name).await.map_err(failure)?.data.unwrap_or_default();
         let password = data.get("password").and_then(|value| kv_tls::password(&value.0).ok());
-        let password = password.ok_or_else(|| format!("Secret {name} has no key password"))?;
+        let password = password.ok_or_else(|| format!("Secret {name} has no key named password"))?;
         Ok(Self { cluster, pods: Api::namespaced(client.clone(), namespace), password, dialer })
     }
 }

@@ -1,4 +1,4 @@
-//! `kv-operator local`: a cluster as processes of this machine.
+//! `kv-operator local`, which runs a cluster as local processes.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -48,106 +48,114 @@ mod status;
 mod switchover;
 mod up;
 
-/// Run a cluster as processes of this machine, without Kubernetes.
+/// Run a cluster as local processes, without Kubernetes.
 #[derive(Debug, Parser)]
 pub struct Args {
-    /// Folder that holds everything of the cluster: what was applied, passwords, data, logs.
+    /// Directory for all of the cluster's files: applied manifest, passwords, data and logs.
     #[arg(long, global = true, default_value = DEFAULT_FOLDER)]
     dir: PathBuf,
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     command: Command,
 }
 
-/// A KvCluster that was accepted, and its spec for the planner.
+/// An admitted KvCluster and its spec in the planner's format.
 type Admitted = (KvCluster, ClusterSpec);
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start the cluster and look after it until SIGTERM or Ctrl-C, which stop it; it goes on when the terminal is closed.
+    /// Start the cluster and manage it until stopped by SIGTERM or Ctrl-C. Closing the terminal does not stop
+    /// it.
     ///
-    /// Without a file a new cluster has three shards with a replica each, and keeps its data on disk. Where the cluster runs already, a
-    /// file or number changes it.
+    /// Without --file, a new cluster has three shards with one replica each, and persists its data to disk.
+    /// If the cluster is already running, --file, --shards and --replicas update it.
     ///
-    /// If `up` is killed, its nodes go on, and the next `up` takes them over. A node that dies is started again after
-    /// 1 s, and after up to 10 s if it keeps dying.
+    /// If `up` is killed, its nodes keep running and the next `up` adopts them. A node that crashes is
+    /// restarted after 1 s, backing off to 10 s if it keeps crashing.
     Up(UpArgs),
-    /// Change the cluster: `up` carries it out, now if it runs, else when it is started.
+    /// Update the cluster from a manifest. Takes effect immediately if `up` is running, otherwise when it
+    /// next starts.
     Apply {
-        /// The KvCluster, in YAML or JSON; - for standard input.
+        /// KvCluster manifest in YAML or JSON, or - for standard input.
         #[arg(short, long)]
         file: PathBuf,
     },
-    /// Change how many shards there are, and replicas of each. Slots and their keys move while clients go on.
+    /// Change the number of shards or replicas per shard. Slots are migrated while the cluster stays online.
     Scale(Fields),
-    /// Restart all nodes and the proxy, or one node: one node at a time in each shard, a master after a switchover. No
-    /// write is lost. This does not wait for an update window.
+    /// Restart all nodes and the proxy, or a single node. Each shard restarts one node at a time, and a
+    /// master is switched over first, so no writes are lost. Ignores update windows.
     Restart {
         #[command(flatten)]
         restart: Restart,
-        /// Return only when all is ready again. Default: at once.
+        /// Wait until everything is ready again, instead of returning immediately.
         #[arg(long)]
         wait: bool,
     },
-    /// Make a backup in the store of spec.backup now, and wait until it is complete.
+    /// Back up the cluster to the store in spec.backup, and wait for completion.
     Backup(Backup),
-    /// Show the backups, and the times that can be restored.
+    /// Show the backups and the recovery window.
     Backups(Backups),
-    /// Show the keys of an active-active cluster whose writes have lately lost against those of another site.
+    /// Show keys with recent write conflicts between the sites of an active-active cluster.
     Conflicts(Conflicts),
-    /// Show this cluster, and the others that run on this machine, on a page in the browser.
+    /// Open a web dashboard for this cluster and the other clusters running on this host.
     Dashboard(Dashboard),
-    /// Open a prompt at the cluster, or run one command, logged in.
+    /// Open an authenticated prompt for the cluster, or run a single command.
     Cli(Client),
-    /// Show the log of a node, of NAME-proxy or of NAME-backup; without a name what `up` told when it ran in the background.
+    /// Show the log of a node, NAME-proxy or NAME-backup. Without a name, show the log that `up` wrote while
+    /// running in the background.
     Logs {
         #[command(flatten)]
         logs: Logs,
-        /// Show the logs of `up` and of all its processes, merged by time. Default if `up` has never run in the background.
+        /// Show the logs of `up` and all its processes, in time order. This is the default if `up` has never
+        /// run in the background.
         #[arg(long, conflicts_with = "node")]
         all: bool,
     },
-    /// Write one archive for a bug report: the KvCluster, logs and what the nodes say, without passwords, keys or values.
+    /// Write an archive for a bug report, with the KvCluster, logs and node diagnostics. Passwords, keys and
+    /// values are excluded.
     Report(Report),
-    /// Show the clusters that run on this machine.
+    /// List the clusters running on this host.
     List,
     /// Show the cluster and its nodes.
     Status {
-        /// Form of the output.
+        /// Output format.
         #[arg(short, long, value_enum, default_value = "table")]
         output: Format,
-        /// Show every shard. Default: in a cluster of more than 30 nodes only shards with a fault.
+        /// Show every shard. By default, clusters with more than 30 nodes show only unhealthy shards.
         #[arg(long)]
         all: bool,
     },
-    /// Have another node lead a shard: writes wait until it has all of the data, and go on there. None is lost or refused.
+    /// Make another node the master of a shard. Writes are paused until that node has caught up; none are
+    /// lost or rejected.
     Switchover(Switchover),
-    /// Give a node an empty volume, and wait until it has copied its master. A master switches over first. Refused where data or a
-    /// quorum would be lost.
+    /// Replace a node's volume with an empty one and wait for the node to resync. A master is switched over
+    /// first. Rejected if data or quorum would be lost.
     Rebuild(Rebuild),
-    /// Let a shard that has lost its volumes start without its data. Works only while the status says VolumesLost of it.
+    /// Allow a shard that has lost its volumes to start without its data. Only works while the status reports
+    /// VolumesLost for that shard.
     StartEmpty(StartEmpty),
-    /// Show which shard serves which slots, and what their data take.
+    /// Show which shard serves which slots, and how much memory their data uses.
     Slots,
-    /// Show what would move if there were another number of shards: slots, data, time, and the memory of each shard after it.
-    /// Nothing is changed.
+    /// Preview scaling to a different number of shards: the slots and data to migrate, the estimated time,
+    /// and each shard's memory usage afterwards. Changes nothing.
     Plan {
-        /// Number of shards.
+        /// Target number of shards.
         #[arg(long)]
         shards: u16,
     },
-    /// Show receipts of the last changes of master: why, when each step was, who could have led, and what was lost.
+    /// Show the records (receipts) of recent failovers and switchovers: cause, timeline, candidates and any
+    /// data loss.
     Receipts {
-        /// Form of the output.
+        /// Output format.
         #[arg(short, long, value_enum, default_value = "text")]
         output: Form,
     },
-    /// Inflict faults on masters, one at a time, and show what clients notice of it. Only where spec.failover.gameDays is
-    /// Allowed.
+    /// Inject faults into masters, one at a time, and report the impact on clients. Requires
+    /// spec.failover.gameDays to be Allowed.
     Gameday(GameDay),
-    /// Stop the cluster, whether `up` runs or not.
+    /// Stop the cluster, whether or not `up` is running.
     Down {
-        /// Remove the folder with all data, too.
+        /// Also delete the directory and all data.
         #[arg(long)]
         purge: bool,
     },
@@ -155,30 +163,31 @@ enum Command {
 
 #[derive(Debug, Parser)]
 struct UpArgs {
-    /// The KvCluster, in YAML or JSON; - for standard input. Without it the one that was applied last.
+    /// KvCluster manifest in YAML or JSON, or - for standard input. Default: the last applied manifest.
     #[arg(short, long)]
     file: Option<PathBuf>,
     #[command(flatten)]
     fields: Fields,
-    /// Password of the clients. It is kept in the folder, and holds until it is changed.
+    /// Password for clients. It is stored in the cluster directory and stays in effect until changed.
     #[arg(long, env = "KV_PASSWORD", hide_env_values = true, value_parser = password)]
     password: Option<String>,
-    /// Address by which clients on other machines and in containers connect, beside 127.0.0.1; 0.0.0.0 for all addresses of this machine. Needs a
-    /// password. Default: what the folder was started with before.
+    /// Address to listen on in addition to 127.0.0.1, for clients on other hosts or in containers. Use
+    /// 0.0.0.0 for all interfaces. Requires a password. Default: the address last used with this directory.
     #[arg(long)]
     bind: Option<IpAddr>,
-    /// Port of the first node; the next node has the next port. For peers each node announces the port 10000 above
-    /// its own; it serves health and metrics 1500 above, and speaks the Sentinel protocol 3000 above. The proxy has the
-    /// port 4500 above the first node's, and the next one for health and metrics; kv-backup has the one after. Default: 7000, or what the folder was started with before.
+    /// Client port of the first node; further nodes use consecutive ports. Relative to its client port, each
+    /// node announces +10000 to peers, serves health and metrics on +1500, and serves the Sentinel protocol
+    /// on +3000. Relative to the base port, the proxy uses +4500 for clients and +4501 for health and
+    /// metrics, and kv-backup uses +4502. Default: the port last used with this directory, or 7000.
     #[arg(long)]
     base_port: Option<u16>,
-    /// URL to which each warning and each change of master is posted as JSON.
+    /// Webhook URL that receives a JSON POST for each warning, failover and switchover.
     #[arg(long, env = "KV_NOTIFY_URL", hide_env_values = true)]
     notify_url: Option<String>,
-    /// Go on in the background; return when the cluster is ready, or after 60 s.
+    /// Run in the background. Returns when the cluster is ready, or after 60 s.
     #[arg(long)]
     detach: bool,
-    /// The node program. Default: kv-node in the folder of this program.
+    /// Path to the node binary. Default: kv-node in the same directory as this binary.
     #[arg(long, env = "KV_NODE")]
     node_binary: Option<PathBuf>,
 }
@@ -186,15 +195,15 @@ struct UpArgs {
 fn password(text: &str) -> Result<String, &'static str> {
     if text.is_empty() {
         return Err(
-            "an empty password would let in everybody; leave out --password, and the variable KV_PASSWORD, for a cluster \
-                    without one",
+            "an empty password would allow anyone to connect; to run without a password, omit --password \
+             and unset KV_PASSWORD",
         );
     }
     Ok(text.to_owned())
 }
 
 impl UpArgs {
-    /// Whether the arguments ask for a change that a running `up` can carry out.
+    /// Whether the arguments request a change that a running `up` can apply.
     fn changes(&self) -> bool {
         let Fields { shards, replicas } = self.fields;
         self.file.is_some() || shards.is_some() || replicas.is_some() || self.password.is_some()
@@ -210,7 +219,8 @@ impl UpArgs {
         }
         let dir = quoted_path(layout.dir());
         let text = format!(
-            "ports and addresses change when a cluster starts: stop this one with `kv-operator local down --dir {dir}` first"
+            "ports and addresses cannot be changed while the cluster is running: stop it with \
+             `kv-operator local down --dir {dir}` first"
         );
         Err(text.into())
     }
@@ -219,7 +229,8 @@ impl UpArgs {
         if down::runs_without_folder(layout) {
             let dir = quoted_path(layout.dir());
             let text = format!(
-                "the folder of a cluster that runs was deleted; stop that with `kv-operator local down --dir {dir}`"
+                "a cluster is still running although its directory was deleted; stop it with `kv-operator \
+                 local down --dir {dir}`"
             );
             return Err(text.into());
         }
@@ -230,11 +241,11 @@ impl UpArgs {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// What failed, in words for the user.
+/// Returns a user-facing description of the failure.
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     let layout = Layout::new(&args.dir);
     match args.command {
-        // Another `up` runs, and carries out the changes.
+        // Another `up` is running and will apply the changes.
         Command::Up(up) if up.changes() && layout.lock_holder().is_some() => {
             up.check_place(&layout)?;
             change(&layout, up.password.is_some(), || up.admit(&layout))?;
@@ -248,7 +259,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
                 return Err(LayoutError::NoCluster(layout.dir().to_owned()).into());
             }
             if fields.shards.or(fields.replicas).is_none() {
-                return Err("what to change is missing: --shards N or --replicas N".into());
+                return Err("nothing to change: specify --shards N or --replicas N".into());
             }
             change(&layout, false, || asked::admit_asked(&layout, None, &fields, None))
         }
@@ -279,13 +290,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     }
 }
 
-/// Fails if no `up` runs.
+/// Fails unless `up` is running.
 fn needs_up(layout: &Layout) -> Result<(), Failure> {
     match layout.lock_holder() {
         Some(_) => Ok(()),
         None => {
             let text = format!(
-                "nothing looks after it; start `kv-operator local up --dir {}` first",
+                "no operator is managing the cluster; start `kv-operator local up --dir {}` first",
                 quoted_path(layout.dir())
             );
             Err(text.into())
@@ -300,7 +311,8 @@ fn receipts(layout: &Layout, form: Form) -> Result<ExitCode, Failure> {
     super::receipts::print(&layout.load_failovers()?, form)
 }
 
-/// Has `up` carry out a change, and prints the change. `other` says that more than the KvCluster changes.
+/// Submits a change for `up` to apply, and prints the result. `other` is true if something outside the
+/// KvCluster also changes.
 fn change(
     layout: &Layout,
     other: bool,
@@ -319,7 +331,7 @@ fn change(
     super::print(&format!("kvcluster.kvcluster.io/{name} {how}"))?;
     if layout.lock_holder().is_none() {
         super::note(&format!(
-            "note: nothing looks after it; start it with `kv-operator local up --dir {}`",
+            "note: no operator is managing the cluster; start one with `kv-operator local up --dir {}`",
             quoted_path(layout.dir())
         ));
     }

@@ -1,4 +1,5 @@
-//! The operator's log as JSON. Each line about a cluster has the fields `namespace` and `cluster`, wherever it is written.
+//! The operator's JSON log format. Every line about a cluster has `namespace` and `cluster` fields,
+//! regardless of where it is logged.
 
 use std::fmt;
 
@@ -8,7 +9,7 @@ use tracing_subscriber::fmt::format::{Format, Json, JsonFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The fields that a line takes from the spans around it.
+/// Fields that a log line inherits from its enclosing spans.
 const INHERITED: [&str; 2] = ["namespace", "cluster"];
 
 /// Writes an event as one flat JSON object.

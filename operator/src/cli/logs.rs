@@ -1,4 +1,4 @@
-//! `logs`: the logs of nodes, proxies and operators, merged by time.
+//! The `logs` command, which merges node, proxy and operator logs by timestamp.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write};
@@ -13,46 +13,47 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::reach::{Line, Log, Mark, Reach, Subject, Window};
 use super::{Failure, note};
 
-/// How many lines are merged in memory, of all logs together.
+/// Maximum total number of lines merged in memory.
 const MOST_LINES: usize = 1_000_000;
 
-/// How many logs are read at a time.
+/// Number of logs read concurrently.
 pub(super) const AT_ONCE: usize = 16;
 
-/// How long a log may take to begin, and to bring its next line. The kubelet of a lost machine never answers.
+/// Timeout for opening a log and for reading each line. The kubelet on an unreachable Kubernetes node never
+/// responds.
 const LINE_WITHIN: Duration = Duration::from_secs(15);
 
-/// For how long new lines are gathered, to be printed in the order of their times.
+/// How long new lines are buffered so that they can be printed in timestamp order.
 const GATHER: Duration = Duration::from_millis(200);
 
-/// How much of the logs is shown.
+/// The arguments of `logs`.
 #[derive(Debug, clap::Args)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub(super) struct Logs {
-    /// Only this node or proxy, such as shop-0-1.
+    /// Show only this node or proxy, such as shop-0-1.
     node: Option<String>,
-    /// Go on with what is written from now on, also by nodes that restart or are new.
+    /// Stream new lines as they are written, including those from restarted or new nodes.
     #[arg(short, long)]
     follow: bool,
-    /// Show the last lines only.
+    /// Show only this many lines from the end.
     #[arg(long, value_name = "LINES")]
     tail: Option<usize>,
-    /// Show only what is younger than this, such as 30s, 10m or 2h.
+    /// Show only lines newer than this duration, such as 30s, 10m or 2h.
     #[arg(long, value_name = "DURATION", value_parser = age)]
     since: Option<SignedDuration>,
 }
 
 fn age(text: &str) -> Result<SignedDuration, &'static str> {
     let age = text.parse::<SignedDuration>().ok().filter(|age| age.is_positive());
-    age.ok_or("a duration is such as 30s, 10m or 2h")
+    age.ok_or("expected a duration such as 30s, 10m or 2h")
 }
 
-/// Which logs are shown, unless a node is named.
+/// Which logs are shown if no node is specified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Choice {
     All,
     Operators,
-    /// Those of the containers before the present ones.
+    /// Logs from the previous container instances.
     #[cfg(feature = "kubernetes")]
     Previous,
 }
@@ -63,7 +64,7 @@ impl Choice {
     }
 }
 
-/// The end of a log.
+/// The tail of a log.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     pub lines: VecDeque<Line>,
@@ -74,14 +75,14 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Reads a log to its end, and keeps the last `most` of the lines that `keep` returns.
+    /// Reads a whole log, filters it through `keep`, and retains the last `most` lines.
     pub async fn read(
         reach: &impl Reach,
         log: &Log,
         (window, most): (Window, usize),
         mut keep: impl FnMut(Line) -> Option<Line>,
     ) -> Result<Self, Failure> {
-        let late = |_| format!("no answer in {} s", LINE_WITHIN.as_secs());
+        let late = |_| format!("no response within {} s", LINE_WITHIN.as_secs());
         let mut lines = timeout(LINE_WITHIN, reach.read(log, window)).await.map_err(late)??;
         let mut backlog = Self::default();
         while let Some(line) = timeout(LINE_WITHIN, lines.next()).await.map_err(late)?.transpose()? {
@@ -102,14 +103,14 @@ struct Reader<'a, R> {
     node: Option<&'a str>,
     choice: Choice,
     window: Window,
-    /// The last line of each log, by its name.
+    /// Position of the last line read, keyed by log name.
     marks: BTreeMap<String, Mark>,
-    /// The width of the names in front of the lines.
+    /// Width of the name prefix on each line.
     width: usize,
 }
 
 impl Logs {
-    /// Prints the logs. The exit code is 1 if that of a node or proxy cannot be read.
+    /// Prints the logs. The exit code is 1 if a node or proxy log cannot be read.
     pub(super) async fn run(&self, reach: &impl Reach, choice: Choice) -> Result<ExitCode, Failure> {
         let since = self.since.map(|age| Timestamp::now().saturating_sub(age)).transpose()?;
         let window = Window { since, previous: choice.is_previous(), ..Window::default() };
@@ -133,7 +134,7 @@ impl Logs {
 }
 
 impl<R: Reach> Reader<'_, R> {
-    /// The chosen logs, and why those of the operators are not among them.
+    /// Returns the selected logs, plus the error if the operator logs could not be listed.
     async fn logs(&self) -> Result<(Vec<Log>, Option<Failure>), Failure> {
         if self.node.is_none() && self.choice == Choice::Operators {
             return Ok((self.reach.operator_logs().await?, None));
@@ -142,7 +143,7 @@ impl<R: Reach> Reader<'_, R> {
         if let Some(node) = self.node {
             let names: Vec<_> = logs.iter().map(|log| log.name.as_str()).collect();
             if !names.contains(&node) {
-                return Err(format!("there is no node {node}; there are: {}", names.join(", ")).into());
+                return Err(format!("there is no node {node}; available: {}", names.join(", ")).into());
             }
             logs.retain(|log| log.name == node);
         } else {
@@ -155,7 +156,8 @@ impl<R: Reach> Reader<'_, R> {
         Ok((logs, hidden))
     }
 
-    /// The line as it is shown; `None` if it is too old, or an operator's line on something else.
+    /// Formats a line for display. Returns `None` if it is too old, or is an operator line that is not about
+    /// this cluster.
     fn shown(&self, log: &Log, line: Line) -> Option<Line> {
         if self.window.since.is_some_and(|since| line.mark.time < since) {
             return None;
@@ -169,15 +171,16 @@ impl<R: Reach> Reader<'_, R> {
 
     async fn print_backlog(&mut self, tail: Option<usize>) -> Result<ExitCode, Failure> {
         let (logs, hidden) = self.logs().await?;
-        hidden.iter().for_each(|why| note(&format!("note: the operator's lines are not shown: {why}")));
+        hidden.iter().for_each(|why| note(&format!("note: operator logs are not shown: {why}")));
         if logs.is_empty() {
-            let why = if self.window.previous { "no container has restarted" } else { "there is no log yet" };
+            let why =
+                if self.window.previous { "no container has restarted" } else { "there are no logs yet" };
             note(&format!("note: {why}"));
         }
         let most = tail.unwrap_or(usize::MAX).min(MOST_LINES / logs.len().max(1));
         let this = &*self;
         let read = logs.iter().map(|log| {
-            // One line at least, to know where the log ends.
+            // Request at least one line, to find out where the log ends.
             let window = Window { tail: (!log.is_operator).then_some(most + 1), ..this.window };
             Backlog::read(this.reach, log, (window, most), move |line| this.shown(log, line))
         });
@@ -207,7 +210,7 @@ impl<R: Reach> Reader<'_, R> {
         Ok(code)
     }
 
-    /// Prints new lines, forever. A log that ends is asked for again, from its last line on.
+    /// Prints new lines indefinitely. If a log stream ends, it is reopened after its last line.
     async fn follow(&mut self) -> Result<ExitCode, Failure> {
         let (mut feeds, mut open) = (SelectAll::new(), BTreeSet::new());
         let (mut look_at, mut trouble) = (Instant::now(), None);
@@ -227,7 +230,7 @@ impl<R: Reach> Reader<'_, R> {
                         let lines =
                             reach.read(&log, window).await.unwrap_or_else(|_| stream::empty().boxed());
                         let lines = lines.map(Result::ok).chain(stream::iter([None]));
-                        // `None` ends it.
+                        // `None` marks the end of the stream.
                         lines
                             .scan(true, |goes_on, line| {
                                 std::future::ready(std::mem::replace(goes_on, line.is_some()).then_some(line))
@@ -268,7 +271,7 @@ impl<R: Reach> Reader<'_, R> {
     }
 }
 
-/// What stands in front of the lines of a log.
+/// Returns the prefix for a log's lines.
 fn label(log: &Log) -> String {
     if log.is_operator { "operator".to_owned() } else { log.name.clone() }
 }

@@ -1,6 +1,7 @@
-//! The command line: one file for each subcommand. Only arguments, output and exit codes belong here.
+//! The command-line interface, with one file per subcommand. Only arguments, output and exit codes belong
+//! here.
 
-// These macros panic if nobody reads the output any more, as behind `| head`.
+// The print macros panic on a closed pipe, for example with `| head`.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 use std::io::{self, Write};
@@ -47,7 +48,7 @@ mod switchover;
 #[derive(Debug, Parser)]
 #[command(name = "kv-operator", version = kv_core::commit::version())]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -55,7 +56,7 @@ pub struct Cli {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the operator: reconcile the KvClusters of a Kubernetes cluster.
+    /// Run the operator, which reconciles the KvClusters in a Kubernetes cluster.
     #[cfg(feature = "kubernetes")]
     Run(run::Args),
     /// Print the CustomResourceDefinition as YAML.
@@ -64,17 +65,17 @@ pub enum Command {
     /// Show what would be done for a KvCluster, without doing it.
     #[cfg(feature = "kubernetes")]
     Plan(plan::Args),
-    /// Run a cluster as processes of this machine, without Kubernetes.
+    /// Run a cluster as local processes, without Kubernetes.
     Local(local::Args),
 }
 
-/// Why a subcommand that needs nodes is refused.
+/// Error for subcommands that need running nodes.
 const IS_HIBERNATED: &str = "the cluster is Hibernated; set spec.state to Running first";
 
 /// Why a subcommand failed. The text tells the user what failed, and what to do.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Runs the chosen subcommand. After a failure, the exit code is 1.
+/// Runs the selected subcommand. The exit code is 1 on failure.
 pub async fn run(cli: Cli) -> ExitCode {
     outcome(match cli.command {
         #[cfg(feature = "kubernetes")]
@@ -87,8 +88,7 @@ pub async fn run(cli: Cli) -> ExitCode {
     })
 }
 
-/// Prints one or more lines. If nobody reads the output any more, that is no failure.
-/// Fails if the output cannot be written for another reason, such as a full disk.
+/// Prints one or more lines. Ignores a broken pipe, but returns other write errors, such as a full disk.
 fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()) {
@@ -97,7 +97,7 @@ fn print(text: &str) -> io::Result<()> {
     }
 }
 
-/// The text of a file with a KvCluster, or of standard input for `-`. Warns of keys that have no value.
+/// Reads a KvCluster manifest from a file, or from standard input for `-`. Warns about keys without a value.
 fn read_manifest(file: &std::path::Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     if file.as_os_str() == "-" {
@@ -112,11 +112,11 @@ fn read_manifest(file: &std::path::Path) -> io::Result<String> {
 
 /// Prints a line to stderr.
 fn note(text: &str) {
-    // If stderr cannot be written either, there is no other place for the note.
+    // There is nowhere to report a failure to write to stderr.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// The exit code for a result. Prints a failure to stderr, with its causes.
+/// Converts a result to an exit code. Prints an error and its causes to stderr.
 pub fn outcome(outcome: Result<ExitCode, Failure>) -> ExitCode {
     outcome.unwrap_or_else(|failure| {
         let mut text = failure.to_string();

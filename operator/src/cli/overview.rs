@@ -1,5 +1,5 @@
-//! Formats a KvCluster and its status for people. `kubectl kv status`, `kv-operator local status` and the live table of `up` show the
-//! same text.
+//! Formats a KvCluster and its status as human-readable text. Shared by `kubectl kv status`,
+//! `kv-operator local status` and the live table of `up`.
 
 use std::collections::BTreeMap;
 
@@ -14,28 +14,29 @@ use crate::crd::{
 };
 use crate::engine::{SHARDABLE, STALLED};
 
-/// In a cluster with more nodes than this, shards without a fault are counted instead of shown.
+/// In clusters with more nodes than this, healthy shards are counted instead of listed.
 const MANY_NODES: u32 = 30;
 
-/// The most faulty shards that are shown then.
+/// Maximum number of unhealthy shards listed for a large cluster.
 const SHOWN_SHARDS: usize = 10;
 
-/// The most problems of single nodes that are shown, beside those in conditions.
+/// Maximum number of per-node problems shown in addition to those in the conditions.
 const SHOWN_PROBLEMS: usize = 3;
 
-/// The most ranges of slots that are listed; more are counted.
+/// Maximum number of slot ranges listed. Above this, only their count is shown.
 const SHOWN_RANGES: usize = 3;
 
-/// Additional columns of the table of nodes.
+/// Additional columns for the node table.
 #[derive(Debug, Default)]
 pub struct NodeColumns {
     /// The headings.
     pub columns: Vec<&'static str>,
-    /// The cells by the node's name, one for each heading.
+    /// One cell per heading, keyed by node name.
     pub nodes: BTreeMap<String, Vec<String>>,
 }
 
-/// Whether the status is that of an operator that watches the cluster. One look does not tell since when a condition has held.
+/// Whether the status comes from an operator that is watching the cluster. A one-off observation cannot tell
+/// how long a condition has lasted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Watched {
     Yes,
@@ -109,12 +110,12 @@ pub(crate) fn overview(
         lines.extend(shards(&shown, extra, if cluster.spec.has_tiering() { "data" } else { "memory" }));
     }
     if left > 0 {
-        lines.push(format!("something is wrong in {left} more shards; --all shows them"));
+        lines.push(format!("{left} more shards have problems; --all shows them"));
     }
     match well.len() {
         0 => {}
-        1 => lines.push("1 shard is as it should be; --all shows it".to_owned()),
-        many => lines.push(format!("{many} shards are as they should be; --all shows them")),
+        1 => lines.push("1 shard is healthy; --all shows it".to_owned()),
+        many => lines.push(format!("{many} shards are healthy; --all shows them")),
     }
     lines.extend(status.proxy.iter().flat_map(proxies));
     let told = remarks(cluster, watched, now);
@@ -125,17 +126,18 @@ pub(crate) fn overview(
     lines
 }
 
-/// Remarks about a cluster, faults first: its conditions, moving slots, advice, and the last change of a master.
+/// Returns notes about a cluster, problems first: conditions, slot migrations, advice, and the last failover
+/// or switchover.
 pub(crate) fn remarks(cluster: &KvCluster, watched: Watched, now: Timestamp) -> Vec<String> {
     let status = cluster.status.clone().unwrap_or_default();
     let mut lines = Vec::new();
     if let Some(deleted) = &cluster.metadata.deletion_timestamp {
-        lines.push(format!("Deleted {} ago: it is gone when its pods have ended", since(deleted, now)));
+        lines.push(format!("Deleted {} ago: waiting for its pods to terminate", since(deleted, now)));
     }
     let mut told: Vec<&str> = Vec::new();
     let mut conditions: Vec<_> =
         status.conditions.iter().filter_map(|one| Some((one, words_of(one)?))).collect();
-    // Faults come first.
+    // List problems first.
     conditions.sort_by_key(|(_, words)| (*words != "Degraded", ![PAUSED, HIBERNATED].contains(words)));
     for (condition, words) in conditions {
         // Several conditions often have the same cause.
@@ -149,7 +151,7 @@ pub(crate) fn remarks(cluster: &KvCluster, watched: Watched, now: Timestamp) -> 
         }
     }
     if is_outdated(cluster) {
-        lines.push("The last change of the spec is not in force yet".to_owned());
+        lines.push("The latest spec change has not taken effect yet".to_owned());
     }
     let nodes = status.shards.iter().flat_map(|shard| &shard.nodes);
     let problems = nodes.filter_map(|node| Some(format!("{} {}", node.name, node.problem.as_ref()?)));
@@ -169,12 +171,12 @@ pub(crate) fn remarks(cluster: &KvCluster, watched: Watched, now: Timestamp) -> 
     lines
 }
 
-/// The condition that lists the prefixes which clients combine.
+/// Returns the condition that lists the key prefixes which clients use together.
 pub(super) fn shardable(cluster: &KvCluster) -> Option<&Condition> {
     cluster.status.as_ref()?.conditions.iter().find(|condition| condition.type_ == SHARDABLE)
 }
 
-/// The lines of that condition: a sentence, and YAML to paste.
+/// Formats the Shardable condition: an explanation followed by YAML to paste.
 pub(super) fn before_growth(condition: &Condition) -> Vec<String> {
     format!("Before a second shard: {}", condition.message).lines().map(str::to_owned).collect()
 }
@@ -184,13 +186,16 @@ fn change_of_master(receipt: &Receipt, now: Timestamp) -> String {
     let ago = since(&Time(receipt.detected.0), now);
     let held = receipt.interruption.as_ref();
     let held =
-        held.map_or_else(String::new, |time| format!("; writes were held or refused for at most {time}"));
+        held.map_or_else(String::new, |time| format!("; writes were paused or rejected for at most {time}"));
     let loss = receipt.told_loss();
     let of = receipt.succession();
-    format!("Last change of master {ago} ago: {to} leads shard {shard} {of}, since {message}{held}; {loss}")
+    format!(
+        "Last master change {ago} ago: {to} became master of shard {shard} {of}, because {message}{held}; \
+         {loss}"
+    )
 }
 
-/// The heading of a condition's remark; `None` for a condition that is as it should be.
+/// Returns the label under which a condition is shown, or `None` if the condition needs no attention.
 fn words_of(condition: &Condition) -> Option<&'static str> {
     let holds = condition.status == "True";
     Some(match (condition.type_.as_str(), holds) {
@@ -201,7 +206,7 @@ fn words_of(condition: &Condition) -> Option<&'static str> {
         ("Progressing", true) => "Progressing",
         ("UpToDate", true) if condition.message.contains("update window") => "Up to date",
         ("UpToDate", false) => "Not up to date",
-        ("Spread", false) => "Not spread over machines",
+        ("Spread", false) => "Not spread across Kubernetes nodes",
         ("Secure", true) => "Secure",
         ("Secure", false) => "Not secure",
         ("Exposed", false) => "Not exposed",
@@ -220,7 +225,7 @@ fn words_of(condition: &Condition) -> Option<&'static str> {
     })
 }
 
-/// The progress of slots that move between shards.
+/// Formats the progress of slot migrations.
 fn moving(status: &KvClusterStatus) -> Option<String> {
     let moved = status.moved.as_ref()?;
     let moves = status.moves.iter().filter(|one| one.state != MoveState::Done);
@@ -238,9 +243,9 @@ fn is_unwell(shard: &ShardStatus) -> bool {
     shard.master.is_none() || !is_followed || !shard.nodes.iter().all(well)
 }
 
-/// A table of nodes, with a heading for each shard. `used` is the word for what a shard takes.
+/// Formats a node table with a heading for each shard. `used` is the label for the shard's size.
 fn shards(shards: &[&ShardStatus], extra: &NodeColumns, used: &str) -> Vec<String> {
-    // In a Star every replica's parent is the master, so the column would say nothing.
+    // In a Star topology every replica's upstream is the master, so the column would be redundant.
     let cascades = shards.iter().any(|shard| {
         let parents = shard.nodes.iter().filter_map(|node| node.parent.as_ref());
         parents.into_iter().any(|parent| Some(parent) != shard.master.as_ref())
@@ -266,7 +271,7 @@ fn shards(shards: &[&ShardStatus], extra: &NodeColumns, used: &str) -> Vec<Strin
     lines
 }
 
-/// A table of the proxies below an empty line, with their address as a heading.
+/// Formats a proxy table, preceded by a blank line and with the proxies' address as a heading.
 fn proxies(status: &ProxyStatus) -> Vec<String> {
     let mut rows = vec![words(&["PROXY", "CLIENTS", "STATE"])];
     for proxy in &status.instances {
@@ -283,7 +288,7 @@ fn proxies(status: &ProxyStatus) -> Vec<String> {
     lines
 }
 
-/// The bytes that a replica lags behind its master, and the time since it had everything.
+/// Formats a replica's lag in bytes, and the time since it was last caught up.
 fn lag(node: &NodeStatus) -> String {
     match (node.role, node.lag_bytes) {
         (Some(Role::Replica), Some(0)) => "0B".to_owned(),
@@ -310,12 +315,12 @@ fn shard_line(shard: &ShardStatus, used: &str) -> String {
     }
     if let Some(source) = &shard.source {
         let lag = source.lag_bytes.map_or_else(String::new, |lag| format!(", {} behind", size(lag)));
-        parts.push(format!("follows {}{lag}", source.address));
+        parts.push(format!("replicating from {}{lag}", source.address));
     }
     format!("shard {}: {}", shard.index, parts.join(", "))
 }
 
-/// The time since `time`, as kubectl writes ages.
+/// Formats the time elapsed since `time` like kubectl's AGE column.
 pub fn since(time: &Time, now: Timestamp) -> String {
     age(now.as_second() - time.0.as_second())
 }
@@ -369,7 +374,7 @@ mod tests {
         assert!(shown(3).contains("Ready"));
         let changed = shown(4);
         assert!(changed.contains("Progressing") && !changed.contains("Ready"), "{changed}");
-        assert!(changed.contains("not in force yet"), "{changed}");
+        assert!(changed.contains("has not taken effect yet"), "{changed}");
     }
 
     #[test]
@@ -438,7 +443,7 @@ shop-proxy:6379: 1/2 ready
         let cluster = cluster(100, json!({ "shards": shards }));
         let summed_up = text(&cluster, &NodeColumns::default(), false);
         assert!(summed_up.contains("shop-70-1") && !summed_up.contains("shop-7-1"), "{summed_up}");
-        assert!(summed_up.ends_with("99 shards are as they should be; --all shows them"), "{summed_up}");
+        assert!(summed_up.ends_with("99 shards are healthy; --all shows them"), "{summed_up}");
         assert_eq!(text(&cluster, &NodeColumns::default(), true).lines().count(), 2 + 2 + 300);
     }
 

@@ -1,5 +1,5 @@
-//! `kv-operator plan`: shows what the operator would do for a KvCluster, without doing it. It runs the same code as
-//! `run`, up to the writes.
+//! `kv-operator plan`, a dry run that shows what the operator would do for a KvCluster. It uses the same code
+//! as `run`, but stops before writing anything.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -35,25 +35,25 @@ use crate::provider::kubernetes::{explain, is_limited, names, secrets, view};
 /// Show what would be done.
 #[derive(Debug, Parser)]
 pub struct Args {
-    /// The KvCluster, in YAML or JSON; - for standard input.
+    /// KvCluster manifest in YAML or JSON, or - for standard input.
     #[arg(short, long)]
     file: PathBuf,
-    /// Namespace, if the file names none.
+    /// Namespace to use if the manifest does not specify one.
     #[arg(short, long)]
     namespace: Option<String>,
-    /// Form of the output.
+    /// Output format.
     #[arg(short, long, value_enum, default_value = "text")]
     output: Format,
-    /// Image of nodes if the KvCluster names none.
+    /// Node image to use if the KvCluster does not specify one.
     #[arg(long, default_value = concat!("kvcluster/node:", env!("CARGO_PKG_VERSION")), env = "KV_NODE_IMAGE")]
     node_image: String,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Format {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
 }
 
@@ -65,17 +65,17 @@ struct Preview {
     name: String,
     /// Whether the KvCluster exists.
     exists: bool,
-    /// Writes of objects, in order.
+    /// Changes to Kubernetes objects, in order.
     changes: Vec<String>,
-    /// The next step of every shard.
+    /// The next step for each shard.
     shards: Vec<ShardPreview>,
-    /// Why `spec.keyGroups` is not in force yet, or would be refused.
+    /// Why `spec.keyGroups` is not in effect yet, or would be rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     key_groups: Option<String>,
-    /// What a pause, a hibernation, the update windows or lost volumes hold back.
+    /// Work that is deferred by a pause, hibernation, update windows or lost volumes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     waits: Vec<String>,
-    /// Nodes that did not answer. With their reports, the plan might be another one.
+    /// Nodes that did not respond. The plan might differ if their reports were available.
     silent: Vec<String>,
 }
 
@@ -91,13 +91,13 @@ struct ShardPreview {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// What failed, in words for the user.
+/// Returns a user-facing description of the failure.
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     let written =
         super::read_manifest(&args.file).map_err(|error| format!("{}: {error}", args.file.display()))?;
     let mut object = crd::read(&written)?;
     let client =
-        Client::try_default().await.map_err(|error| format!("no connection to Kubernetes: {error}"))?;
+        Client::try_default().await.map_err(|error| format!("cannot connect to Kubernetes: {error}"))?;
     let namespace = object
         .namespace()
         .or_else(|| args.namespace.clone())
@@ -113,7 +113,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Has the API server check the object, with all rules about changes, and fill in the defaults.
+/// Uses a server-side dry run to validate the object, including transition rules, and to fill in defaults.
 async fn dry_run(client: &Client, namespace: &str, object: &KvCluster) -> Result<(bool, KvCluster), Failure> {
     let api: Api<KvCluster> = Api::namespaced(client.clone(), namespace);
     let name = object.name_any();
@@ -127,7 +127,7 @@ async fn dry_run(client: &Client, namespace: &str, object: &KvCluster) -> Result
     let params = PatchParams::apply("kv-operator-plan").force().dry_run();
     let mut checked =
         api.patch(&name, &params, &Patch::Apply(wanted)).await.map_err(|error| explain(&error))?;
-    // As with `kubectl apply`, fields that the file lacks are removed.
+    // As with `kubectl apply`, fields that are missing from the file are removed.
     checked.spec = object.spec.clone();
     Ok((live.is_some(), checked))
 }
@@ -250,7 +250,7 @@ fn text(preview: &Preview) -> String {
         let what = match (shard.step, &shard.message) {
             ("Do", Some(message)) => format!("next step: {message}"),
             (_, Some(message)) => message.clone(),
-            _ => "as specified".into(),
+            _ => "matches the spec".into(),
         };
         let _ = writeln!(text, "  shard {}: {what}", shard.index);
     }
@@ -263,7 +263,8 @@ fn text(preview: &Preview) -> String {
     if !preview.silent.is_empty() {
         let _ = writeln!(
             text,
-            "  not asked: {} (run this where pods can be reached, as in the operator's pod)",
+            "  unreachable: {} (run this command where the pods are reachable, such as in the operator's \
+             pod)",
             preview.silent.join(", ")
         );
     }

@@ -1,4 +1,5 @@
-//! What `cli`, `logs` and `report` need of a cluster, on Kubernetes as in a folder. None of it needs an operator that runs.
+//! The interface through which `cli`, `logs` and `report` access a Kubernetes or local cluster. It does not
+//! require a running operator.
 
 use std::io;
 use std::time::Duration;
@@ -12,65 +13,66 @@ use crate::crd::KvCluster;
 use crate::gameday::Stream;
 use crate::provider::SecretValues;
 
-/// The way to the nodes, logs and objects of one cluster.
+/// Access to a cluster's nodes, logs and objects.
 pub(super) trait Reach {
-    /// How often a reader that follows the logs looks for new ones.
+    /// Interval for discovering new logs in follow mode.
     const LOOK_AGAIN: Duration;
 
     /// Name of the cluster.
     fn name(&self) -> &str;
 
-    /// The Secret with the password of the user `default` if the spec names none; `None` if that user then needs no password.
+    /// The Secret that holds the `default` user's password if the spec does not name one. `None` if the user
+    /// has no password in that case.
     fn generated_secret(&self) -> Option<String>;
 
-    /// The KvCluster with its last status.
+    /// Returns the KvCluster with its latest status.
     async fn cluster(&self) -> Result<KvCluster, Failure>;
 
-    /// Why that status may not be the present one.
+    /// Returns the reasons why the status may be stale.
     async fn caveats(&self) -> Vec<String>;
 
-    /// The KvCluster as it is stored, even if this release cannot read it.
+    /// Returns the KvCluster as stored, even if this release cannot deserialize it.
     async fn manifest(&self) -> Result<Value, Failure>;
 
-    /// Further objects that describe the cluster, by their kind, or why they cannot be read. No Secret is among them.
+    /// Returns the cluster's related objects, or a read error, for each kind. Never includes Secrets.
     async fn objects(&self) -> Vec<(&'static str, Result<Value, Failure>)>;
 
-    /// A Secret; `None` if there is none of this name.
+    /// Reads a Secret, or returns `None` if it does not exist.
     async fn secret(&self, name: &str) -> Result<Option<SecretValues>, Failure>;
 
-    /// The passwords of the operator and the proxies, as far as they can be read.
+    /// Returns the operator and proxy passwords, skipping any that cannot be read.
     async fn own_passwords(&self) -> Vec<Vec<u8>>;
 
-    /// The nodes that run. Those that were last known as masters come first.
+    /// Returns the running nodes, with the last known masters first.
     async fn nodes(&self) -> Result<Vec<Node>, Failure>;
 
-    /// Connects to a node's port for clients. `PermissionDenied` means that another attempt is of no use.
+    /// Connects to a node's client port. `PermissionDenied` means that retrying is pointless.
     async fn open(&self, node: &Node) -> io::Result<Stream>;
 
-    /// The logs of the nodes and the proxies.
+    /// Lists the node and proxy logs.
     async fn logs(&self) -> Result<Vec<Log>, Failure>;
 
-    /// The logs of the operators.
+    /// Lists the operator logs.
     async fn operator_logs(&self) -> Result<Vec<Log>, Failure>;
 
-    /// The lines of a log.
+    /// Streams the lines of a log.
     async fn read(&self, log: &Log, window: Window) -> Result<Lines, Failure>;
 
-    /// What a line of an operator's log is about, and its text for people.
+    /// Returns the subject of an operator log line, and the line in human-readable form.
     fn operator_line(&self, line: &str) -> (Subject, String);
 }
 
-/// A node that runs.
+/// A running node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Node {
     pub name: String,
-    /// Its IP addresses; none if the port alone tells nodes apart.
+    /// The node's IP addresses. Empty if the port alone identifies the node.
     pub ips: Vec<String>,
     pub port: u16,
 }
 
 impl Node {
-    /// Whether other nodes mean this one by a host and a port.
+    /// Whether `host` and `port`, as reported by other nodes, refer to this node.
     pub fn is_at(&self, host: &str, port: u16) -> bool {
         let is_named = host.split('.').next() == Some(&self.name);
         port == self.port && (self.ips.is_empty() || is_named || self.ips.iter().any(|ip| ip == host))
@@ -85,44 +87,44 @@ pub(super) struct Log {
     /// Namespace and container of the pod.
     pub container: Option<(String, String)>,
     pub is_operator: bool,
-    /// Whether an earlier container has left a log.
+    /// Whether there is a log from a previous container instance.
     pub has_previous: bool,
 }
 
-/// Which part of a log is read. Lines outside of it may come, too.
+/// The part of a log to read. Lines outside it may also be returned.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Window {
     pub since: Option<Timestamp>,
-    /// So many lines from the end.
-    #[cfg_attr(not(feature = "kubernetes"), expect(dead_code, reason = "a local log is read whole"))]
+    /// Number of lines to read from the end.
+    #[cfg_attr(not(feature = "kubernetes"), expect(dead_code, reason = "local logs are read in full"))]
     pub tail: Option<usize>,
-    /// The log of the container before the present one.
+    /// Whether to read the log of the previous container instance.
     pub previous: bool,
-    /// Whether to wait for new lines. The lines may end all the same, and are then asked for again.
+    /// Whether to wait for new lines. The stream may still end, in which case the caller reopens it.
     pub follow: bool,
-    /// The last line that the reader has. Neither it nor an earlier one comes again.
+    /// The last line already read. Only later lines are returned.
     pub after: Option<Mark>,
 }
 
-/// The place of a line in its log.
+/// The position of a line in its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     pub time: Timestamp,
-    /// Where the line ends, if the log is a file.
+    /// Byte offset of the end of the line, if the log is a file.
     pub offset: u64,
 }
 
-/// A line of a log, without its line break.
+/// A log line, without its line terminator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Line {
     pub mark: Mark,
     pub text: String,
 }
 
-/// The lines of a log, the oldest first.
+/// A stream of log lines, oldest first.
 pub(super) type Lines = BoxStream<'static, io::Result<Line>>;
 
-/// What a line of an operator is about.
+/// What an operator log line is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
     ThisCluster,

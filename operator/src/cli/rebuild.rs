@@ -1,5 +1,6 @@
-//! Gives one node an empty volume, for `kubectl kv rebuild` and `kv-operator local rebuild`: has a master switch over, asks the
-//! operator, and waits until the node is in sync.
+//! `kubectl kv rebuild` and `kv-operator local rebuild`, which replace a node's volume with an empty one.
+//! They switch over if the node is a master, send the request to the operator, and wait until the node is in
+//! sync.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,25 +14,25 @@ use super::{Failure, print};
 use crate::crd::{self, KvCluster, NodeHealth, NodeStatus, ShardStatus};
 use crate::rebuild::{self, REFUSED, Refusal};
 
-/// A node that is to get an empty volume.
+/// The arguments of `rebuild`.
 #[derive(Debug, Parser)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub(super) struct Rebuild {
     /// Name of the node, such as shop-0-1.
     pub node: String,
-    /// Seconds to wait until the node is in sync. It goes on copying after that.
+    /// Seconds to wait for the node to be in sync. The resync continues after a timeout.
     #[arg(long, default_value_t = 600)]
     timeout: u32,
 }
 
-/// How often to look at the status.
+/// Status polling interval.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// How long a switchover may take, and the operator to take the request.
+/// Timeout for the switchover, and for the operator to pick up the request.
 const PROMPT: Duration = Duration::from_secs(30);
 
 impl Rebuild {
-    /// Fails if the shard cannot do without the node, or if it takes too long.
+    /// Rebuilds the node. Fails if the shard cannot safely lose the node, or on timeout.
     pub(super) async fn run(&self, place: &(impl Annotated + Place)) -> Result<ExitCode, Failure> {
         let mut cluster = place.read().await?;
         let (index, old_id) = {
@@ -42,7 +43,7 @@ impl Rebuild {
         if let Some(other) =
             value(&cluster, &name).filter(|other| !other.starts_with(REFUSED) && *other != self.node)
         {
-            return Err(self.refused(&format!("{other} of the same shard is to be rebuilt first")));
+            return Err(self.refused(&format!("a rebuild of {other} in the same shard is still pending")));
         }
         if shards(&cluster).any(|shard| shard.master.as_ref() == Some(&self.node)) {
             Switchover::to_any(index, PROMPT).run(place).await?;
@@ -63,7 +64,7 @@ impl Rebuild {
             .find_map(|shard| Some((shard, shard.nodes.iter().find(|node| node.name == self.node)?)))
     }
 
-    /// Checks by the status what the operator checks again by the nodes' reports.
+    /// Checks the request against the status. The operator repeats this check with the nodes' reports.
     fn check<'a>(&self, cluster: &'a KvCluster) -> Result<(&'a ShardStatus, &'a NodeStatus), Failure> {
         if cluster.status.as_ref().is_some_and(crd::KvClusterStatus::is_hibernated) {
             return Err(self.refused(&super::IS_HIBERNATED));
@@ -75,10 +76,11 @@ impl Rebuild {
     }
 
     fn refused(&self, why: &impl std::fmt::Display) -> Failure {
-        format!("{} is not rebuilt: {why}", self.node).into()
+        format!("cannot rebuild {}: {why}", self.node).into()
     }
 
-    /// Waits until the request in the annotation `name` is carried out: a node with another id is in sync.
+    /// Waits for the request in the annotation `name` to complete, which is when the node has a new ID and is
+    /// in sync.
     async fn wait(
         &self,
         place: &impl Annotated,
@@ -97,22 +99,23 @@ impl Rebuild {
             if request == Some(node.as_str()) {
                 if began.elapsed() > PROMPT {
                     place.annotate(name, None).await?;
-                    return Err(
-                        self.refused(&format!("the request was not taken in time: {}", why(&cluster)))
-                    );
+                    return Err(self.refused(&format!(
+                        "the operator did not pick up the request in time: {}",
+                        why(&cluster)
+                    )));
                 }
             } else if self
                 .find(&cluster)
                 .is_some_and(|(_, now)| now.id != old_id && now.state == NodeHealth::Ready)
             {
-                print(&format!("{node} is rebuilt, and in sync"))?;
+                print(&format!("{node} is rebuilt and in sync"))?;
                 return Ok(ExitCode::SUCCESS);
             } else if began.elapsed() > timeout {
                 return Err(
                     format!("{node} is not in sync after {} s: {}", self.timeout, why(&cluster)).into()
                 );
             } else if !std::mem::replace(&mut is_taken, true) {
-                print(&format!("{node} gets an empty volume, and copies its master"))?;
+                print(&format!("{node} is getting an empty volume and will resync from its master"))?;
             }
             sleep(PERIOD).await;
         }

@@ -1,4 +1,5 @@
-//! Receipts of changes of master, for `kubectl kv receipts` and `kv-operator local receipts`.
+//! Prints failover and switchover records (receipts) for `kubectl kv receipts` and
+//! `kv-operator local receipts`.
 
 use std::process::ExitCode;
 
@@ -9,21 +10,20 @@ use super::Failure;
 use super::show::columns;
 use crate::crd::{Proposer, Receipt, ReceiptKind};
 
-/// Form of an output.
+/// Output format.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Form {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
 }
 
-/// Prints receipts, the latest first.
-/// Fails if they cannot be written.
+/// Prints receipts, newest first. Fails if the output cannot be written.
 pub(crate) fn print(receipts: &[Receipt], form: Form) -> Result<ExitCode, Failure> {
     let told = match form {
         Form::Json => serde_json::to_string_pretty(receipts)?,
-        Form::Text if receipts.is_empty() => "no master has changed, as far as is known".to_owned(),
+        Form::Text if receipts.is_empty() => "no failovers or switchovers have been recorded".to_owned(),
         Form::Text => {
             let texts: Vec<_> = receipts.iter().map(|receipt| text(receipt).join("\n")).collect();
             texts.join("\n\n")
@@ -33,29 +33,29 @@ pub(crate) fn print(receipts: &[Receipt], form: Form) -> Result<ExitCode, Failur
     Ok(ExitCode::SUCCESS)
 }
 
-/// A receipt in several lines: what happened, the time of each step, and the candidates.
+/// Formats a receipt: what happened, the time of each step, and the candidates.
 fn text(receipt: &Receipt) -> Vec<String> {
     let Receipt { shard, from, to, epoch_before, epoch, reason, message, .. } = receipt;
     let kind = match receipt.kind {
         ReceiptKind::Planned => "planned",
         ReceiptKind::Unplanned => "unplanned",
-        ReceiptKind::Unknown => "not known whether planned",
+        ReceiptKind::Unknown => "unknown whether planned",
     };
     let by = match receipt.by {
         Proposer::Operator => "the operator",
         Proposer::Nodes => receipt.node.as_deref().unwrap_or("the nodes"),
-        Proposer::Others => "the nodes, or an operator before this one",
+        Proposer::Others => "the nodes or a previous operator",
     };
     let mut lines = vec![
         format!("shard {shard}: {from} -> {to}, epoch {epoch_before} -> {epoch}"),
         format!("  {reason}: {message} ({kind}; proposed by {by})"),
     ];
     let steps = [
-        ("old master last seen to take writes", receipt.last_served.as_ref()),
+        ("old master last seen accepting writes", receipt.last_served.as_ref()),
         ("detected", Some(&receipt.detected)),
         ("promised", receipt.promised.as_ref()),
         ("accepted", receipt.accepted.as_ref()),
-        ("new master takes writes", receipt.served.as_ref()),
+        ("new master accepts writes", receipt.served.as_ref()),
     ];
     let known: Vec<_> = steps.into_iter().filter_map(|(what, time)| Some((what, time?))).collect();
     let first = known.iter().map(|(_, time)| (*time).clone()).min();
@@ -63,7 +63,7 @@ fn text(receipt: &Receipt) -> Vec<String> {
         lines.push(format!("  {:.3}  {:>9}  {what}", time.0, since(first.as_ref(), time)));
     }
     if let Some(interruption) = &receipt.interruption {
-        lines.push(format!("  writes were refused or held for {interruption} at most"));
+        lines.push(format!("  writes were paused or rejected for at most {interruption}"));
     }
     lines.push(format!("  {}", receipt.told_loss()));
     if !receipt.candidates.is_empty() {
@@ -107,13 +107,13 @@ mod tests {
         let expected = "\
 shard 0: a-0-0 -> a-0-1, epoch 1 -> 18
   MasterExited: the master a-0-0 has exited (unplanned; proposed by the operator)
-  2026-01-01T00:00:00.000Z      +0 ms  old master last seen to take writes
+  2026-01-01T00:00:00.000Z      +0 ms  old master last seen accepting writes
   2026-01-01T00:00:00.210Z    +210 ms  detected
   2026-01-01T00:00:00.230Z    +230 ms  promised
   2026-01-01T00:00:00.250Z    +250 ms  accepted
-  2026-01-01T00:00:00.412Z    +412 ms  new master takes writes
-  writes were refused or held for 412ms at most
-  at least 37 bytes of the stream lost, as far as is known
+  2026-01-01T00:00:00.412Z    +412 ms  new master accepts writes
+  writes were paused or rejected for at most 412ms
+  at least 37 bytes of the replication stream lost
   CANDIDATE   OFFSET   WRITTEN UNDER   DATA   PROMISED
   a-0-1       90       epoch 1         Live   yes";
         assert_eq!(text(&receipt).join("\n"), expected);

@@ -1,4 +1,5 @@
-//! `kubectl kv restart` and `kv-operator local restart`: records the request, and shows how the operator carries it out.
+//! `kubectl kv restart` and `kv-operator local restart`, which record a restart request and show the
+//! operator's progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -12,19 +13,19 @@ use super::{Failure, note, print};
 use crate::crd::{KvCluster, KvClusterStatus, NodeHealth, RESTARTING, Updates, WantedState};
 use crate::lifecycle::Restarts;
 
-/// How often to look at the cluster.
+/// Status polling interval.
 const PERIOD: Duration = Duration::from_millis(250);
 
-/// After this long without progress the user is told what is waited for.
+/// Time without progress after which the reason for the wait is printed.
 const QUIET: Duration = Duration::from_secs(20);
 
-/// A restart that a user wants.
+/// The arguments of `restart`.
 #[derive(Debug, Parser)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub struct Restart {
     /// Name of the node. Default: all nodes and proxies.
     node: Option<String>,
-    /// Seconds to wait for the next node. The restart goes on after that.
+    /// Seconds to wait for each node to restart. The restart continues after a timeout.
     #[arg(long, default_value_t = 600)]
     timeout: u64,
 }
@@ -32,27 +33,27 @@ pub struct Restart {
 /// The process or pod of a node or of a proxy.
 pub(super) struct Instance {
     pub started: Timestamp,
-    /// Whether clients are sent to it, as far as its provider says.
+    /// Whether the provider reports the instance as ready for clients.
     pub is_ready: bool,
 }
 
-/// Where the cluster runs.
+/// The environment in which the cluster runs: Kubernetes or local.
 pub(super) trait Place {
     /// Reads the cluster with its status, and its nodes and proxies by name.
     async fn look(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure>;
 
-    /// Sets an annotation of the KvCluster.
+    /// Sets an annotation on the KvCluster.
     async fn annotate(&self, name: &str, value: &str) -> Result<(), Failure>;
 
-    /// The time by the clock that dates the instances, if this machine has that clock.
+    /// Returns the current time if instance start times use this host's clock.
     fn now(&self) -> Option<Timestamp> {
         None
     }
 }
 
 impl Restart {
-    /// Records the request. With `waits` it returns only when everything that it is about is ready again.
-    /// Fails if the cluster is paused or hibernated, if it has no such node, or if it takes too long.
+    /// Records the request. If `waits` is set, returns only when all affected instances are ready again.
+    /// Fails if the cluster is paused or hibernated, if the node does not exist, or on timeout.
     pub(super) async fn run(&self, place: &impl Place, waits: bool) -> Result<ExitCode, Failure> {
         let (cluster, mut instances) = place.look().await?;
         let name = cluster.metadata.name.clone().unwrap_or_default();
@@ -62,21 +63,23 @@ impl Restart {
             instances.retain(|name, _| name == node);
         }
         let until = place.now().or_else(|| instances.values().map(|instance| instance.started).max());
-        let until = until.ok_or_else(|| format!("{name} has no node that could be restarted"))?;
+        let until = until.ok_or_else(|| format!("{name} has no nodes to restart"))?;
         place.annotate(&Restarts::annotation(&name, self.node.as_deref()), &until.to_string()).await?;
         print(&match &self.node {
-            Some(node) => format!("{node} restarts once its shard is in sync; a master switches over first"),
-            None => {
-                "the nodes restart one at a time in each shard: replicas first, the master after a switchover"
-                    .to_owned()
+            Some(node) => {
+                format!("{node} will restart once its shard is in sync; a master is switched over first")
             }
+            None => "the nodes will restart one at a time in each shard: replicas first, then the master \
+                 after a switchover"
+                .to_owned(),
         })?;
         if cluster.spec.replicas_per_shard == 0 && cluster.volume().is_some() {
-            note("note: a shard without replicas does not serve while its node restarts");
+            note("note: a shard without replicas is unavailable while its node restarts");
         }
         if cluster.spec.added::<Updates>().is_some_and(|updates| updates.at(Timestamp::now()).is_closed()) {
             note(
-                "note: this does not wait for spec.updates.windows, and what restarts gets any update that waits",
+                "note: this does not wait for spec.updates.windows, and restarting also applies any \
+                 pending update",
             );
         }
         if waits {
@@ -85,7 +88,7 @@ impl Restart {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Prints each of these nodes and proxies when it is done.
+    /// Prints each node or proxy in `left` as it finishes restarting.
     async fn follow(
         &self,
         place: &impl Place,
@@ -95,10 +98,10 @@ impl Restart {
         let (total, mut since, mut told) = (left.len(), Instant::now(), None);
         loop {
             sleep(PERIOD).await;
-            // The API server may come back, and the restart goes on meanwhile.
+            // Keep polling after errors: the API server may recover, and the restart continues regardless.
             let why = match place.look().await {
                 Ok((cluster, instances)) => {
-                    check_state(&cluster).map_err(|error| format!("the restart waits: {error}"))?;
+                    check_state(&cluster).map_err(|error| format!("the restart is on hold: {error}"))?;
                     let done =
                         left.iter().filter(|name| is_done(name, instances.get(*name), &cluster, until));
                     for name in done.cloned().collect::<Vec<_>>() {
@@ -118,7 +121,8 @@ impl Restart {
             if since.elapsed() >= Duration::from_secs(self.timeout) {
                 let (left, seconds) = (left.len(), self.timeout);
                 let text = format!(
-                    "{left} of {total} are not restarted after {seconds} s without progress: {why}; the request stays"
+                    "{left} of {total} have not restarted after {seconds} s without progress: {why}; the \
+                     request remains pending"
                 );
                 return Err(text.into());
             }
@@ -133,7 +137,7 @@ fn check_state(cluster: &KvCluster) -> Result<(), String> {
     let name = cluster.metadata.name.as_deref().unwrap_or_default();
     match cluster.spec.state() {
         WantedState::Running => Ok(()),
-        state => Err(format!("{name} is {state:?}, so nothing is restarted; set spec.state to Running")),
+        state => Err(format!("{name} is {state:?}, so it cannot be restarted; set spec.state to Running")),
     }
 }
 
@@ -147,10 +151,11 @@ fn check_node(cluster: &str, node: &str, instances: &BTreeMap<String, Instance>)
     }
     let more = if nodes.len() > SHOWN { ", and more" } else { "" };
     let shown = nodes.into_iter().take(SHOWN).collect::<Vec<_>>().join(", ");
-    Err(format!("{cluster} runs no node {node}; it runs {shown}{more}"))
+    Err(format!("{cluster} has no running node {node}; running nodes: {shown}{more}"))
 }
 
-/// Whether a node or proxy was started after `until` and is ready, or is gone for good, as the pod of a proxy is.
+/// Whether a node or proxy started after `until` and is ready, or is permanently gone, like a replaced proxy
+/// pod.
 fn is_done(name: &str, instance: Option<&Instance>, cluster: &KvCluster, until: Timestamp) -> bool {
     let nodes = cluster.status.iter().flat_map(|status| &status.shards).flat_map(|shard| &shard.nodes);
     let proxies = cluster.status.iter().flat_map(|status| &status.proxy).flat_map(|proxy| &proxy.instances);
@@ -165,7 +170,7 @@ fn is_done(name: &str, instance: Option<&Instance>, cluster: &KvCluster, until: 
     }
 }
 
-/// Whether the spec has a node of this name.
+/// Whether the spec includes a node with this name.
 fn is_specified(cluster: &KvCluster, name: &str) -> bool {
     let seat = || {
         let rest = name.strip_prefix(cluster.metadata.name.as_deref()?)?.strip_prefix('-')?;
@@ -177,13 +182,14 @@ fn is_specified(cluster: &KvCluster, name: &str) -> bool {
     })
 }
 
-/// What keeps the restart from going on, according to the status. `starting` has been stopped for it, and is not ready yet.
+/// Explains from the status what is blocking the restart. `starting` is an instance that was stopped for the
+/// restart and is not ready yet.
 fn hindrance(status: &KvClusterStatus, starting: Option<&String>) -> String {
     let holds = |kind: &str| status.conditions.iter().find(|one| one.type_ == kind && one.status == "True");
     match (holds("Degraded").or_else(|| holds("Progressing")), starting) {
         (Some(told), _) => told.message.clone(),
         (None, Some(name)) => format!("{name} is not ready yet"),
-        (None, None) => "no operator has taken up the request".to_owned(),
+        (None, None) => "no operator has picked up the request".to_owned(),
     }
 }
 
@@ -194,7 +200,7 @@ mod tests {
     use super::*;
     use crate::testing::cluster;
 
-    /// A cluster of one node that no operator restarts.
+    /// A single-node cluster with no operator to restart it.
     struct Unattended(KvCluster, Mutex<Vec<String>>);
 
     impl Place for Unattended {
@@ -227,9 +233,9 @@ mod tests {
     async fn a_restart_that_does_not_happen_is_no_success() {
         let asked = ["kvcluster.io/restarted-0-0=1970-01-01T00:00:00Z"];
         for (spec, node, error, requests) in [
-            ("state: Paused", "shop-0-0", "shop is Paused, so nothing is restarted", &[][..]),
-            ("", "shop-0-7", "shop runs no node shop-0-7; it runs shop-0-0", &[]),
-            ("", "shop-0-0", "1 of 1 are not restarted after 5 s without progress: no operator", &asked),
+            ("state: Paused", "shop-0-0", "shop is Paused, so it cannot be restarted", &[][..]),
+            ("", "shop-0-7", "shop has no running node shop-0-7; running nodes: shop-0-0", &[]),
+            ("", "shop-0-0", "1 of 1 have not restarted after 5 s without progress: no operator", &asked),
         ] {
             let place = Unattended(cluster(spec), Mutex::default());
             let restart = Restart { node: Some(node.to_owned()), timeout: 5 };

@@ -12,7 +12,7 @@ use super::restart::{Instance, Place};
 use crate::crd::KvCluster;
 use crate::provider::kubernetes::{explain, names};
 
-/// A KvCluster of the API server, and its pods.
+/// A handle to a KvCluster and its pods on the API server.
 pub(super) struct Pods {
     clusters: Api<KvCluster>,
     pods: Api<Pod>,
@@ -49,7 +49,7 @@ impl Place for Pods {
     }
 }
 
-/// `None` for a pod that has ended: an evicted one stays until Kubernetes collects it.
+/// Returns `None` for a terminated pod. Evicted pods remain until they are garbage collected.
 fn instance(pod: &Pod) -> Option<Instance> {
     let status = pod
         .status

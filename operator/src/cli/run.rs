@@ -29,48 +29,49 @@ use crate::provider::kubernetes::health::{self, Metrics};
 use crate::provider::kubernetes::lease::{Elector, Held};
 use crate::provider::kubernetes::stores::{Stores, Wakers};
 
-/// How long the API server may take to begin its answer.
+/// Timeout for the API server to start its response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// When to try again if the API server does not answer at the start.
+/// Retry delay if the API server does not respond at startup.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
-/// For how long the API server must refuse the first request before the operator believes it. One that has just started does
-/// not know all roles and resources yet.
+/// How long the API server must keep rejecting the first request before the operator gives up. An API server
+/// that has just started has not loaded all roles and resources yet.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
 
 /// Run the operator.
 #[derive(Debug, Parser)]
 pub struct Args {
-    /// Namespace whose KvClusters are taken care of; `all` for every one.
+    /// Namespace in which to manage KvClusters, or `all` for all namespaces.
     #[arg(long, default_value = "all", env = "KV_NAMESPACE")]
     namespace: String,
-    /// Image of nodes whose KvCluster names none.
+    /// Node image for KvClusters that do not specify one.
     #[arg(long, default_value = concat!("kvcluster/node:", env!("CARGO_PKG_VERSION")), env = "KV_NODE_IMAGE")]
     node_image: String,
-    /// Act only while holding the lease, so that several operators can run.
+    /// Enable leader election, so that several operators can run. Only the Lease holder is active.
     #[arg(long)]
     leader_election: bool,
-    /// Name of the lease.
+    /// Name of the leader election Lease.
     #[arg(long, default_value = "kv-operator")]
     lease_name: String,
-    /// Namespace of the lease; default: that of this pod, or `default`.
+    /// Namespace of the Lease. Default: this pod's namespace, or `default`.
     #[arg(long, env = "POD_NAMESPACE")]
     lease_namespace: Option<String>,
-    /// The name of this operator; default: that of its pod or machine.
+    /// Identity of this operator. Default: its pod name or host name.
     #[arg(long, env = "POD_NAME")]
     identity: Option<String>,
-    /// The Deployment of this operator. If that is scaled to 0 or deleted, the operator sets the condition Ready of its clusters to
-    /// Unknown before it stops. Only with --leader-election.
+    /// Name of this operator's Deployment. If it is scaled to 0 or deleted, the operator sets the Ready
+    /// condition of its clusters to Unknown before stopping. Requires --leader-election.
     #[arg(long, env = "KV_DEPLOYMENT")]
     deployment: Option<String>,
-    /// Address of /healthz, /readyz and /metrics. `[::]` is all addresses, also where there is no IPv6.
+    /// Listen address for /healthz, /readyz and /metrics. `[::]` means all interfaces, even without IPv6.
     #[arg(long, default_value = "[::]:8080")]
     health_address: SocketAddr,
-    /// URL to which each warning and each change of master is posted as JSON.
+    /// Webhook URL that receives a JSON POST for each warning, failover and switchover.
     #[arg(long, env = "KV_NOTIFY_URL", hide_env_values = true)]
     notify_url: Option<String>,
-    /// Let KvClusters give their Services externalIPs, by which they can divert the traffic of other pods.
+    /// Allow KvClusters to set externalIPs on their Services. This can be used to intercept other pods'
+    /// traffic.
     #[arg(long, env = "KV_ALLOW_EXTERNAL_IPS")]
     allow_external_ips: bool,
 }
@@ -78,18 +79,18 @@ pub struct Args {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// What failed, in words for the user.
+/// Returns a user-facing description of the failure.
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     init_log();
     let commit = kv_core::commit::get();
-    tracing::info!(version = kv_core::VERSION, %commit, namespace = %args.namespace, "kv-operator starts");
+    tracing::info!(version = kv_core::VERSION, %commit, namespace = %args.namespace, "kv-operator is starting");
     allow_files();
     let stop = stopped()?.map(drop).shared();
     let metrics = Arc::new(Metrics::default());
     health::serve(args.health_address, Arc::clone(&metrics))
         .await
         .map_err(|error| format!("cannot listen on {}: {error}", args.health_address))?;
-    let clients = connect().await.map_err(|error| format!("no connection to Kubernetes: {error}"))?;
+    let clients = connect().await.map_err(|error| format!("cannot connect to Kubernetes: {error}"))?;
     tokio::select! {
         checked = check_definition(&clients.patient, &args) => checked?,
         () = stop.clone() => return Ok(ExitCode::SUCCESS),
@@ -117,12 +118,13 @@ fn init_log() {
     }
 }
 
-/// Raises the limit of open files as far as possible. Each node takes one, and many systems start with a limit of 1024.
+/// Raises the open file limit to the hard limit. Each node needs a connection, and many systems default
+/// to 1024.
 fn allow_files() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum })
     {
-        tracing::warn!(%error, files = limit.current, "the limit of open files cannot be raised");
+        tracing::warn!(%error, files = limit.current, "cannot raise the open file limit");
     }
 }
 
@@ -136,7 +138,7 @@ fn stopped() -> Result<oneshot::Receiver<()>, Failure> {
             _ = term.recv() => {}
             _ = int.recv() => {}
         }
-        // If the operator ended by itself, nobody receives this.
+        // There is no receiver if the operator has already stopped.
         let _ = tell.send(());
     });
     Ok(told)
@@ -145,13 +147,13 @@ fn stopped() -> Result<oneshot::Receiver<()>, Failure> {
 /// Connections to the API server.
 #[derive(Clone)]
 struct Clients {
-    /// Repeats requests that the API server refuses for the moment.
+    /// Retries requests that the API server rejects temporarily.
     patient: Client,
-    /// Does not repeat requests.
+    /// Does not retry requests.
     prompt: Client,
 }
 
-/// Connects to the API server. All requests have a time limit, since the machine at the other end may vanish.
+/// Connects to the API server. All requests have a timeout, because the remote host may disappear.
 async fn connect() -> Result<Clients, kube::Error> {
     let config = Config::infer().await.map_err(kube::Error::InferConfig)?;
     let mut prompt = config.clone();
@@ -162,8 +164,8 @@ async fn connect() -> Result<Clients, kube::Error> {
     Ok(Clients { patient: client(config)?, prompt: client(prompt)? })
 }
 
-/// Checks that the resource KvCluster is installed, which the watches need. Waits for an API server that does not
-/// answer.
+/// Checks that the KvCluster CRD, which the watches need, is installed. Keeps retrying while the API server
+/// is unreachable.
 async fn check_definition(client: &Client, args: &Args) -> Result<(), Failure> {
     let params = ListParams::default().limit(1);
     let api: Api<KvCluster> = match namespace(args) {
@@ -180,14 +182,15 @@ async fn check_definition(client: &Client, args: &Args) -> Result<(), Failure> {
             Some(why) => tracing::warn!("{why}"),
             None => {
                 refused = None;
-                tracing::warn!(%error, "the API server does not answer; trying again");
+                tracing::warn!(%error, "the API server is not responding; retrying");
             }
         }
         tokio::time::sleep(ASK_AGAIN).await;
     }
 }
 
-/// Why the operator cannot work with this API server; `None` if the server is only away or overloaded.
+/// Describes an error that prevents the operator from running. Returns `None` if the API server is merely
+/// unreachable or overloaded.
 fn refusal(error: &kube::Error) -> Option<String> {
     let kube::Error::Api(status) = error else { return None };
     match status.code {
@@ -212,11 +215,11 @@ fn identity(args: &Args) -> String {
     let machine =
         || std::fs::read_to_string("/proc/sys/kernel/hostname").ok().map(|name| name.trim().to_owned());
     let name = args.identity.clone().or_else(machine).unwrap_or_else(|| "kv-operator".into());
-    // Two processes on one machine are two operators.
+    // Include the PID so that two processes on the same host have different identities.
     format!("{name}-{}", std::process::id())
 }
 
-/// Shows in the metrics that this operator acts, until it is dropped.
+/// Guard that reports this operator as the leader in the metrics until dropped.
 struct Acting(Arc<Metrics>);
 
 impl Drop for Acting {
@@ -225,7 +228,7 @@ impl Drop for Acting {
     }
 }
 
-/// Takes care of KvClusters until `stop`. Dropping the future ends all watches, engines and writes.
+/// Manages KvClusters until `stop` completes. Dropping the future cancels all watches, engines and writes.
 async fn act(
     clients: Clients,
     args: &Args,

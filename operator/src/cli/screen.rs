@@ -53,12 +53,12 @@ impl Screen {
         let (rows, columns) = self.size();
         let visible: Vec<_> = shown.table.iter().take(rows.saturating_sub(2)).collect();
         for row in &visible {
-            // If a line wrapped, the next table would not overwrite all of it.
+            // Truncate the row: if it wrapped, the next redraw would not fully overwrite it.
             text.extend(row.chars().take(columns.saturating_sub(1)));
             text.push('\n');
         }
         shown.lines = visible.len();
-        // If nobody reads the output any more, that is no failure.
+        // Ignore errors such as a closed pipe.
         let _ = stdout().write_all(text.as_bytes()).and_then(|()| stdout().flush());
     }
 

@@ -1,23 +1,22 @@
-//! Tables, ages and sizes as kubectl and Redis write them.
+//! Formats tables, ages and sizes in the style of kubectl and Redis.
 
 use clap::ValueEnum;
 
 use super::{Failure, print};
 
-/// Form of an output.
+/// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable table.
     Table,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
-    /// For people and programs.
+    /// YAML.
     Yaml,
 }
 
 impl Format {
-    /// Prints a value for programs.
-    /// Fails if it cannot be written.
+    /// Prints a value as YAML or JSON. Fails if the output cannot be written.
     pub(crate) fn print(self, value: &serde_json::Value) -> Result<(), Failure> {
         let text = match self {
             Self::Yaml => serde_saphyr::to_string(value)?,
@@ -27,7 +26,7 @@ impl Format {
     }
 }
 
-/// Lays out columns of equal width, as kubectl does.
+/// Aligns rows into columns, as kubectl does.
 pub(crate) fn columns(rows: &[Vec<String>]) -> Vec<String> {
     let widths: Vec<usize> = (0..rows.iter().map(Vec::len).max().unwrap_or(0))
         .map(|column| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max())
@@ -40,12 +39,12 @@ pub(crate) fn columns(rows: &[Vec<String>]) -> Vec<String> {
     rows.iter().map(line).collect()
 }
 
-/// A row of such a table, from texts.
+/// Builds a table row from string slices.
 pub(crate) fn words(row: &[&str]) -> Vec<String> {
     row.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// An age as kubectl writes it.
+/// Formats an age the way kubectl does.
 pub(crate) fn age(seconds: i64) -> String {
     match seconds {
         ..120 => format!("{}s", seconds.max(0)),
@@ -56,7 +55,7 @@ pub(crate) fn age(seconds: i64) -> String {
     }
 }
 
-/// Bytes as Redis writes them for people, such as `1.50M`.
+/// Formats a byte count in Redis's human-readable style, such as `1.50M`.
 pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [(&str, u32); 4] = [("T", 40), ("G", 30), ("M", 20), ("K", 10)];
     let unit = UNITS.iter().find(|(_, bits)| bytes >> bits > 0);

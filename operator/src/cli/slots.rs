@@ -1,5 +1,4 @@
-//! Shows the slots of each shard, and what another number of shards would change, for `kubectl kv` and `kv-operator
-//! local`.
+//! Shows each shard's slots and previews resharding, for `kubectl kv` and `kv-operator local`.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -24,14 +23,14 @@ pub(crate) fn print_slots(cluster: &KvCluster) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints which slots would move with this number of shards. Changes nothing.
-/// Fails if the number is not valid, if the owner of some slots is not known, or if the output cannot be written.
+/// Prints the slot migrations needed to reach `shards` shards, without changing anything. Fails if the count
+/// is invalid, some slots have no known owner, or the output cannot be written.
 pub(crate) fn print_plan(cluster: &KvCluster, shards: u16) -> Result<ExitCode, Failure> {
     super::print(&plan(cluster, shards)?.join("\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Why `spec.keyGroups` is refused. Meanwhile no slot goes to another shard.
+/// Returns the reason if `spec.keyGroups` is being rejected, which also blocks slot migration.
 fn keys_in_the_way(cluster: &KvCluster) -> Option<String> {
     let mut conditions = cluster.status.as_ref()?.conditions.iter();
     let refusal = conditions.find(|it| it.type_ == "Degraded" && it.reason == "KeysInTheWay")?;
@@ -78,15 +77,15 @@ fn served(shard: &ShardStatus) -> SlotSet {
     SlotSet::try_from(shard.slots.clone()).unwrap_or_default()
 }
 
-/// What another number of shards would change.
+/// The effect of changing the number of shards.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Preview {
     moves: Vec<PlannedMove>,
     shards: Vec<ShardAfter>,
-    /// The expected rate of the moves, if it is known.
+    /// The expected migration rate, if known.
     bytes_per_second: Option<u64>,
-    /// What holds the moves back, and what clients will notice.
+    /// Notes on what blocks the migrations and how clients will be affected.
     notes: Vec<String>,
 }
 
@@ -99,7 +98,7 @@ struct PlannedMove {
     ranges: String,
 }
 
-/// A shard after the moves.
+/// The state of a shard after the migrations.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ShardAfter {
@@ -113,7 +112,9 @@ struct ShardAfter {
 fn plan(cluster: &KvCluster, shards: u16) -> Result<Vec<String>, Failure> {
     let Preview { moves, shards: after, bytes_per_second, notes } = preview(cluster, shards)?;
     if moves.is_empty() {
-        return Ok(std::iter::once(format!("with {shards} shards no slot moves")).chain(notes).collect());
+        return Ok(std::iter::once(format!("with {shards} shards, no slots would move"))
+            .chain(notes)
+            .collect());
     }
     let mut rows = vec![words(&["FROM", "TO", "SLOTS", "DATA", "RANGES"])];
     rows.extend(moves.iter().map(|PlannedMove { from, to, slots, bytes, ranges }| {
@@ -146,7 +147,7 @@ impl ShardAfter {
     }
 }
 
-/// Fails if the number is not valid, or if the owner of some slots is not known.
+/// Previews scaling to `shards` shards. Fails if the count is invalid or some slots have no known owner.
 pub(super) fn preview(cluster: &KvCluster, shards: u16) -> Result<Preview, Failure> {
     const MOST: u16 = 1024;
     if !(1..=MOST).contains(&shards) {
@@ -155,7 +156,7 @@ pub(super) fn preview(cluster: &KvCluster, shards: u16) -> Result<Preview, Failu
     let owned: BTreeMap<u16, SlotSet> =
         shards_of(cluster).iter().map(|shard| (shard.index, served(shard))).collect();
     if owned.values().fold(SlotSet::default(), SlotSet::union) != SlotSet::all() {
-        return Err("it is not known who serves each slot: wait until the cluster is Ready".into());
+        return Err("some slots have no known owner: wait until the cluster is Ready".into());
     }
     let usages: BTreeMap<u16, ShardUsage> =
         shards_of(cluster).iter().map(|shard| (shard.index, usage(shard))).collect();
@@ -177,7 +178,7 @@ pub(super) fn preview(cluster: &KvCluster, shards: u16) -> Result<Preview, Failu
     Ok(Preview { moves, shards, bytes_per_second: rate(cluster), notes })
 }
 
-/// Remarks on moves in a cluster that has so many shards now.
+/// Returns notes about slot migration in a cluster that currently has `shards` shards.
 fn notes(cluster: &KvCluster, shards: usize) -> Vec<String> {
     let mut notes = Vec::new();
     match cluster.spec.state() {
@@ -193,11 +194,12 @@ fn notes(cluster: &KvCluster, shards: usize) -> Vec<String> {
 }
 
 /// How a second shard affects clients.
-const SECOND_SHARD: &str = "From then on clients have to know Redis Cluster: others, such as those of Sentinel, are told MOVED and \
-    CROSSSLOT. As long as some of them use keys of several slots together (spec.rebalance.singleServerClients), no slot moves.";
+const SECOND_SHARD: &str = "Clients must then support Redis Cluster. Other clients, such as Sentinel clients, get MOVED and \
+     CROSSSLOT errors. No slots are migrated while such clients use keys from several slots together (see \
+     spec.rebalance.singleServerClients).";
 
-/// The moves that the operator would plan. The data of a single slot is not known here, so all slots of a shard are
-/// assumed to have the same size.
+/// Returns the migrations that the operator would plan. Per-slot sizes are not available here, so all slots
+/// in a shard are assumed to be the same size.
 fn wanted(
     cluster: &KvCluster,
     owned: &BTreeMap<u16, SlotSet>,
@@ -219,7 +221,7 @@ fn wanted(
     load::moves(measure, owned.iter().map(piece).collect(), shards, &weights)
 }
 
-/// The slots and data of each shard after the moves.
+/// Computes each shard's slot count and data size after the migrations.
 fn after(
     shards: u16,
     owned: &BTreeMap<u16, SlotSet>,
@@ -247,7 +249,7 @@ fn after(
     all.into_values().collect()
 }
 
-/// The bytes per second of a move, by the limit in the spec and by earlier moves.
+/// Estimates the migration rate in bytes per second from the spec's limit and earlier migrations.
 fn rate(cluster: &KvCluster) -> Option<u64> {
     let limit = cluster.spec.rebalance.max_bytes_per_second.as_deref().and_then(quantity);
     // The cast saturates, and the number is positive.
@@ -257,13 +259,13 @@ fn rate(cluster: &KvCluster) -> Option<u64> {
     limit.into_iter().chain(before).min().filter(|rate| *rate > 0)
 }
 
-/// A summary in one line. It has the time that the moves take, if their rate is known.
+/// Returns a one-line summary, including the estimated duration if the rate is known.
 fn summary(moves: &[PlannedMove], rate: Option<u64>) -> String {
     let slots: usize = moves.iter().map(|one| one.slots).sum();
     let bytes: u64 = moves.iter().map(|one| one.bytes).sum();
     let time = rate.map_or_else(
-        || "how long that takes is not known before some have moved".to_owned(),
-        |rate| format!("about {} s at {}/s, one move at a time", bytes.div_ceil(rate), size(rate)),
+        || "the duration cannot be estimated until some slots have been migrated".to_owned(),
+        |rate| format!("about {} s at {}/s, one migration at a time", bytes.div_ceil(rate), size(rate)),
     );
     format!("{slots} slots with {} of data would move: {time}", size(bytes))
 }
@@ -301,11 +303,11 @@ mod tests {
         assert!(text.contains("0       16384         17.00M (too much)   12.00M"), "{text}");
         assert!(
             text.ends_with(
-                "8192 slots with 8.00M of data would move: about 8 s at 1.00M/s, one move at a time"
+                "8192 slots with 8.00M of data would move: about 8 s at 1.00M/s, one migration at a time"
             ),
             "{text}"
         );
-        assert_eq!(plan(&cluster(), 2).unwrap(), ["with 2 shards no slot moves"]);
+        assert_eq!(plan(&cluster(), 2).unwrap(), ["with 2 shards, no slots would move"]);
         assert!(plan(&cluster(), 0).is_err());
         assert!(!text.contains("Redis Cluster"), "its clients know it: {text}");
         let mut paused = cluster();

@@ -11,14 +11,14 @@ use super::annotated::{Annotated, shards, why};
 use crate::consent::{self, EmptyNodes};
 use crate::crd::{NodeHealth, ShardStatus};
 
-/// A user's consent to a loss.
+/// The arguments of `start-empty`, with which a user confirms the data loss.
 #[derive(Debug, Parser)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub(super) struct StartEmpty {
     /// Index of the shard.
     #[arg(long)]
     shard: u16,
-    /// Seconds to wait until the shard has a master. The consent stays after that.
+    /// Seconds to wait for the shard to get a master. The confirmation stays in effect after a timeout.
     #[arg(long, default_value_t = 60)]
     timeout: u32,
 }
@@ -30,7 +30,8 @@ const PERIOD: Duration = Duration::from_millis(200);
 const STARTING: Duration = Duration::from_secs(5);
 
 impl StartEmpty {
-    /// Records the consent, and waits until the shard has a master. Fails if the shard does not wait for consent.
+    /// Records the confirmation and waits until the shard has a master. Fails if the shard is not waiting for
+    /// confirmation.
     pub(super) async fn run(&self, place: &impl Annotated) -> Result<ExitCode, Failure> {
         let index = self.shard;
         let deadline = Instant::now() + Duration::from_secs(self.timeout.into());
@@ -45,7 +46,8 @@ impl StartEmpty {
             if Instant::now() > deadline {
                 let (seconds, why) = (self.timeout, why(&cluster));
                 return Err(format!(
-                    "shard {index} has your consent, and no master after {seconds} s: {why}"
+                    "your confirmation is recorded, but shard {index} has no master after {seconds} s: \
+                     {why}"
                 )
                 .into());
             }
@@ -53,7 +55,8 @@ impl StartEmpty {
         }
     }
 
-    /// The nodes that wait for consent. While the shard has no master, they may be about to answer.
+    /// Returns the nodes that are waiting for confirmation. Retries briefly while the shard has no master,
+    /// because they may still be starting.
     async fn empty_nodes(&self, place: &impl Annotated) -> Result<EmptyNodes, Failure> {
         let (index, deadline) = (self.shard, Instant::now() + STARTING);
         loop {
@@ -66,8 +69,8 @@ impl StartEmpty {
                 return Err(format!("there is no shard {index}").into());
             }
             if shard.is_some_and(serves) || Instant::now() > deadline {
-                let only = "only a shard whose nodes all answer, and have none of its data, can start empty";
-                return Err(format!("shard {index} is left as it is: {only}").into());
+                let only = "a shard can only start empty if all of its nodes respond and none has its data";
+                return Err(format!("shard {index} was not changed: {only}").into());
             }
             sleep(PERIOD).await;
         }

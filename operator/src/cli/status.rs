@@ -23,25 +23,26 @@ use crate::crd::KvCluster;
 use crate::provider::kubernetes::machines::ZONE;
 use crate::provider::kubernetes::{explain, names};
 
-/// The time between two updates with `--watch`.
+/// Refresh interval for `--watch`.
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// The arguments of `kubectl kv status`.
 #[derive(Debug, Parser)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub struct Status {
-    /// Name of the KvCluster. Default: all KvClusters of the namespace, or its only one in full.
+    /// Name of the KvCluster. If omitted, lists all KvClusters in the namespace, or shows details if there is
+    /// only one.
     name: Option<String>,
-    /// List the KvClusters of all namespaces.
+    /// List KvClusters in all namespaces.
     #[arg(short = 'A', long, conflicts_with = "name")]
     all_namespaces: bool,
-    /// Show every shard. Default: in a cluster of more than 30 nodes only shards with a fault.
+    /// Show every shard. By default, clusters with more than 30 nodes show only unhealthy shards.
     #[arg(long)]
     all: bool,
-    /// Repeat every 2 seconds until Ctrl-C.
+    /// Refresh every 2 seconds until interrupted with Ctrl-C.
     #[arg(short, long)]
     watch: bool,
-    /// Form of the output.
+    /// Output format.
     #[arg(short, long, value_enum, default_value = "table", conflicts_with = "watch")]
     output: Format,
 }
@@ -51,7 +52,7 @@ pub struct Status {
 #[serde(rename_all = "camelCase")]
 pub(super) struct PodRow {
     node: String,
-    /// When the process was started; absent if none runs.
+    /// When the process started, or `None` if it is not running.
     started: Option<Timestamp>,
     restarts: i32,
     zone: Option<String>,
@@ -76,7 +77,7 @@ impl PodRow {
     }
 }
 
-/// The pods of a cluster's nodes, and notes on objects that the user may not read.
+/// A cluster's node pods, plus notes about objects that the user is not allowed to read.
 struct Seen {
     pods: Vec<PodRow>,
     notes: Vec<String>,
@@ -99,8 +100,8 @@ impl Status {
         let (screen, mut shown) = (Screen::new(), Vec::new());
         let mut next = Ok(lines);
         loop {
-            // The API server may come back: an error does not end the watch.
-            let lines = next.unwrap_or_else(|error: Failure| vec![format!("cannot look: {error}")]);
+            // Keep watching after an error, because the API server may recover.
+            let lines = next.unwrap_or_else(|error: Failure| vec![format!("cannot get the status: {error}")]);
             if stdout().is_terminal() {
                 screen.table(lines);
             } else if lines != shown {
@@ -118,10 +119,10 @@ impl Status {
         let (clusters, evidence) = self.clusters(client, namespace).await?;
         let now = Timestamp::now();
         Ok(match clusters.as_slice() {
-            [] if self.all_namespaces => (vec!["there is no KvCluster".to_owned()], Vec::new()),
+            [] if self.all_namespaces => (vec!["no KvClusters found".to_owned()], Vec::new()),
             [] => {
                 let text = format!(
-                    "there is no KvCluster in the namespace {namespace}; -A shows those of all namespaces"
+                    "no KvClusters found in the namespace {namespace}; use -A to list all namespaces"
                 );
                 (vec![text], Vec::new())
             }
@@ -183,7 +184,7 @@ impl Status {
         namespace.into_iter().chain([cluster.name_any()]).collect::<Vec<_>>().join("/")
     }
 
-    /// The caveats of each cluster as lines. Clusters with the same caveat share a line.
+    /// Formats the clusters' caveats as warnings. Clusters with the same caveat share a line.
     fn warnings(&self, clusters: &[KvCluster], caveats: &[Vec<Caveat>]) -> Vec<String> {
         let mut groups: Vec<(&str, String, usize)> = Vec::new();
         for (cluster, all) in clusters.iter().zip(caveats) {
@@ -221,7 +222,7 @@ impl Status {
     }
 }
 
-/// A caveat in a list of clusters.
+/// A caveat tagged with its cluster, for list output.
 #[derive(Serialize)]
 struct OfCluster<'a> {
     namespace: Option<String>,
@@ -230,14 +231,15 @@ struct OfCluster<'a> {
     caveat: &'a Caveat,
 }
 
-/// The lines of all parts, with an empty line between two parts.
+/// Joins the non-empty parts with blank lines.
 fn paragraphs<const N: usize>(parts: [Vec<String>; N]) -> Vec<String> {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(&String::new())
 }
 
-/// Reads the zones of the machines of a cluster's nodes. An ordinary user of a namespace has no right to read machines.
+/// Collects a cluster's node pods and their zones. Users with only namespace access cannot read Kubernetes
+/// nodes, so zones may be missing.
 async fn see(client: &Client, cluster: &KvCluster, evidence: &Evidence) -> Seen {
-    let hidden = |error| format!("where and since when nodes run is not shown: {}", explain(error));
+    let hidden = |error| format!("node placement and uptime are not shown: {}", explain(error));
     let mut notes = Vec::from_iter(evidence.pods_error.as_ref().map(hidden));
     let pods = evidence.pods(cluster).unwrap_or_default().iter();
     let pods: Vec<_> = pods.filter(|pod| pod.labels().contains_key(names::CLUSTER)).collect();
@@ -252,7 +254,7 @@ async fn see(client: &Client, cluster: &KvCluster, evidence: &Evidence) -> Seen 
     Seen { pods, notes }
 }
 
-/// The zones of the machines that have one.
+/// Maps each Kubernetes node that has a zone label to its zone.
 pub(super) async fn machine_zones(client: &Client) -> kube::Result<BTreeMap<String, String>> {
     let machines = Api::<Node>::all(client.clone()).list_metadata(&ListParams::default()).await?;
     let zone = |machine: &kube::core::PartialObjectMeta<Node>| {
@@ -261,7 +263,7 @@ pub(super) async fn machine_zones(client: &Client) -> kube::Result<BTreeMap<Stri
     Ok(machines.items.iter().filter_map(zone).collect())
 }
 
-/// Columns with the uptime, restarts, zone and machine of each node. Columns without a value are left out.
+/// Builds columns for each pod's uptime, restarts, zone and Kubernetes node. Empty columns are omitted.
 fn node_columns(pods: &[PodRow], now: Timestamp) -> NodeColumns {
     let has_zones = pods.iter().any(|pod| pod.zone.is_some());
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
@@ -291,7 +293,7 @@ mod tests {
     fn cluster(name: &str, state: &str) -> Value {
         let conditions = [
             json!({ "type": "Degraded", "status": if state == "Ready" { "False" } else { "True" }, "reason": "R",
-            "message": "pod finds no machine", "lastTransitionTime": "2026-01-01T00:00:00Z" }),
+            "message": "pod cannot be scheduled", "lastTransitionTime": "2026-01-01T00:00:00Z" }),
         ];
         let nodes = [json!({ "name": format!("{name}-0-0"), "role": "Master", "state": "Ready" })];
         json!({
@@ -354,12 +356,12 @@ mod tests {
 
         let (text, notes) = look(&[], Some(refusal(403, "pods is forbidden")), &["shop"]).await;
         assert!(text.contains("shop-0-0   Master") && !text.contains("MACHINE"), "{text}");
-        assert_eq!(notes, ["where and since when nodes run is not shown: pods is forbidden"]);
+        assert_eq!(notes, ["node placement and uptime are not shown: pods is forbidden"]);
     }
 
     #[tokio::test]
     async fn a_status_that_the_pods_refute_is_called_unknown_before_all_else() {
-        let missing = "pod shop-0-0 is missing, though the status calls it ready";
+        let missing = "pod shop-0-0 is missing, but the status reports it as ready";
         for (clusters, first) in [(&["shop"][..], "Warning: "), (&["shop", "cart"], "Warning: shop: ")] {
             let (text, _) = look(&[], many("PodList", &[]), clusters).await;
             assert!(text.starts_with(&format!("{first}{missing}\n")), "{text}");
@@ -372,11 +374,11 @@ mod tests {
         let (text, _) = look(&[], None, &["shop", "cart"]).await;
         let last = text.lines().last().unwrap();
         assert!(
-            last.starts_with("cart: Degraded for ") && last.ends_with(": pod finds no machine"),
+            last.starts_with("cart: Degraded for ") && last.ends_with(": pod cannot be scheduled"),
             "{text}"
         );
         assert_eq!(text.lines().count(), 5, "{text}");
         let (text, _) = look(&[], None, &[]).await;
-        assert_eq!(text, "there is no KvCluster in the namespace market; -A shows those of all namespaces");
+        assert_eq!(text, "no KvClusters found in the namespace market; use -A to list all namespaces");
     }
 }

@@ -1,5 +1,5 @@
-//! Makes another node the master of a shard, for `kubectl kv switchover` and `kv-operator local switchover`: records
-//! the wish, and waits until the operator has fulfilled it.
+//! `kubectl kv switchover` and `kv-operator local switchover`, which make another node the master of a shard.
+//! They record a switchover request (a "wish") and wait for the operator to complete it.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,25 +12,25 @@ use super::{Failure, IS_HIBERNATED};
 use crate::crd::KvClusterStatus;
 use crate::wish;
 
-/// A change of master that a user wants.
+/// The arguments of `switchover`.
 #[derive(Debug, Parser)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub struct Switchover {
     /// Index of the shard.
     #[arg(long)]
     shard: u16,
-    /// Name of the node that is to lead. Default: the ready replica that is behind the least.
+    /// Node to promote. Default: the ready replica with the lowest lag.
     #[arg(long)]
     to: Option<String>,
-    /// Seconds to wait for it. Then the wish is taken back.
+    /// Seconds to wait for the switchover. The request is withdrawn after a timeout.
     #[arg(long, default_value_t = 30)]
     timeout: u64,
 }
 
-/// How often to check whether the node leads.
+/// Interval for checking whether the node has become master.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// The KvCluster that records the wish.
+/// The KvCluster on which the request is recorded.
 pub(super) trait Place {
     /// Reads the metadata and status.
     async fn look(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure>;
@@ -40,7 +40,7 @@ pub(super) trait Place {
         Ok(())
     }
 
-    /// Records the wish that `node` leads the shard. Without a node, removes the wish.
+    /// Requests that `node` become the shard's master, or withdraws the request if `node` is `None`.
     async fn wish(&self, shard: u16, node: Option<&str>) -> Result<(), Failure>;
 }
 
@@ -50,8 +50,8 @@ impl Switchover {
         Self { shard, to: None, timeout: timeout.as_secs() }
     }
 
-    /// Records the wish, and waits until the node leads.
-    /// Fails if no node can lead, if somebody asks for another node in the meantime, or if it takes too long.
+    /// Records the request and waits until the node is master. Fails if there is no eligible node, if someone
+    /// requests a different node in the meantime, or on timeout.
     pub(super) async fn run(&self, place: &impl Place) -> Result<ExitCode, Failure> {
         let shard = self.shard;
         let (_, mut status) = place.look().await?;
@@ -66,11 +66,13 @@ impl Switchover {
             let (metadata, status) = place.look().await?;
             let wished = wish::wishes(&metadata).remove(&shard);
             if let Some(other) = wished.as_ref().filter(|wished| **wished != node) {
-                let text = format!("shard {shard}: {other} was asked to lead meanwhile, in place of {node}");
+                let text = format!(
+                    "shard {shard}: the switchover to {node} was superseded by a request for {other}"
+                );
                 return Err(text.into());
             }
             if wished.is_none() && wish::leads(&status, shard, &node) {
-                super::print(&format!("shard {shard}: {node} leads"))?;
+                super::print(&format!("shard {shard}: {node} is the master"))?;
                 return Ok(ExitCode::SUCCESS);
             }
             if Instant::now() > deadline {
@@ -79,7 +81,8 @@ impl Switchover {
                 }
                 let (why, seconds) = (why(&status), self.timeout);
                 let text = format!(
-                    "{node} does not lead shard {shard} after {seconds} s: {why}; it is not asked any more"
+                    "{node} did not become master of shard {shard} within {seconds} s: {why}; the request \
+                     was withdrawn"
                 );
                 return Err(text.into());
             }
@@ -88,7 +91,7 @@ impl Switchover {
     }
 }
 
-/// Why the wish is not fulfilled yet, according to the status.
+/// Explains from the status why the switchover has not completed.
 fn why(status: &KvClusterStatus) -> String {
     let ready = status.conditions.iter().find(|condition| condition.type_ == "Ready");
     ready.map_or_else(|| "there is no status".to_owned(), |ready| ready.message.clone())
@@ -102,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    /// A place where somebody else asks for `other` right after any wish.
+    /// A cluster in which every switchover request is immediately replaced by a request for `other`.
     struct Contested {
         other: &'static str,
         wishes: Mutex<Vec<Option<String>>>,
@@ -129,7 +132,7 @@ mod tests {
         let place = Contested { other: "a-0-2", wishes: Mutex::default() };
         let change = Switchover { shard: 0, to: Some("a-0-1".into()), timeout: 30 };
         let error = change.run(&place).await.unwrap_err().to_string();
-        assert_eq!(error, "shard 0: a-0-2 was asked to lead meanwhile, in place of a-0-1");
+        assert_eq!(error, "shard 0: the switchover to a-0-1 was superseded by a request for a-0-2");
         assert_eq!(*place.wishes.lock().unwrap(), [Some("a-0-1".to_owned())]);
     }
 }

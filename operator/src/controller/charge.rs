@@ -1,7 +1,7 @@
-//! Decides which of several installed operators takes care of a KvCluster: the one whose Lease is named in an
-//! annotation, as long as that Lease is held.
+//! Decides which operator manages ("is in charge of") a KvCluster when several are installed. An annotation
+//! names the managing operator's Lease, and applies for as long as that Lease is held.
 //!
-//! Leader election alone is not enough: operators with different Leases would all act.
+//! Leader election alone is not enough, because operators with different Leases would all become leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -16,25 +16,25 @@ use serde_json::json;
 use crate::crd::KvCluster;
 use crate::provider::kubernetes::{lease, lock, names};
 
-/// For how long an answer about a Lease is reused, since many KvClusters may name the same Lease.
+/// How long the state of a Lease is cached. Many KvClusters may refer to the same Lease.
 const FRESH: Duration = Duration::from_secs(2);
 
-/// What this operator knows of other operators.
+/// Tracks the Leases of other operator installations.
 pub struct Charges {
     client: Client,
     recorder: Recorder,
-    /// Namespace and name of this operator's own Lease; `None` if it has none. Then it does not mark KvClusters as its
+    /// Namespace and name of this operator's Lease. If `None`, the operator does not mark KvClusters as its
     /// own.
     own: Option<String>,
     others: Mutex<BTreeMap<String, Seen>>,
-    /// The KvClusters for which users were told that another operator takes care of them.
+    /// KvClusters that have already received a warning that another operator manages them.
     warned: Mutex<BTreeSet<(String, String)>>,
 }
 
 /// The Lease of another operator.
 #[derive(Clone, Debug)]
 struct Seen {
-    /// The version of the Lease, and since when this machine has seen that version.
+    /// The Lease's resourceVersion. `since` is when this process first saw that version.
     version: String,
     since: Instant,
     asked: Instant,
@@ -42,7 +42,7 @@ struct Seen {
 }
 
 impl Seen {
-    /// Takes in the present version of a Lease, and whether it has a holder.
+    /// Records the current version of a Lease and whether it has a holder.
     fn next(before: Option<&Self>, version: String, has_holder: bool, now: Instant) -> Self {
         let since = before.filter(|before| before.version == version).map_or(now, |before| before.since);
         let is_held = has_holder && now.saturating_duration_since(since) <= lease::DURATION;
@@ -51,16 +51,16 @@ impl Seen {
 }
 
 impl Charges {
-    /// For an operator that acts as long as it holds the Lease `own`, written as `NAMESPACE/NAME`.
+    /// `own` is this operator's leader election Lease, as `NAMESPACE/NAME`.
     pub(crate) fn new(client: Client, own: Option<String>, instance: String) -> Self {
         let reporter = Reporter { controller: names::MANAGER.into(), instance: Some(instance) };
         let recorder = Recorder::new(client.clone(), reporter);
         Self { client, recorder, own, others: Mutex::default(), warned: Mutex::default() }
     }
 
-    /// Takes charge of a KvCluster. If another operator has it, returns that operator's Lease, and reports it by an
-    /// event.
-    /// Fails if the API server does not answer, or the KvCluster has changed since it was read.
+    /// Claims a KvCluster for this operator. If another operator manages it, emits an event and returns that
+    /// operator's Lease. Fails if the API server is unreachable or the KvCluster has changed since it was
+    /// read.
     pub(crate) async fn take(&self, object: &KvCluster) -> Result<Option<String>, kube::Error> {
         let named = object.annotations().get(names::OPERATOR);
         if named == self.own.as_ref() {
@@ -75,7 +75,7 @@ impl Charges {
         if let Some(own) = &self.own {
             let api: Api<KvCluster> =
                 Api::namespaced(self.client.clone(), &object.namespace().unwrap_or_default());
-            // The version makes one of two competing operators get a conflict.
+            // If two operators race, the resourceVersion makes one of them fail with a conflict.
             let metadata = json!({ "resourceVersion": object.resource_version(), "annotations": { names::OPERATOR: own } });
             let patch = Patch::Merge(json!({ "metadata": metadata }));
             api.patch_metadata(&object.name_any(), &PatchParams::default(), &patch).await?;
@@ -83,8 +83,8 @@ impl Charges {
         Ok(None)
     }
 
-    /// Whether an operator holds this Lease. Each installation lets all operators read its Lease. So a Lease that may
-    /// not be read belongs to an operator that was uninstalled.
+    /// Whether an operator holds this Lease. Each installation lets all operators read its Lease, so a
+    /// Forbidden response means that the owner was uninstalled.
     async fn is_held(&self, name: &str) -> Result<bool, kube::Error> {
         let before = lock(&self.others).get(name).cloned();
         if let Some(seen) = before.as_ref().filter(|seen| seen.asked.elapsed() < FRESH) {
@@ -113,8 +113,8 @@ impl Charges {
         }
         let own = self.own.as_deref().unwrap_or("without a lease");
         let note = format!(
-            "the operator of the lease {other} takes care of this cluster, so that the operator {own} leaves it alone; uninstall one \
-             of them, or limit each to namespaces of its own"
+            "this cluster is managed by the operator that holds the lease {other}, so the operator {own} \
+             ignores it; uninstall one of them, or restrict them to separate namespaces"
         );
         tracing::warn!(cluster = %object.name_any(), "{note}");
         let event = Event {

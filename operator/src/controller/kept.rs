@@ -1,7 +1,8 @@
-//! Keeps fields of the spec through a rollback to the chart 0.1.0, whose CRD makes the API server drop the fields that it lacks. Pure.
+//! Preserves spec fields across a rollback to chart 0.1.0, whose CRD makes the API server prune newer fields.
+//! Performs no I/O.
 //!
-//! An annotation of the KvCluster has a copy of such fields. One that vanishes without a user's doing stays in force, until the user
-//! sets it again or removes the annotation.
+//! An annotation on the KvCluster holds a copy of these fields. A field that was pruned, rather than removed
+//! by a user, stays in effect until the user sets it again or removes the annotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -18,7 +19,7 @@ use crate::provider::kubernetes::names;
 /// The annotation with the [`Record`].
 pub(super) const ANNOTATION: &str = "kvcluster.io/kept-fields";
 
-/// The fields that commit 764e4932 has, and commit 9ba4bab lacks. Those that matter most come first.
+/// Fields added between commits 9ba4bab and 764e4932, most important first.
 const SINCE_FIRST_RELEASE: [&str; 9] = [
     "spec.tls",
     "spec.networkPolicy",
@@ -31,18 +32,19 @@ const SINCE_FIRST_RELEASE: [&str; 9] = [
     "spec.podTemplate",
 ];
 
-/// The most bytes of copies. All annotations of an object together may have 256 KiB, and kubectl keeps the whole spec in one.
+/// Maximum total size of the copies. An object's annotations are limited to 256 KiB in total, and kubectl
+/// stores the whole spec in one of them.
 const MOST_BYTES: usize = 64 << 10;
 
 /// The fields of one generation of a KvCluster that an older CRD would drop.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
-    /// A manifest that was copied from another KvCluster has that one's record.
+    /// Detects a record that was copied from another KvCluster along with its manifest.
     uid: String,
     generation: i64,
-    /// The values by their paths, unless they are defaults.
+    /// Non-default values, keyed by field path.
     fields: BTreeMap<String, Value>,
-    /// The paths of those that the spec has lost.
+    /// Paths of the fields that were pruned from the spec.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     lost: BTreeSet<String>,
 }
@@ -53,9 +55,9 @@ impl Record {
         (Some(&record.uid) == object.metadata.uid.as_ref()).then_some(record)
     }
 
-    /// Whether a field that the spec no longer has was dropped by a CRD, and not removed by a user.
+    /// Whether a missing field was pruned by a CRD rather than removed by a user.
     fn was_dropped(&self, field: &str, object: &KvCluster) -> bool {
-        // This operator renews the record before its status names a generation.
+        // This operator updates the record before it reports a generation as observed.
         let observed = object.status.as_ref().and_then(|status| status.observed_generation);
         let had_older_operator = observed > Some(self.generation);
         let had_first_operator = object.finalizers().iter().any(|one| one == names::FINALIZER);
@@ -66,12 +68,13 @@ impl Record {
     }
 }
 
-/// The KvCluster with the fields that it has lost, and with the annotation that it should have; `None` if it is right as it is.
+/// Returns the KvCluster with its pruned fields restored and its annotation updated, or `None` if nothing
+/// changes.
 pub(super) fn restored(object: &KvCluster) -> Option<KvCluster> {
     let mut whole = json!({ "spec": object.spec });
     let mut lost = BTreeSet::new();
     if let Some(record) = Record::of(object) {
-        // An object comes before its fields.
+        // Paths are sorted, so an object is restored before its fields.
         for (field, value) in &record.fields {
             let is_missing = paths().any(|path| path == field) && chosen(&whole, field).is_none();
             if is_missing && record.was_dropped(field, object) && put(&mut whole, field, value).is_some() {
@@ -98,12 +101,12 @@ pub(super) fn restored(object: &KvCluster) -> Option<KvCluster> {
     Some(restored)
 }
 
-/// The problem of a KvCluster that has lost fields.
+/// The problem to report if fields were pruned from the KvCluster.
 pub(super) fn problem(object: &KvCluster) -> Option<Problem> {
     let lost = Record::of(object).map(|record| record.lost).filter(|lost| !lost.is_empty())?;
     let message = format!(
-        "{}: dropped from the spec by an older CRD, as in a rollback of the chart, and still in force; apply the manifest again, or \
-         remove the annotation {ANNOTATION}, which has the values, to go on without them",
+        "{}: dropped from the spec by an older CRD (for example in a chart rollback) but still in effect; \
+         apply the manifest again, or discard the saved values by removing the annotation {ANNOTATION}",
         Vec::from_iter(lost).join(", ")
     );
     Some(Problem { reason: FIELDS_LOST.to_owned(), message })
@@ -129,19 +132,20 @@ fn spec_of(whole: &Value) -> Option<KvClusterSpec> {
     serde_json::from_value(whole.get("spec")?.clone()).ok()
 }
 
-/// Sets a field; `None` if the object that would have it is gone.
+/// Sets a field. Returns `None` if its parent object no longer exists.
 fn put(whole: &mut Value, field: &str, value: &Value) -> Option<()> {
     let (parent, name) = field.rsplit_once('.')?;
     whole.pointer_mut(&pointer(parent))?.as_object_mut()?.insert(name.to_owned(), value.clone());
     Some(())
 }
 
-/// The fields that an older CRD would drop, as far as they have room.
+/// Copies the fields that an older CRD would prune, up to the size limit.
 fn copies(whole: &Value) -> BTreeMap<String, Value> {
     let mut room = MOST_BYTES;
     let copy = |field: &str| {
         let value = chosen(whole, field)?;
-        // An older operator wakes the cluster, and the next upgrade must not stop it under its clients.
+        // An older operator resumes a hibernated cluster. The next upgrade must not stop it again while
+        // clients are using it.
         if field == "spec.state" && *value == json!(WantedState::Hibernated) {
             return None;
         }

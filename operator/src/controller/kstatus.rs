@@ -1,5 +1,6 @@
-//! The condition Reconciling, for Flux, Helm and other tools that use kstatus. Without it they report success as soon as Ready is true,
-//! also while proxies are replaced, or an object of the spec is refused.
+//! The Reconciling condition, for Flux, Helm and other tools that use kstatus. Without it, they report
+//! success as soon as Ready is true, even while proxies are being replaced or the API server rejects one of
+//! the cluster's objects.
 
 use crate::crd::KvClusterStatus;
 use crate::engine::STALLED;
@@ -7,7 +8,8 @@ use crate::object::Condition;
 
 const RECONCILING: &str = "Reconciling";
 
-/// Adds the condition while the cluster is not as specified, unless it is Stalled. `before` is the previous status.
+/// Adds the condition while the cluster does not match its spec, unless it is Stalled. `before` is the
+/// previous status.
 pub(super) fn add_reconciling(status: &mut KvClusterStatus, before: Option<&KvClusterStatus>) {
     let find = |type_: &str, value: &str| {
         status.conditions.iter().find(|one| one.type_ == type_ && one.status == value)

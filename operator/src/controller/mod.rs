@@ -1,10 +1,13 @@
-//! Runs one engine for each KvCluster on Kubernetes: starts it, passes on changes of the spec, and stops it when the
-//! KvCluster is deleted. Kubernetes then deletes the cluster's objects, with or without an operator.
+//! Runs one engine per KvCluster on Kubernetes. The controller starts the engine, forwards spec changes, and
+//! stops it when the KvCluster is deleted. Kubernetes then garbage-collects the cluster's objects, whether or
+//! not an operator is running.
 //!
-//! `publish` writes status and events, `size` keeps the status short, `charge` keeps several operators apart, and `unattended`
-//! takes back the condition Ready when the last operator stops.
-//! `backups` takes care of KvBackups.
-//! `unknown` reads the KvClusters of later releases, and `kept` restores fields that the CRD of an earlier one has dropped.
+//! - `publish` writes the status and events, and `size` limits the size of the status.
+//! - `charge` ensures that only one operator installation manages a cluster.
+//! - `unattended` sets Ready to Unknown when the last operator stops.
+//! - `backups` reconciles KvBackups.
+//! - `unknown` reads KvClusters written for later releases.
+//! - `kept` restores fields pruned by the CRD of an earlier release.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -58,34 +61,33 @@ pub(crate) mod unknown;
 use charge::Charges;
 use publish::{KubernetesPublisher, write_status};
 
-/// How often to check whether KvClusters are gone.
+/// How often to check for deleted KvClusters.
 const GONE_PERIOD: Duration = Duration::from_millis(500);
 
-/// When to look again at a KvCluster that another operator takes care of.
+/// Requeue delay for a KvCluster that another operator manages.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// When to look again at a KvCluster that waits until Kubernetes has deleted the objects of a former one with the same
-/// name.
+/// Requeue delay while Kubernetes is still deleting the objects of a previous KvCluster with the same name.
 const LEFTOVERS: Duration = Duration::from_millis(500);
 
-/// When to try again to start an engine.
+/// Retry delay after an engine fails to start.
 const RETRY: Duration = Duration::from_secs(3);
 
-/// The reason of the conditions of a KvCluster whose engine cannot start. The rest of its status is old.
+/// Condition reason for a KvCluster whose engine cannot start. The rest of its status is stale.
 pub(crate) const CANNOT_START: &str = "CannotStart";
 
-/// Why the controller failed for a KvCluster.
+/// An error while reconciling a KvCluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError {
     /// The Secrets of the cluster could not be created.
     #[error(transparent)]
     Provider(#[from] Error),
-    /// The API server refused a request, or did not answer.
+    /// The API server rejected a request or did not respond.
     #[error("cannot {what}: {why}")]
     Api {
-        /// What the request was to do.
+        /// The operation that failed.
         what: &'static str,
-        /// The answer of the API server.
+        /// The API server's response.
         why: String,
     },
     /// The object does not come from an API server.
@@ -93,33 +95,33 @@ pub enum ReconcileError {
     Nameless,
 }
 
-/// Takes care of KvClusters.
+/// The KvCluster controller.
 pub struct Operator {
     /// The connection to the API server.
     pub client: Client,
     /// The connection for evictions, see [`Evictions::new`](crate::provider::kubernetes::evict::Evictions::new).
     evictor: Client,
-    /// The objects of all clusters.
+    /// Cached Kubernetes objects of all clusters.
     pub stores: Stores,
     /// Wakes the engines of clusters whose objects change.
     pub wakers: Wakers,
     /// The metrics of this operator.
     pub metrics: Arc<Metrics>,
-    /// The image of nodes whose spec names none.
+    /// The node image to use if the spec does not set one.
     pub node_image: String,
     /// The name of this operator's pod.
     pub instance: String,
-    /// Where notifications go.
+    /// The webhook that receives notifications.
     pub hook: Option<Hook>,
-    /// The Lease that this operator must hold to act; `None` if it is the only operator.
+    /// The leader election Lease, or `None` if this is the only operator.
     pub lease: Option<Held>,
-    /// Which KvClusters other operators take care of.
+    /// Tracks which KvClusters are managed by other operators.
     charges: Charges,
-    /// The Secrets of all clusters, once the operator runs.
+    /// Watch on the Secrets of all clusters. Set when the operator starts running.
     secrets: Option<SecretWatch>,
-    /// The pods of `kv-backup`, likewise.
+    /// Watch on the `kv-backup` pods. Set when the operator starts running.
     backup_pods: Option<Objects<Pod>>,
-    /// Whether KvClusters may give their Services `externalIPs`.
+    /// Whether KvClusters may set `externalIPs` on their Services.
     allows_external_ips: bool,
     engines: Mutex<BTreeMap<Key, Running>>,
 }
@@ -131,7 +133,7 @@ struct Running {
     object: Arc<Mutex<Arc<KvCluster>>>,
     wanted: watch::Sender<Wanted>,
     task: AbortHandle,
-    /// Writes beside the engine, which end with it.
+    /// Background API writes, which are cancelled together with the engine.
     writes: JoinSet<()>,
 }
 
@@ -142,7 +144,7 @@ impl Drop for Running {
 }
 
 impl Operator {
-    /// An operator that takes care of no cluster yet.
+    /// Creates an operator that does not manage any clusters yet.
     #[must_use]
     pub fn new(
         client: Client,
@@ -173,19 +175,19 @@ impl Operator {
         }
     }
 
-    /// Uses another connection for evictions.
+    /// Uses a separate client for evictions.
     #[must_use]
     pub fn evicting(self, evictor: Client) -> Self {
         Self { evictor, ..self }
     }
 
-    /// Says whether KvClusters may give their Services `externalIPs`. By default they may not.
+    /// Sets whether KvClusters may set `externalIPs` on their Services. Disallowed by default.
     #[must_use]
     pub fn allowing_external_ips(self, allows_external_ips: bool) -> Self {
         Self { allows_external_ips, ..self }
     }
 
-    /// For an operator that acts as long as it holds this Lease in `namespace`.
+    /// Makes the operator act only while it holds this Lease in `namespace`.
     #[must_use]
     pub fn elected(self, namespace: &str, lease: Held) -> Self {
         let name = format!("{namespace}/{}", lease.name);
@@ -193,8 +195,8 @@ impl Operator {
         Self { lease: Some(lease), charges, ..self }
     }
 
-    /// Takes care of all KvClusters of a namespace, or of all namespaces, until `stop` is done. Dropping the
-    /// future stops all engines, too.
+    /// Manages the KvClusters in one namespace or in all namespaces until `stop` completes. Dropping the
+    /// future also stops all engines.
     pub async fn run(self, namespace: Option<&str>, stop: impl Future<Output = ()> + Send + Sync + 'static) {
         let resource = ApiResource::erase::<KvCluster>(&());
         let api: Api<DynamicObject> = match namespace {
@@ -232,8 +234,8 @@ impl Operator {
         }
     }
 
-    /// Stops the engines of KvClusters that are gone. The controller does not hear of deletions, and neither does a
-    /// watch that was interrupted.
+    /// Stops the engines of deleted KvClusters. The controller is not notified of deletions, and an
+    /// interrupted watch misses them too.
     fn stop_gone(&self, clusters: &Store<KvCluster>) {
         self.stop(|key, running| {
             let object = clusters.get(&ObjectRef::new(&key.1).within(&key.0));
@@ -241,7 +243,7 @@ impl Operator {
         });
     }
 
-    /// How many engines run.
+    /// Number of running engines.
     #[cfg(test)]
     fn engines(&self) -> usize {
         lock(&self.engines).len()
@@ -260,7 +262,8 @@ impl Operator {
         self.metrics.clusters(engines.len());
     }
 
-    /// Removes the finalizer that earlier releases set: a deletion need not wait for this operator.
+    /// Removes the finalizer set by earlier releases, so that deletion does not have to wait for the
+    /// operator.
     async fn release(&self, object: &KvCluster) -> Result<(), ReconcileError> {
         if !object.finalizers().iter().any(|finalizer| finalizer == names::FINALIZER) {
             return Ok(());
@@ -273,15 +276,15 @@ impl Operator {
         let patch = Patch::Merge(json!({ "metadata": metadata }));
         match api.patch_metadata(&object.name_any(), &PatchParams::default(), &patch).await {
             Ok(_) => self.metrics.wrote("KvCluster"),
-            // The object is gone, or has changed and will be looked at again.
+            // The object was deleted, or has changed and will be reconciled again.
             Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => {}
             Err(error) => return Err(failed("remove the finalizer")(error)),
         }
         Ok(())
     }
 
-    /// Renews the copies of fields that an older CRD would drop. Returns the KvCluster with the fields that it has lost; `None` if
-    /// it has changed meanwhile.
+    /// Updates the saved copies of fields that an older CRD would prune. Returns the KvCluster with pruned
+    /// fields restored, or `None` if it was modified concurrently.
     async fn keep_fields(&self, object: Arc<KvCluster>) -> Result<Option<Arc<KvCluster>>, ReconcileError> {
         let restored = unknown::is_read(&object).then(|| kept::restored(&object)).flatten();
         let Some(restored) = restored else { return Ok(Some(object)) };
@@ -294,10 +297,10 @@ impl Operator {
             match api.patch_metadata(&object.name_any(), &PatchParams::default(), &patch).await {
                 Ok(_) => self.metrics.wrote("KvCluster"),
                 Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => return Ok(None),
-                // With an outdated record, a field that a user has removed would count as lost.
+                // With a stale record, a field that a user removed would be treated as pruned.
                 Err(error) if had.is_some() => return Err(failed("annotate the KvCluster")(error)),
                 Err(error) => {
-                    tracing::warn!(%error, "the fields that a rollback to 0.1.0 drops cannot be kept")
+                    tracing::warn!(%error, "cannot save the fields that a rollback to 0.1.0 would drop")
                 }
             }
         }
@@ -312,7 +315,7 @@ impl Operator {
         }
         let Some(object) = self.keep_fields(object).await? else { return Ok(Action::await_change()) };
         if let Err(error) = self.release(&object).await {
-            tracing::warn!(cluster = %object.name_any(), %error, "an old finalizer stays for now, and is removed when the cluster is deleted");
+            tracing::warn!(cluster = %object.name_any(), %error, "cannot remove an obsolete finalizer; it will be removed when the cluster is deleted");
         }
         let object = self.in_force(&key, object).await?;
         let generation = object.metadata.generation.unwrap_or_default();
@@ -353,8 +356,8 @@ impl Operator {
         }
     }
 
-    /// Checks a spec, also against what this operator allows. The last valid spec of a cluster is not checked against that, so its
-    /// clients keep their addresses.
+    /// Validates a spec, including against this operator's `externalIPs` policy. A cluster's last valid spec
+    /// is exempt from the policy, so that the addresses its clients use keep working.
     fn check(&self, object: &KvCluster) -> Result<ClusterSpec, Vec<InvalidField>> {
         let refused = if self.allows_external_ips { Vec::new() } else { object.spec.external_ips() };
         match unknown::checked(object) {
@@ -363,7 +366,7 @@ impl Operator {
         }
     }
 
-    /// Tells the engine of a KvCluster what is wanted now. Returns false if no engine runs.
+    /// Sends the desired state to the KvCluster's engine. Returns false if no engine is running.
     fn update(
         &self,
         key: &Key,
@@ -390,7 +393,8 @@ impl Operator {
                 *lock(&running.object) = Arc::clone(object);
                 let before = running.wanted.borrow().force.clone();
                 let force = match (Force::of(object), before) {
-                    // The annotation was lost, for instance by `kubectl replace`. That does not renew the permission.
+                    // Losing the annotation, for instance through `kubectl replace`, does not grant the
+                    // permission again.
                     (Force::Granted, Force::Used(shards)) => {
                         let (provider, text) = (Arc::clone(&running.provider), force::write(&shards));
                         while running.writes.try_join_next().is_some() {}
@@ -404,13 +408,13 @@ impl Operator {
                 Wanted { generation, force, ..wanted(object, spec.clone()) }
             }
             Err(fields) => {
-                // The condition Stalled names the generation of the newest object, though its spec is not valid.
+                // The Stalled condition reports the latest generation, even though its spec is invalid.
                 let mut shown = lock(&running.object);
                 *shown = Arc::new(KvCluster { spec: shown.spec.clone(), ..KvCluster::clone(object) });
                 drop(shown);
                 let last = running.wanted.borrow().clone();
-                // Wanted keeps the generation of the last valid spec. Otherwise tools would take the newest one as
-                // rolled out.
+                // `Wanted` keeps the generation of the last valid spec. Otherwise tools would consider the
+                // latest generation rolled out.
                 Wanted { problems: vec![not_applied(object, fields)], wishes, force: Force::Denied, ..last }
             }
         };
@@ -424,7 +428,7 @@ impl Operator {
         true
     }
 
-    /// Starts the engine of a KvCluster. Returns false if that must wait a moment.
+    /// Starts the engine for a KvCluster. Returns false if the caller should retry shortly.
     async fn start(&self, key: Key, object: &Arc<KvCluster>, wanted: Wanted) -> Result<bool, ReconcileError> {
         let cluster = Cluster::of(object, &self.node_image).ok_or(ReconcileError::Nameless)?;
         let is_limited = is_limited(&self.client, &key.0).await.map_err(failed("list LimitRanges"))?;
@@ -455,7 +459,7 @@ impl Operator {
         let wake = Arc::new(Notify::new());
         self.wakers.insert(key.clone(), Arc::clone(&wake));
         let (wanted, wanted_rx) = watch::channel(wanted);
-        tracing::info!(namespace = %key.0, cluster = %key.1, "this operator takes care of the cluster");
+        tracing::info!(namespace = %key.0, cluster = %key.1, "this operator now manages the cluster");
         let before = lock(&object).status.clone();
         let span = span(&key.0, &key.1);
         let engine =
@@ -493,7 +497,7 @@ impl Operator {
         }))
     }
 
-    /// Writes why there is no engine for a KvCluster to its status.
+    /// Records in the KvCluster's status why it has no engine.
     async fn report(
         &self,
         object: &KvCluster,
@@ -517,8 +521,8 @@ impl Operator {
     }
 }
 
-/// Takes back what a status says about the health of nodes and proxies, since nobody asks them. The last known roles
-/// and slots stay.
+/// Clears the health of nodes and proxies from a status, because they are not being probed. The last known
+/// roles and slots are kept.
 fn mark_unknown(status: &mut KvClusterStatus) {
     for fraction in [&mut status.ready, &mut status.masters] {
         if let Some((_, wanted)) = fraction.split_once('/') {
@@ -528,22 +532,23 @@ fn mark_unknown(status: &mut KvClusterStatus) {
     (status.ready_nodes, status.proxy) = (0, None);
     for node in status.shards.iter_mut().flat_map(|shard| &mut shard.nodes) {
         node.state = NodeHealth::Down;
-        node.problem = Some("state unknown: the operator cannot ask it; see the condition Degraded".into());
+        node.problem =
+            Some("state unknown: the operator cannot probe the node; see the Degraded condition".into());
         (node.offset, node.lag_bytes, node.lag) = (None, None, None);
     }
 }
 
-/// If an engine panics, ends the whole process. The next one starts from what it sees.
+/// Exits the process if an engine panics. The restarted operator recovers from the observed state.
 async fn end_with(task: tokio::task::JoinHandle<()>) {
     if let Err(error) = task.await
         && error.is_panic()
     {
-        tracing::error!(%error, "an engine has panicked; the operator restarts");
+        tracing::error!(%error, "an engine panicked; restarting the operator");
         std::process::exit(1);
     }
 }
 
-/// Gives the names of a cluster to all log lines that are written inside it, at any level.
+/// A span that adds the cluster's namespace and name to log lines at every level.
 pub(crate) fn span(namespace: &str, cluster: &str) -> Span {
     tracing::error_span!(parent: None, "kvcluster", namespace, cluster)
 }
@@ -560,7 +565,7 @@ async fn reconcile(object: Arc<KvCluster>, operator: Arc<Operator>) -> Result<Ac
 
 fn retry(object: Arc<KvCluster>, error: &ReconcileError, _: Arc<Operator>) -> Action {
     let (namespace, cluster) = (object.namespace(), object.name_any());
-    tracing::warn!(namespace, cluster, %error, "the KvCluster could not be handled; trying again");
+    tracing::warn!(namespace, cluster, %error, "cannot reconcile the KvCluster; retrying");
     Action::requeue(RETRY)
 }
 
@@ -569,10 +574,10 @@ fn key(object: &KvCluster) -> Result<Key, ReconcileError> {
     Ok((namespace, object.metadata.name.clone().ok_or(ReconcileError::Nameless)?))
 }
 
-/// What a valid KvCluster asks of its engine.
+/// Builds the engine's desired state from a valid KvCluster.
 fn wanted(object: &KvCluster, mut spec: ClusterSpec) -> Wanted {
     if object.spec.tls.is_some() {
-        // A certificate cannot name the changing addresses of pods.
+        // Pod IPs change, so a certificate cannot list them.
         spec.config
             .entry("cluster-preferred-endpoint-type".to_owned())
             .or_insert_with(|| "hostname".to_owned());
@@ -581,7 +586,7 @@ fn wanted(object: &KvCluster, mut spec: ClusterSpec) -> Wanted {
         |template: &crd::ServiceTemplate| template.spec.get("type") == Some(&json!("LoadBalancer"));
     let mut services = object.spec.service.iter().flat_map(crd::Service::templates);
     if object.spec.external().is_some() || services.any(|(_, template)| is_balanced(template)) {
-        // Load balancers drop idle connections, that of Azure after 4 minutes.
+        // Load balancers drop idle connections. Azure's does so after 4 minutes.
         spec.config.entry("tcp-keepalive".to_owned()).or_insert_with(|| "60".to_owned());
     }
     let mut access = object.access(Some(names::auth(&object.name_any())));
@@ -599,8 +604,8 @@ fn wanted(object: &KvCluster, mut spec: ClusterSpec) -> Wanted {
     }
 }
 
-/// The generation of the last valid spec, if the newest one is not valid. The status names it. In any case it is older
-/// than the newest one.
+/// The generation of the last valid spec, read from the status when the latest spec is invalid. Always lower
+/// than the latest generation.
 fn valid_generation(object: &KvCluster) -> i64 {
     let older = object.metadata.generation.unwrap_or_default() - 1;
     let observed = object.status.as_ref().and_then(|status| {
@@ -617,10 +622,10 @@ fn invalid(object: &KvCluster, fields: &[InvalidField]) -> Problem {
     Problem { reason: INVALID_SPEC.into(), message }
 }
 
-/// The problem of a cluster that runs, and whose newest spec is not valid.
+/// The problem to report for a running cluster whose latest spec is invalid.
 fn not_applied(object: &KvCluster, fields: &[InvalidField]) -> Problem {
     let Problem { reason, message } = invalid(object, fields);
-    Problem { reason, message: format!("{message}; the cluster goes on with its last valid spec") }
+    Problem { reason, message: format!("{message}; the cluster keeps running with its last valid spec") }
 }
 
 fn failed(what: &'static str) -> impl FnOnce(kube::Error) -> ReconcileError {

@@ -1,4 +1,4 @@
-//! Which spec a paused cluster goes on with.
+//! Determines which spec stays in effect while a cluster is paused.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use crate::provider::kubernetes::lock;
 use crate::provider::kubernetes::stores::Key;
 
 impl Operator {
-    /// The cluster as it is kept. A paused one has the spec that was in force before: that of its engine, or else the one that its
-    /// objects were made from.
+    /// Returns the cluster with its effective spec. A paused cluster keeps its previous spec, taken from its
+    /// running engine or else from the spec that its objects were built from.
     pub(super) async fn in_force(
         &self,
         key: &Key,

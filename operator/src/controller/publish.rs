@@ -20,35 +20,35 @@ use crate::engine::{Event, FAILED_OVER, HANDED_OVER, Hook, Publisher, StatusUpda
 use crate::provider::kubernetes::external::Exposure;
 use crate::provider::kubernetes::{KubernetesProvider, claims, lock, names, volumes};
 
-/// The shortest time between two statuses that differ only in messages.
+/// Minimum interval between status updates that only change messages.
 const CALM: Duration = Duration::from_millis(500);
 
-/// The shortest time between two statuses that differ only in the progress of slot moves.
+/// Minimum interval between status updates that only change slot migration progress.
 const CALM_MOVES: Duration = Duration::from_secs(1);
 
-/// Offsets grow all the time. A status with nothing else new is written only if an offset grew by more than this, and
-/// after `OFFSETS_AGE`.
+/// Offsets grow constantly. If nothing else has changed, the status is written only when an offset has grown
+/// by more than this and `OFFSETS_AGE` has passed.
 const OFFSETS_GROWTH: u64 = 1 << 20;
 
-/// A changed load counts like a grown offset if it differs by more than this many commands per second, and by more than
-/// half.
+/// A change in load is treated like offset growth if it exceeds both this many commands per second and half
+/// the new rate.
 const RATE: u64 = 100;
 
-/// The shortest time between two statuses that differ only in offsets and loads.
+/// Minimum interval between status updates that only change offsets and load.
 const OFFSETS_AGE: Duration = Duration::from_secs(30);
 
-/// The most event recorders that are kept. Each text has its own: a recorder counts events with the same reason as
-/// repetitions, and shows only the first text.
+/// Maximum number of cached event recorders. Each message needs its own, because a recorder treats events
+/// with the same reason as repeats and shows only the first message.
 const RECORDERS: usize = 64;
 
-/// After this time, a repeated event is a new one. Recorders keep whole events, which would take much memory in an
-/// operator of many clusters.
+/// After this time, a repeated event is recorded as a new one. Recorders cache whole events, which would use
+/// a lot of memory with many clusters.
 const REPEATED: Duration = Duration::from_secs(60);
 
 /// Limits how many bytes of status are written per second, since etcd keeps old versions for minutes.
 const BYTES_PER_SECOND: f64 = 128e3;
 
-/// The longest text of an event that the API server accepts.
+/// Maximum length of an event message that the API server accepts.
 const NOTE_BYTES: usize = 1000;
 
 /// The name of the controller in events.
@@ -59,7 +59,7 @@ const CONTROLLER: &str = "kv-operator";
 struct Published {
     status: KvClusterStatus,
     at: Instant,
-    /// The shortest time until the next write.
+    /// Minimum delay before the next write.
     pause: Duration,
 }
 
@@ -108,7 +108,7 @@ impl KubernetesPublisher {
         let mut refused = None;
         for (pod, wanted) in labelled {
             let name = pod.name_any();
-            // The UID keeps the label from landing on a later pod of the same name.
+            // The UID prevents labelling a replacement pod with the same name.
             let patch = json!({ "metadata": { "uid": pod.uid(), "labels": { names::ROLE: wanted } } });
             match api.patch_metadata(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
                 Ok(_) => self.provider.metrics.wrote("Pod"),
@@ -150,8 +150,8 @@ impl Publisher for KubernetesPublisher {
         let unused = claims::note_unused(&mut status, before, &cluster, &self.provider.stores);
         status.external =
             Exposure::of(&cluster, &self.provider.stores).and_then(|exposure| exposure.status());
-        // Services select pods by these labels, so that plain clients find the new master. They are written even if the
-        // status is not.
+        // Services select pods by these labels, which is how non-cluster-aware clients find the new master.
+        // The labels are written even if the status is not.
         let labelled = self.label_roles(&status).await;
         size::fit(&mut status);
         let due = published.as_ref().and_then(|published| {
@@ -218,7 +218,7 @@ impl KubernetesPublisher {
     }
 }
 
-/// The beginning of a text, with at most so many bytes.
+/// Truncates `text` to at most `most` bytes.
 fn cut(text: &str, most: usize) -> String {
     text.chars()
         .scan(0, |bytes, char| (*bytes += char.len_utf8(), *bytes <= most).1.then_some(char))
@@ -261,14 +261,14 @@ fn role_labels(status: &KvClusterStatus) -> BTreeMap<&str, Option<&'static str>>
     nodes.filter_map(|node| Some((node.name.as_str(), label(node)?))).collect()
 }
 
-/// How much a status differs from the one before.
+/// How significantly a status differs from the previous one.
 #[derive(Debug, PartialEq, Eq)]
 enum News {
-    /// Nothing is new, except for offsets that hardly grew.
+    /// No change, apart from small offset growth.
     None,
-    /// Only offsets, loads or the numbers of the proxies' clients have changed.
+    /// Only offsets, load or proxy client counts have changed.
     Offsets,
-    /// Only messages, or the progress of slot moves, have changed.
+    /// Only messages or slot migration progress have changed.
     Words,
     /// Something else has changed.
     Facts,
@@ -311,7 +311,7 @@ fn facts(status: &KvClusterStatus) -> KvClusterStatus {
     }
     status.proxy.iter_mut().flat_map(|proxy| &mut proxy.instances).for_each(|proxy| proxy.problem = None);
     if is_rebalancing(&status) {
-        // Each move changes the configs of two shards several times.
+        // Each slot migration changes the configurations of two shards several times.
         status.conditions.iter_mut().for_each(|condition| condition.reason.clear());
         status.shards.iter_mut().for_each(|shard| (shard.epoch, shard.slots) = (0, Vec::new()));
         (status.moved, status.moves) = (None, Vec::new());

@@ -1,5 +1,5 @@
-//! Limits the size of a large cluster's status. An API server stores up to 1.5 MiB for an object, and the list of field
-//! managers takes as much as the status itself.
+//! Limits the size of a large cluster's status. The API server stores at most 1.5 MiB per object, and
+//! `managedFields` takes as much space as the status itself.
 
 use kv_core::shard::Role;
 
@@ -8,11 +8,11 @@ use crate::crd::{KvClusterStatus, NodeHealth, NodeStatus};
 /// Up to this number of nodes, the status shows all of them.
 const MANY: usize = 1000;
 
-/// How many nodes the status of a larger cluster shows.
+/// Maximum number of nodes listed in the status of a larger cluster.
 const LINES: usize = 200;
 
-/// Removes healthy nodes from the status of a large cluster, and others beyond a number. The master's name stays with
-/// each shard, and counts and conditions still cover all nodes.
+/// Removes healthy nodes from the status of a large cluster and caps the number of unhealthy ones. Each shard
+/// keeps its master's name, and counts and conditions still cover all nodes.
 pub fn fit(status: &mut KvClusterStatus) {
     if status.shards.iter().map(|shard| shard.nodes.len()).sum::<usize>() <= MANY {
         return;
@@ -26,16 +26,16 @@ pub fn fit(status: &mut KvClusterStatus) {
     }
 }
 
-/// Whether [`fit`] has left out healthy nodes, and no others.
+/// Whether [`fit`] omitted nodes, all of which were healthy.
 pub(crate) fn lacks_only_healthy(status: &KvClusterStatus) -> bool {
     let wanted = status.ready.split_once('/').and_then(|(_, all)| all.parse::<usize>().ok());
     let listed: usize = status.shards.iter().map(|shard| shard.nodes.len()).sum();
-    // With as many lines as fit, faulty nodes may be left out, too.
+    // If the list is full, unhealthy nodes may have been omitted too.
     wanted.is_some_and(|wanted| wanted.max(status.ready_nodes as usize) > MANY) && listed < LINES
 }
 
-/// Puts back the nodes that [`fit`] has left out as healthy. `running` has the shard and the name of each node whose pod is ready.
-/// Their lag stays unknown, and so does their parent unless the topology is a star.
+/// Restores the healthy nodes that [`fit`] omitted. `running` yields the shard and name of each node whose
+/// pod is ready. Their lag remains unknown, as does their upstream unless the topology is a star.
 pub(crate) fn fill<'a>(status: &mut KvClusterStatus, running: impl Iterator<Item = (u16, &'a str)>) {
     if !lacks_only_healthy(status) {
         return;

@@ -1,4 +1,4 @@
-//! The controller against a fake API server.
+//! Tests of the controller against a fake API server.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ async fn the_engine_ends_with_its_cluster_and_no_finalizer_is_left() {
     let patch = server.body(&Method::PATCH, "kvclusters/shop");
     assert_eq!(patch["metadata"], json!({ "resourceVersion": "9", "finalizers": ["somebody/else"] }));
 
-    // The object is deleted, and somebody else's finalizer keeps it for now.
+    // The object is being deleted, but another controller's finalizer still blocks that.
     look(&operator, &json!({ "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": ["orphan"] })).await;
     assert_eq!((operator.engines(), server.count(&Method::PATCH, "kvclusters/shop")), (0, 1));
     assert_eq!(server.count(&Method::DELETE, "statefulsets/shop-0"), 0, "Kubernetes does it, or is not to");
@@ -53,7 +53,7 @@ async fn the_engine_ends_with_its_cluster_and_no_finalizer_is_left() {
     assert_eq!(operator.engines(), 0);
 }
 
-/// Kubernetes deletes the Secret of the former cluster sooner or later.
+/// Kubernetes eventually garbage-collects the previous cluster's Secret.
 #[tokio::test]
 async fn a_cluster_that_is_made_again_waits_for_a_secret_that_was_left() {
     let owner = json!({ "ownerReferences": [{ "apiVersion": "v1", "kind": "KvCluster", "name": "shop", "uid": "older" }] });
@@ -68,8 +68,8 @@ async fn a_cluster_that_is_made_again_waits_for_a_secret_that_was_left() {
     assert_eq!(server.count(&Method::PATCH, "kvclusters/shop/status"), 0, "nobody is alarmed");
 }
 
-/// The generations that the newest status with the condition Stalled names: for the whole status, for Stalled, and for
-/// Ready.
+/// If the latest status has a Stalled condition, returns the `observedGeneration` of the status, of Stalled
+/// and of Ready.
 fn stalled(server: &Server) -> Option<[Value; 3]> {
     let requests = lock(&server.requests);
     let mut written = requests.iter().rev().filter(|(_, path, _)| path == "kvclusters/shop/status");
@@ -145,7 +145,8 @@ fn an_invalid_spec_does_not_count_as_observed() {
     }
 }
 
-/// Services select pods by the label, so it must follow a change of master even if the status cannot be written.
+/// Services select pods by the role label, so it must follow a new master even if the status cannot be
+/// written.
 #[tokio::test]
 async fn pods_are_labelled_though_the_status_is_refused() {
     let server =
@@ -183,8 +184,8 @@ async fn pods_are_labelled_though_the_status_is_refused() {
     assert_eq!(labelled, ["pods/shop-0-1", "pods/shop-0-0"], "the new master first");
 }
 
-/// Takes charge of a KvCluster that names the Lease of another operator. `lease` is the answer to reading that Lease.
-/// Returns the Lease of the operator in charge, and how often the KvCluster was changed.
+/// Tries to claim a KvCluster annotated with another operator's Lease. `lease` is the API response for that
+/// Lease. Returns the managing operator's Lease and the number of writes to the KvCluster.
 async fn charge(named: Option<&str>, lease: (u16, Value)) -> (Option<String>, usize) {
     let server = Server::start(move |method, path| {
         let of_lease = path.ends_with("/namespaces/b/leases/other") && *method == Method::GET;

@@ -1,6 +1,8 @@
-//! What the last operator does when it stops: no cluster stays Ready without anybody who would take that back.
+//! Sets Ready to Unknown when the last operator stops, so that no cluster keeps reporting Ready while nothing
+//! updates its status.
 //!
-//! An operator that stops for an update, a drain or a restart has a successor, and changes nothing. Its Deployment tells the cases apart.
+//! An operator that stops for an update, a drain or a restart has a successor and changes nothing. It
+//! inspects its Deployment to tell these cases apart.
 
 use std::time::Duration;
 
@@ -16,24 +18,27 @@ use super::publish::write_status;
 use crate::crd::{KvCluster, KvClusterStatus};
 use crate::provider::kubernetes::{explain, names};
 
-/// The reason of the condition Ready while no operator runs.
+/// Reason of the Ready condition while no operator is running.
 pub(crate) const NO_OPERATOR: &str = "NoOperator";
 
-/// How long this may delay the end of the operator, whose pod has 10 seconds.
+/// Maximum time that this may delay shutdown. The pod's grace period is 10 seconds.
 const WITHIN: Duration = Duration::from_secs(7);
 
-/// How many statuses are written at a time.
+/// Number of concurrent status writes.
 const WRITERS: usize = 32;
 
-/// Sets the condition Ready of this operator's clusters to Unknown, if its Deployment is scaled to 0 or deleted. `lease` is the Lease
-/// that it holds, as `NAMESPACE/NAME`, and `watched` the only namespace that it takes care of. Its engines must have stopped.
+/// Sets Ready to Unknown on this operator's clusters if its Deployment was scaled to 0 or deleted. `lease` is
+/// the operator's Lease as `NAMESPACE/NAME`, and `watched` is the namespace it is restricted to, if any. All
+/// engines must have stopped.
 pub(crate) async fn mark_if_last(client: &Client, deployment: &str, lease: &str, watched: Option<&str>) {
     match timeout(WITHIN, mark(client, deployment, lease, watched)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
-            tracing::warn!(error = %explain(&error), "statuses may stay Ready without an operator")
+            tracing::warn!(error = %explain(&error), "clusters may keep reporting Ready while no operator is running")
         }
-        Err(_) => tracing::warn!("statuses may stay Ready without an operator: the API server is too slow"),
+        Err(_) => tracing::warn!(
+            "clusters may keep reporting Ready while no operator is running: the API server timed out"
+        ),
     }
 }
 
@@ -58,7 +63,7 @@ async fn mark(
     clusters.retain(|cluster| cluster.annotations().get(names::OPERATOR).is_some_and(|named| named == lease));
     tracing::info!(
         clusters = clusters.len(),
-        "the last operator stops; it is unknown from now on whether its clusters are Ready"
+        "the last operator is stopping; setting the Ready condition of its clusters to Unknown"
     );
     let now = Timestamp::now();
     let writes = stream::iter(clusters).map(|cluster| async move {
@@ -71,10 +76,11 @@ async fn mark(
     outcomes.into_iter().collect()
 }
 
-/// The status without an operator; `None` if it is not Ready anyway, and has a reason that should stay.
+/// Returns the status with Ready set to Unknown. Returns `None` if the cluster is not Ready, so that the
+/// existing reason is preserved.
 fn unattended(mut status: KvClusterStatus, now: Timestamp) -> Option<KvClusterStatus> {
     let ready = status.conditions.iter_mut().find(|one| one.type_ == "Ready" && one.status == "True")?;
-    let message = "the last operator has stopped; the rest of the status is from that time";
+    let message = "the last operator has stopped; the status has not been updated since";
     (ready.status, ready.reason, ready.message) = ("Unknown".into(), NO_OPERATOR.into(), message.into());
     ready.last_transition_time = Time(now);
     status.state = None;

@@ -1,6 +1,8 @@
-//! Reads KvClusters that may have been written for a later release, as after a rollback of the chart. Pure.
+//! Reads KvClusters that may have been written for a later release, for example after a chart rollback.
+//! Performs no I/O.
 //!
-//! What could not be read is noted in annotations of the operator's copy. They are never written to the API server.
+//! Unknown fields and values are recorded in annotations on the operator's in-memory copy. These annotations
+//! are never written to the API server.
 
 use kube::ResourceExt;
 use kube::api::DynamicObject;
@@ -14,16 +16,16 @@ use serde_json::{Value, json};
 use crate::crd::{InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, fields};
 use crate::engine::UNKNOWN_FIELDS;
 
-/// The paths of the fields that this release does not have.
+/// Annotation listing the paths of fields unknown to this release.
 const FIELDS: &str = "kvcluster.io/unknown-fields";
 
-/// The path of a value that this release cannot read, and why.
+/// Annotation with the path of a value that this release cannot parse, and the error.
 const VALUE: &str = "kvcluster.io/unknown-value";
 
-/// The most fields that a message names.
+/// Maximum number of fields listed in a message.
 const SHOWN: usize = 10;
 
-/// An event of the watch, with its object as a KvCluster.
+/// Converts the object in a watch event to a KvCluster.
 pub(crate) fn event(event: Event<DynamicObject>) -> Option<Event<KvCluster>> {
     Some(match event {
         Event::Apply(object) => Event::Apply(read(object)?),
@@ -34,8 +36,8 @@ pub(crate) fn event(event: Event<DynamicObject>) -> Option<Event<KvCluster>> {
     })
 }
 
-/// The KvCluster, whatever its spec and status hold: one that cannot be read must not end the watch of all others. Its spec is a
-/// placeholder then, which [`checked`] refuses.
+/// Parses a KvCluster leniently, so that one unreadable object does not break the watch for all others. An
+/// unreadable spec is replaced by a placeholder, which [`checked`] rejects.
 pub(super) fn read(mut object: DynamicObject) -> Option<KvCluster> {
     let mut take = |part: &str| object.data.get_mut(part).map(Value::take).unwrap_or_default();
     let (spec, status) = (take("spec"), take("status"));
@@ -72,12 +74,13 @@ fn read_status(mut status: Value) -> Option<KvClusterStatus> {
     read.ok().filter(KvClusterStatus::is_written)
 }
 
-/// Whether the object has the spec that was written, and no placeholder.
+/// Whether the object has its real spec rather than a placeholder.
 pub(crate) fn is_read(object: &KvCluster) -> bool {
     !object.annotations().contains_key(VALUE)
 }
 
-/// As [`KvCluster::to_core`]. A value that could not be read is invalid, since no other can safely stand in for it.
+/// Like [`KvCluster::to_core`], but also rejects a value that could not be parsed, because there is no safe
+/// substitute for it.
 pub(super) fn checked(object: &KvCluster) -> Result<ClusterSpec, Vec<InvalidField>> {
     let Some((field, why)) = object.annotations().get(VALUE).and_then(|text| text.split_once('\n')) else {
         return object.to_core();
@@ -86,11 +89,12 @@ pub(super) fn checked(object: &KvCluster) -> Result<ClusterSpec, Vec<InvalidFiel
     Err(vec![InvalidField { field: field.to_owned(), reason }])
 }
 
-/// The problem of a spec with fields that this release does not have. The other fields are in force.
+/// The problem to report if the spec has fields unknown to this release. The other fields still apply.
 pub(super) fn problem(object: &KvCluster) -> Option<Problem> {
     let fields = object.annotations().get(FIELDS)?;
     let message = format!(
-        "{fields}: unknown to operator {VERSION}, and without effect; correct the name, remove the field, or upgrade the operator"
+        "{fields}: unknown to operator {VERSION} and ignored; correct the name, remove the field, or \
+         upgrade the operator"
     );
     Some(Problem { reason: UNKNOWN_FIELDS.to_owned(), message })
 }

@@ -1,4 +1,5 @@
-//! What an active-active cluster cannot have, and what it cannot change. Each rule stands here twice: for the API server, and as a check.
+//! Fields that are forbidden or immutable in an active-active cluster. Each rule is defined twice: in CEL for
+//! the API server, and in Rust.
 
 use kv_core::key_groups;
 use kv_core::sites::Mode;
@@ -10,7 +11,8 @@ use super::{KvClusterSpec, Restore, Sites};
 
 const EXCLUDED: &str = "cannot be used with spec.sites.mode ActiveActive";
 const FIXED: &str = "cannot be changed with spec.sites.mode ActiveActive";
-const FIXED_MODE: &str = "cannot become ActiveActive after creation, nor end to be: create another KvCluster. A site that is to be alone has `peers: []`";
+const FIXED_MODE: &str = "cannot be changed to or from ActiveActive after creation: create another KvCluster. To run a site on \
+     its own, set `peers: []`";
 
 fn sites(spec: &KvClusterSpec) -> Option<Sites> {
     spec.added::<Sites>().filter(|sites| sites.mode == Mode::ActiveActive)
@@ -70,7 +72,7 @@ fn databases(spec: &KvClusterSpec) -> Option<String> {
         .map(|(_, value)| value.to_string())
 }
 
-/// The fields that must not change like this, since one of the specs is active-active.
+/// Returns the field changes that are forbidden because either spec is active-active.
 pub(crate) fn active_active_refusals(old: &KvClusterSpec, new: &KvClusterSpec) -> Vec<InvalidField> {
     let refusal = |field: &str, reason: &str| InvalidField { field: field.into(), reason: reason.into() };
     let (was, is) = match (sites(old), sites(new)) {

@@ -1,6 +1,7 @@
-//! Fields of the spec that were added after a release. Programs construct [`KvClusterSpec`] and its parts by their fields, so none
-//! of these types can get another one. In Rust such a value is an entry of `config` instead, as JSON under the path of its field.
-//! It is moved when a spec is read or written.
+//! Spec fields that were added after a release. Downstream code builds [`KvClusterSpec`] and its nested types
+//! with struct literals, so adding a Rust field would be a breaking change. Instead, the value is stored as
+//! JSON in `config`, keyed by the field's path. Serialization and deserialization convert between the two
+//! forms.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +22,7 @@ pub(crate) trait Added: Serialize + DeserializeOwned {
     /// The OpenAPI schema of the field.
     fn schema() -> Value;
 
-    /// Whether this value means the same as none. It is not kept then.
+    /// Whether this value is equivalent to leaving the field unset. Such values are not stored.
     fn is_default(&self) -> bool {
         false
     }
@@ -32,7 +33,8 @@ macro_rules! added_fields {
         /// The paths of all added fields.
         pub(crate) const FIELDS: &[&str] = &[$(<$field>::FIELD),+];
 
-        /// Reads the next value of `map` as that of `field`, and gives its JSON, unless it is the default.
+        /// Deserializes the next value of `map` as `field`. Returns it as JSON, or `None` if it is the
+        /// default.
         fn take<'de, M: MapAccess<'de>>(field: &str, map: &mut M) -> Result<Option<String>, M::Error> {
             $(if field == <$field>::FIELD {
                 let value = map.next_value::<Option<$field>>()?.filter(|value| !value.is_default());
@@ -41,7 +43,7 @@ macro_rules! added_fields {
             Ok(None)
         }
 
-        /// Whether this entry of `config` is the value of an added field, and no directive.
+        /// Whether this `config` entry holds an added field rather than a directive.
         pub(super) fn is_field(name: &str, value: &Scalar) -> bool {
             $((name == <$field>::FIELD && parse::<$field>(value).is_some()))||+
         }
@@ -66,7 +68,7 @@ fn parse<T: DeserializeOwned>(value: &Scalar) -> Option<T> {
     serde_json::from_str(&value.to_string()).ok()
 }
 
-/// Adds the field to the schema of the object that has it: `#[schemars(transform = added::in_schema::<T>)]`.
+/// Adds the field to its parent's schema. Use as `#[schemars(transform = added::in_schema::<T>)]`.
 pub(super) fn in_schema<T: Added>(parent: &mut Schema) {
     if let (Some(Value::Object(properties)), Some((_, name))) =
         (parent.get_mut("properties"), T::FIELD.rsplit_once('.'))
@@ -112,7 +114,7 @@ impl<'de> Deserialize<'de> for KvClusterSpec {
     }
 }
 
-/// Reads the fields that the type has.
+/// Deserializes the regular struct fields.
 struct Fields;
 
 impl<'de> DeserializeSeed<'de> for Fields {
@@ -123,8 +125,8 @@ impl<'de> DeserializeSeed<'de> for Fields {
     }
 }
 
-/// Reads the object at `path` by `inner`, apart from the added fields. Errors and unknown fields keep their paths, which they
-/// would lose in a copy of the object.
+/// Deserializes the object at `path` with `inner`, diverting added fields into `taken`. Streaming the object
+/// instead of copying it preserves the paths of errors and unknown fields.
 struct Without<'a, S> {
     inner: S,
     path: &'a str,

@@ -4,13 +4,14 @@ use kv_core::directive::parse_memory;
 
 use super::{KvClusterSpec, quantity};
 
-/// How much more memory than `maxmemory` a container needs, as a part of `maxmemory`: for fragmentation, for snapshots
-/// that are being written, and for the output of slow replicas.
+/// Memory headroom that a container needs, as a fraction of `maxmemory`. It covers fragmentation, snapshots
+/// in progress and the output buffers of slow replicas.
 const BESIDE: f64 = 0.25;
 
 impl KvClusterSpec {
-    /// Advice on a memory limit by which a node is killed before it reaches `maxmemory`; `None` if the limit is high
-    /// enough, or there is none.
+    /// Returns a warning if the memory limit leaves too little headroom above `maxmemory`. A node that
+    /// approaches its container limit evicts keys or rejects writes even below `maxmemory`. Returns `None` if
+    /// the limit is high enough or unset.
     #[must_use]
     pub fn memory_advice(&self) -> Option<String> {
         const MI: f64 = 1_048_576.0;
@@ -21,8 +22,9 @@ impl KvClusterSpec {
         let needed = held * (1.0 + BESIDE);
         (bytes < needed).then(|| {
             format!(
-                "with spec.config.maxmemory {most} a node is killed before it is full, since its memory is limited to {limit} \
-                 (spec.resources.limits.memory): raise the limit to {:.0}Mi, or lower maxmemory to {:.0}mb",
+                "a node may evict keys or reject writes before it reaches spec.config.maxmemory {most}, \
+                 because its memory is limited to {limit} (spec.resources.limits.memory): raise the limit \
+                 to {:.0}Mi, or lower maxmemory to {:.0}mb",
                 (needed / MI).ceil(),
                 (bytes / (1.0 + BESIDE) / MI).floor()
             )

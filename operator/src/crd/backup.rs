@@ -16,13 +16,13 @@ use super::validate::Findings;
 use super::{KvClusterSpec, duration};
 use crate::object::Quantity;
 
-/// The type of the condition that tells whether the cluster could be restored.
+/// Condition type that reports whether the cluster can be restored from its backups.
 pub(crate) const RESTORABLE: &str = "Restorable";
 
-/// The type of the condition that tells how far `spec.restore` is.
+/// Condition type that reports the progress of `spec.restore`.
 pub(crate) const RESTORED: &str = "Restored";
 
-/// The reason of [`RESTORED`] if the nodes have data of their own.
+/// Reason of [`RESTORED`] if the nodes already contain data.
 pub(crate) const HAS_DATA: &str = "ClusterHasData";
 
 pub(crate) const NOT_ADDED: &str =
@@ -57,7 +57,7 @@ pub(crate) struct Backup {
     pub resources: Option<BackupResources>,
 }
 
-/// Compute resources of the container of `kv-backup`.
+/// Compute resources for the `kv-backup` container.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct BackupResources {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -66,7 +66,7 @@ pub(crate) struct BackupResources {
     requests: BTreeMap<String, Quantity>,
 }
 
-// Quantities are compared as texts.
+// Quantities are compared as strings.
 impl Eq for BackupResources {}
 
 impl BackupResources {
@@ -77,12 +77,12 @@ impl BackupResources {
             schema
         };
         json!({
-            "description": "Compute resources of the container of kv-backup. Default: requests of 10m CPU and 32Mi memory, or the \
-                defaults of a LimitRange. Local clusters ignore this field.",
+            "description": "Compute resources for the kv-backup container. Default: requests of 10m CPU and 32Mi \
+                 memory, or the namespace's LimitRange defaults. Local clusters ignore this field.",
             "type": "object",
             "properties": {
-                "limits": quantities("The most that it may use of each resource, such as `memory: 1Gi`."),
-                "requests": quantities("What is reserved for it, such as `ephemeral-storage: 20Gi` for restores and drills."),
+                "limits": quantities("Resource limits, such as `memory: 1Gi`."),
+                "requests": quantities("Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."),
             },
         })
     }
@@ -96,7 +96,7 @@ pub(crate) enum Stream {
     Off,
 }
 
-/// When backups or drills are made.
+/// A schedule for backups or drills.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Times {
@@ -131,14 +131,14 @@ pub(crate) struct Restore {
 }
 
 impl Backup {
-    /// The retention of a valid spec.
+    /// The retention period in milliseconds. The spec must be valid.
     pub(crate) fn retention_ms(&self) -> u64 {
         duration(&self.retention).and_then(|time| time.as_millis().try_into().ok()).unwrap_or(u64::MAX)
     }
 }
 
 impl Times {
-    /// The first of the times after this one, both in milliseconds since 1970.
+    /// The first scheduled time after `time_ms`. Both are Unix times in milliseconds.
     pub(crate) fn after(&self, time_ms: u64) -> Option<u64> {
         let time = Timestamp::from_millisecond(time_ms.try_into().ok()?).ok()?;
         let next = Schedule::new(&self.cron, &self.time_zone).ok()?.after(time)?;
@@ -151,7 +151,7 @@ impl Times {
             "type": "object",
             "required": ["cron"],
             "properties": {
-                "cron": schedule::cron_schema("The times, in the five fields of cron: `0 2 * * *` is each day at 02:00."),
+                "cron": schedule::cron_schema("A five-field cron expression. For example, `0 2 * * *` is daily at 02:00."),
                 "timeZone": schedule::zone_schema("cron"),
             },
         })
@@ -159,12 +159,12 @@ impl Times {
 }
 
 impl Restore {
-    /// `time` in milliseconds since 1970.
+    /// `time` as Unix time in milliseconds.
     pub(crate) fn time_ms(&self) -> Option<u64> {
         self.time.as_ref()?.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
     }
 
-    /// Differs between restores that may give different data. Credentials and keys of encryption do not count.
+    /// A digest of the fields that determine the restored data. Credentials and encryption keys are excluded.
     pub(crate) fn id(&self) -> String {
         let Self { store, cluster, backup, keys, .. } = self;
         let asked =
@@ -178,28 +178,31 @@ impl Added for Backup {
 
     fn schema() -> Value {
         let mut schedule = Times::schema(
-            "When a backup is made. The first one is made at once. Default: each day at 02:00 UTC.",
+            "Backup schedule. The first backup is taken immediately. Default: daily at 02:00 UTC.",
         );
         if let Value::Object(schedule) = &mut schedule {
             schedule.insert("default".to_owned(), json!(daily()));
         }
         json!({
-            "description": "Backups of the whole cluster, and the writes between them, in an object store. Changes restart no node. \
-                The condition Restorable tells whether the cluster could be restored. If the field is removed, the store keeps what it has.",
+            "description": "Backs up the whole cluster to an object store, and archives the writes between backups \
+                 for point-in-time recovery. Changes do not restart nodes. The Restorable condition \
+                 reports whether the cluster can be restored. Removing this field deletes nothing from the \
+                 store.",
             "type": "object",
             "required": ["store"],
             "properties": {
                 "store": Store::schema("spec.backup.store", "Where backups are kept."),
                 "stream": {
-                    "description": "Continuous: writes are archived each second, and each second can be restored. \"Off\", which YAML needs in quotes: only backups can.",
+                    "description": "Continuous: writes are archived every second, which allows point-in-time \
+                         recovery. \"Off\" (quote it in YAML): only backups can be restored.",
                     "type": "string",
                     "enum": ["Continuous", "Off"],
                     "default": "Continuous",
                 },
                 "schedule": schedule,
                 "retention": {
-                    "description": "For how long a time can be restored, from 1m to 87600h. What is not needed for that is deleted; the \
-                        newest backup always stays.",
+                    "description": "Length of the recovery window, from 1m to 87600h. Data that is not needed for \
+                         recovery within the window is deleted. The latest backup is always kept.",
                     "type": "string",
                     "maxLength": super::schema::MAX_DURATION,
                     "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",
@@ -209,8 +212,10 @@ impl Added for Backup {
                         "message": "spec.backup.retention must be from 1m to 87600h",
                     }],
                 },
-                "drill": Times::schema("When the latest moment is restored on trial, checked, and thrown away. Absent: never."),
-                "encryption": Encryption::schema("Encrypts what is written to the store. Without the key nothing can be restored."),
+                "drill": Times::schema("Schedule for drills (restore tests). A drill restores the latest recovery point, \
+                     verifies it and discards the result. If unset, no drills run."),
+                "encryption": Encryption::schema("Encrypts data before it is written to the store. Nothing can be restored without the \
+                     key."),
                 "resources": BackupResources::schema(),
             },
         })
@@ -222,15 +227,17 @@ impl Added for Restore {
 
     fn schema() -> Value {
         json!({
-            "description": "Fills a new KvCluster from the backups of another one, with any number of shards. The cluster is Ready when \
-                it has all data; the condition Restored shows the progress. The field can be corrected until the data is loaded, and be \
-                removed afterwards.",
+            "description": "Initializes a new KvCluster from the backups of another cluster. The number of shards \
+                 may differ. The cluster becomes Ready once all data is loaded, and the Restored condition \
+                 reports progress. This field can be corrected until the data is loaded, and removed \
+                 afterwards.",
             "type": "object",
             "required": ["cluster", "store"],
             "properties": {
-                "store": Store::schema("spec.restore.store", "Where the backups are, as in spec.backup.store of the other cluster."),
+                "store": Store::schema("spec.restore.store", "Location of the backups, as in spec.backup.store of the original cluster."),
                 "cluster": {
-                    "description": "Whose backups: the name of the other KvCluster, or `NAME/UID` if several have had that name.",
+                    "description": "Name of the KvCluster whose backups to restore. Use `NAME/UID` if several \
+                         clusters have had that name.",
                     "type": "string",
                     "maxLength": 128,
                     "pattern": "^[a-z][-a-z0-9]*(/[-A-Za-z0-9]+)?$",
@@ -242,7 +249,8 @@ impl Added for Restore {
                     "pattern": "^[A-Za-z0-9][-A-Za-z0-9._]*$",
                 },
                 "time": {
-                    "description": "Instead of `backup`: the time to restore, such as `2026-12-26T09:00:00Z`. Default: the latest moment.",
+                    "description": "Point in time to restore, such as `2026-12-26T09:00:00Z`. Mutually exclusive \
+                         with `backup`. Default: the latest recovery point.",
                     "type": "string",
                     "format": "date-time",
                     "maxLength": 40,
@@ -253,7 +261,7 @@ impl Added for Restore {
                     "maxItems": MOST_PATTERNS,
                     "items": { "type": "string", "minLength": 1, "maxLength": LONGEST_PATTERN },
                 },
-                "encryption": Encryption::schema("The keys of encrypted backups."),
+                "encryption": Encryption::schema("Keys for decrypting the backups."),
                 "resources": BackupResources::schema(),
             },
             "x-kubernetes-validations": [{
@@ -265,9 +273,11 @@ impl Added for Restore {
 }
 
 const ONE_MOMENT: &str = "must have backup or time, not both";
-const NO_SOURCE: &str = "cannot be combined with spec.source: a new cluster gets its data from one of them";
+const NO_SOURCE: &str =
+    "cannot be combined with spec.source: a new cluster can get its data from only one of them";
 
-/// The rules on `spec.restore` that need more than the field. They must stand at the root, where spec and status are visible.
+/// CEL rules for `spec.restore` that depend on other fields. They belong at the schema root, where both spec
+/// and status are visible.
 #[cfg(feature = "kubernetes")]
 pub(super) fn root_rules() -> [Value; 4] {
     let restored = |test: &str| {
@@ -281,7 +291,7 @@ pub(super) fn root_rules() -> [Value; 4] {
     let has_ended = restored(&format!("c.status == 'True' || c.reason == '{HAS_DATA}'"));
     let rules = [
         (format!("!({is} && has(self.spec.source))"), NO_SOURCE),
-        // A field that an older CRD has dropped is still in force, and may be applied again.
+        // A field pruned by an older CRD is still in effect, so it may be reapplied.
         (format!("!{is} || {was} || {is_finished}"), NOT_ADDED),
         (
             format!("!({is} && {was}) || self.spec.restore == oldSelf.spec.restore || !{is_finished}"),
@@ -328,7 +338,8 @@ impl Findings {
             self.add("spec.restore.backup", format!("must be the name of a backup, not {name:?}"));
         }
         if let Some(time) = time.as_ref().filter(|_| restore.time_ms().is_none()) {
-            let reason = format!("must be a time with its zone, such as 2026-12-26T09:00:00Z, not {time:?}");
+            let reason =
+                format!("must be a timestamp with a time zone, such as 2026-12-26T09:00:00Z, not {time:?}");
             self.add("spec.restore.time", reason);
         }
         let fits = |pattern: &String| (1..=LONGEST_PATTERN).contains(&pattern.chars().count());

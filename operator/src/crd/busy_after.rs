@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::added::Added;
 
-/// A duration as the user has written it.
+/// The unparsed duration from the spec.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct BusyAfter(pub(super) String);
@@ -15,8 +15,9 @@ impl Added for BusyAfter {
 
     fn schema() -> Value {
         json!({
-            "description": "How long a node may work on one command or script, from 1s to 1h. Until then a master stays the master. \
-                Afterwards it counts as silent, and is replaced after `downAfter`. Default: 15s.",
+            "description": "How long a node may spend on a single command or script, from 1s to 1h. A busy master \
+                 keeps its role during this time. After that it is considered unresponsive, and is \
+                 replaced once `downAfter` has passed. Default: 15s.",
             "type": "string",
             "maxLength": super::schema::MAX_DURATION,
             "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",

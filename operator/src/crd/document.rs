@@ -1,6 +1,6 @@
-//! Reads a KvCluster from a file, as strictly as the API server with field validation.
+//! Reads a KvCluster from a manifest file, as strictly as the API server does with field validation enabled.
 //!
-//! It accepts every form that kubectl accepts or prints: among other documents, in a List, and with empty fields.
+//! Every form that kubectl accepts or prints is supported: multi-document files, Lists and null fields.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use serde_json::Value;
 
 use super::KvCluster;
 
-/// Why a text could not be read as a KvCluster.
+/// An error while parsing a KvCluster manifest.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The text is neither YAML nor JSON.
     #[error("neither YAML nor JSON: {0}")]
     Syntax(#[from] serde_saphyr::Error),
-    /// The text holds no object.
-    #[error("there is nothing in it; a KvCluster is expected")]
+    /// The manifest contains no objects.
+    #[error("the manifest is empty; expected a KvCluster")]
     Empty,
     /// The object is of another kind.
     #[error("expected apiVersion kvcluster.io/v1alpha1 and kind KvCluster, not {api_version:?} and {kind:?}")]
@@ -27,11 +27,11 @@ pub enum ReadError {
         /// The `kind` of the object.
         kind: String,
     },
-    /// The text holds several objects, and none is a KvCluster.
+    /// The manifest contains several objects, but no KvCluster.
     #[error("expected a KvCluster, found only: {}", .0.join(", "))]
     OtherKinds(Vec<String>),
-    /// The text holds several KvClusters.
-    #[error("expected one KvCluster, found {}; put each into a file of its own", .0.join(", "))]
+    /// The manifest contains several KvClusters.
+    #[error("expected one KvCluster, found {}; put each in its own file", .0.join(", "))]
     Several(Vec<String>),
     /// A field has the wrong type, or is missing.
     #[error("{field}: {reason}")]
@@ -41,15 +41,15 @@ pub enum ReadError {
         /// What is wrong.
         reason: String,
     },
-    /// A KvCluster has no such fields. Ignoring them would hide misspelt names.
+    /// The manifest has unknown fields. Ignoring them would hide typos.
     #[error("unknown field: {}", .0.join(", "))]
     UnknownFields(Vec<String>),
 }
 
-/// Reads the KvCluster in a text of YAML or JSON, which may hold objects of other kinds as well.
+/// Parses the KvCluster in a YAML or JSON manifest, which may also contain objects of other kinds.
 ///
 /// # Errors
-/// If there is no KvCluster, or several, or if it is not valid.
+/// If the manifest does not contain exactly one KvCluster, or the KvCluster is invalid.
 pub fn read(text: &str) -> Result<KvCluster, ReadError> {
     let all = objects(text)?;
     let kinds: Vec<_> = all.iter().map(|object| word(object, "kind")).collect();
@@ -79,10 +79,10 @@ pub fn read(text: &str) -> Result<KvCluster, ReadError> {
     if unknown.is_empty() { Ok(cluster) } else { Err(ReadError::UnknownFields(unknown)) }
 }
 
-/// The Secrets in the text of a KvCluster: their values by name and key.
+/// Returns the values of the Secrets in a manifest, by Secret name and key.
 ///
 /// # Errors
-/// If the text is neither YAML nor JSON, or a Secret is not valid.
+/// If the manifest is neither YAML nor JSON, or a Secret is invalid.
 pub fn secrets(text: &str) -> Result<BTreeMap<String, BTreeMap<String, Vec<u8>>>, ReadError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -101,7 +101,7 @@ pub fn secrets(text: &str) -> Result<BTreeMap<String, BTreeMap<String, Vec<u8>>>
                 field: format!("Secret {name}"),
                 reason: error.to_string(),
             };
-            // Names and keys become names of files.
+            // Secret names and keys are used as file names.
             let sound = |name: &str| {
                 let known = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
                 !name.is_empty() && !name.starts_with('.') && name.len() <= 253 && name.chars().all(known)
@@ -115,7 +115,7 @@ pub fn secrets(text: &str) -> Result<BTreeMap<String, BTreeMap<String, Vec<u8>>>
             }
             let Secret { data, string_data } = serde_json::from_value(object).map_err(field)?;
             let data = data.into_iter().map(|(key, bytes)| (key, bytes.0));
-            // If a key is given both as text and in base64, the text counts, as in Kubernetes.
+            // `stringData` takes precedence over `data`, as in Kubernetes.
             let keys = data.chain(string_data.into_iter().map(|(key, text)| (key, text.into_bytes())));
             let keys: BTreeMap<_, _> = keys.collect();
             if !keys.keys().all(|key| sound(key)) {
@@ -126,18 +126,18 @@ pub fn secrets(text: &str) -> Result<BTreeMap<String, BTreeMap<String, Vec<u8>>>
         .collect()
 }
 
-/// All objects of a text. The items of Lists are returned one by one.
+/// Returns all objects in a manifest, with Lists flattened.
 ///
 /// # Errors
-/// If the text is neither YAML nor JSON.
+/// If the manifest is neither YAML nor JSON.
 pub fn objects(text: &str) -> Result<Vec<Value>, ReadError> {
     let mut objects = as_written(text)?;
     objects.iter_mut().for_each(tidy);
     Ok(objects)
 }
 
-/// A warning for each key in the spec of the text's KvCluster that has no value. Kubernetes takes such a key for absent, so `tls:`
-/// gives no TLS.
+/// Returns a warning for each key without a value in the KvCluster's spec. Kubernetes treats such keys as
+/// unset, so a bare `tls:` does not enable TLS.
 pub(crate) fn keys_without_value(text: &str) -> Vec<String> {
     fn collect(path: &str, value: &Value, found: &mut Vec<String>) {
         match value {
@@ -157,11 +157,11 @@ pub(crate) fn keys_without_value(text: &str) -> Vec<String> {
     let warning = |path: &String| {
         let remedy = match path.strip_prefix("spec.").unwrap_or(path) {
             key @ ("tls" | "source.tls" | "proxy" | "networkPolicy") => {
-                format!("write `{}: {{}}` to switch it on", key.trim_start_matches("source."))
+                format!("write `{}: {{}}` to enable it", key.trim_start_matches("source."))
             }
-            _ => "give it one".to_owned(),
+            _ => "set a value".to_owned(),
         };
-        format!("{path} has no value, and counts as absent: {remedy}, or remove the line")
+        format!("{path} has no value and is treated as unset: {remedy}, or remove the line")
     };
     found.iter().map(warning).collect()
 }
@@ -178,8 +178,8 @@ fn as_written(text: &str) -> Result<Vec<Value>, ReadError> {
     Ok(objects)
 }
 
-/// Changes an object as kubectl does before it sends one: removes empty fields, and writes whole numbers without a
-/// fraction.
+/// Normalizes an object as kubectl does before sending it: removes null fields and converts whole floats to
+/// integers.
 fn tidy(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -211,7 +211,7 @@ fn word(object: &Value, field: &str) -> String {
     object.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
-/// The error about a field, without names of Rust types.
+/// Rewrites a field error so that it does not mention Rust types.
 fn in_words(reason: &str) -> String {
     let types = ["u8", "u16", "u32", "u64", "i32", "i64"];
     let whole = types.iter().find_map(|name| reason.strip_suffix(&format!("expected {name}")));
@@ -295,8 +295,8 @@ mod tests {
         let password = |name: &str| String::from_utf8(found[name]["password"].clone()).unwrap();
         assert_eq!((found.len(), password("login"), password("other")), (2, "open".into(), "open".into()));
         for (text, expected) in [
-            (String::new(), "there is nothing in it"),
-            ("---\n# only words\n".to_owned(), "there is nothing in it"),
+            (String::new(), "the manifest is empty"),
+            ("---\n# only words\n".to_owned(), "the manifest is empty"),
             (format!("{secret}---\n{encoded}"), "expected a KvCluster, found only: Secret, Secret"),
             (format!("{item}\n---\n{item}"), "expected one KvCluster, found a, a;"),
         ] {

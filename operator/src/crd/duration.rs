@@ -1,14 +1,15 @@
-//! Durations as Kubernetes writes them.
+//! Parses Kubernetes duration strings.
 
 use std::time::Duration;
 
 use super::schema::MAX_DURATION;
 
-/// The units of Kubernetes' durations, in seconds.
+/// Duration units and their length in seconds.
 const UNITS: [(&str, f64); 6] =
     [("ns", 1e-9), ("us", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
 
-/// Reads a duration such as `1m30s`. Returns `None` if the text is no duration, or longer than the API server accepts.
+/// Parses a duration such as `1m30s`. Returns `None` if the string is invalid or longer than the API server
+/// accepts.
 #[must_use]
 pub fn duration(text: &str) -> Option<Duration> {
     if text == "0" {
@@ -34,7 +35,7 @@ pub fn duration(text: &str) -> Option<Duration> {
 mod tests {
     use crate::testing::cluster;
 
-    /// A wrong duration must not end the operator, which takes care of other clusters, too.
+    /// An invalid duration must not crash the operator, which also manages other clusters.
     #[test]
     fn durations_that_are_none_are_refused() {
         for text in [

@@ -1,4 +1,4 @@
-//! `spec.service.external`: how clients outside the pods' network reach a cluster, and `status.external`.
+//! `spec.service.external` and `status.external`: access for clients outside the pod network.
 
 use std::net::IpAddr;
 
@@ -10,25 +10,25 @@ use super::metadata::is_domain;
 use super::service_template::ServiceTemplate;
 use super::validate::Findings;
 
-/// The highest `firstPort`: it leaves two ports for each of 1024 shards.
+/// Maximum `firstPort`, which leaves two ports for each of 1024 shards.
 const LAST_FIRST_PORT: u16 = 63488;
 
-/// How clients outside the pods' network reach the nodes.
+/// How clients outside the pod network reach the nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(transform = super::added::in_schema::<super::settle_time::SettleTime>, extend("x-kubernetes-validations" = [{
     "rule": "has(self.firstPort) == (self.type == 'HostPort')",
-    "message": "spec.service.external.firstPort must be set for the type HostPort, and for no other",
+    "message": "spec.service.external.firstPort must be set for type HostPort, and unset for other types",
 }]))]
 pub struct External {
-    /// LoadBalancer and NodePort: a Service of this type for each node. HostPort: a port of the node's machine, without a
-    /// Service.
+    /// How nodes are exposed. LoadBalancer and NodePort create a Service of that type for each node. HostPort
+    /// uses a port on the Kubernetes node instead of a Service.
     #[serde(rename = "type")]
     pub kind: ExternalType,
 
-    /// DNS name of each node, such as `{node}.kv.example.com`. The placeholders are `{cluster}`, `{namespace}`, `{node}`,
-    /// `{shard}` and `{ordinal}`. Clients are told these names if spec.config has `cluster-preferred-endpoint-type:
-    /// hostname`, as it has by default with spec.tls.
+    /// Template for each node's DNS name, such as `{node}.kv.example.com`. The placeholders are `{cluster}`,
+    /// `{namespace}`, `{node}`, `{shard}` and `{ordinal}`. These names are advertised to clients if
+    /// spec.config sets `cluster-preferred-endpoint-type: hostname`, which is the default with spec.tls.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub host_template: Option<String>,
@@ -39,23 +39,23 @@ pub struct External {
     #[schemars(length(min = 1, max = 253))]
     pub bootstrap_host: Option<String>,
 
-    /// Which address of a machine clients are told, if it has both kinds. Default: ExternalIP.
+    /// Which address of a Kubernetes node to advertise to clients if it has both types. Default: ExternalIP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_address: Option<MachineAddress>,
 
-    /// For HostPort: the nodes of shard N take the port firstPort + 2N of their machines, and the next one for the
-    /// Sentinel protocol.
+    /// First host port, for type HostPort. The nodes of shard N use port firstPort + 2N for clients, and the
+    /// following port for the Sentinel protocol.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1024, max = LAST_FIRST_PORT))]
     pub first_port: Option<u16>,
 
-    /// The Service `NODE-external` of each node. Annotations can have the placeholders of hostTemplate, and `{host}` for
-    /// its result.
+    /// Template for the per-node `NODE-external` Services. Annotations may use the hostTemplate placeholders,
+    /// and `{host}` for the resulting name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<ServiceTemplate>,
 
-    /// The Service `NAME-external`, from which clients start. It leads to all nodes. Annotations can have the placeholders
-    /// of bootstrapHost, and `{host}` for its result.
+    /// Template for the `NAME-external` Service, which routes to all nodes and is the initial endpoint for
+    /// clients. Annotations may use the bootstrapHost placeholders, and `{host}` for the resulting name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bootstrap: Option<ServiceTemplate>,
 }
@@ -64,46 +64,47 @@ pub struct External {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum ExternalType {
-    /// Through a load balancer of its own.
+    /// Through a dedicated load balancer.
     LoadBalancer,
-    /// At a port that Kubernetes chooses, and opens on all machines.
+    /// Through a port that Kubernetes allocates and opens on all Kubernetes nodes.
     NodePort,
-    /// At a fixed port of its own machine.
+    /// Through a fixed port on the Kubernetes node that runs the pod.
     HostPort,
 }
 
-/// A kind of address of a machine, as `kubectl get nodes -o wide` shows them.
+/// Address type of a Kubernetes node, as shown by `kubectl get nodes -o wide`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum MachineAddress {
     /// The public address.
     ExternalIP,
-    /// The address in the machines' own network.
+    /// The address on the internal network.
     InternalIP,
 }
 
-/// Where clients outside the pods' network start.
+/// The initial endpoint for clients outside the pod network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ExternalStatus {
-    /// DNS name or IP address. For a NodePort it is one machine; all others work, too.
+    /// DNS name or IP address. With NodePort, this is the address of one Kubernetes node, but any other also
+    /// works.
     pub host: String,
 
-    /// Port for clients of Redis Cluster.
+    /// Port for Redis Cluster clients.
     pub port: u16,
 
-    /// Port for clients of Sentinel.
+    /// Port for Sentinel clients.
     pub sentinel_port: u16,
 }
 
-/// What the placeholders of host names and annotations stand for.
+/// Values for the placeholders in host names and annotations.
 #[derive(Clone, Copy, Debug)]
 pub struct Placeholders<'a> {
     /// Name of the KvCluster.
     pub cluster: &'a str,
     /// Namespace of the KvCluster.
     pub namespace: &'a str,
-    /// Shard and ordinal of a node; `None` for the Service from which clients start.
+    /// Shard and ordinal of a node, or `None` for the bootstrap Service.
     pub node: Option<(u16, u16)>,
 }
 
@@ -119,14 +120,15 @@ impl Placeholders<'_> {
 }
 
 impl External {
-    /// The DNS name that the user chose for a node, or for the Service from which clients start.
+    /// The configured DNS name of a node or of the bootstrap Service.
     #[must_use]
     pub fn host(&self, of: Placeholders<'_>) -> Option<String> {
         let template = if of.node.is_some() { &self.host_template } else { &self.bootstrap_host };
         template.as_deref().map(|template| of.fill(template))
     }
 
-    /// What the user adds to a Service, with the placeholders filled in. Other braces stay: annotations may hold JSON.
+    /// The user's Service template with placeholders expanded. Other braces are left alone, because
+    /// annotations may contain JSON.
     #[must_use]
     pub fn service(&self, of: Placeholders<'_>) -> ServiceTemplate {
         let template = if of.node.is_some() { &self.nodes } else { &self.bootstrap };
@@ -154,17 +156,17 @@ impl Findings {
         let is_host_port = external.kind == ExternalType::HostPort;
         let fits = |port| is_host_port && (1024..=LAST_FIRST_PORT).contains(&port);
         self.require(external.first_port.map_or(!is_host_port, fits), &field("firstPort"), || {
-            format!("must be from 1024 to {LAST_FIRST_PORT} for the type HostPort, and absent for the others")
+            format!("must be from 1024 to {LAST_FIRST_PORT} for type HostPort, and unset for other types")
         });
         self.require(!is_host_port || external.nodes.is_none(), &field("nodes"), || {
-            "must be absent for the type HostPort, whose nodes have no Services".to_owned()
+            "must be unset for type HostPort, which has no per-node Services".to_owned()
         });
         // The last possible node has the longest name.
         for (host, service, node) in
             [("hostTemplate", "nodes", Some((1023, 8))), ("bootstrapHost", "bootstrap", None)]
         {
             if let Some(name) = external.host(of(node)).filter(|name| !is_host(name)) {
-                self.add(&field(host), format!("must give a DNS name in lower case, unlike {name:?}"));
+                self.add(&field(host), format!("must expand to a lower-case DNS name, not {name:?}"));
             }
             for (name, value) in external.service(of(node)).metadata.annotations {
                 let path = field(&format!("{service}.metadata.annotations.{name}"));
@@ -173,7 +175,7 @@ impl Findings {
                 });
                 let names_node = ["{node}", "{shard}", "{ordinal}"].iter().any(|word| value.contains(word));
                 self.require(!names_node, &path, || {
-                    "must not name a node: this Service leads to all".to_owned()
+                    "must not use node placeholders: this Service routes to all nodes".to_owned()
                 });
             }
         }
@@ -191,7 +193,7 @@ impl Findings {
     }
 }
 
-/// Whether a client can dial this, and a certificate can name it.
+/// Whether this is a host that clients can connect to and a certificate can list.
 fn is_host(text: &str) -> bool {
     (is_domain(text) && text.split('.').all(|label| label.len() <= 63)) || text.parse::<IpAddr>().is_ok()
 }

@@ -1,4 +1,4 @@
-//! `spec.failover`: when a replica takes over, and which one.
+//! `spec.failover`: failure detection and the choice of a new master.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::busy_after::BusyAfter;
 use super::validate::Findings;
 use super::{AcknowledgeMode, KvClusterSpec};
 
-/// When a replica takes over.
+/// Failure detection and failover settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 #[schemars(transform = added::in_schema::<BusyAfter>, extend("x-kubernetes-validations" = [
@@ -26,8 +26,8 @@ use super::{AcknowledgeMode, KvClusterSpec};
     },
 ]))]
 pub struct Failover {
-    /// How long a master may be silent before it counts as down, from 500ms to 60s. A master whose process is known to
-    /// have ended, or whose pod is being deleted, is replaced at once.
+    /// How long a master may be unresponsive before it is considered down, from 500ms to 60s. A master is
+    /// replaced immediately if its process is known to have exited or its pod is being deleted.
     #[schemars(
         length(max = super::schema::MAX_DURATION),
         regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m))+$"),
@@ -38,9 +38,9 @@ pub struct Failover {
     )]
     pub down_after: String,
 
-    /// How long a master that cannot reach a majority of its shard's voters goes on as before, from 200ms to less than
-    /// `downAfter`. The voters are the nodes of the shard, and also the operator if the number of nodes is even.
-    /// Default: three quarters of `downAfter`.
+    /// How long a master keeps serving after it loses contact with a majority of its shard's voters. Must be
+    /// at least 200ms and less than `downAfter`. The voters are the shard's nodes, plus the operator if the
+    /// number of nodes is even. Default: three quarters of `downAfter`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = super::schema::MAX_DURATION),
@@ -52,13 +52,13 @@ pub struct Failover {
     )]
     pub lease: Option<String>,
 
-    /// What a master does when its lease has expired. RefuseWrites: it refuses writes, since another master may have
-    /// been elected. KeepWriting: it accepts writes, which are lost if another master was elected. KeepWriting needs
-    /// spec.replication.acknowledge.mode Async.
+    /// What a master does when its lease expires. RefuseWrites: reject writes, because another master may
+    /// have been elected. KeepWriting: keep accepting writes, which are lost if another master was elected.
+    /// KeepWriting requires spec.replication.acknowledge.mode Async.
     pub on_isolation: OnIsolation,
 
-    /// How often the nodes of a shard ask each other for their state, from 50ms to 5s, and at most a quarter of the
-    /// lease. Default: 250ms, or a quarter of the lease if that is less.
+    /// How often the nodes of a shard poll each other's state, from 50ms to 5s and at most a quarter of the
+    /// lease. Default: 250ms or a quarter of the lease, whichever is less.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = super::schema::MAX_DURATION),
@@ -70,24 +70,24 @@ pub struct Failover {
     )]
     pub ping_interval: Option<String>,
 
-    /// What happens if a shard has lost its master, and too few nodes answer to elect another one safely. Abort: the
-    /// shard waits until enough nodes are back. ForceWithPossibleDataLoss: the shard goes on with the nodes that
-    /// answer, and loses acknowledged writes that only the others have. This works once, for the shards that need it at
-    /// that time. For a later loss, set it to Abort first, and then again. Before you use it, make sure that the
-    /// missing nodes do not run any more.
+    /// What happens if a shard loses its master and too few nodes respond for a safe election. Abort: wait
+    /// until enough nodes are back. ForceWithPossibleDataLoss: continue with the responding nodes, and lose
+    /// any acknowledged writes that only the missing nodes have. Before forcing, make sure that the missing
+    /// nodes are no longer running. Forcing applies once, to the shards that need it at the time. To force
+    /// again later, first set the field back to Abort.
     pub on_quorum_loss: OnQuorumLoss,
 
-    /// Where masters should live. Among nodes with equally new data, a preferred node is elected. A master that switches
-    /// over for another reason chooses a preferred node if it can. Absent: no place is preferred.
+    /// Preferred location of masters. An election favors a preferred node among those with equally recent
+    /// data, and a switchover chooses a preferred node if possible. If unset, there is no preference.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preferred: Option<Preferred>,
 
-    /// Whether a master switches over to a preferred node only because that node is preferred. Never: it does not.
-    /// WhenCaughtUp: it does when the preferred node has been in sync for `failbackAfter`.
+    /// Whether to move the master role back to a preferred node automatically. Never: do not fail back.
+    /// WhenCaughtUp: switch over once a preferred node has been in sync for `failbackAfter`.
     pub failback: Failback,
 
-    /// How long a preferred node must have been in sync without interruption before a master switches over to it, from 1s
-    /// to 24h. This keeps masters away from a node that comes and goes.
+    /// How long a preferred node must be continuously in sync before failback, from 1s to 24h. This prevents
+    /// failing back to a flapping node.
     #[schemars(
         length(max = super::schema::MAX_DURATION),
         regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
@@ -98,8 +98,8 @@ pub struct Failover {
     )]
     pub failback_after: String,
 
-    /// Whether `kubectl kv gameday` may kill, freeze and isolate nodes for a moment, to show how that affects clients.
-    /// Otherwise nodes refuse these faults.
+    /// Whether `kubectl kv gameday` may kill nodes, or briefly freeze or isolate them, to show the effect on
+    /// clients. If Forbidden, nodes reject fault injection.
     pub game_days: GameDays,
 }
 
@@ -119,55 +119,56 @@ impl Default for Failover {
     }
 }
 
-/// Whether faults may be caused on purpose.
+/// Whether fault injection is allowed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum GameDays {
-    /// Nodes refuse faults.
+    /// Nodes reject fault injection.
     #[default]
     Forbidden,
-    /// A client with the password of the default user may cause faults.
+    /// A client with the default user's password may inject faults.
     Allowed,
 }
 
-/// What happens if a shard has lost its master, and too many other nodes.
+/// What happens if a shard loses both its master and its quorum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum OnQuorumLoss {
     /// The shard waits until enough nodes are back.
     #[default]
     Abort,
-    /// The shard goes on with the nodes that answer, once.
+    /// The shard continues with the responding nodes. Applies once.
     ForceWithPossibleDataLoss,
 }
 
-/// Where masters should live: in a zone, or on nodes with a certain number.
+/// Preferred location of masters: a zone or a node ordinal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-validations" = [{
     "rule": "has(self.zone) != has(self.ordinal)",
-    "message": "spec.failover.preferred must have one of zone and ordinal",
+    "message": "spec.failover.preferred must have exactly one of zone and ordinal",
 }]))]
 pub struct Preferred {
-    /// The preferred zone: the label topology.kubernetes.io/zone of the nodes' machines. Local processes have none.
+    /// Preferred zone, matched against the topology.kubernetes.io/zone label of Kubernetes nodes. Local
+    /// clusters have no zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63))]
     pub zone: Option<String>,
 
-    /// The preferred node of each shard, by its number: 1 for NAME-SHARD-1.
+    /// Ordinal of the preferred node in each shard. For example, 1 selects NAME-SHARD-1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 8))]
     pub ordinal: Option<u16>,
 }
 
-/// Whether a master switches over to a preferred node only because that node is preferred.
+/// Whether to move the master role back to a preferred node automatically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum Failback {
-    /// It does not.
+    /// Do not fail back.
     #[default]
     Never,
-    /// It does when the preferred node has been in sync for a while.
+    /// Fail back once a preferred node has been in sync for long enough.
     WhenCaughtUp,
 }
 
@@ -175,10 +176,10 @@ pub enum Failback {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum OnIsolation {
-    /// It refuses writes.
+    /// Reject writes.
     #[default]
     RefuseWrites,
-    /// It accepts writes.
+    /// Keep accepting writes.
     KeepWriting,
 }
 
@@ -195,7 +196,7 @@ impl Findings {
                 let told = "from 200ms to 60s, such as 1500ms";
                 let lease_ms = self.duration("spec.failover.lease", text, bounds, told);
                 self.require(down_after_ms == 0 || lease_ms < down_after_ms, "spec.failover.lease", || {
-                    format!("must be less than spec.failover.downAfter, {}, not {text}", wanted.down_after)
+                    format!("must be less than spec.failover.downAfter ({}), not {text}", wanted.down_after)
                 });
                 lease_ms
             }
@@ -217,7 +218,7 @@ impl Findings {
                 let bounds = Duration::from_millis(50)..=Duration::from_secs(5);
                 let interval_ms = self.duration(FIELD, text, bounds, "from 50ms to 5s, such as 250ms");
                 self.require(lease_ms == 0 || interval_ms <= lease_ms / 4, FIELD, || {
-                    format!("must be at most a quarter of the lease, {} ms, not {text}", lease_ms / 4)
+                    format!("must be at most a quarter of the lease ({} ms), not {text}", lease_ms / 4)
                 });
                 interval_ms
             }
@@ -246,12 +247,12 @@ impl Findings {
                 (Some(zone), None) if !zone.is_empty() => Some(Home::Zone(zone)),
                 (None, Some(ordinal)) => {
                     self.require(ordinal <= highest, &format!("{FIELD}.ordinal"), || {
-                        format!("must be at most {highest}, spec.replicasPerShard, not {ordinal}")
+                        format!("must be at most spec.replicasPerShard ({highest}), not {ordinal}")
                     });
                     Some(Home::Ordinal(ordinal))
                 }
                 _ => {
-                    self.add(FIELD, "must have one of zone and ordinal");
+                    self.add(FIELD, "must have exactly one of zone and ordinal");
                     None
                 }
             }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::added::Added;
 use super::validate::Findings;
 
-/// The groups as the user has written them.
+/// The unvalidated groups from the spec.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Groups(Vec<KeyGroup>);
@@ -30,8 +30,9 @@ impl Added for Groups {
     fn schema() -> Value {
         let text = |least: u8, description: &str| json!({"description": description, "type": "string", "minLength": least, "maxLength": LONGEST});
         json!({
-            "description": "Keys with a given prefix share a slot, so that transactions and scripts can use them together. No key is \
-                renamed. A change takes effect without a restart, and is refused while keys would belong to another shard.",
+            "description": "Assigns all keys with a given prefix to the same slot, so that transactions and scripts \
+                 can use them together. Keys are not renamed. Changes take effect without a restart, but \
+                 are rejected while any existing key would change shard.",
             "type": "array",
             "maxItems": MOST_GROUPS,
             "x-kubernetes-list-type": "map",
@@ -40,8 +41,10 @@ impl Added for Groups {
                 "type": "object",
                 "required": ["prefix"],
                 "properties": {
-                    "prefix": text(1, "What the keys begin with. The longest prefix that fits a key wins, also over a hash tag in the key."),
-                    "hashTag": text(0, "The keys are in the slot of this hash tag. Groups with the same one share a slot; an empty one is the slot of the empty key. Default: the prefix."),
+                    "prefix": text(1, "Key prefix. The longest matching prefix applies, and takes precedence over a \
+                         hash tag in the key."),
+                    "hashTag": text(0, "Hash tag that determines the group's slot. Groups with the same hash tag share a \
+                         slot. An empty string selects the slot of the empty key. Default: the prefix."),
                 },
             },
         })
@@ -49,7 +52,7 @@ impl Added for Groups {
 }
 
 impl Findings {
-    /// The groups as the nodes know them.
+    /// Validates the groups and converts them to the type that nodes use.
     pub(super) fn key_groups(&mut self, groups: &Groups) -> KeyGroups {
         let list = serde_json::from_value::<Vec<key_groups::KeyGroup>>(json!(groups))
             .map_err(|error| error.to_string());

@@ -1,4 +1,4 @@
-//! The `KvBackup` resource: the request for one backup, and what has become of it.
+//! The `KvBackup` resource: a request for an on-demand backup, and its status.
 
 use kube::CustomResource;
 use schemars::JsonSchema;
@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use super::schema;
 use crate::object::{Condition, Time};
 
-/// The type of the condition that is true once the backup is in the store.
+/// Condition type that is true once the backup is in the store.
 pub(crate) const COMPLETE: &str = "Complete";
 
-/// The type of the condition that is true if the backup will never be made.
+/// Condition type that is true if the backup has failed permanently.
 pub(crate) const FAILED: &str = "Failed";
 
-/// The wanted backup.
+/// The requested backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, CustomResource)]
 #[kube(
     group = "kvcluster.io",
@@ -23,8 +23,9 @@ pub(crate) const FAILED: &str = "Failed";
     shortname = "kvb",
     namespaced,
     status = "KvBackupStatus",
-    doc = "One backup of a KvCluster. It has the name of this object in the store of spec.backup, and stays there until retention \
-           deletes it, even if this object is deleted.",
+    doc = "An on-demand backup of a KvCluster. The backup is saved in the cluster's spec.backup.store under \
+         this object's name. It is kept until the retention policy deletes it, even if this object is \
+         deleted.",
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
     printcolumn(name = "Phase", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "Progress", type_ = "string", json_path = ".status.progress"),
@@ -40,7 +41,7 @@ pub(crate) const FAILED: &str = "Failed";
     )
 )]
 pub(crate) struct KvBackupSpec {
-    /// The name of a KvCluster in the same namespace. It needs spec.backup.
+    /// Name of a KvCluster in the same namespace. The cluster must have spec.backup set.
     #[schemars(length(max = 40), regex(pattern = r"^[a-z]([-a-z0-9]*[a-z0-9])?$"))]
     #[schemars(extend("x-kubernetes-validations" = [
         { "rule": "self == oldSelf", "message": "spec.cluster cannot be changed: create another KvBackup" },
@@ -48,36 +49,38 @@ pub(crate) struct KvBackupSpec {
     pub cluster: String,
 }
 
-/// What has become of the request.
+/// Observed state of the backup.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct KvBackupStatus {
-    /// Pending: the cluster cannot take the request yet. Running: the backup is being made, and is tried again after a failure.
-    /// Completed: it can be restored. Expired: the store no longer has it. Failed: it will not be made.
+    /// Pending: the cluster cannot accept the request yet. Running: the backup is in progress, and is retried
+    /// after a failure. Completed: the backup can be restored. Expired: the backup is no longer in the store.
+    /// Failed: the backup will not be taken.
     pub phase: Phase,
 
-    /// How much of the snapshots is in the store, such as `40%`.
+    /// Snapshot upload progress, such as `40%`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,
 
-    /// Whose backup it is, as `NAME/UID`: the value for spec.restore.cluster.
+    /// The backed-up cluster as `NAME/UID`, for use in spec.restore.cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
 
-    /// The moment that the backup holds.
+    /// The point in time that the backup captures.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::optional_time")]
     pub time: Option<Time>,
 
-    /// The number of its keys.
+    /// Number of keys in the backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<u64>,
 
-    /// The size of its snapshots before compression.
+    /// Total size of the snapshots before compression, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
 
-    /// Complete: the backup was made; until then, the message says what it waits for. Failed: it will not be made.
+    /// Complete: the backup has been taken. Until then, the message says what it is waiting for. Failed: the
+    /// backup will not be taken.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     #[schemars(schema_with = "schema::conditions")]

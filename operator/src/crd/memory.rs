@@ -1,14 +1,16 @@
-//! The default of `maxmemory`, from the memory limit of the container, and whether the data fit a lower limit.
+//! Derives the default `maxmemory` from the container's memory limit, and checks whether the data fits within
+//! a lower limit.
 
 use kv_core::plan::Problem;
 
 use super::{KvClusterSpec, Resources, bytes};
 
-/// The percentage of the limit that is left to data, clients and the replication backlog. The rest is for
-/// fragmentation, for changes while a snapshot is written, and for the program itself.
+/// Percentage of the limit available for data, client buffers and the replication backlog. The rest covers
+/// fragmentation, writes during a snapshot, and the binary itself.
 const SHARE: u64 = 80;
 
-/// An update to a lower limit that has begun goes on up to this percentage. Otherwise data at the edge would turn it back and forth.
+/// Once a rollout of a lower limit has started, it continues up to this percentage. The hysteresis prevents
+/// flapping when the data size is near the threshold.
 const SHARE_ONCE_BEGUN: u64 = 90;
 
 const MI: u64 = 1 << 20;
@@ -23,13 +25,13 @@ fn kilobytes(resources: Option<&Resources>, share: u64) -> Option<u64> {
     Some(limit(resources)? / 1024 / 100 * share)
 }
 
-/// Whether `maxmemory` follows from the memory limit, because the spec does not set it.
+/// Whether `maxmemory` is derived from the memory limit because the spec does not set it.
 pub(crate) fn is_derived(spec: &KvClusterSpec) -> bool {
     !spec.config.keys().any(|name| name.eq_ignore_ascii_case("maxmemory"))
 }
 
-/// The `maxmemory` of nodes whose spec has none. It is lower than the memory limit: so nodes refuse writes, or evict
-/// keys, before Kubernetes kills them. `None` without a limit.
+/// The default `maxmemory`, or `None` without a memory limit. It is below the limit, so that nodes reject
+/// writes or evict keys instead of being OOM-killed.
 pub(crate) fn maxmemory(resources: Option<&Resources>) -> Option<String> {
     kilobytes(resources, SHARE).filter(|kilobytes| *kilobytes > 0).map(|kilobytes| format!("{kilobytes}kb"))
 }
@@ -39,18 +41,19 @@ pub(crate) fn fits(resources: Option<&Resources>, used: u64) -> bool {
     kilobytes(resources, SHARE).is_none_or(|room| used / 1024 <= room)
 }
 
-/// Whether the first resources have a lower memory limit than the others.
+/// Whether `one` has a lower memory limit than `other`.
 pub(crate) fn is_lower(one: Option<&Resources>, other: Option<&Resources>) -> bool {
     limit(one).unwrap_or(u64::MAX) < limit(other).unwrap_or(u64::MAX)
 }
 
-/// The resources with the highest memory limit, or with none.
+/// The resources with the highest memory limit. An unset limit ranks highest.
 #[cfg(feature = "kubernetes")]
 pub(crate) fn highest(all: impl Iterator<Item = Option<Resources>>) -> Option<Option<Resources>> {
     all.max_by_key(|resources| limit(resources.as_ref()).unwrap_or(u64::MAX))
 }
 
-/// Why nodes keep their `present` resources: the `wanted` ones have a lower limit, which `used` bytes of data do not fit.
+/// Returns a problem if nodes must keep their `present` resources because `used` bytes of data do not fit
+/// within the lower limit in `wanted`.
 pub(crate) fn refusal(
     wanted: Option<&Resources>,
     present: Option<&Resources>,

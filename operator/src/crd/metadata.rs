@@ -1,4 +1,4 @@
-//! Labels and annotations that users want on the objects of a cluster.
+//! User-defined labels and annotations for a cluster's objects.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::validate::Findings;
 
-/// The prefix of labels and annotations by which the operator finds its objects.
+/// Label and annotation prefix reserved for the operator, which uses it to find its objects.
 const RESERVED: &str = "kvcluster.io/";
 
 /// Labels and annotations of objects.
@@ -24,12 +24,12 @@ const RESERVED: &str = "kvcluster.io/";
     },
 ]))]
 pub struct Metadata {
-    /// Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator.
+    /// Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "labels")]
     pub labels: BTreeMap<String, String>,
 
-    /// Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+    /// Annotations. The prefix `kvcluster.io/` is reserved for the operator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "annotations")]
     pub annotations: BTreeMap<String, String>,
@@ -62,7 +62,8 @@ fn annotations(_: &mut SchemaGenerator) -> Schema {
 }
 
 impl Findings {
-    /// Checks the names, which the schema cannot, and the values of labels. `field` is the path of the metadata.
+    /// Validates label values and all names, since the schema cannot check names. `field` is the path of the
+    /// metadata.
     pub(super) fn metadata(&mut self, field: &str, metadata: &Metadata) {
         for (kind, map) in [("labels", &metadata.labels), ("annotations", &metadata.annotations)] {
             for (name, value) in map {
@@ -71,14 +72,14 @@ impl Findings {
                     format!("{kind} that begin with {RESERVED} are set by the operator")
                 });
                 self.require(is_name(name), &path, || {
-                    "its name must be like `team` or `example.com/team`: at most 63 letters, digits, '-', '_' and '.', \
-                     that begin and end with a letter or digit"
+                    "the name must look like `team` or `example.com/team`: at most 63 letters, digits, \
+                     '-', '_' and '.', beginning and ending with a letter or digit"
                         .to_owned()
                 });
                 self.require(kind == "annotations" || value.is_empty() || is_word(value), &path, || {
                     format!(
-                        "must have at most 63 letters, digits, '-', '_' and '.', and begin and end with a letter or \
-                         digit, unlike {value:?}"
+                        "must have at most 63 letters, digits, '-', '_' and '.', and begin and end with a \
+                         letter or digit; got {value:?}"
                     )
                 });
             }
@@ -86,7 +87,7 @@ impl Findings {
     }
 }
 
-/// Whether Kubernetes takes this for the name of a label or an annotation.
+/// Whether this is a valid Kubernetes label or annotation name.
 fn is_name(name: &str) -> bool {
     match name.split_once('/') {
         None => is_word(name),
@@ -94,7 +95,7 @@ fn is_name(name: &str) -> bool {
     }
 }
 
-/// Whether Kubernetes takes this for a DNS name.
+/// Whether Kubernetes accepts this as a DNS name.
 pub(super) fn is_domain(domain: &str) -> bool {
     let part = |part: &str| {
         let known = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';

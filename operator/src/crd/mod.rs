@@ -1,6 +1,6 @@
 //! The `KvCluster` resource: the spec that users write, and the status that they read.
 //!
-//! Doc comments of fields are the descriptions in `kubectl explain` and in `docs/spec.md`. The API server checks the
+//! Doc comments of fields are the descriptions in `kubectl explain` and in `docs/reference/spec.md`. The API server checks the
 //! rules in the schema, and `validate` checks the same rules for local clusters.
 
 #![allow(clippy::duplicated_attributes, reason = "columns of one table share types and priorities")]
@@ -118,7 +118,7 @@ pub(crate) const NODE_CONTAINER: &str = "node";
 #[deprecated(note = "use `MoveState`")]
 pub type MoveStep = MoveState;
 
-/// The wanted cluster.
+/// Desired state of the cluster.
 #[cfg_attr(feature = "kubernetes", derive(CustomResource))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[cfg_attr(
@@ -150,7 +150,7 @@ pub type MoveStep = MoveState;
         printcolumn(name = "Moved", type_ = "string", json_path = ".status.moved", priority = "1")
     )
 )]
-// `added` implements the traits by the derived functions.
+// `added` implements the serde traits on top of the derived functions.
 #[serde(rename_all = "camelCase", remote = "Self")]
 #[schemars(transform = added::in_schema::<WantedState>, transform = added::in_schema::<Updates>)]
 #[schemars(transform = added::in_schema::<Backup>, transform = added::in_schema::<Restore>)]
@@ -162,7 +162,8 @@ pub type MoveStep = MoveState;
     },
     {
         "rule": "!has(self.state) || self.state != 'Hibernated' || (has(self.storage) && has(self.storage.volume))",
-        "message": "spec.state Hibernated needs spec.storage.volume: without volumes the data would end with the nodes",
+        "message": "spec.state Hibernated needs spec.storage.volume: without volumes, stopping the nodes would \
+             lose the data",
     },
     {
         "rule": "!has(self.storage) || !has(self.storage.tiering) || has(self.storage.volume)",
@@ -182,7 +183,8 @@ pub type MoveStep = MoveState;
     {
         "rule": "!has(self.replication.acknowledge.copies) \
                  || self.replication.acknowledge.copies <= self.replicasPerShard + 1",
-        "message": "spec.replication.acknowledge.copies must be at most the nodes of a shard: spec.replicasPerShard + 1",
+        "message": "spec.replication.acknowledge.copies must be at most the number of nodes per shard \
+             (spec.replicasPerShard + 1)",
     },
     {
         "rule": "self.failover.onIsolation != 'KeepWriting' || self.replication.acknowledge.mode == 'Async'",
@@ -204,77 +206,82 @@ pub type MoveStep = MoveState;
     },
     {
         "rule": "!has(self.source) || self.shards == (has(self.source.masters) ? size(self.source.masters) : 1)",
-        "message": "spec.shards must be the number of spec.source.masters, and 1 for a spec.source with a host",
+        "message": "spec.shards must be the number of spec.source.masters, or 1 if spec.source.host is set",
     },
     {
         "rule": "!has(self.source) || has(self.source.host) != has(self.source.masters)",
-        "message": "spec.source must have one of host and masters",
+        "message": "spec.source must have exactly one of host and masters",
     },
     {
         "rule": "!has(self.proxy) || !has(self.users) || !self.users.exists(user, user.name == 'kv-proxy')",
-        "message": "spec.proxy needs the name kv-proxy for its own login: rename that user of spec.users",
+        "message": "spec.proxy reserves the user name kv-proxy: rename that user in spec.users",
     },
 ]))]
 pub struct KvClusterSpec {
-    /// Number of shards. Each serves a part of the 16384 slots. After a change, slots move between the shards while
-    /// clients go on.
+    /// Number of shards. The 16384 hash slots are divided among them. Changing this value migrates slots
+    /// while the cluster keeps serving clients.
     #[schemars(range(min = 1, max = 1024))]
     pub shards: u16,
 
-    /// Replicas of each shard. The master is not counted.
+    /// Number of replicas per shard, not counting the master.
     #[serde(default = "default_replicas")]
     #[schemars(range(min = 0, max = 8))]
     pub replicas_per_shard: u16,
 
-    /// How data is copied from a shard's master to its replicas. Changes take effect without a restart.
+    /// Replication from each shard's master to its replicas. Changes take effect without a restart.
     #[serde(default)]
     pub replication: Replication,
 
-    /// When a replica takes over.
+    /// Failure detection and failover settings.
     #[serde(default)]
     pub failover: Failover,
 
-    /// How slots move between shards. Changes take effect without a restart.
+    /// How slots are distributed and migrated between shards. Changes take effect without a restart.
     #[serde(default)]
     pub rebalance: Rebalance,
 
-    /// Image of the nodes. Default: the node image of the installed chart. Then an upgrade of the chart restarts the
-    /// nodes of this cluster; set this field to choose the time yourself. Nodes restart one at a time in each shard,
-    /// while all others are in sync: replicas first, and the master after a switchover. The condition UpToDate names
+    /// Container image for the nodes. Defaults to the installed chart's node image, in which case upgrading
+    /// the chart restarts this cluster's nodes. Set this field to control when that happens. A change
+    /// triggers a rolling restart: each shard restarts one node at a time, and only while its other nodes are
+    /// in sync. Replicas restart first, then the master after a switchover. The UpToDate condition lists
     /// outdated nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 512))]
     pub image: Option<String>,
 
-    /// Secrets in the same namespace for pulling the image, in addition to those of the service account `default`.
+    /// Image pull Secrets in the same namespace, in addition to those of the `default` service account.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub image_pull_secrets: Vec<SecretRef>,
 
-    /// Which machines the pods run on. A change restarts the nodes as for a new image. Local clusters ignore this
+    /// Scheduling constraints for the pods. A change triggers a rolling restart. Local clusters ignore this
     /// field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduling: Option<Scheduling>,
 
-    /// What is added to the pods, such as labels, more containers, or `affinity`. Local clusters ignore this field.
+    /// Pod customizations, such as labels, sidecar containers or `affinity`. Local clusters ignore this
+    /// field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_template: Option<PodTemplate>,
 
-    /// Where the data is kept. Absent: in memory only.
+    /// Persistent storage. If unset, data is kept in memory only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<Storage>,
 
-    /// Directives for every node, as in the configuration file of Redis, such as `maxmemory: 512mb`. Directives that a
-    /// running node can change take effect at once. For the others, the nodes restart as for a new image. Directives
-    /// that the operator sets itself are refused. If somebody changes these directives by CONFIG SET, the operator
-    /// changes them back. Other directives that are changed by CONFIG SET stay until the node restarts.
+    /// Configuration directives for every node, as in redis.conf, such as `maxmemory: 512mb`. Directives that
+    /// can be changed at runtime take effect immediately; others trigger a rolling restart. Directives
+    /// managed by the operator are rejected. CONFIG SET cannot override a directive listed here: the operator
+    /// reverts the change on a node, and the proxy rejects it. For other directives, CONFIG SET sent directly
+    /// to a node lasts until that node restarts, while CONFIG SET sent through the proxy applies to all nodes
+    /// and persists across restarts.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 256))]
     pub config: BTreeMap<String, Scalar>,
 
-    /// Compute resources of each node's container. A change restarts the nodes as for a new image. Default: requests of
-    /// 10m CPU and 32Mi memory, or the defaults of a LimitRange in the namespace. Without `maxmemory` in `config`,
-    /// nodes use 80 % of `limits.memory`: so they refuse writes, or evict keys, before Kubernetes kills them.
+    /// Compute resources for each node's container. A change triggers a rolling restart. Default: requests of
+    /// 10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Unless `config` sets `maxmemory`, it
+    /// defaults to 80% of `limits.memory`, so that nodes reject writes or evict keys instead of being
+    /// OOM-killed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<Resources>,
 
@@ -282,28 +289,33 @@ pub struct KvClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<Service>,
 
-    /// Proxies behind the Service `NAME-proxy`, for clients that know no cluster: they see one server, whatever happens to
-    /// shards and masters. Changes restart no node. Absent: no proxies on Kubernetes, and one in a local cluster.
+    /// Proxies for non-cluster-aware clients, behind the `NAME-proxy` Service. Clients see a single server
+    /// across resharding and failovers. Changes do not restart nodes. If unset, no proxies run on Kubernetes,
+    /// and a local cluster runs one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<Box<Proxy>>,
 
-    /// Who may connect to nodes and proxies. Absent: the operator makes no NetworkPolicy. The nodes, the operator and what is named
-    /// here can connect then, and nobody else. Local clusters ignore this field.
+    /// Restricts who can connect to nodes and proxies. If set, only the cluster's own pods, the operator and
+    /// the peers allowed by the fields below can connect. If unset, the operator creates no NetworkPolicy, so
+    /// any pod can connect. Local clusters ignore this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_policy: Option<NetworkPolicy>,
 
-    /// TLS on the ports for clients and for Sentinel, among the nodes, and for the operator. With `{}` the operator keeps a
-    /// CA, and renews certificates by itself. Clients find the CA in the key `ca.crt` of the Secret `NAME-ca`. Adding or
-    /// removing this field restarts the nodes as for a new image; changes within it restart nothing.
+    /// Enables TLS for client, Sentinel, node-to-node and operator connections. With `{}`, the operator
+    /// manages a CA and renews certificates automatically. The CA certificate for clients is in the `ca.crt`
+    /// key of the `NAME-ca` Secret. Adding or removing this field triggers a rolling restart; changing its
+    /// contents does not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Box<Tls>>,
 
-    /// How clients log in. Default: with a generated password, in the key `password` of the Secret `NAME-auth`.
+    /// Client authentication. Default: a generated password, stored in the `password` key of the `NAME-auth`
+    /// Secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<Auth>,
 
-    /// Users beside `default`, or other rules for `default`. They reach all nodes within seconds, without a restart. If
-    /// somebody changes them by ACL SETUSER, the operator changes them back. Users that others make are left alone.
+    /// Additional ACL users, or custom rules for the `default` user. Changes reach all nodes within seconds,
+    /// without a restart. The operator reverts changes made to these users with ACL SETUSER, and leaves other
+    /// users alone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 128),
@@ -311,21 +323,21 @@ pub struct KvClusterSpec {
     )]
     pub users: Vec<User>,
 
-    /// A running Redis, Valkey or Redis Cluster whose data a new cluster takes over. The cluster starts as its replica:
-    /// clients can read, and writes are refused. To cut over, remove spec.source: the cluster accepts writes as soon as
-    /// it has all data. Until then you can set spec.source again to stop the cut-over. The condition Adopting and
-    /// status.shards[].source show the progress.
+    /// A running Redis, Valkey or Redis Cluster to migrate into a new cluster. The cluster starts as a
+    /// read-only replica of the source. To cut over, remove spec.source: the cluster accepts writes as soon
+    /// as it has all the data. Until then, setting spec.source again cancels the cutover. The Adopting
+    /// condition and status.shards[].source report progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<Source>,
 }
 
-/// Where the data is kept.
+/// Persistent storage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(transform = added::in_schema::<tiering::Tiering>)]
 pub struct Storage {
-    /// A volume for each node. Absent: data is only in memory, and a node that restarts is empty until it has copied
-    /// the data again.
+    /// A persistent volume for each node. If unset, data is kept in memory only, and a restarted node is
+    /// empty until it has resynchronized. Cannot be added or removed after creation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<Volume>,
 }
@@ -339,8 +351,9 @@ pub struct Storage {
     "message": "spec.storage.volume.storageClassName cannot be changed after creation",
 }]))]
 pub struct Volume {
-    /// Size of each node's volume, such as `10Gi`. It can grow if the storage class allows expansion. If volumes could
-    /// not grow, it can be reduced to the size of the smallest volume (status.volumeSize).
+    /// Size of each node's volume, such as `10Gi`. Can be increased if the storage class allows expansion. If
+    /// expansion fails, the value can be lowered again, down to the size of the smallest volume
+    /// (status.volumeSize).
     #[schemars(
         length(min = 1, max = 32),
         extend("x-kubernetes-validations" = [
@@ -352,14 +365,14 @@ pub struct Volume {
     )]
     pub size: String,
 
-    /// Storage class of the volumes. Absent: the default of the Kubernetes cluster. Empty: no class, for volumes that
-    /// were created by hand. It cannot be changed after creation.
+    /// Storage class of the volumes. If unset, the default storage class is used. An empty string selects no
+    /// class, for manually provisioned volumes. Cannot be changed after creation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub storage_class_name: Option<String>,
 
-    /// Whether volumes are kept when the KvCluster or a node is deleted. A new KvCluster with the same name gets the
-    /// data of retained volumes. It must have as many shards as the old one.
+    /// Whether volumes are kept when the KvCluster or a node is deleted. A new KvCluster with the same name
+    /// reuses the retained volumes and their data, and must have the same number of shards.
     #[serde(default)]
     pub retention: Retention,
 
@@ -372,10 +385,10 @@ pub struct Volume {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum Retention {
-    /// They are kept, with their data.
+    /// Keep the volumes and their data.
     #[default]
     Retain,
-    /// They are deleted, with their data.
+    /// Delete the volumes and their data.
     Delete,
 }
 
@@ -383,13 +396,14 @@ pub enum Retention {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Resources {
-    /// The most that a node may use of each resource, such as `memory: 1Gi`. A node that uses more memory is killed:
-    /// the limit should be at least a quarter above `maxmemory` in spec.config.
+    /// Resource limits for each node, such as `memory: 1Gi`. Set the memory limit at least 25% above
+    /// `maxmemory` in spec.config. A node that approaches the limit evicts keys or rejects writes even below
+    /// `maxmemory`, and a node that exceeds it is OOM-killed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schema::quantities")]
     pub limits: BTreeMap<String, Quantity>,
 
-    /// The amount of each resource that is reserved for a node, such as `cpu: 500m`.
+    /// Resource requests for each node, such as `cpu: 500m`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schema::quantities")]
     pub requests: BTreeMap<String, Quantity>,
@@ -404,13 +418,16 @@ pub struct SecretRef {
     pub name: String,
 }
 
-/// A value that is written as a number or as a text.
+/// A number or a string.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged, expecting = "expected a number or a text; put words such as yes, no, on and off in quotes")]
+#[serde(
+    untagged,
+    expecting = "expected a number or a string; put words such as yes, no, on and off in quotes"
+)]
 pub enum Scalar {
     /// Written as a number.
     Number(i64),
-    /// Written as a text.
+    /// Written as a string.
     Text(String),
 }
 
@@ -423,7 +440,7 @@ impl std::fmt::Display for Scalar {
     }
 }
 
-/// The KvCluster object. With Kubernetes, a derive makes this type.
+/// The KvCluster object. With the `kubernetes` feature, a derive macro generates this type instead.
 #[cfg(not(feature = "kubernetes"))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -432,7 +449,7 @@ pub struct KvCluster {
     kind: String,
     /// Name and other metadata.
     pub metadata: crate::object::ObjectMeta,
-    /// The wanted cluster.
+    /// Desired state of the cluster.
     pub spec: KvClusterSpec,
     /// The last known state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -440,7 +457,7 @@ pub struct KvCluster {
 }
 
 impl KvCluster {
-    /// The volume that each node is to have; `None` for memory only.
+    /// The per-node volume, or `None` for an in-memory cluster.
     #[must_use]
     pub fn volume(&self) -> Option<&Volume> {
         self.spec.storage.as_ref().and_then(|storage| storage.volume.as_ref())

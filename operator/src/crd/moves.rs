@@ -1,42 +1,43 @@
-//! `status.moves`: slots that move from one shard to another.
+//! `status.moves`: slot migrations between shards.
 
 use kv_core::plan::{self, MoveState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Slots that move together, or have just moved.
+/// A slot migration that is in progress or has recently finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MoveStatus {
     /// The slots, as ranges.
     pub slots: Vec<String>,
 
-    /// Index of the shard that the slots leave.
+    /// Index of the source shard.
     pub from: u16,
 
-    /// Index of the shard that gets the slots.
+    /// Index of the target shard.
     pub to: u16,
 
-    /// The present step of the move.
+    /// Current phase of the migration.
     pub state: MoveState,
 
     /// Bytes of keys and values that have been sent.
     #[serde(default)]
     pub bytes: u64,
 
-    /// Bytes of keys and values when the move began.
+    /// Total bytes of keys and values when the migration started.
     #[serde(default)]
     pub total_bytes: u64,
 
-    /// Average rate since the move began, in bytes per second; absent while it is not known.
+    /// Average transfer rate since the migration started, in bytes per second. Omitted if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
 
-    /// The estimated time until the move is over, such as `12s`; absent while it is not known, and after the move.
+    /// Estimated time remaining, such as `12s`. Omitted if unknown or if the migration has finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_left: Option<String>,
 
-    /// The longest time that writes to these slots had to wait, such as `12ms`; absent until the move is over.
+    /// Longest time that writes to these slots were paused, such as `12ms`. Omitted until the migration has
+    /// finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<String>,
 }

@@ -10,30 +10,32 @@ use super::KvClusterSpec;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkPolicy {
-    /// Who may connect as a client, as in `from` of a NetworkPolicy: `podSelector`, `namespaceSelector` and `ipBlock`.
-    /// Absent: all pods of the namespace. Empty: nobody.
+    /// Peers that may connect as clients, in the format of a NetworkPolicy's `from` list: `podSelector`,
+    /// `namespaceSelector` and `ipBlock`. If unset, all pods in the namespace may connect. An empty list
+    /// allows none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "peers")]
     pub clients: Option<Vec<Map<String, Value>>>,
 
-    /// Who may connect through spec.service.external, in the same form. Absent: everybody.
+    /// Peers that may connect through spec.service.external, in the same format as `clients`. If unset,
+    /// anyone may connect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "peers")]
     pub external: Option<Vec<Map<String, Value>>>,
 
-    /// Who may read the metrics, in the same form. Absent: everybody, since some networks treat the checks of kubelets like
-    /// any other connection.
+    /// Peers that may scrape metrics, in the same format as `clients`. If unset, anyone may, because some
+    /// network plugins also apply the policy to kubelet probes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "peers")]
     pub metrics: Option<Vec<Map<String, Value>>>,
 }
 
 impl KvClusterSpec {
-    /// A warning if the external ports let in those whom the list of clients keeps out.
+    /// Returns a warning if the external ports let pods bypass the `clients` list.
     pub(crate) fn network_advice(&self) -> Option<String> {
         let policy = self.network_policy.as_ref().filter(|_| self.external().is_some())?;
-        let text = "every pod can reach the data at port 6380, whatever spec.networkPolicy.clients says; name the clients of \
-                    spec.service.external in spec.networkPolicy.external";
+        let text = "every pod can reach the data at port 6380, regardless of spec.networkPolicy.clients; list \
+             the clients of spec.service.external in spec.networkPolicy.external";
         (policy.clients.is_some() && policy.external.is_none()).then(|| text.to_owned())
     }
 }

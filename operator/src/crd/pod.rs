@@ -1,4 +1,4 @@
-//! `spec.podTemplate`: what users add to the pods of a cluster.
+//! `spec.podTemplate`: user customizations for a cluster's pods.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
@@ -10,20 +10,20 @@ use super::Metadata;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PodTemplate {
-    /// Labels and annotations of the pods. Running pods get them without a restart.
+    /// Pod labels and annotations. Changes are applied to running pods without a restart.
     #[serde(default, skip_serializing_if = "Metadata::is_empty")]
     pub metadata: Metadata,
 
-    /// Fields as in `kubectl explain pod.spec`. They are merged into those of the operator as by `kubectl patch`: containers,
-    /// volumes, environment variables and the like by their names, other lists as a whole. The container of the nodes is
-    /// named `node`.
+    /// Pod spec fields, as in `kubectl explain pod.spec`. They are merged into the generated spec like a
+    /// strategic merge patch: containers, volumes, environment variables and similar lists are merged by
+    /// name, and other lists are replaced. The KV node's container is named `node`.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     #[schemars(schema_with = "pod_spec")]
     pub spec: Map<String, Value>,
 }
 
-/// The fields of a pod's spec that the operator needs for itself. All others are those of Kubernetes; the operator checks
-/// them by `typed`.
+/// Schema of the pod spec fields that the operator constrains. All other fields are standard Kubernetes
+/// fields, which `typed` validates.
 fn pod_spec(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
@@ -31,16 +31,17 @@ fn pod_spec(_: &mut SchemaGenerator) -> Schema {
         "properties": {
             "terminationGracePeriodSeconds": {
                 "type": "integer", "format": "int64", "minimum": 30,
-                "description": "How long a node may take to stop, in seconds. A master that is the only one with the data waits for a \
-                                replica for as long.",
+                "description": "How long a node may take to shut down, in seconds. A master with the only copy of \
+                     the data waits up to this long for a replica.",
             },
             "containers": {
                 "type": "array",
                 "maxItems": 16,
                 "x-kubernetes-list-type": "map",
                 "x-kubernetes-list-map-keys": ["name"],
-                "description": "More containers, and changes to the container `node`: `env`, `envFrom`, `volumeMounts`, `volumeDevices`, \
-                                `securityContext`, `lifecycle` and `imagePullPolicy`.",
+                "description": "Additional containers, and overrides for these fields of the `node` container: \
+                     `env`, `envFrom`, `volumeMounts`, `volumeDevices`, `securityContext`, `lifecycle` and \
+                     `imagePullPolicy`.",
                 "items": {
                     "type": "object",
                     "x-kubernetes-preserve-unknown-fields": true,
@@ -55,7 +56,8 @@ fn pod_spec(_: &mut SchemaGenerator) -> Schema {
                     },
                     "x-kubernetes-validations": [{
                         "rule": "self.name != 'node' || !(has(self.image) || has(self.resources))",
-                        "message": "the container node has its image by spec.image, and its resources by spec.resources",
+                        "message": "use spec.image and spec.resources to set the image and resources of the node \
+                             container",
                     }],
                 },
             },

@@ -7,7 +7,7 @@ use super::Tls;
 use super::added::Added;
 use super::validate::Findings;
 
-/// The kind of key that cert-manager makes.
+/// The type of private key that cert-manager generates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PrivateKey {
     #[serde(default)]
@@ -16,7 +16,7 @@ pub(crate) struct PrivateKey {
     size: Option<u16>,
 }
 
-/// The algorithms, by cert-manager's names.
+/// Key algorithms, named as in cert-manager.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeyAlgorithm {
     #[default]
@@ -30,7 +30,7 @@ pub(crate) enum KeyAlgorithm {
 const SIZES: &str = "must be 256, 384 or 521 for ECDSA, 2048, 3072 or 4096 for RSA, and absent for Ed25519";
 
 impl KeyAlgorithm {
-    /// The sizes that nodes can serve. The first one is the default.
+    /// The key sizes that nodes support. The first is the default.
     const fn sizes(self) -> &'static [u16] {
         match self {
             Self::Ecdsa => &[256, 384, 521],
@@ -52,18 +52,19 @@ impl Added for PrivateKey {
 
     fn schema() -> Value {
         json!({
-            "description": "The key that cert-manager makes for `issuerRef`. Some issuers, such as a role of Vault with its defaults, \
-                sign only for RSA. Default: ECDSA with 256 bits.",
+            "description": "The private key that cert-manager generates for `issuerRef`. Some issuers, such as a \
+                 Vault role with default settings, only sign RSA keys. Default: 256-bit ECDSA.",
             "type": "object",
             "properties": {
                 "algorithm": {
-                    "description": "The algorithm of the key.",
+                    "description": "Key algorithm.",
                     "type": "string",
                     "enum": ["ECDSA", "RSA", "Ed25519"],
                     "default": "ECDSA",
                 },
                 "size": {
-                    "description": "Bits of the key: 256 (the default), 384 or 521 for ECDSA; 2048 (the default), 3072 or 4096 for RSA.",
+                    "description": "Key size in bits: 256 (the default), 384 or 521 for ECDSA; 2048 (the default), \
+                         3072 or 4096 for RSA.",
                     "type": "integer",
                 },
             },
@@ -79,7 +80,9 @@ impl Added for PrivateKey {
 impl Findings {
     pub(super) fn private_key(&mut self, key: PrivateKey, tls: &Tls) {
         self.require(tls.issuer_ref.is_some(), PrivateKey::FIELD, || {
-            "needs issuerRef: the operator's CA makes ECDSA keys, and secretRef brings its own".to_owned()
+            "needs issuerRef: the operator's CA always generates ECDSA keys, and secretRef provides its \
+             own key"
+                .to_owned()
         });
         let fits = key.size().is_none_or(|size| key.algorithm.sizes().contains(&size));
         self.require(fits, "spec.tls.privateKey.size", || SIZES.to_owned());

@@ -1,4 +1,4 @@
-//! `spec.proxy` and `status.proxy`: one address for clients that know no cluster.
+//! `spec.proxy` and `status.proxy`: a single endpoint for non-cluster-aware clients.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,16 +10,17 @@ use super::validate::Findings;
 use super::{Access, AccessUser, KvClusterSpec, PasswordPlace, ServiceTemplate, schema};
 use crate::object::Quantity;
 
-/// The user as which proxies log in at the nodes, and the operator at the proxies.
+/// The user that proxies use to authenticate to nodes, and that the operator uses to authenticate to proxies.
 pub const PROXY_USER: &str = "kv-proxy";
 
-/// The key of that user's password in its Secret.
+/// The Secret key that holds the proxy user's password.
 pub const PROXY_PASSWORD_KEY: &str = "password";
 
-/// The rights of that user. It has no keys, since the requests of clients run under their own logins.
+/// ACL rules of the proxy user. It needs no key access, because client requests run with the client's own
+/// credentials.
 const PROXY_RULES: &str = "+ping +info +command +cluster|slots";
 
-/// The field that the user of the proxies comes from.
+/// The spec field that the proxy user originates from.
 const FIELD: &str = "spec.proxy";
 
 const MOST_REPLICAS: u16 = 64;
@@ -36,18 +37,19 @@ pub struct Proxy {
     /// Which nodes serve reads.
     pub reads: Reads,
 
-    /// Image of the proxies. Default: the image of the nodes. Set it while spec.image names a release without the program
-    /// `/kv-proxy`.
+    /// Container image for the proxies. Default: the node image. Set this if spec.image is a release that
+    /// does not include the `/kv-proxy` binary.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 512))]
     pub image: Option<String>,
 
-    /// Compute resources of each proxy's container. Default: requests of 10m CPU and 32Mi memory, or the defaults of a
-    /// LimitRange in the namespace.
+    /// Compute resources for each proxy's container. Default: requests of 10m CPU and 32Mi memory, or the
+    /// namespace's LimitRange defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resources: Option<ProxyResources>,
 
-    /// The Service `NAME-proxy`. It also gets the labels, annotations and IP families of spec.service.
+    /// Template for the `NAME-proxy` Service, which also inherits the labels, annotations and IP families of
+    /// spec.service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceTemplate>,
 }
@@ -62,11 +64,11 @@ impl Default for Proxy {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Reads {
-    /// Master: the masters serve all reads. Replicas: the replicas share them. Nearest: nodes in the zone of the proxy are
-    /// preferred. If no replica is fresh enough, the master serves.
+    /// Master: masters serve all reads. Replicas: reads are spread across the replicas. Nearest: nodes in the
+    /// proxy's zone are preferred. Reads fall back to the master if no replica is fresh enough.
     pub from: ReadsFrom,
 
-    /// The age of its data at which a replica gets no more reads, from 100ms to 1h.
+    /// How stale a replica's data may be before it stops receiving reads, from 100ms to 1h.
     #[schemars(
         length(max = schema::MAX_DURATION),
         regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
@@ -77,7 +79,8 @@ pub struct Reads {
     )]
     pub max_staleness: String,
 
-    /// Whether a connection always reads what it wrote itself, also from replicas.
+    /// Read-your-writes consistency for replica reads. If true, a read sees every write acknowledged by the
+    /// same proxy, including writes on other connections. The guarantee does not extend across proxies.
     pub own_writes: bool,
 }
 
@@ -96,7 +99,7 @@ pub enum ReadsFrom {
     Master,
     /// The replicas.
     Replicas,
-    /// The nodes in the zone of the proxy.
+    /// The nodes in the proxy's zone.
     Nearest,
 }
 
@@ -104,12 +107,13 @@ pub enum ReadsFrom {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ProxyResources {
-    /// The most that a proxy may use of each resource, such as `memory: 256Mi`.
+    /// Resource limits for each proxy, such as `memory: 1Gi`. The proxy derives its memory budget from the
+    /// memory limit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schema::quantities")]
     pub limits: BTreeMap<String, Quantity>,
 
-    /// The amount of each resource that is reserved for a proxy, such as `cpu: 500m`. A proxy uses one core at most.
+    /// Resource requests for each proxy, such as `cpu: 500m`. A proxy uses at most one core.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schema::quantities")]
     pub requests: BTreeMap<String, Quantity>,
@@ -122,10 +126,10 @@ pub struct ProxyStatus {
     /// Host and port that clients connect to.
     pub address: String,
 
-    /// Number of ready proxies, and of wanted ones, such as `2/2`.
+    /// Ready and desired proxy counts, such as `2/2`.
     pub ready: String,
 
-    /// The proxies in order of their names.
+    /// The proxies, sorted by name.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub instances: Vec<ProxyInstance>,
 }
@@ -137,11 +141,11 @@ pub struct ProxyInstance {
     /// Name of the proxy's pod.
     pub name: String,
 
-    /// Whether the proxy takes new clients, and reaches each master that serves.
+    /// Whether the proxy accepts new connections and can reach every available master.
     #[serde(default)]
     pub ready: bool,
 
-    /// Number of connected clients, up to 30 seconds ago. Absent if the proxy does not answer.
+    /// Number of connected clients. May be up to 30 seconds old. Omitted if the proxy does not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clients: Option<u64>,
 
@@ -151,8 +155,8 @@ pub struct ProxyInstance {
 }
 
 impl KvClusterSpec {
-    /// The proxy of a local cluster, which has one without `spec.proxy`, too; `None` if it is switched off, or a user of the spec
-    /// has its name.
+    /// The proxy settings of a local cluster, which runs a proxy even without `spec.proxy`. Returns `None` if
+    /// the proxy is disabled or `spec.users` uses its user name.
     #[must_use]
     pub fn local_proxy(&self) -> Option<Proxy> {
         let proxy = self.proxy.as_deref().cloned().unwrap_or_default();
@@ -163,21 +167,23 @@ impl KvClusterSpec {
         self.users.iter().any(|user| user.name == PROXY_USER)
     }
 
-    /// Advice on clients that log in by certificate, which a proxy cannot pass on; `None` without such clients or without proxies.
+    /// Returns a warning if the cluster has proxies and clients authenticate by certificate, because a proxy
+    /// cannot forward that identity.
     #[must_use]
     pub fn proxy_advice(&self) -> Option<String> {
         self.proxy.as_ref().filter(|proxy| proxy.replicas > 0)?;
         self.tls.as_ref()?.client_certificates.as_ref()?.user_from?;
         Some(
-            "spec.tls.clientCertificates.userFrom logs clients in at the nodes only: give the users that connect through \
-             spec.proxy a password (spec.users[].passwordsFrom), and have them send AUTH"
+            "spec.tls.clientCertificates.userFrom only authenticates clients that connect directly to \
+             nodes: give the users that connect through spec.proxy a password \
+             (spec.users[].passwordsFrom), and have them send AUTH"
                 .to_owned(),
         )
     }
 }
 
 impl Access {
-    /// Adds the user of the proxies, whose generated password is in this Secret.
+    /// Adds the proxy user, whose generated password is in the given Secret.
     pub fn admit_proxies(&mut self, secret: String) {
         self.users.push(AccessUser {
             field: FIELD.to_owned(),
@@ -189,7 +195,7 @@ impl Access {
 }
 
 impl AccessUser {
-    /// Whether this is the user of the proxies, and none of `spec.users`.
+    /// Whether this is the proxy user rather than an entry of `spec.users`.
     #[must_use]
     pub fn is_of_proxies(&self) -> bool {
         self.field == FIELD
@@ -214,7 +220,7 @@ impl Findings {
             self.resources("spec.proxy.resources", limits, requests);
         }
         self.require(!spec.names_proxy_user(), FIELD, || {
-            format!("needs the name {PROXY_USER} for its own login: rename that user of spec.users")
+            format!("reserves the user name {PROXY_USER}: rename that user in spec.users")
         });
     }
 }

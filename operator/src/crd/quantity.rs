@@ -1,6 +1,7 @@
-//! Quantities as Kubernetes writes them, such as `1Gi`.
+//! Parses Kubernetes quantities, such as `1Gi`.
 
-/// The value of a Kubernetes quantity, such as 1024 for `1Ki` or `1.024e3`; `None` if the text is no quantity.
+/// Parses a Kubernetes quantity. For example, `1Ki` and `1.024e3` both yield 1024. Returns `None` if the
+/// string is invalid.
 #[must_use]
 pub fn quantity(text: &str) -> Option<f64> {
     let suffix_at = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -28,13 +29,13 @@ pub fn quantity(text: &str) -> Option<f64> {
     number.is_finite().then_some(number)
 }
 
-/// The whole bytes of a quantity; `None` if the text is no quantity.
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a quantity is no less than 0")]
+/// Parses a quantity and rounds it down to whole bytes. Returns `None` if the string is invalid.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a quantity is never negative")]
 pub(crate) fn bytes(text: &str) -> Option<u64> {
     quantity(text).map(|number| number as u64)
 }
 
-/// The Kubernetes quantity for a size in the notation of Redis, such as `1gb`.
+/// Converts a Redis-style size, such as `1gb`, to a Kubernetes quantity.
 pub(super) fn meant(text: &str) -> Option<String> {
     let unit_at = text.find(|c: char| c.is_ascii_alphabetic())?;
     let (number, unit) = text.split_at(unit_at);

@@ -1,4 +1,4 @@
-//! `spec.rebalance`: how slots move between shards.
+//! `spec.rebalance`: slot distribution and migration between shards.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,29 +11,31 @@ use serde::{Deserialize, Serialize};
 use super::quantity;
 use super::validate::Findings;
 
-/// How slots move between shards.
+/// How slots are distributed and migrated between shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Rebalance {
-    /// What is divided equally among the shards.
+    /// The metric to balance across shards. Slots: the number of slots. Memory: the memory used by keys.
+    /// Commands: the rate of key commands, averaged over five minutes.
     pub strategy: RebalanceStrategy,
 
-    /// Weights of shards, from 1 to 100, by index. With `{"2": 3}`, shard 2 gets three times as much as any other
-    /// shard, whose weight is 1. A weight may be set before the shard exists.
+    /// Relative shard weights from 1 to 100, keyed by shard index. The default weight is 1, so `{"2": 3}`
+    /// gives shard 2 three times the share of any other shard. A weight may be set before the shard exists.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "weights")]
     pub weights: BTreeMap<String, u16>,
 
-    /// The most slots that move together. Writes to these slots wait for a moment when the slots change their owner.
+    /// Maximum number of slots per migration. Writes to these slots pause briefly while ownership is
+    /// transferred.
     #[schemars(range(min = 1, max = 16384))]
     pub batch_slots: u16,
 
-    /// The most moves at the same time. No shard takes part in two of them.
+    /// Maximum number of concurrent slot migrations. A shard takes part in at most one at a time.
     #[schemars(range(min = 1, max = 64))]
     pub max_concurrent_moves: u16,
 
-    /// The most bytes that a shard sends per second for a move, such as `50Mi`, at least 1Ki. New writes to the moving
-    /// slots count towards this limit, but do not wait for it. Absent: no limit.
+    /// Per-shard rate limit for slot migration in bytes per second, such as `50Mi`. Minimum: 1Ki. New writes
+    /// to migrating slots count towards the limit but are not throttled. If unset, there is no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 32),
@@ -44,9 +46,9 @@ pub struct Rebalance {
     )]
     pub max_bytes_per_second: Option<String>,
 
-    /// How long the spec must ask for fewer shards before surplus shards are removed, up to 24h. So an autoscaler that
-    /// changes its mind moves no data. Shards are added at once, and moves that have begun go on. The time starts again
-    /// when the operator restarts.
+    /// How long spec.shards must stay lower before surplus shards are removed, up to 24h. This keeps a
+    /// flapping autoscaler from moving data. Scale-out is immediate, and migrations in progress continue. The
+    /// timer resets when the operator restarts.
     #[schemars(
         length(max = super::schema::MAX_DURATION),
         regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
@@ -57,28 +59,31 @@ pub struct Rebalance {
     )]
     pub stabilization_window: String,
 
-    /// Whether to start no further moves. Moves that have begun are completed. The condition Rebalancing shows how many
-    /// slots are left.
+    /// If true, no new slot migrations start. Migrations in progress still complete. The Rebalancing
+    /// condition shows how many slots remain.
     pub paused: bool,
 
-    /// How clients without support for Redis Cluster are treated when a cluster of one shard gets more shards.
+    /// How to treat non-cluster-aware clients when a single-shard cluster scales out. Protect: migrate slots
+    /// only after ten minutes without a cross-slot command. Refuse: migrate immediately, after which such
+    /// commands fail with CROSSSLOT.
     pub single_server_clients: SingleServerClients,
 }
 
-/// How clients are treated that do not support Redis Cluster and use keys of several slots together, when a cluster of
-/// one shard gets more shards.
+/// How to treat non-cluster-aware clients that send cross-slot commands when a single-shard cluster scales
+/// out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum SingleServerClients {
-    /// Slots move only after ten minutes without such a command. The condition Rebalancing says so.
+    /// Migrate slots only after ten minutes without a cross-slot command. The Rebalancing condition reports
+    /// the wait.
     #[default]
     Protect,
-    /// Slots move at once, and such commands fail from then on (CROSSSLOT).
+    /// Migrate slots immediately. Cross-slot commands then fail with CROSSSLOT.
     Refuse,
 }
 
 impl SingleServerClients {
-    /// The planner's type for this value.
+    /// Converts to the planner's type.
     #[must_use]
     pub fn to_core(self) -> rebalance::SingleServerClients {
         match self {
@@ -88,22 +93,22 @@ impl SingleServerClients {
     }
 }
 
-/// What is divided equally among the shards.
+/// The metric to balance across shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum RebalanceStrategy {
     /// The number of slots. Slots move only if the number of shards or their weights change.
     #[default]
     Slots,
-    /// The memory of keys. Slots also move if a shard has 10 % more or less than its share.
+    /// Memory used by keys. Slots also migrate if a shard deviates from its share by 10%.
     Memory,
-    /// The commands on keys, as an average of five minutes. Slots also move if a shard has 20 % more or less than its
-    /// share.
+    /// Rate of key commands, averaged over five minutes. Slots also migrate if a shard deviates from its
+    /// share by 20%.
     Commands,
 }
 
 impl RebalanceStrategy {
-    /// The planner's type for this value.
+    /// Converts to the planner's type.
     #[must_use]
     pub fn to_core(self) -> Strategy {
         match self {

@@ -1,4 +1,4 @@
-//! `status.failovers`: records of changes of master.
+//! `status.failovers`: records of failovers and switchovers, called receipts.
 
 use crate::object::MicroTime;
 use kv_core::control::DataState;
@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::schema;
 
-/// The record of a change of master. Times are those of the operator, which asks each node up to four times a second,
-/// or those of the nodes if they held the election.
+/// The record of a failover or switchover. Timestamps come from the operator, which probes each node up to
+/// four times per second, or from the nodes if they ran the election.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Receipt {
@@ -21,13 +21,13 @@ pub struct Receipt {
     /// Name of the new master.
     pub to: String,
 
-    /// Whether this was a switchover, or the old master was lost.
+    /// Whether this was a planned switchover or an unplanned failover.
     pub kind: ReceiptKind,
 
-    /// The reason in one word, such as MasterExited.
+    /// Machine-readable reason, such as MasterExited.
     pub reason: String,
 
-    /// The reason in a sentence.
+    /// Human-readable description of the reason.
     pub message: String,
 
     /// Who proposed the new master.
@@ -37,10 +37,10 @@ pub struct Receipt {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 
-    /// Epoch of the shard's config before the change.
+    /// Epoch of the shard configuration before the change.
     pub epoch_before: u64,
 
-    /// Epoch under which the new master leads.
+    /// Epoch in which the new master took over.
     pub epoch: u64,
 
     /// When the old master was last seen to accept writes; absent if it never was.
@@ -48,17 +48,18 @@ pub struct Receipt {
     #[schemars(schema_with = "schema::optional_time")]
     pub last_served: Option<MicroTime>,
 
-    /// When the need for a new master was noticed. If others held the election and left no record: when the new master
-    /// was noticed.
+    /// When the need for a new master was detected. If the election left no record, this is when the operator
+    /// first saw the new master.
     #[schemars(schema_with = "schema::time")]
     pub detected: MicroTime,
 
-    /// When enough nodes had promised to follow the new master; absent if others held the election and left no record.
+    /// When a quorum had promised to follow the new master. Absent if the operator has no record of the
+    /// election.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::optional_time")]
     pub promised: Option<MicroTime>,
 
-    /// When the new master had accepted the config; absent if others held the election and left no record.
+    /// When the new master accepted the configuration. Absent if the operator has no record of the election.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::optional_time")]
     pub accepted: Option<MicroTime>,
@@ -68,35 +69,35 @@ pub struct Receipt {
     #[schemars(schema_with = "schema::optional_time")]
     pub served: Option<MicroTime>,
 
-    /// The time from `lastServed` to `served`, such as `412ms`. Writes were refused for at most this long, or had to
-    /// wait, in a planned change. If another operator changed the master, this includes the time until the present
-    /// operator started.
+    /// Time from `lastServed` to `served`, such as `412ms`. This is an upper bound on how long writes were
+    /// rejected, or paused during a switchover. If a previous operator changed the master, it includes the
+    /// time until the current operator started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interruption: Option<String>,
 
-    /// The nodes that could have led; empty if others held the election and left no record.
+    /// The nodes that were candidates for master. Empty if the operator has no record of the election.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub candidates: Vec<Candidate>,
 
     /// Whether acknowledged writes were lost.
     pub lost: Lost,
 
-    /// Bytes of the replication stream that the old master had and the new one never got; absent if that is not known,
-    /// for instance until the old master returns. Some of these bytes may not be writes, and some of the writes may not
-    /// have been acknowledged.
+    /// Bytes of the old master's replication stream that the new master never received. Absent if unknown,
+    /// for example until the old master returns. May include unacknowledged writes and traffic other than
+    /// writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discarded_bytes: Option<u64>,
 }
 
-/// Whether a change of master was a switchover, or the master was lost.
+/// Whether the master changed through a switchover or a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum ReceiptKind {
     /// A switchover.
     Planned,
-    /// The master was lost.
+    /// A failover after the master was lost.
     Unplanned,
-    /// No operator was there, and the nodes left no record.
+    /// No operator was running, and the nodes left no record.
     Unknown,
 }
 
@@ -115,7 +116,7 @@ impl From<Option<bool>> for ReceiptKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum Proposer {
-    /// The present operator.
+    /// The current operator.
     Operator,
     /// The nodes themselves.
     Nodes,
@@ -123,7 +124,7 @@ pub enum Proposer {
     Others,
 }
 
-/// Whether acknowledged writes were lost with an old master.
+/// Whether acknowledged writes were lost when the master changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum Lost {
@@ -133,8 +134,8 @@ pub enum Lost {
     NoneByQuorum,
     /// Acknowledged writes among the `discardedBytes` were lost. The old master reported them when it returned.
     Discarded,
-    /// Acknowledged writes among the `discardedBytes` were lost, and maybe more: the old master had so many bytes when
-    /// it last answered.
+    /// Acknowledged writes among the `discardedBytes` were lost, and possibly more. The count is based on the
+    /// old master's last report.
     AtLeast,
     /// There is no proof either way: the old master has not returned, or it has crashed and cannot tell.
     Unknown,
@@ -142,16 +143,16 @@ pub enum Lost {
     All,
 }
 
-/// A node that could have led.
+/// A node that was a candidate for master.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Candidate {
     /// Name of the node.
     pub name: String,
-    /// Bytes of the replication stream that the node had.
+    /// Replication offset of the node, in bytes.
     pub offset: u64,
-    /// Epoch of the last master whose barrier the node had. A node with a higher epoch has newer data, whatever the
-    /// offset.
+    /// Epoch of the last barrier in the node's data. A node with a higher epoch has newer data, regardless of
+    /// its offset.
     pub write_epoch: u64,
     /// The state of the node's data.
     #[schemars(schema_with = "data_schema")]
@@ -179,7 +180,7 @@ impl Receipt {
         u64::try_from(served.0.as_millisecond() - last.0.as_millisecond()).ok()
     }
 
-    /// How the new master relates to the old one, to follow "NAME leads".
+    /// How the new master relates to the old one, as a phrase that follows "NAME is the master".
     pub(crate) fn succession(&self) -> String {
         match self.lost {
             _ if self.from != self.to => format!("in place of {}", self.from),
@@ -188,27 +189,27 @@ impl Receipt {
         }
     }
 
-    /// A sentence on what was lost.
+    /// Describes what was lost.
     #[must_use]
     pub fn told_loss(&self) -> String {
         let bytes = self.discarded_bytes.unwrap_or_default();
         match self.lost {
             Lost::None => "nothing lost".to_owned(),
-            Lost::NoneByQuorum => "no acknowledged write lost, by quorum".to_owned(),
-            Lost::Discarded => format!("{bytes} bytes of the stream discarded"),
-            Lost::AtLeast => format!("at least {bytes} bytes of the stream lost, as far as is known"),
-            Lost::Unknown => "not known whether writes were lost".to_owned(),
+            Lost::NoneByQuorum => "no acknowledged write lost (guaranteed by quorum)".to_owned(),
+            Lost::Discarded => format!("{bytes} bytes of the replication stream discarded"),
+            Lost::AtLeast => format!("at least {bytes} bytes of the replication stream lost"),
+            Lost::Unknown => "unknown whether writes were lost".to_owned(),
             Lost::All => "all data lost".to_owned(),
         }
     }
 }
 
-/// The receipt in one line: `shop-0-1 leads in place of shop-0-0 ...`
+/// Formats the receipt as one line: `shop-0-1 is the master in place of shop-0-0 ...`
 impl std::fmt::Display for Receipt {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { to, reason, epoch, .. } = self;
         let of = self.succession();
-        write!(f, "{to} leads {of} under epoch {epoch} ({reason})")?;
+        write!(f, "{to} is the master {of} in epoch {epoch} ({reason})")?;
         if let Some(ms) = self.interruption_ms() {
             write!(f, ", after at most {ms} ms without writes")?;
         }

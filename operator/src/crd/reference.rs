@@ -1,4 +1,4 @@
-//! The page of all fields of a KvCluster, made from its definition.
+//! Generates the KvCluster field reference from the CRD.
 
 use std::fmt::Write as _;
 
@@ -7,14 +7,14 @@ use serde_json::{Map, Value};
 const TITLE: &str = "\
 # Fields of a KvCluster
 
-All fields of `spec`. This page is made from the definition of the resource (`make crd`); `kubectl explain kvc.spec --recursive` shows the same
-fields. [kubernetes.md](kubernetes.md) tells how to use them.
+This page lists all `spec` fields. It is generated from the CRD (`make crd`); `kubectl explain kvc.spec --recursive` shows the same
+fields. The [manual](../README.md) explains how to use them.
 
 ";
 
 const HEAD: &str = "| field | values | default | meaning |\n|---|---|---|---|\n";
 
-/// Makes the text of `docs/spec.md` from the installed definition.
+/// Renders `docs/reference/spec.md` from the CRD.
 #[must_use]
 pub fn reference(definition: &Value) -> String {
     let schema = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
@@ -70,7 +70,7 @@ fn row(path: &str, field: &Value, required: bool) -> String {
     format!("| `{path}` | {} | {default} | {} |\n", values(field), description(field))
 }
 
-/// The values of a field: words, a range, or a type.
+/// Describes a field's allowed values as an enum list, a range or a type.
 fn values(field: &Value) -> String {
     if let Some(words) = field.get("enum").and_then(Value::as_array) {
         let words: Vec<_> = words.iter().filter_map(Value::as_str).map(|word| format!("`{word}`")).collect();
@@ -81,7 +81,7 @@ fn values(field: &Value) -> String {
         return format!("{least} to {most}");
     }
     match field.get("type").and_then(Value::as_str) {
-        Some("string") => "text",
+        Some("string") => "string",
         Some("integer" | "number") => "number",
         Some("boolean") => "`true`, `false`",
         Some("array") => "list",

@@ -1,4 +1,4 @@
-//! `spec.replication`: how data is copied within a shard, and when a write is acknowledged.
+//! `spec.replication`: the replication topology of a shard, and when writes are acknowledged.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use super::validate::Findings;
 use super::{KvClusterSpec, schema};
 
-/// How data is copied from a shard's master to its replicas.
+/// Replication from each shard's master to its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Replication {
-    /// Which nodes feed the replicas of a shard.
+    /// Replication topology within each shard.
     pub topology: Topology,
 
     /// When a write is acknowledged. Changes take effect without a restart.
@@ -26,20 +26,21 @@ pub struct Replication {
 #[schemars(extend("x-kubernetes-validations" = [
     {
         "rule": "!has(self.replicas) || self.mode == 'SemiSync'",
-        "message": "spec.replication.acknowledge.replicas has a meaning with mode SemiSync only",
+        "message": "spec.replication.acknowledge.replicas is only valid with mode SemiSync",
     },
     {
         "rule": "!has(self.copies) || self.mode == 'Quorum'",
-        "message": "spec.replication.acknowledge.copies has a meaning with mode Quorum only",
+        "message": "spec.replication.acknowledge.copies is only valid with mode Quorum",
     },
 ]))]
 pub struct Acknowledge {
-    /// Async: when the master has the write. If the master is lost, so are the writes that it had not sent yet.
-    /// SemiSync: when `replicas` replicas have it as well. If they do not answer within `timeout`, the shard goes on as
-    /// with Async until they have caught up, and the condition Durable says so. Quorum: when `copies` nodes have it.
-    /// Acknowledged writes survive the loss of fewer nodes than that. If too few nodes answer within `timeout`, the
-    /// reply is the error UNCERTAIN, and while too few nodes are there, writes are refused with NOREPLICAS. For
-    /// SemiSync and Quorum, only replicas that the master feeds itself count.
+    /// Async: acknowledge once the master has the write. If the master is lost, so are any writes that it has
+    /// not replicated yet. SemiSync: also wait for `replicas` replicas. If they do not respond within
+    /// `timeout`, the shard falls back to Async until they catch up, and the Durable condition reports this.
+    /// Quorum: wait until `copies` nodes have the write, so that it survives the loss of fewer than `copies`
+    /// nodes. If too few nodes respond within `timeout`, the client receives an UNCERTAIN error. While too
+    /// few nodes are available, writes are rejected with NOREPLICAS. SemiSync and Quorum count only the
+    /// master's direct replicas.
     pub mode: AcknowledgeMode,
 
     /// For SemiSync: how many replicas must have a write. Default: 1.
@@ -77,41 +78,42 @@ pub enum AcknowledgeMode {
     /// When the master has it.
     #[default]
     Async,
-    /// When some replicas have it as well, unless they do not keep up.
+    /// When some replicas also have it, unless they fall behind.
     SemiSync,
     /// When enough nodes have it.
     Quorum,
 }
 
-/// Which nodes feed the replicas of a shard.
+/// Replication topology within each shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-validations" = [{
     "rule": "(self.type == 'Tree') == has(self.fanout)",
-    "message": "spec.replication.topology.fanout must be given with type Tree, and with no other type",
+    "message": "spec.replication.topology.fanout must be set for type Tree, and unset for other types",
 }]))]
 pub struct Topology {
-    /// Star: the master feeds every replica. Chain: the master feeds one replica, which feeds the next, and so on.
-    /// Tree: the master and every replica feed up to `fanout` replicas each.
+    /// Star: every replica replicates directly from the master. Chain: the first replica replicates from the
+    /// master, and each further replica from the previous one. Tree: each node has up to `fanout` direct
+    /// replicas.
     #[serde(rename = "type", default)]
     pub kind: TopologyType,
 
-    /// For Tree: how many replicas a node may feed. Tree needs this field, and the other types refuse it.
+    /// Maximum number of direct replicas per node. Required for type Tree, and not allowed for other types.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 8))]
     pub fanout: Option<u16>,
 }
 
-/// Which nodes feed the replicas of a shard.
+/// The shape of the replication topology.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum TopologyType {
-    /// The master feeds every replica.
+    /// Every replica replicates directly from the master.
     #[default]
     Star,
-    /// The master feeds one replica, which feeds the next, and so on.
+    /// The first replica replicates from the master, and each further replica from the previous one.
     Chain,
-    /// The master and every replica feed up to `fanout` replicas each.
+    /// Each node has up to `fanout` direct replicas.
     Tree,
 }
 
@@ -126,12 +128,12 @@ impl Findings {
                 topology::Topology::Tree { fanout }
             }
             (TopologyType::Tree, None) => {
-                self.add(field, "must be given with type Tree");
+                self.add(field, "must be set for type Tree");
                 topology::Topology::Tree { fanout: 1 }
             }
             (other, fanout) => {
                 self.require(fanout.is_none(), field, || {
-                    format!("has no meaning with type {other:?}; remove it")
+                    format!("is not valid with type {other:?}; remove it")
                 });
                 if other == TopologyType::Chain {
                     topology::Topology::Chain
@@ -148,12 +150,12 @@ impl Findings {
         topology: topology::Topology,
     ) -> quorum::Acknowledge {
         const FIELD: &str = "spec.replication.acknowledge";
-        const COUNTED: &str = "only the master and the replicas that it feeds itself count";
+        const COUNTED: &str = "only the master and its direct replicas count";
         let wanted = &spec.replication.acknowledge;
         let bounds = Duration::from_millis(10)..=Duration::from_secs(60);
         let told = "from 10ms to 60s, such as 1s";
         let timeout_ms = self.duration(&format!("{FIELD}.timeout"), &wanted.timeout, bounds, told);
-        let only = |mode| format!("has a meaning with mode {mode} only; remove it");
+        let only = |mode| format!("is only valid with mode {mode}; remove it");
         self.require(
             wanted.replicas.is_none() || wanted.mode == AcknowledgeMode::SemiSync,
             &format!("{FIELD}.replicas"),
@@ -164,7 +166,7 @@ impl Findings {
             &format!("{FIELD}.copies"),
             || only("Quorum"),
         );
-        // Only replicas that the master feeds itself can acknowledge a write.
+        // Only the master's direct replicas can acknowledge a write.
         let direct = spec.replicas_per_shard.min(u16::try_from(topology.fanout()).unwrap_or(u16::MAX));
         match wanted.mode {
             AcknowledgeMode::Async => quorum::Acknowledge::Async,
@@ -179,9 +181,7 @@ impl Findings {
                 let replicas = wanted.replicas.unwrap_or(1);
                 self.require((1..=direct).contains(&replicas), &format!("{FIELD}.replicas"), || {
                     let range = if direct == 1 { "1".to_owned() } else { format!("from 1 to {direct}") };
-                    format!(
-                        "must be {range}, not {replicas}: only replicas that the master feeds itself count"
-                    )
+                    format!("must be {range}, not {replicas}: only the master's direct replicas count")
                 });
                 quorum::Acknowledge::SemiSync { replicas, timeout_ms }
             }

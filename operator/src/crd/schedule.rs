@@ -1,4 +1,5 @@
-//! Times that a cron expression names in a time zone. The zones are compiled in, since an image may have no files of them.
+//! Cron schedules with time zones. The time zone database is compiled in, because the image may not include
+//! one.
 
 use std::cmp::Ordering;
 
@@ -9,7 +10,7 @@ use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use jiff::{Timestamp, Zoned};
 use serde_json::{Value, json};
 
-/// The default of a time zone.
+/// The default time zone.
 pub(super) fn utc() -> String {
     "UTC".to_owned()
 }
@@ -24,22 +25,22 @@ pub(super) fn cron_schema(description: &str) -> Value {
     })
 }
 
-/// The schema of the time zone of the cron expression in this field.
+/// Schema of the time zone that applies to the cron expression in `field`.
 pub(super) fn zone_schema(field: &str) -> Value {
     json!({
-        "description": format!("The time zone of `{field}`, by its IANA name, such as `Europe/Berlin`."),
+        "description": format!("IANA time zone for `{field}`, such as `Europe/Berlin`."),
         "type": "string",
         "maxLength": 64,
         "default": utc(),
     })
 }
 
-/// What is wrong with a schedule.
+/// An invalid schedule.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScheduleError {
-    #[error("must be the five fields of cron, such as \"0 3 * * 6\", not {0:?} ({1})")]
+    #[error("must be a five-field cron expression, such as \"0 3 * * 6\", not {0:?} ({1})")]
     Cron(String, CronError),
-    #[error("must name a day that exists, and {0:?} does not")]
+    #[error("must match a day that exists, but {0:?} does not")]
     Never(String),
     #[error("must be the IANA name of a time zone, such as Europe/Berlin or UTC, not {0:?}")]
     Zone(String),
@@ -59,7 +60,7 @@ impl Schedule {
         Ok(Self { cron: parsed, zone: known.ok_or_else(|| ScheduleError::Zone(zone.to_owned()))? })
     }
 
-    /// Fails if the schedule names no time at all, such as February 30.
+    /// Fails if the schedule never fires, for example on February 30.
     pub(super) fn occurring(self) -> Result<Self, ScheduleError> {
         match self.after(Timestamp::UNIX_EPOCH) {
             Some(_) => Ok(self),
@@ -67,7 +68,7 @@ impl Schedule {
         }
     }
 
-    /// The first of its times after this one.
+    /// The first occurrence after `time`.
     pub(super) fn after(&self, time: Timestamp) -> Option<Zoned> {
         let from = Moment { second: time.as_second(), zone: &self.zone };
         let found = self.cron.find_next_occurrence(&from, false).ok()?;
@@ -75,10 +76,11 @@ impl Schedule {
     }
 }
 
-/// A time as croner searches it. Its own support of jiff is for another version than Kubernetes' types use.
+/// Adapts a jiff time for croner, whose built-in support targets a different jiff version than the Kubernetes
+/// types use.
 #[derive(Clone)]
 struct Moment<'a> {
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     second: i64,
     zone: &'a TimeZone,
 }
@@ -107,7 +109,7 @@ impl CronDateTime for Moment<'_> {
     }
 
     fn resolve_civil(&self, civil: CivilDateTime) -> Result<Resolution<Self>, CronError> {
-        // A number that does not fit is invalid as the largest one, too.
+        // Saturating is safe, because the maximum value is also invalid.
         let [month, day, hour, minute, second] =
             [civil.month(), civil.day(), civil.hour(), civil.minute(), civil.second()]
                 .map(|part| i8::try_from(part).unwrap_or(i8::MAX));

@@ -1,26 +1,26 @@
-//! `spec.scheduling`: which machines the pods of a cluster may run on. The fields, and their checks, are those of a
-//! pod.
+//! `spec.scheduling`: scheduling constraints for a cluster's pods. The fields and their validation match the
+//! pod spec.
 
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Which machines the pods run on.
+/// Scheduling constraints for the pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Scheduling {
-    /// Labels that a machine must have, such as `kubernetes.io/arch: amd64`.
+    /// Labels that a Kubernetes node must have to run the pods, such as `kubernetes.io/arch: amd64`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 32))]
     pub node_selector: BTreeMap<String, String>,
 
-    /// Taints that the pods tolerate: they may run on machines with these taints.
+    /// Tolerations that allow the pods to run on tainted Kubernetes nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub tolerations: Vec<Toleration>,
 
-    /// PriorityClass of the pods. On a full machine, pods with a lower priority make way for them.
+    /// PriorityClass of the pods. They can preempt lower-priority pods when a Kubernetes node is full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub priority_class_name: Option<String>,
@@ -44,7 +44,7 @@ pub struct Scheduling {
     },
 ]))]
 pub struct Toleration {
-    /// Key of the taints. Absent: any key.
+    /// Taint key to match. If unset, all keys match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 317))]
     pub key: Option<String>,
@@ -53,16 +53,17 @@ pub struct Toleration {
     #[serde(default)]
     pub operator: TolerationOperator,
 
-    /// Value of the taints.
+    /// Taint value to match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 63))]
     pub value: Option<String>,
 
-    /// Effect of the taints. Absent: any effect.
+    /// Taint effect to match. If unset, all effects match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effect: Option<TaintEffect>,
 
-    /// How many seconds a pod stays after its machine got such a taint. Absent: forever.
+    /// How many seconds a pod keeps running after a matching taint is added to its Kubernetes node. If unset,
+    /// the taint is tolerated forever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub toleration_seconds: Option<i64>,
 }
@@ -82,10 +83,10 @@ pub enum TolerationOperator {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum TaintEffect {
-    /// They are not placed on the machine.
+    /// Pods are not scheduled on the Kubernetes node.
     NoSchedule,
-    /// They are not placed on the machine if there is room elsewhere.
+    /// Pods are scheduled elsewhere if possible.
     PreferNoSchedule,
-    /// They are not placed on the machine, and those that run there are evicted.
+    /// Pods are not scheduled on the Kubernetes node, and running pods are evicted.
     NoExecute,
 }

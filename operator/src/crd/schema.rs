@@ -1,4 +1,5 @@
-//! The CustomResourceDefinition: the derived one, with rules that a derive cannot express.
+//! Builds the CustomResourceDefinition from the derived schema and the rules that the derive macro cannot
+//! express.
 
 use std::borrow::Cow;
 
@@ -15,10 +16,10 @@ use super::kv_backup::KvBackup;
 #[cfg(feature = "kubernetes")]
 use super::{KvCluster, KvClusterStatus};
 
-/// The longest name of a KvCluster: names and labels of its pods must fit into 63 characters.
+/// Maximum length of a KvCluster name. Pod names and labels derived from it must fit in 63 characters.
 pub const MAX_NAME: usize = 40;
 
-/// The longest text of a duration. All durations within bounds can be written with less.
+/// Maximum length of a duration string. Every allowed duration fits.
 pub const MAX_DURATION: usize = 16;
 
 impl JsonSchema for Scalar {
@@ -44,18 +45,18 @@ pub(super) fn quantities(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// The schema of a point in time. Deriving it from the API's own types takes long to compile, since they bring the
-/// schemas of all objects.
+/// Schema of a timestamp. Deriving it from the Kubernetes API types would compile the schemas of all objects,
+/// which is slow.
 pub(super) fn time(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "string", "format": "date-time" })
 }
 
-/// The schema of a point in time that may be absent.
+/// Schema of an optional timestamp.
 pub(super) fn optional_time(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": ["string", "null"], "format": "date-time" })
 }
 
-/// The schema of conditions, as all objects of Kubernetes have them.
+/// Schema of a standard Kubernetes condition list.
 pub(super) fn conditions(_: &mut SchemaGenerator) -> Schema {
     let text = |description: &str| json!({ "type": "string", "description": description });
     json_schema!({
@@ -68,13 +69,13 @@ pub(super) fn conditions(_: &mut SchemaGenerator) -> Schema {
                 "lastTransitionTime": {
                     "type": "string", "format": "date-time", "description": "When the status last changed.",
                 },
-                "message": text("The reason for people, with what they can do."),
+                "message": text("Human-readable explanation, including any suggested action."),
                 "observedGeneration": {
-                    "type": "integer", "format": "int64", "description": "The metadata.generation that the condition is about.",
+                    "type": "integer", "format": "int64", "description": "The metadata.generation that the condition is based on.",
                 },
-                "reason": text("The reason for programs, in CamelCase."),
+                "reason": text("Machine-readable reason, in CamelCase."),
                 "status": text("True, False or Unknown."),
-                "type": text("Which condition it is."),
+                "type": text("Type of the condition."),
             },
         },
     })
@@ -121,14 +122,15 @@ pub(crate) fn yaml_of(definition: &Value) -> Result<String, serde_saphyr::ser::E
     Ok(format!("---\n{}", serde_saphyr::to_string(definition)?))
 }
 
-/// The CustomResourceDefinition as a template of the Helm chart. Helm keeps it when the release is deleted, since all
-/// KvClusters would be deleted with it.
+/// The CustomResourceDefinition as a Helm chart template. Helm keeps it on uninstall, because deleting it
+/// would delete all KvClusters.
 ///
-/// Its spec keeps unknown fields, so that a rollback to this chart loses none of a later release. The chart's admission policy refuses
-/// new ones instead, except in the objects that the annotation `kvcluster.io/free-form` names.
+/// The spec preserves unknown fields, so that rolling back to this chart does not prune the fields of a later
+/// release. Instead, the chart's admission policy rejects newly added unknown fields, except in the objects
+/// listed in the `kvcluster.io/free-form` annotation.
 ///
 /// # Errors
-/// If it cannot be written as YAML, which would be a bug.
+/// If YAML serialization fails, which would be a bug.
 #[cfg(feature = "kubernetes")]
 pub fn definition_template() -> Result<String, serde_saphyr::ser::Error> {
     template_of(definition())
@@ -150,7 +152,8 @@ pub(crate) fn template_of(mut definition: Value) -> Result<String, serde_saphyr:
     Ok(format!("{{{{- if .Values.crds.install }}}}\n{yaml}{{{{- end }}}}\n"))
 }
 
-/// Lets each object in a schema keep unknown fields. Adds the paths of those that did so before to `free_form`.
+/// Makes every object in a schema preserve unknown fields. Appends the paths of objects that already did to
+/// `free_form`.
 #[cfg(feature = "kubernetes")]
 fn keep_unknown_fields(path: &str, schema: &mut Value, free_form: &mut Vec<String>) {
     let Value::Object(schema) = schema else { return };
@@ -176,13 +179,13 @@ fn name_rule() -> Value {
             "self.metadata.name.size() <= {MAX_NAME} && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')"
         ),
         "message": format!(
-            "metadata.name must have at most {MAX_NAME} characters, of which the first is a lower-case letter and \
-             the others are lower-case letters, digits or '-', since Services and pods are named after it"
+            "metadata.name must have at most {MAX_NAME} characters, start with a lower-case letter and \
+             contain only lower-case letters, digits or '-', because Services and pods are named after it"
         ),
     })
 }
 
-/// A rule that compares the spec with the status. It must stand at the root, where both are visible.
+/// A rule that compares the spec with the status. It belongs at the schema root, where both are visible.
 #[cfg(feature = "kubernetes")]
 fn size_rule() -> Value {
     let size = "spec.storage.volume.size";
@@ -193,12 +196,13 @@ fn size_rule() -> Value {
              || !isQuantity(self.{size}) || quantity(self.{size}).compareTo(quantity(self.status.volumeSize)) >= 0",
             has("self"), has("oldSelf")
         ),
-        "message": "spec.storage.volume.size must be at least that of the smallest volume, status.volumeSize: volumes cannot shrink",
+        "message": "spec.storage.volume.size must be at least the size of the smallest volume \
+             (status.volumeSize): volumes cannot shrink",
     })
 }
 
-/// Removes the formats of Rust's integers, about which the API server warns, and writes whole numbers without a
-/// fraction.
+/// Removes Rust's unsigned integer formats, which the API server warns about, and converts whole floats to
+/// integers.
 #[cfg(feature = "kubernetes")]
 fn tidy(value: &mut Value) {
     match value {
@@ -293,8 +297,8 @@ mod tests {
         assert_eq!(parts["status"]["default"], json!({ "observedGeneration": -1 }));
     }
 
-    /// The CRD file, the chart's template and the page of all fields must be what this program prints.
-    /// `KV_UPDATE_GOLDEN=1` writes them anew, as `make crd` does.
+    /// The committed CRDs, chart templates and field reference must match the generated ones.
+    /// `KV_UPDATE_GOLDEN=1` regenerates them, as does `make crd`.
     #[test]
     fn installed_definitions_do_not_drift() {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -303,7 +307,7 @@ mod tests {
             ("charts/kvcluster/templates/crd.yaml", definition_template().unwrap()),
             ("crds/kvbackups.yaml", yaml_of(&backup_definition()).unwrap()),
             ("charts/kvcluster/templates/crd-kvbackups.yaml", template_of(backup_definition()).unwrap()),
-            ("docs/spec.md", super::super::reference(&definition())),
+            ("docs/reference/spec.md", super::super::reference(&definition())),
         ];
         for (file, printed) in files {
             if std::env::var_os("KV_UPDATE_GOLDEN").is_some() {

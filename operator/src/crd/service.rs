@@ -14,34 +14,35 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "Metadata::is_empty")]
     pub metadata: Metadata,
 
-    /// Whether the Services have addresses of one IP family or of two. Default: one.
+    /// Whether the Services are single-stack or dual-stack. Default: SingleStack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ip_family_policy: Option<IpFamilyPolicy>,
 
-    /// IP families of the Services' addresses, the main one first. Default: that of the Kubernetes cluster.
+    /// IP families of the Services, primary family first. Default: the Kubernetes cluster's primary family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 2))]
     pub ip_families: Vec<IpFamily>,
 
-    /// The Service `NAME`, which leads to all nodes.
+    /// Template for the `NAME` Service, which routes to all nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ServiceTemplate>,
 
-    /// The Service `NAME-master`. It exists while one shard has all slots.
+    /// Template for the `NAME-master` Service, which exists only while a single shard owns all slots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master: Option<ServiceTemplate>,
 
-    /// The Service `NAME-readonly`, which leads to the replicas. It exists while one shard has all slots.
+    /// Template for the `NAME-readonly` Service, which routes to the replicas and exists only while a single
+    /// shard owns all slots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readonly: Option<ServiceTemplate>,
 
-    /// Access for clients outside the pods' network. Adding or removing it renews the pods.
+    /// Access for clients outside the pod network. Adding or removing this field triggers a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external: Option<Box<External>>,
 }
 
 impl Service {
-    /// What users want of single Services, by the name of the field.
+    /// The per-Service templates, with their field names.
     pub fn templates(&self) -> impl Iterator<Item = (&'static str, &ServiceTemplate)> {
         let all = [("cluster", &self.cluster), ("master", &self.master), ("readonly", &self.readonly)];
         let external = self.external.iter().flat_map(|external| {
@@ -51,15 +52,15 @@ impl Service {
     }
 }
 
-/// Whether Services have addresses of one IP family or of two.
+/// Whether Services are single-stack or dual-stack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum IpFamilyPolicy {
     /// One family.
     SingleStack,
-    /// Two families, where the Kubernetes cluster has them.
+    /// Both families, if the Kubernetes cluster supports them.
     PreferDualStack,
-    /// Two families. Other Kubernetes clusters refuse the Services.
+    /// Both families. A single-stack Kubernetes cluster rejects the Services.
     RequireDualStack,
 }
 

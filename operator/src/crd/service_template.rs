@@ -1,4 +1,4 @@
-//! What users add to one Service.
+//! User customizations for a single Service.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::Metadata;
 
-/// What users add to one Service.
+/// Customizations for a single Service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceTemplate {
@@ -14,8 +14,8 @@ pub struct ServiceTemplate {
     #[serde(default, skip_serializing_if = "Metadata::is_empty")]
     pub metadata: Metadata,
 
-    /// Fields as in `kubectl explain service.spec`, such as `type` and `loadBalancerSourceRanges`. Of a port, `nodePort` can
-    /// be set.
+    /// Service spec fields, as in `kubectl explain service.spec`, such as `type` and
+    /// `loadBalancerSourceRanges`. For ports, only `nodePort` can be set.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     #[schemars(schema_with = "any_fields")]
     pub spec: Map<String, Value>,

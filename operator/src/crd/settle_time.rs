@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::added::Added;
 use super::validate::Findings;
 
-/// A duration as the user has written it.
+/// The unparsed duration from the spec.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct SettleTime(String);
@@ -18,9 +18,10 @@ impl Added for SettleTime {
 
     fn schema() -> Value {
         json!({
-            "description": "How long load balancers and DNS need until they lead to a node, up to 1h. It counts from when the node's \
-                Service got its address, and from when the node started. Until then the node gets no slots, and does not become \
-                master in an update or a drain. A failover does not wait. Default: 3m for load balancers, otherwise 0s.",
+            "description": "Time that load balancers and DNS need to start routing to a node, up to 1h. It is \
+                 measured from when the node's Service got its address or the node started, whichever is \
+                 later. During this time the node receives no slots, and is not promoted for an update or \
+                 a drain. Failovers do not wait. Default: 3m for load balancers, otherwise 0s.",
             "type": "string",
             "maxLength": super::schema::MAX_DURATION,
             "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",
@@ -34,7 +35,8 @@ impl Added for SettleTime {
 
 #[cfg(feature = "kubernetes")]
 impl super::KvClusterSpec {
-    /// How long a new external address takes until it works: that of a load balancer, or else that of a machine.
+    /// How long a new external address takes to become reachable. `is_balanced` is true for a load balancer,
+    /// and false for a Kubernetes node's address.
     pub(crate) fn settle_time(&self, is_balanced: bool) -> Duration {
         let given = self.added().and_then(|SettleTime(text)| super::duration(&text));
         given.unwrap_or(if is_balanced { Duration::from_mins(3) } else { Duration::ZERO })

@@ -10,18 +10,19 @@ use super::SecretRef;
 use super::added::Added;
 use super::validate::Findings;
 
-/// The type of the condition that tells whether the standby has the primary's writes, or an active-active site those of the others.
+/// Condition type that reports whether the standby has caught up with the primary, or an active-active site
+/// with its peers.
 pub(crate) const SITES_IN_SYNC: &str = "SitesInSync";
 
 const LONGEST_NAME: usize = 63;
 const NAME: &str = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$";
 const MOST_EPOCHS: u64 = 1_000_000_000;
 
-/// The most other sites of an active-active one.
+/// Maximum number of peers of an active-active site.
 const MOST_PEERS: usize = kv_crdt::protocol::MOST_SITES - 1;
 
-const ONE_PEER: &str = "must have one site in the mode Standby";
-const NO_FORCE: &str = "is only for the mode Standby: active-active sites need no promotion";
+const ONE_PEER: &str = "must have exactly one site in Standby mode";
+const NO_FORCE: &str = "is only valid in Standby mode: active-active sites need no promotion";
 const OTHER_NAME: &str = "must differ from spec.sites.self";
 const KNOWN_PRIMARY: &str = "must be spec.sites.self, or the name of a peer";
 
@@ -39,7 +40,7 @@ pub(crate) struct Sites {
     pub peers: Vec<SitePeer>,
 }
 
-/// Another site.
+/// A peer site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SitePeer {
@@ -64,14 +65,15 @@ impl SitePeer {
         Some((ipv6.or(Some(host).filter(is_name))?.to_owned(), port.parse().ok().filter(|port| *port > 0)?))
     }
 
-    /// The names of its Secrets.
+    /// Names of the Secrets that this peer references.
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &str> {
         std::iter::once(&self.secret_ref).chain(&self.ca_secret_ref).map(|secret| secret.name.as_str())
     }
 }
 
 impl Sites {
-    /// What the nodes are told. These directives change while nodes run, so the pods are the same with and without sites.
+    /// The site directives for the nodes. They are set at runtime, so the pod spec is the same with or
+    /// without sites.
     pub(super) fn directives(&self) -> impl Iterator<Item = (String, String)> {
         let values = [self.own.clone(), self.primary.clone(), self.force_epoch.unwrap_or(0).to_string()];
         let peers = Vec::from_iter(self.peers.iter().map(|peer| peer.name.as_str())).join(",");
@@ -94,45 +96,51 @@ impl Added for Sites {
             "type": "object",
             "required": ["name", "address", "secretRef"],
             "properties": {
-                "name": name("Its spec.sites.self."),
+                "name": name("The peer's spec.sites.self."),
                 "address": {
-                    "description": "HOST:PORT of any of its nodes, or of a Service in front of them; not of its proxies. The masters must \
-                        be reachable at the addresses that clients are told there.",
+                    "description": "HOST:PORT of any node of the peer, or of a Service in front of its nodes. Do not \
+                         use a proxy address. The peer's masters must be reachable at the addresses that \
+                         this endpoint advertises to clients.",
                     "type": "string",
                     "maxLength": 260,
                     "pattern": r"^([-._A-Za-z0-9]+|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$",
                 },
-                "secretRef": secret("A Secret in the same namespace with the `password` of a user of that site, and its `username` unless \
-                    it is the default user. The user must be allowed to run SITESYNC."),
-                "caSecretRef": secret("A Secret whose `ca.crt` has the authorities that sign the certificate of that site. The certificate \
-                    must have the host of `address`. Absent: no TLS."),
+                "secretRef": secret("A Secret in the same namespace with credentials for the peer: `password`, and \
+                     `username` unless it is the default user. The user must be allowed to run SITESYNC."),
+                "caSecretRef": secret("A Secret whose `ca.crt` contains the CAs for verifying the peer's certificate. The \
+                     certificate must be valid for the host in `address`. If unset, TLS is not used."),
             },
         });
         json!({
-            "description": "Makes this cluster one of several sites that have the same data. All have this field. In the mode Standby, adding \
-                it restarts no node, and after its removal the cluster takes writes and is on its own.",
+            "description": "Cross-site replication. Set this field at every site. In Standby mode, adding it does \
+                 not restart nodes, and removing it makes the cluster independent and writable.",
             "type": "object",
             "required": ["self", "primary", "peers"],
             "properties": {
                 "self": name("The name of this site."),
                 "mode": {
-                    "description": "Standby: one site takes writes, and the other follows it and serves reads. ActiveActive: up to five sites \
-                        take writes, and merge those of the others. A cluster is ActiveActive from its creation on, or never.",
+                    "description": "Standby: the primary site accepts writes, and the standby site replicates from \
+                         it and serves reads. ActiveActive: up to five sites accept writes and merge each \
+                         other's changes. The mode cannot be changed to or from ActiveActive after \
+                         creation.",
                     "type": "string",
                     "enum": ["Standby", "ActiveActive"],
                     "default": "Standby",
                 },
-                "primary": name("The same at all sites. Standby: the site that takes writes; once both sites name the standby, they switch over \
-                    without losing a write. ActiveActive: the site that takes the writes that do not merge, such as those of lists and streams."),
+                "primary": name("Name of the primary site. Must be the same at all sites. In Standby mode, the \
+                     primary accepts all writes. Setting this field to the standby's name at both sites \
+                     triggers a switchover without data loss. In ActiveActive mode, the primary accepts \
+                     the writes that cannot be merged, such as list and stream writes."),
                 "forceEpoch": {
-                    "description": "Promotes this site without the other, which may lose writes. `primary` must name this site, and the \
-                        value must be the next site epoch, as the condition SitesInSync gives it. So it works once.",
+                    "description": "Forces promotion of this site without the other site's agreement, which may lose \
+                         writes. `primary` must name this site. The value must be the next site epoch, as \
+                         shown in the SitesInSync condition, so each value works only once.",
                     "type": "integer",
                     "minimum": 2,
                     "maximum": MOST_EPOCHS,
                 },
                 "peers": {
-                    "description": "The other sites: one in the mode Standby.",
+                    "description": "The other sites. Standby mode requires exactly one.",
                     "type": "array",
                     "maxItems": MOST_PEERS,
                     "x-kubernetes-list-type": "map",
@@ -164,15 +172,22 @@ impl Findings {
             || sites.primary == sites.own
             || sites.peers.iter().any(|peer| peer.name == sites.primary);
         self.require(is_known, "spec.sites.primary", || format!("{KNOWN_PRIMARY}, not {:?}", sites.primary));
-        self.require(sites.force_epoch.is_none_or(|epoch| (2..=MOST_EPOCHS).contains(&epoch)), "spec.sites.forceEpoch", || {
-            format!("must be from 2 to {MOST_EPOCHS}: the next site epoch, as the condition {SITES_IN_SYNC} gives it")
-        });
+        self.require(
+            sites.force_epoch.is_none_or(|epoch| (2..=MOST_EPOCHS).contains(&epoch)),
+            "spec.sites.forceEpoch",
+            || {
+                format!(
+                    "must be from 2 to {MOST_EPOCHS}: use the next site epoch, as shown in the \
+                 {SITES_IN_SYNC} condition"
+                )
+            },
+        );
         let count = sites.peers.len();
         if sites.mode == Mode::Standby {
             self.require(count == 1, "spec.sites.peers", || format!("{ONE_PEER}, not {count}"));
         } else {
             self.require(count <= MOST_PEERS, "spec.sites.peers", || {
-                format!("may have {MOST_PEERS} sites, not {count}")
+                format!("must have at most {MOST_PEERS} sites, not {count}")
             });
             self.require(sites.force_epoch.is_none(), "spec.sites.forceEpoch", || NO_FORCE.to_owned());
         }
@@ -182,7 +197,7 @@ impl Findings {
             self.site_name(&name, &peer.name);
             self.require(peer.name != sites.own, &name, || OTHER_NAME.to_owned());
             let is_first = sites.peers.iter().take(index).all(|earlier| earlier.name != peer.name);
-            self.require(is_first, &name, || format!("names {} a second time", peer.name));
+            self.require(is_first, &name, || format!("duplicates the name {}", peer.name));
             self.way_to_peer(&path, peer);
         }
     }

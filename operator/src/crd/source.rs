@@ -1,4 +1,4 @@
-//! `spec.source`: the server whose data a new cluster takes over.
+//! `spec.source`: the server that a new cluster migrates its data from.
 
 use kv_core::slot::SlotSet;
 use kv_core::source;
@@ -12,7 +12,7 @@ use super::{KvClusterSpec, SecretRef};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Source {
-    /// Host name or IP address of a single master that has all data. Then spec.shards must be 1.
+    /// Host name or IP address of a standalone master. Requires spec.shards to be 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub host: Option<String>,
@@ -22,25 +22,26 @@ pub struct Source {
     #[schemars(range(min = 1, max = 65535))]
     pub port: u16,
 
-    /// Instead of `host` and `port`: the masters of a Redis Cluster, with the slots of each, as CLUSTER SHARDS shows
-    /// them. Each shard follows one master and serves its slots, so spec.shards must be the number of masters.
+    /// The masters of a Redis Cluster and their slots, as shown by CLUSTER SHARDS. Use instead of `host` and
+    /// `port`. Each shard replicates one master and serves its slots, so spec.shards must equal the number of
+    /// masters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 1024))]
     pub masters: Option<Vec<SourceMaster>>,
 
-    /// A Secret in the same namespace with the password in its key `password`, and the user in `username`, unless it is
-    /// the default user. The user must be allowed to run PSYNC, REPLCONF, PING, INFO and CLIENT, and for a Redis
-    /// Cluster also CLUSTER NODES. Absent: no login.
+    /// A Secret in the same namespace with credentials for the source: `password`, and `username` unless it
+    /// is the default user. The user must be allowed to run PSYNC, REPLCONF, PING, INFO and CLIENT, plus
+    /// CLUSTER NODES for a Redis Cluster. If unset, nodes connect without authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
 
-    /// Set this if the source uses TLS. `{}` trusts the authorities that the node image trusts.
+    /// Set this if the source uses TLS. `{}` trusts the CAs in the node image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<SourceTls>,
 
-    /// How the source's writers are stopped at the cut-over. Pause: the source holds their writes (CLIENT PAUSE WRITE,
-    /// since Redis 6.2) until the cluster has all data, and for another minute. Stopped: you stop them yourself; the
-    /// cut-over waits while the source accepts writes.
+    /// How writes to the source are stopped at cutover. Pause: writes are paused with CLIENT PAUSE WRITE
+    /// (Redis 6.2 or later) until the cluster has all the data, and for one more minute. Stopped: you stop
+    /// the writers yourself, and the cutover waits while the source is still being written to.
     #[serde(default)]
     pub writers: Writers,
 }
@@ -49,10 +50,10 @@ pub struct Source {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SourceTls {
-    /// A Secret in the same namespace, as cert-manager creates them. `ca.crt` has the authorities that sign the
-    /// source's certificate; the name in that certificate is not checked then. `tls.crt` and `tls.key` have the client
-    /// certificate, if the source asks for one. Absent: public authorities, and the certificate must have the name of
-    /// the host.
+    /// A Secret in the same namespace, in cert-manager's format. `ca.crt` contains the CAs for verifying the
+    /// source's certificate; if it is present, the host name is not verified. `tls.crt` and `tls.key` contain
+    /// the client certificate, if the source requires one. If unset, public CAs are trusted and the
+    /// certificate must match the host name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
 }
@@ -70,19 +71,19 @@ pub struct SourceMaster {
     #[schemars(range(min = 1, max = 65535))]
     pub port: u16,
 
-    /// All slots of the master, as ranges: 0-5460 or 7.
+    /// All slots of the master, as ranges such as 0-5460 or single slots such as 7.
     #[schemars(length(min = 1, max = 16384))]
     pub slots: Vec<String>,
 }
 
-/// How the source's writers are stopped at the cut-over.
+/// How writes to the source are stopped at cutover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum Writers {
-    /// The source holds their writes.
+    /// The source pauses writes.
     #[default]
     Pause,
-    /// The user has stopped them.
+    /// The user has stopped the writers.
     Stopped,
 }
 
@@ -95,7 +96,7 @@ impl Findings {
         let wanted = spec.source.as_ref()?;
         let shards = wanted.masters.as_ref().map_or(1, Vec::len);
         self.require(usize::from(spec.shards) == shards, "spec.shards", || {
-            let why = "as many as spec.source.masters, and 1 for a spec.source with a host";
+            let why = "the number of spec.source.masters, or 1 if spec.source.host is set";
             format!("must be {shards}, not {}: {why}", spec.shards)
         });
         match (&wanted.host, &wanted.masters) {
@@ -105,13 +106,13 @@ impl Findings {
             }
             (None, Some(masters)) => Some(self.masters(wanted, masters)),
             _ => {
-                self.add("spec.source", "must have one of host and masters");
+                self.add("spec.source", "must have exactly one of host and masters");
                 None
             }
         }
     }
 
-    /// Checks the masters of a cluster, which together must have each slot once.
+    /// Validates the masters of a Redis Cluster, which must cover every slot exactly once.
     fn masters(&mut self, of: &Source, masters: &[SourceMaster]) -> source::Sources {
         let (mut all, mut found) = (SlotSet::default(), Vec::new());
         for (index, master) in masters.iter().enumerate() {
@@ -121,14 +122,14 @@ impl Findings {
                 SlotSet::default()
             });
             self.require(all.is_disjoint(&slots), &format!("{field}.slots"), || {
-                format!("{slots} has slots of a master before it")
+                format!("{slots} overlaps the slots of an earlier master")
             });
             all = all.union(&slots);
             found.push((self.server(&field, of, &master.host, master.port), slots));
         }
         let missing = SlotSet::all().without(&all);
         self.require(missing.is_empty(), "spec.source.masters", || {
-            format!("must have all slots together; {missing} are missing")
+            format!("must cover all slots; {missing} are missing")
         });
         source::Sources::cluster(found)
     }

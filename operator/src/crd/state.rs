@@ -9,7 +9,7 @@ use super::added::Added;
 use super::validate::Findings;
 use super::{KvClusterSpec, Scalar};
 
-/// The values of the field.
+/// The value of `spec.state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WantedState {
     #[default]
@@ -27,9 +27,10 @@ impl Added for WantedState {
 
     fn schema() -> Value {
         json!({
-            "description": "Running: the operator keeps the cluster as specified. Paused: it changes no workload, config or slots, and \
-                restarts nothing, so changes of the spec wait; lost masters are still replaced. Hibernated: no node and no proxy runs, \
-                and volumes, Secrets and Services stay; this needs spec.storage.volume.",
+            "description": "Running: the operator reconciles the cluster normally. Paused: spec changes are \
+                 deferred, and the operator does not change workloads, configuration or slots, or restart \
+                 anything; failover still works. Hibernated: all nodes and proxies are stopped, while \
+                 volumes, Secrets and Services are kept. Hibernated requires spec.storage.volume.",
             "type": "string",
             "enum": ["Running", "Paused", "Hibernated"],
             "default": "Running",
@@ -50,7 +51,7 @@ impl KvClusterSpec {
         self
     }
 
-    /// The paths of the fields right below `spec` in which another spec differs.
+    /// Paths of the top-level spec fields that differ from `other`.
     pub(crate) fn differences(&self, other: &Self) -> Vec<String> {
         let both = [json!(self), json!(other)];
         let names: BTreeSet<_> =
@@ -64,7 +65,7 @@ impl KvClusterSpec {
 impl Findings {
     pub(super) fn state(&mut self, spec: &KvClusterSpec, has_volumes: bool) {
         self.require(has_volumes || spec.state() != WantedState::Hibernated, WantedState::FIELD, || {
-            "Hibernated needs spec.storage.volume: without volumes the data would end with the nodes"
+            "Hibernated needs spec.storage.volume: without volumes, stopping the nodes would lose the data"
                 .to_owned()
         });
     }

@@ -1,4 +1,4 @@
-//! The status of a KvCluster, which users read. The types of shards and nodes are those of the planner.
+//! The status of a KvCluster. It reuses the planner's types for shards and nodes.
 
 use crate::object::Condition;
 use schemars::JsonSchema;
@@ -8,17 +8,18 @@ use kv_core::plan::ShardStatus;
 
 use super::{ExternalStatus, MoveStatus, ProxyStatus, Receipt, schema};
 
-/// The condition that names the claims which removed nodes have left.
+/// The condition that lists PVCs left behind by removed nodes.
 pub(crate) const UNUSED_VOLUMES: &str = "UnusedVolumes";
 
-/// The conditions of the states that `spec.state` can ask for. Each is also the reason of other conditions in this state.
+/// Condition types for the values of `spec.state`. Each is also used as the reason of other conditions in
+/// that state.
 pub(crate) const PAUSED: &str = "Paused";
 pub(crate) const HIBERNATED: &str = "Hibernated";
 
-/// The reason of the condition UpToDate while nodes are left whose restart a user has asked for.
+/// Reason of the UpToDate condition while a user-requested restart is pending.
 pub(crate) const RESTARTING: &str = "Restarting";
 
-/// The last known state of the cluster. An operator that takes over goes on from it.
+/// The last observed state of the cluster. A newly elected operator resumes from it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 #[schemars(transform = phase_in_schema)]
@@ -27,64 +28,78 @@ pub struct KvClusterStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
 
-    /// Ready: every shard and every proxy serves, every node is in sync, and nothing is left to do. Progressing: the operator changes
-    /// something, or waits. Degraded: something does not work as it should. UpToDate: every node was started from the
-    /// present spec. Spread: no machine has more than half of a shard's nodes, or all of several proxies. Exposed: the
-    /// external addresses work. Durable: acknowledged writes are as safe as specified. UnusedVolumes: removed nodes have left
-    /// claims, and the message has a command that deletes them.
-    /// Adopting: the cluster follows spec.source. Rebalancing: slots move between shards. Secure: the nodes
-    /// accept only TLS, and showed a valid certificate. Shardable: the keys that clients combine on one shard need no key
-    /// groups; if false, the message has those that they need, as YAML. Paused: changes wait, as spec.state says.
-    /// Hibernated: no node runs, as spec.state says. Restorable: the store of spec.backup is up to date, and no drill has failed since
-    /// the last good one. Restored: spec.restore is finished; the message names the moment. SitesInSync: the standby of spec.sites lags by
-    /// less than 5 s, or an active-active site behind each other one; the message has the role of this site, the lag, and the receipt of a forced promotion. Stalled: the
-    /// newest spec is not valid, and the last valid one stays in force; or it has unknown or lost fields. Reconciling: Progressing
-    /// or Degraded, and not Stalled; Flux and Helm wait for as long. Each `reason` is for programs, and each
-    /// `message` for people.
+    /// The cluster's conditions. Each has a machine-readable `reason` and a human-readable `message`.
+    ///
+    /// - Ready: all shards and proxies are available, all nodes are in sync, and no work is pending.
+    /// - Progressing: the operator is applying a change or waiting for one.
+    /// - Degraded: something is not working correctly.
+    /// - UpToDate: every node was started from the current spec.
+    /// - Spread: no Kubernetes node runs more than half of a shard's nodes, or all proxies if there are
+    ///   several.
+    /// - Exposed: the external addresses work.
+    /// - Durable: acknowledged writes have the configured durability.
+    /// - UnusedVolumes: removed nodes have left PVCs behind. The message includes a command to delete them.
+    /// - Adopting: the cluster is replicating from spec.source.
+    /// - Rebalancing: slots are migrating between shards.
+    /// - Secure: the nodes accept only TLS and presented a valid certificate.
+    /// - Shardable: the keys that clients use together on a single shard need no key groups. If false, the
+    ///   message lists the required groups as YAML.
+    /// - Paused: changes are deferred because of spec.state.
+    /// - Hibernated: all nodes are stopped because of spec.state.
+    /// - Restorable: the backup store is up to date, and no drill has failed since the last successful one.
+    /// - Restored: spec.restore has finished. The message gives the recovery point.
+    /// - SitesInSync: the standby site is less than 5 s behind the primary, or this active-active site is
+    ///   less than 5 s behind every peer. The message gives the site's role, the lag and the receipt of any
+    ///   forced promotion.
+    /// - Stalled: the latest spec is invalid and the last valid spec remains in effect, or the spec has
+    ///   unknown or pruned fields.
+    /// - Reconciling: the cluster is Progressing or Degraded, and not Stalled. Flux and Helm wait while this
+    ///   is true.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     #[schemars(schema_with = "schema::conditions")]
     pub conditions: Vec<Condition>,
 
-    /// A summary of all conditions. Absent while the cluster is hibernated, and nothing is wrong.
+    /// A summary of all conditions. Omitted while the cluster is hibernated without problems.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<State>,
 
-    /// Number of nodes that serve or copy data as they should.
+    /// Number of nodes that are serving or replicating normally.
     pub ready_nodes: u32,
 
-    /// Number of ready nodes, and of wanted ones, such as `6/6`.
+    /// Ready and desired node counts, such as `6/6`.
     pub ready: String,
 
-    /// Number of shards whose master serves, and of wanted shards, such as `3/3`.
+    /// Available masters and desired shards, such as `3/3`.
     pub masters: String,
 
     /// Number of shards that have a master, including shards that are being removed. `kubectl scale` and autoscalers
     /// read it.
     pub current_shards: u32,
 
-    /// Number of shards that the cluster is brought to. It is spec.shards, or more during
+    /// Number of shards that the operator is scaling to. Equals spec.shards, but may be higher during
     /// spec.rebalance.stabilizationWindow.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_shards: Option<u16>,
 
-    /// Selects the pods of the masters, one for each shard. Autoscalers measure these pods.
+    /// Label selector for the master pods, one per shard. Autoscalers read metrics from these pods.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
 
-    /// The topology of the spec in one word, such as `Tree(2)`.
+    /// Short form of the replication topology, such as `Tree(2)`.
     pub topology: String,
 
-    /// The image of new pods.
+    /// The image used for new pods.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub image: String,
 
-    /// Size of the smallest volume of a node. spec.storage.volume.size cannot be less.
+    /// Size of the smallest node volume, which is the minimum for spec.storage.volume.size.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32))]
     pub volume_size: Option<String>,
 
-    /// Where clients outside the pods' network start. While it is absent, the condition Exposed says what is waited for.
+    /// The initial endpoint for clients outside the pod network. Until it is set, the Exposed condition
+    /// explains what is pending.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external: Option<ExternalStatus>,
 
@@ -92,28 +107,29 @@ pub struct KvClusterStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy: Option<ProxyStatus>,
 
-    /// The shards in order of their index.
+    /// The shards, sorted by index.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["index"]))]
     pub shards: Vec<ShardStatus>,
 
-    /// The progress of slot moves: how many of the slots have moved, such as `1024/6553`. Absent if no slot is to move.
+    /// Rebalancing progress as migrated and total slots, such as `1024/6553`. Omitted if no slots need to
+    /// migrate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved: Option<String>,
 
-    /// Present moves of slots, at most 10, and the last 5 finished ones, the latest first.
+    /// Up to 10 active slot migrations and the last 5 finished ones, most recent first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<MoveStatus>,
 
-    /// The last changes of master, at most 5, the latest first.
+    /// The last 5 failovers and switchovers, most recent first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failovers: Vec<Receipt>,
 }
 
 #[cfg(feature = "kubernetes")]
 impl KvClusterStatus {
-    /// The observed generation in the status that the schema gives a new KvCluster. Tools that use kstatus take an object without a
-    /// status for ready.
+    /// The `observedGeneration` in the default status of a new KvCluster. The default is needed because
+    /// kstatus treats an object without a status as ready.
     pub(super) const UNSEEN: i64 = -1;
 
     /// Whether an operator has written this status.
@@ -128,8 +144,8 @@ impl KvClusterStatus {
         self.conditions.iter().any(|one| one.type_ == HIBERNATED && one.status == "True")
     }
 
-    /// Paused or Hibernated, if the cluster is in this state and nothing is wrong. Tables show it in the place of [`State`], which
-    /// earlier releases could not read with further values.
+    /// Paused or Hibernated, if the cluster is in that state without problems. Tables show this instead of
+    /// [`State`], which cannot gain variants because earlier releases would fail to parse them.
     pub(crate) fn phase(&self) -> Option<&'static str> {
         let holds =
             |kind: &&str| self.conditions.iter().any(|one| one.type_ == *kind && one.status == "True");
@@ -143,8 +159,8 @@ impl KvClusterStatus {
 
 fn phase_in_schema(status: &mut schemars::Schema) {
     if let Some(serde_json::Value::Object(properties)) = status.get_mut("properties") {
-        let description = "Paused or Hibernated, while that condition is true and nothing is wrong. `kubectl get` then shows it in the \
-                           place of `state`.";
+        let description = "Paused or Hibernated, while that condition is true and the cluster has no problems. If set, \
+             `kubectl get` shows it instead of `state`.";
         properties
             .insert("phase".to_owned(), serde_json::json!({ "type": "string", "description": description }));
     }
@@ -154,13 +170,13 @@ fn phase_in_schema(status: &mut schemars::Schema) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum State {
-    /// Everything is as specified.
+    /// The cluster matches its spec.
     Ready,
-    /// The operator changes something, or waits.
+    /// The operator is applying a change or waiting for one.
     Progressing,
-    /// Something does not work as it should, or the newest spec is not valid. The condition Degraded explains it.
+    /// Something is not working correctly, or the latest spec is invalid. See the Degraded condition.
     Degraded,
-    /// The spec is not valid, and there is no earlier one to run the cluster with.
+    /// The spec is invalid, and there is no earlier valid spec to fall back to.
     Failed,
 }
 
@@ -170,7 +186,7 @@ impl State {
     pub fn of(conditions: &[Condition]) -> Self {
         let find = |kind: &str| conditions.iter().find(|condition| condition.type_ == kind);
         let holds = |kind: &str| find(kind).is_some_and(|condition| condition.status == "True");
-        // While a cluster runs with its last valid spec, Ready is about that one.
+        // While a cluster runs with its last valid spec, Ready refers to that spec.
         let invalid = find("Ready").is_some_and(|condition| condition.reason == "InvalidSpec");
         if invalid {
             Self::Failed

@@ -1,4 +1,4 @@
-//! The object store of `spec.backup` and `spec.restore`, and the keys that encrypt what is in it.
+//! Object store and encryption settings, shared by `spec.backup` and `spec.restore`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use super::validate::Findings;
 const LONGEST_URL: usize = 1024;
 const FILE: &str = "file://";
 
-/// An object store, and how to get in.
+/// An object store and its credentials.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Store {
@@ -26,7 +26,7 @@ pub(crate) struct Store {
     pub credentials: Option<Credentials>,
 }
 
-/// How to log in at a store. A valid spec has one of the two.
+/// Credentials for a store. A valid spec sets exactly one field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Credentials {
@@ -36,7 +36,7 @@ pub(crate) struct Credentials {
     pub workload_identity: Option<WorkloadIdentity>,
 }
 
-/// The identity that the cloud gives to a pod or machine.
+/// The cloud identity bound to the pod's service account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct WorkloadIdentity {
@@ -62,7 +62,7 @@ impl Store {
         Some(&self.credentials.as_ref()?.secret_ref.as_ref()?.name)
     }
 
-    /// The identity that is used in place of a Secret.
+    /// The workload identity, if one is used instead of a Secret.
     pub(crate) fn workload_identity(&self) -> Option<&WorkloadIdentity> {
         self.credentials.as_ref()?.workload_identity.as_ref()
     }
@@ -72,16 +72,20 @@ impl Store {
         let rule =
             |rule: &str, message: &str| json!({ "rule": rule, "message": format!("{field}{message}") });
         let identity = json!({
-            "description": "`{}` uses the identity that the cloud gives to the pod or machine.",
+            "description": "Set to `{}` to authenticate with the pod's workload identity: IRSA or EKS Pod Identity \
+                 for S3, Microsoft Entra Workload ID for Azure, or the metadata server's identity for GCS. \
+                 EC2 instance profiles and Azure VM managed identities are not used.",
             "type": "object",
             "properties": { "serviceAccountName": name_schema(
-                "The service account of the pod of kv-backup. Default: that of spec.podTemplate. Local clusters ignore this field.",
+                "Service account for the kv-backup pod. Default: the service account in spec.podTemplate. \
+                 Local clusters ignore this field.",
             ) },
         });
         let secret = secret_schema(
-            "A Secret in the same namespace. For S3: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, and perhaps `AWS_SESSION_TOKEN`. For \
-             Azure: `AZURE_STORAGE_ACCOUNT`, and `AZURE_STORAGE_KEY` or `AZURE_STORAGE_SAS_TOKEN`. For GCS: the key of a service account, \
-             under a name that ends in `.json`.",
+            "A Secret in the same namespace. For S3: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, and \
+             optionally `AWS_SESSION_TOKEN`. For Azure: `AZURE_STORAGE_ACCOUNT`, and `AZURE_STORAGE_KEY` \
+             or `AZURE_STORAGE_SAS_TOKEN`. For GCS: a service account key, in an entry whose name ends in \
+             `.json`.",
         );
         json!({
             "description": description,
@@ -89,14 +93,16 @@ impl Store {
             "required": ["url"],
             "properties": {
                 "url": {
-                    "description": "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///FOLDER`. Many \
-                        clusters can share one URL.",
+                    "description": "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or \
+                         `file:///PATH`. Several clusters can share one URL.",
                     "type": "string",
                     "maxLength": LONGEST_URL,
                     "pattern": r"^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$",
                 },
                 "endpoint": {
-                    "description": "The URL of the service, such as `https://s3.example.com`. Default: that of the cloud.",
+                    "description": "URL of the storage service, such as `https://s3.example.com`. Default: the cloud \
+                         provider's endpoint. Azure with workloadIdentity requires \
+                         `https://ACCOUNT.blob.core.windows.net`.",
                     "type": "string",
                     "maxLength": LONGEST_URL,
                     "pattern": r"^https?://[^/?#@ ]+(/[^?# ]*)?$",
@@ -108,13 +114,16 @@ impl Store {
                     "maxLength": 64,
                 },
                 "caSecretRef": secret_schema(
-                    "A Secret in the same namespace whose key `ca.crt` has the authorities that sign the certificate of the service.",
+                    "A Secret in the same namespace whose `ca.crt` key contains the CAs for verifying the \
+                     endpoint's certificate.",
                 ),
                 "claimName": name_schema(
-                    "The PersistentVolumeClaim that has the folder of a `file://` URL. Local clusters ignore this field.",
+                    "The PersistentVolumeClaim that holds the directory of a `file://` URL. Local \
+                     clusters ignore this field.",
                 ),
                 "credentials": {
-                    "description": "How to log in: by one of `secretRef` and `workloadIdentity`. Required, except for a `file://` URL.",
+                    "description": "Credentials for the store. Set exactly one of `secretRef` and \
+                         `workloadIdentity`. Required, except for a `file://` URL.",
                     "type": "object",
                     "properties": { "secretRef": secret, "workloadIdentity": identity },
                     "x-kubernetes-validations": [
@@ -126,7 +135,7 @@ impl Store {
                 rule("self.url.startsWith('file:') || has(self.credentials)", &format!(".credentials {NO_LOGIN}")),
                 rule(
                     "self.url.startsWith('file:') == has(self.claimName)",
-                    ".claimName is required for a file:// URL, and only for that",
+                    ".claimName is required for a file:// URL, and not allowed for other URLs",
                 ),
                 rule(
                     "!self.url.startsWith('file:') \
@@ -139,8 +148,9 @@ impl Store {
     }
 }
 
-const ONE_LOGIN: &str = "must have one of secretRef and workloadIdentity";
-const NO_LOGIN: &str = "is required, since none are looked for: set secretRef, or workloadIdentity: {}";
+const ONE_LOGIN: &str = "must have exactly one of secretRef and workloadIdentity";
+const NO_LOGIN: &str = "is required, because credentials are not discovered automatically: set secretRef, or \
+     workloadIdentity: {}";
 const ONLY_A_FOLDER: &str = "must have no credentials, endpoint, region or caSecretRef with a file:// URL";
 const NO_PARENT: &str = "must not have '..' in its path";
 
@@ -151,8 +161,9 @@ impl Encryption {
             "type": "object",
             "required": ["secretRef"],
             "properties": { "secretRef": secret_schema(
-                "A Secret in the same namespace. Its key `key` encrypts, and has at least 32 characters. Each of its keys decrypts: keep \
-                 older ones under other names.",
+                "A Secret in the same namespace. Its `key` entry is the encryption key, and must have at \
+                 least 32 characters. Every entry can be used for decryption, so keep older keys under \
+                 other names.",
             ) },
         })
     }
@@ -176,7 +187,7 @@ fn secret_schema(description: &str) -> Value {
     })
 }
 
-/// Whether this can be the name of a Secret, a claim or a service account.
+/// Whether this is a valid name for a Secret, PVC or service account.
 fn is_object_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     name.len() <= 253
@@ -206,11 +217,12 @@ fn is_endpoint(url: &str) -> bool {
 }
 
 impl Findings {
-    /// Checks the fields `store` and `encryption` of the object with this path. No reason repeats a URL, which may have a password.
+    /// Validates the `store` and `encryption` fields under `parent`. Errors never quote a URL, because it may
+    /// contain a password.
     pub(super) fn store(&mut self, parent: &str, store: &Store, encryption: Option<&Encryption>) {
         let field = |name: &str| format!("{parent}.store{name}");
         if !is_store_url(&store.url) {
-            let forms = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///FOLDER";
+            let forms = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///PATH";
             self.add(&field(".url"), format!("must be {forms}"));
         } else if store.url.split('/').any(|part| part == "..") {
             self.add(&field(".url"), NO_PARENT);
@@ -220,11 +232,11 @@ impl Findings {
         } else {
             self.require(store.credentials.is_some(), &field(".credentials"), || NO_LOGIN.to_owned());
             self.require(store.claim_name.is_none(), &field(".claimName"), || {
-                "is only for a file:// URL".to_owned()
+                "is only valid for a file:// URL".to_owned()
             });
         }
         self.require(store.endpoint.as_deref().is_none_or(is_endpoint), &field(".endpoint"), || {
-            "must be a URL such as https://s3.example.com:9000, without a login".to_owned()
+            "must be a URL such as https://s3.example.com:9000, without credentials".to_owned()
         });
         let is_region = |region: &String| (1..=64).contains(&region.len());
         self.require(store.region.as_ref().is_none_or(is_region), &field(".region"), || {

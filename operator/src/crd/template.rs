@@ -1,4 +1,4 @@
-//! Checks the parts of a spec whose fields are those of Kubernetes: the CRD does not repeat them.
+//! Validates the Kubernetes types embedded in a spec. The CRD does not include their schemas.
 
 use k8s_openapi::api::core::v1::{PodSpec, ServiceSpec};
 use k8s_openapi::api::networking::v1::NetworkPolicyPeer;
@@ -9,10 +9,10 @@ use serde_json::{Map, Value, json};
 use super::validate::Findings;
 use super::{External, InvalidField, KvClusterSpec, PodTemplate, ServiceTemplate};
 
-/// The container of the nodes.
+/// Name of the node container.
 pub const NODE: &str = super::NODE_CONTAINER;
 
-/// What users may change in the container of the nodes.
+/// Fields of the node container that users may set.
 const OPEN: [&str; 8] = [
     "name",
     "env",
@@ -24,7 +24,7 @@ const OPEN: [&str; 8] = [
     "volumeMounts",
 ];
 
-/// What no pod of a cluster can have: its nodes would not start, or not find each other.
+/// Forbidden pod fields, which would keep nodes from starting or from finding each other.
 const CLOSED: [&str; 8] = [
     "activeDeadlineSeconds",
     "ephemeralContainers",
@@ -36,22 +36,22 @@ const CLOSED: [&str; 8] = [
     "subdomain",
 ];
 
-/// What makes a Service lead to the nodes.
+/// Forbidden Service fields, which control routing to the nodes.
 const CLOSED_OF_SERVICES: [&str; 5] =
     ["clusterIP", "clusterIPs", "externalName", "publishNotReadyAddresses", "selector"];
 
-/// The operator's own volumes, the folders where they are mounted, and its own variables.
+/// Volume names, mount paths and environment variables reserved for the operator.
 const VOLUMES: [&str; 2] = ["config", "data"];
 const FOLDERS: [&str; 2] = ["/data", "/etc/kv"];
 const VARIABLES: [&str; 3] = ["POD_NAME", "POD_IP", GRACE];
 
-/// The variable that tells a node how many seconds it may take to stop, if that is not the default.
+/// Environment variable that passes a non-default termination grace period to the node, in seconds.
 pub const GRACE: &str = "KV_STOP_GRACE_SECONDS";
 
-/// Reads a part of a spec as a type of the Kubernetes API. `field` is the path of that part.
+/// Deserializes the part of a spec at path `field` as a Kubernetes API type.
 ///
 /// # Errors
-/// The fields that the type does not have, or the first one whose value is wrong or missing.
+/// Returns all unknown fields, or the first field that is invalid or missing.
 pub fn typed<K: DeserializeOwned + Serialize>(field: &str, value: &Value) -> Result<K, Vec<InvalidField>> {
     let invalid = |path: &str, reason: String| InvalidField { field: format!("{field}{path}"), reason };
     let mut unknown = Vec::new();
@@ -77,7 +77,7 @@ fn indexed(path: &str) -> String {
     path.split('.').map(part).collect()
 }
 
-/// The path of the first field that `given` lacks, and that objects of this type always have.
+/// The path of the first required field that is missing from `given`.
 fn missing(written: &Value, given: &Value) -> Option<String> {
     match (written, given) {
         (Value::Object(written), Value::Object(given)) => {
@@ -105,7 +105,7 @@ fn word<'a>(item: &'a Value, field: &str) -> &'a str {
 }
 
 impl Findings {
-    /// Checks all parts of a spec whose fields are those of Kubernetes.
+    /// Validates all Kubernetes types embedded in a spec.
     pub(super) fn templates(&mut self, spec: &KvClusterSpec) {
         if let Some(template) = &spec.pod_template {
             self.pod(template);
@@ -157,7 +157,7 @@ impl Findings {
             self.require(
                 !VOLUMES.contains(&word(volume, "name")),
                 &format!("{field}.volumes[{index}].name"),
-                || format!("must not be {}, which are volumes of the operator", VOLUMES.join(" or ")),
+                || format!("must not be {}, which are reserved for the operator", VOLUMES.join(" or ")),
             );
         }
         for (index, container) in items(spec, "containers") {
@@ -185,7 +185,7 @@ impl Findings {
             let path = std::path::Path::new(word(mount, "mountPath"));
             let is_own = FOLDERS.iter().any(|folder| path.starts_with(folder));
             self.require(!is_own, &format!("{field}.volumeMounts[{index}].mountPath"), || {
-                format!("must not be in {}, which are folders of the operator", FOLDERS.join(" or "))
+                format!("must not be in {}, which are reserved for the operator", FOLDERS.join(" or "))
             });
         }
     }
@@ -234,7 +234,7 @@ mod tests {
     use crate::crd::describe;
     use crate::testing::cluster;
 
-    /// Each case has fields under `spec`, and the beginnings of what is found.
+    /// Each case lists the `spec` fields and the expected error prefixes.
     #[test]
     fn what_would_break_a_node_is_refused_by_name() {
         let cases: &[(&str, &[&str])] = &[
@@ -295,8 +295,8 @@ mod tests {
                 "service: {external: {type: HostPort, hostTemplate: '{pod}.example.com', nodes: {}}}",
                 &[
                     "spec.service.external.firstPort: must be from 1024",
-                    "spec.service.external.nodes: must be absent",
-                    "spec.service.external.hostTemplate: must give a DNS name",
+                    "spec.service.external.nodes: must be unset",
+                    "spec.service.external.hostTemplate: must expand to a lower-case DNS name",
                     "spec.service.external.hostTemplate: must differ between nodes",
                 ],
             ),
@@ -305,7 +305,7 @@ mod tests {
                  loadBalancerIP: 192.0.2.1}}, bootstrap: {metadata: {annotations: {a: '{node}'}}, spec: {type: ClusterIP}}}}",
                 &[
                     "spec.service.external.nodes.metadata.annotations.a: has {host}, so hostTemplate must be set",
-                    "spec.service.external.bootstrap.metadata.annotations.a: must not name a node",
+                    "spec.service.external.bootstrap.metadata.annotations.a: must not use node placeholders",
                     "spec.service.external.nodes.spec.loadBalancerIP: cannot be the same",
                     "spec.service.external.bootstrap.spec.type: must be NodePort or LoadBalancer",
                 ],

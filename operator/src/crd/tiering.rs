@@ -10,7 +10,7 @@ use super::KvClusterSpec;
 use super::added::Added;
 use super::validate::Findings;
 
-/// The directive that switches tiering on. The planner's `config` has it if the spec asks for tiering.
+/// The directive that enables tiering. It is added to the planner's `config` if the spec enables tiering.
 pub(crate) const TIERING: &str = "kv-tiering";
 
 /// The field has no settings so far.
@@ -23,10 +23,11 @@ impl Added for Tiering {
 
     fn schema() -> Value {
         json!({
-            "description": "With `{}`, values that are seldom used go to the volume when a node reaches `maxmemory`; keys stay in \
-                memory. It needs `volume`, the append-only file, and a memory limit in spec.resources or `maxmemory` in spec.config. \
-                Adding the field restarts no node. After its removal, nodes go on with tiering until the data of every shard fit 90 % \
-                of `maxmemory`.",
+            "description": "Set to `{}` to spill rarely used values to the volume when a node reaches `maxmemory`. \
+                 Keys stay in memory. Requires `volume`, AOF persistence, and either a memory limit in \
+                 spec.resources or `maxmemory` in spec.config. Adding this field does not restart nodes. \
+                 After it is removed, tiering stays enabled until every shard's data fits in 90% of \
+                 `maxmemory`.",
             "type": "object",
             "properties": {},
         })
@@ -41,7 +42,7 @@ impl KvClusterSpec {
 }
 
 impl Findings {
-    /// `config` has the directives that nodes get, with a `maxmemory` that follows from the memory limit.
+    /// `config` holds the nodes' directives, including any `maxmemory` derived from the memory limit.
     pub(super) fn tiering(&mut self, config: &BTreeMap<String, String>, has_volumes: bool) {
         self.require(has_volumes, Tiering::FIELD, || "needs spec.storage.volume".to_owned());
         let most = config.get("maxmemory").and_then(|most| parse_memory(most));

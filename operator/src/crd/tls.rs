@@ -1,4 +1,4 @@
-//! `spec.tls`: where the certificate of the nodes comes from, and what clients must show.
+//! `spec.tls`: the source of the nodes' certificate, and client certificate requirements.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio_rustls::rustls::pki_types::DnsName;
 use super::validate::Findings;
 use super::{SecretRef, schema};
 
-/// TLS for clients, among the nodes, and for the operator.
+/// TLS for client, node-to-node and operator connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(transform = super::added::in_schema::<super::private_key::PrivateKey>, extend("x-kubernetes-validations" = [
@@ -20,32 +20,36 @@ use super::{SecretRef, schema};
     },
     {
         "rule": "!has(self.privateKey) || has(self.issuerRef)",
-        "message": "spec.tls.privateKey needs issuerRef: the operator's CA makes ECDSA keys, and secretRef brings its own",
+        "message": "spec.tls.privateKey needs issuerRef: the operator's CA always generates ECDSA keys, and \
+             secretRef provides its own key",
     },
 ]))]
 pub struct Tls {
-    /// A Secret in the same namespace with the certificate of the nodes in `tls.crt`, its key in `tls.key`, and, unless the CA
-    /// is a public one, the CA in `ca.crt`. A changed Secret reaches all nodes without a restart.
+    /// A Secret in the same namespace with the nodes' certificate in `tls.crt`, its private key in `tls.key`,
+    /// and the CA in `ca.crt` (optional for a public CA). Changes to the Secret reach all nodes without a
+    /// restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
 
-    /// An issuer of cert-manager. The operator makes the Certificate `NAME-tls` with all names of the cluster. Not for local
-    /// clusters.
+    /// A cert-manager issuer. The operator creates a Certificate named `NAME-tls` that covers all of the
+    /// cluster's names. Not supported for local clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer_ref: Option<IssuerRef>,
 
-    /// Whether nodes also serve clients without TLS, on the same ports. Set `Allow` while clients move to TLS, or away from it.
+    /// Whether nodes also accept plaintext connections on the same ports. Set to `Allow` while migrating
+    /// clients to or from TLS.
     #[serde(default)]
     pub plaintext: Plaintext,
 
-    /// DNS names and IP addresses for the certificate, in addition to those of the cluster's Services and nodes. With `secretRef`,
-    /// a renewed certificate is refused if it has lost all of these names.
+    /// DNS names and IP addresses to include in the certificate, in addition to those of the cluster's
+    /// Services and nodes. With `secretRef`, a renewed certificate is rejected if it no longer covers any of
+    /// these names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 253)))]
     pub extra_names: Vec<String>,
 
-    /// How long a certificate is valid, from 1h to 26280h. It is renewed after two thirds of this time. Without effect with
-    /// `secretRef`.
+    /// How long a certificate is valid, from 1h to 26280h. It is renewed after two thirds of this time.
+    /// Ignored with `secretRef`.
     #[serde(default = "default_lifetime")]
     #[schemars(
         length(max = schema::MAX_DURATION),
@@ -57,8 +61,8 @@ pub struct Tls {
     )]
     pub certificate_lifetime: String,
 
-    /// How long a certificate of another CA waits before nodes serve it, up to 720h. Meanwhile the Secret `NAME-ca` has both
-    /// CAs, and applications can load them.
+    /// Delay before nodes switch to a certificate from a new CA, up to 720h. During this time the `NAME-ca`
+    /// Secret contains both CAs, so that clients can load the new one first.
     #[serde(default = "default_ca_grace_period")]
     #[schemars(
         length(max = schema::MAX_DURATION),
@@ -70,12 +74,12 @@ pub struct Tls {
     )]
     pub ca_grace_period: String,
 
-    /// The certificates of clients. Absent: clients are not asked for one.
+    /// Client certificate verification (mTLS). If unset, clients are not asked for a certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_certificates: Option<ClientCertificates>,
 }
 
-/// An issuer of cert-manager.
+/// A reference to a cert-manager issuer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct IssuerRef {
@@ -94,58 +98,58 @@ pub struct IssuerRef {
     pub group: Option<String>,
 }
 
-/// Whether clients without TLS are served.
+/// Whether plaintext connections are accepted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum Plaintext {
-    /// They are refused, and their open connections are closed.
+    /// Reject plaintext connections and close existing ones.
     #[default]
     Refuse,
-    /// They are served.
+    /// Accept plaintext connections.
     Allow,
 }
 
-/// The certificates of clients.
+/// Client certificate verification (mTLS).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ClientCertificates {
-    /// A Secret in the same namespace whose key `ca.crt` has the CAs that sign the certificates of clients.
+    /// A Secret in the same namespace whose `ca.crt` key contains the CAs for verifying client certificates.
     pub ca_secret_ref: SecretRef,
 
-    /// Whether a client with TLS must show a certificate. A certificate that is shown must be valid in both modes.
+    /// Whether TLS clients must present a certificate. In both modes, a presented certificate must be valid.
     #[serde(default)]
     pub mode: ClientCertificateMode,
 
-    /// The part of a certificate that names a user. The client is logged in as this user without a password. Absent: all
-    /// clients log in by password.
+    /// The certificate field that holds the user name. The client is authenticated as that user without a
+    /// password. If unset, all clients authenticate with a password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_from: Option<UserFrom>,
 }
 
-/// Whether a client must show a certificate.
+/// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum ClientCertificateMode {
-    /// A client without one is refused.
+    /// Clients without a certificate are rejected.
     #[default]
     Required,
-    /// A client may come without one.
+    /// Clients may connect without a certificate.
     Optional,
 }
 
-/// The part of a client's certificate that names its user.
+/// The client certificate field that holds the user name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum UserFrom {
     /// The common name of the subject.
     CommonName,
-    /// A URI among the alternative names, such as a SPIFFE ID.
+    /// A URI subject alternative name, such as a SPIFFE ID.
     #[serde(rename = "URI")]
     Uri,
 }
 
 impl Tls {
-    /// Whether clients with TLS must show a certificate.
+    /// Whether TLS clients must present a certificate.
     #[must_use]
     pub fn requires_certificates(&self) -> bool {
         self.client_certificates
@@ -164,7 +168,7 @@ impl Findings {
         self.duration("spec.tls.certificateLifetime", lifetime, hours(1)..=hours(26280), "from 1h to 26280h");
         self.duration("spec.tls.caGracePeriod", grace, hours(0)..=hours(720), "up to 720h, such as 1h");
         self.require(tls.extra_names.len() <= 64, "spec.tls.extraNames", || {
-            format!("must be at most 64, not {}", tls.extra_names.len())
+            format!("must have at most 64 entries, not {}", tls.extra_names.len())
         });
         for (index, name) in tls.extra_names.iter().enumerate() {
             let is_name = DnsName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok();

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::KvClusterSpec;
 use super::added::Added;
 
-/// The values of the field.
+/// How proxies handle a transaction that spans slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum AcrossShards {
     Refuse,
@@ -22,8 +22,9 @@ impl Added for AcrossShards {
 
     fn schema() -> Value {
         json!({
-            "description": "What happens to a transaction with keys of several slots. Refuse: it fails with CROSSSLOT. Split: each shard \
-                runs its part as one transaction, so the whole is not atomic. This is for libraries that send a pipeline as a transaction.",
+            "description": "How to handle a transaction whose keys span several slots. Refuse: fail with CROSSSLOT. \
+                 Split: run a separate transaction on each shard, so the transaction as a whole is not \
+                 atomic. Split is intended for libraries that wrap pipelines in transactions.",
             "type": "string",
             "enum": ["Refuse", "Split"],
             "default": "Refuse",

@@ -1,4 +1,4 @@
-//! `spec.updates`: when pods may be replaced for an update.
+//! `spec.updates`: maintenance windows for rolling updates.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const MOST_WINDOWS: usize = 16;
 const SHORTEST: Duration = Duration::from_secs(60);
 const LONGEST: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The value of the field.
+/// The value of `spec.updates`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Updates {
     #[serde(default)]
@@ -31,15 +31,15 @@ struct Window {
     time_zone: String,
 }
 
-/// Whether updates may go on at some moment.
+/// Whether updates are allowed at a given time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Windows {
     /// The spec has no windows.
     #[default]
     Always,
-    /// A window is open, until this time at least.
+    /// A window is open until at least this time.
     Open(Timestamp),
-    /// No window is open until this time; `None` if no further one begins.
+    /// The next window opens at this time, or never if `None`.
     Closed(Option<Zoned>),
 }
 
@@ -48,7 +48,7 @@ impl Windows {
         matches!(self, Self::Closed(_))
     }
 
-    /// When the answer may be another one.
+    /// The next time at which this state may change.
     pub(crate) fn until(&self) -> Option<Timestamp> {
         match self {
             Self::Always => None,
@@ -59,7 +59,7 @@ impl Windows {
 }
 
 impl Updates {
-    /// Whether a window of a valid spec is open at this time.
+    /// Whether a window is open at `now`. The spec must be valid.
     pub(crate) fn at(&self, now: Timestamp) -> Windows {
         if self.windows.is_empty() {
             return Windows::Always;
@@ -77,7 +77,7 @@ impl Updates {
 }
 
 impl Window {
-    /// The start and the end of that window.
+    /// Returns the start and end of the first occurrence that ends after `now`.
     fn first_that_ends_after(&self, now: Timestamp) -> Option<(Zoned, Timestamp)> {
         let length = duration(&self.duration)?;
         let start = Schedule::new(&self.start, &self.time_zone).ok()?.after(now.checked_sub(length).ok()?)?;
@@ -95,10 +95,11 @@ impl Added for Updates {
 
     fn schema() -> Value {
         let start = schedule::cron_schema(
-            "When the window opens, in the five fields of cron: `0 3 * * 6` is Saturday at 03:00.",
+            "When the window opens, as a five-field cron expression. For example, `0 3 * * 6` is Saturday \
+             at 03:00.",
         );
         let duration = json!({
-            "description": "For how long the window stays open, from 1m to 168h.",
+            "description": "How long the window stays open, from 1m to 168h.",
             "type": "string",
             "maxLength": super::schema::MAX_DURATION,
             "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",
@@ -109,11 +110,13 @@ impl Added for Updates {
         });
         let zone = schedule::zone_schema("start");
         json!({
-            "description": "When nodes and proxies are replaced for an update.",
+            "description": "Controls when rolling updates of nodes and proxies may run.",
             "type": "object",
             "properties": { "windows": {
-                "description": "The times in which pods are replaced for a change of the spec or an upgrade of the operator. Failovers, \
-                    drains, repairs and requested restarts never wait. The condition UpToDate names the next window. Absent: at any time.",
+                "description": "Maintenance windows during which pods may be replaced after a spec change or an \
+                     operator upgrade. Failovers, drains, repairs and requested restarts never wait for a \
+                     window. The UpToDate condition shows the next window. If unset, updates may run at \
+                     any time.",
                 "type": "array",
                 "maxItems": MOST_WINDOWS,
                 "items": {
@@ -174,7 +177,7 @@ mod tests {
             (&both, "2027-01-01T12:00:00Z", "closed until 2027-01-01T23:00:00Z"),
             (&both, "2027-01-02T00:30:00Z", "open until 2027-01-02T02:30:00Z"),
             (&both, "2027-01-02T02:15:00Z", "open until 2027-01-02T04:00:00Z"),
-            // The clock skips 02:30, and later shows it twice.
+            // Daylight saving time skips 02:30 in March and repeats it in October.
             (night, "2027-03-28T00:00:00Z", "closed until 2027-03-28T01:00:00Z"),
             (night, "2027-10-31T00:45:00Z", "open until 2027-10-31T01:30:00Z"),
             (night, "2027-10-31T01:45:00Z", "closed until 2027-11-01T01:30:00Z"),

@@ -1,4 +1,4 @@
-//! `spec.auth` and `spec.users`: who can log in.
+//! `spec.auth` and `spec.users`: authentication and ACL users.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,27 +12,28 @@ use super::duration::duration;
 use super::validate::Findings;
 use super::{KvCluster, KvClusterSpec, SecretRef, schema};
 
-/// The key of a password in its Secret, unless the spec names another one.
+/// The default Secret key for a password.
 const PASSWORD_KEY: &str = "password";
 
-/// What the user `default` may do, unless the spec says something else.
+/// ACL rules of the `default` user, unless the spec overrides them.
 const EVERYTHING: &str = "~* &* +@all";
 
-/// The beginnings of rules that contain a password or its hash.
+/// Prefixes of ACL rules that contain a password or its hash.
 const PASSWORD_RULES: [char; 4] = ['>', '<', '#', '!'];
 
-/// How clients log in.
+/// Client authentication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Auth {
-    /// A Secret in the same namespace with the password of the user `default` in its key `password`. Absent: the Secret
-    /// `NAME-auth`, which the operator generates. If the password in the Secret changes, all nodes accept the new one
+    /// A Secret in the same namespace whose `password` key holds the `default` user's password. If unset, the
+    /// operator generates the `NAME-auth` Secret. When the password changes, all nodes accept the new one
     /// within seconds, without a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
 
-    /// How long a password stays valid after it was replaced in its Secret, up to 720h: applications may get the new one
-    /// late. This holds for all users of the spec. `0s` ends replaced passwords at once.
+    /// How long an old password stays valid after it is replaced in its Secret, up to 720h. This gives
+    /// applications time to pick up the new password. Applies to all users in the spec. `0s` revokes old
+    /// passwords immediately.
     #[schemars(
         length(max = schema::MAX_DURATION),
         regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
@@ -50,13 +51,14 @@ impl Default for Auth {
     }
 }
 
-/// A user that can log in to all nodes.
+/// An ACL user that is defined on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-validations" = [
     {
         "rule": "!(self.name in ['kv-operator', 'kv-replica'])",
-        "message": "spec.users[].name must not be kv-operator or kv-replica: the operator and the nodes log in with these names",
+        "message": "spec.users[].name must not be kv-operator or kv-replica: these names are reserved for the \
+             operator and the nodes",
     },
     {
         "rule": "self.name != 'default' || size(self.passwordsFrom) == 0",
@@ -64,16 +66,18 @@ impl Default for Auth {
     },
     {
         "rule": "self.name == 'default' || size(self.passwordsFrom) > 0 || self.rules.matches('(^|\\\\s)(off|nopass|resetpass)(\\\\s|$)')",
-        "message": "spec.users[].passwordsFrom must name a Secret, unless the rules have nopass, off, or resetpass for a user of client certificates",
+        "message": "spec.users[].passwordsFrom must name a Secret, unless the rules include nopass, off, or \
+             resetpass (for client certificate authentication)",
     },
 ]))]
 pub struct User {
-    /// Name of the user. For the user `default`, the rules here replace the usual ones, which allow everything.
+    /// Name of the user. An entry named `default` replaces the default user's rules, which otherwise allow
+    /// everything.
     #[schemars(length(min = 1, max = 128), regex(pattern = r"^\S+$"))]
     pub name: String,
 
-    /// What the user may do, in the words of ACL SETUSER, such as `~app:* +@all -@dangerous`. The user can log in unless
-    /// `off` is among the words. Passwords are not accepted here.
+    /// The user's permissions in ACL SETUSER syntax, such as `~app:* +@all -@dangerous`. The user is enabled
+    /// unless the rules include `off`. Passwords are not allowed here.
     #[serde(default)]
     #[schemars(
         length(max = 4096),
@@ -84,14 +88,14 @@ pub struct User {
     )]
     pub rules: String,
 
-    /// Where the user's passwords are. Two of them are valid at the same time, for instance while applications move from
-    /// one to the other.
+    /// Secrets that hold the user's passwords. Up to two passwords can be valid at the same time, for example
+    /// during a rotation.
     #[serde(default)]
     #[schemars(length(max = 2))]
     pub passwords_from: Vec<PasswordSource>,
 }
 
-/// Where a password is.
+/// The source of a password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PasswordSource {
@@ -113,44 +117,46 @@ pub struct SecretKeyRef {
     pub key: String,
 }
 
-/// Who can log in to a cluster, as its spec says.
+/// The users and passwords that a cluster's spec defines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
-    /// The users of the spec, and the user `default`.
+    /// The users in the spec, plus the `default` user.
     pub users: Vec<AccessUser>,
     /// How long a replaced password stays valid, in milliseconds.
     pub grace_ms: u64,
-    /// Differs after each change of a Secret that the caller has noticed. Secrets are also read again from time to time.
+    /// A version that changes whenever the caller notices a Secret change. Secrets are also reread
+    /// periodically.
     pub secrets: String,
 }
 
-/// A user of a spec.
+/// A user defined by the spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessUser {
-    /// The field of the spec that describes the user.
+    /// The spec field that defines the user.
     pub field: String,
     /// Name of the user.
     pub name: String,
-    /// Its rules without passwords.
+    /// ACL rules, excluding passwords.
     pub rules: String,
-    /// Where its passwords are.
+    /// Where the user's passwords are stored.
     pub passwords: Vec<PasswordPlace>,
 }
 
-/// Where a password is, and which field says so.
+/// The location of a password, and the spec field that references it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PasswordPlace {
     /// Name of the Secret.
     pub secret: String,
-    /// The key in it.
+    /// Key within the Secret.
     pub key: String,
-    /// The field of the spec that names the Secret; `None` for the Secret that the operator generates, and creates again if
-    /// it is missing.
+    /// The spec field that references the Secret. `None` for a generated Secret, which the operator recreates
+    /// if it is missing.
     pub field: Option<String>,
 }
 
 impl KvClusterSpec {
-    /// Whether the spec has rules for the user `default`. A new node must not let this user in before it knows them.
+    /// Whether the spec sets rules for the `default` user. If so, a new node must reject that user until it
+    /// has received them.
     #[must_use]
     pub fn restricts_default(&self) -> bool {
         self.users.iter().any(|user| user.name == DEFAULT)
@@ -164,8 +170,8 @@ impl KvClusterSpec {
 }
 
 impl KvCluster {
-    /// Who can log in. `generated` is the Secret with the password of the user `default` if the spec names none; without
-    /// either, this user needs no password.
+    /// Returns the cluster's users. `generated` is the Secret for the `default` user's password if the spec
+    /// names none. If there is neither, that user needs no password.
     #[must_use]
     pub fn access(&self, generated: Option<String>) -> Access {
         let named = self.spec.password_secret().map(|name| (name.to_owned(), Some("spec.auth.secretRef")));
@@ -214,7 +220,7 @@ impl Findings {
             self.duration("spec.auth.gracePeriod", &auth.grace_period, bounds, "up to 720h, such as 1h");
         }
         self.require(spec.users.len() <= MOST_USERS, "spec.users", || {
-            format!("must be at most {MOST_USERS}, not {}", spec.users.len())
+            format!("must have at most {MOST_USERS} entries, not {}", spec.users.len())
         });
         let mut names = BTreeSet::new();
         for (index, user) in spec.users.iter().enumerate() {
@@ -225,22 +231,24 @@ impl Findings {
                 format!("must have 1 to 128 characters, and no space, not {name:?}")
             });
             self.require(![USER, REPLICATION_USER].contains(&name.as_str()), &field("name"), || {
-                format!("must not be {name}: the operator and the nodes log in with such names")
+                format!("must not be {name}: this name is reserved for the operator and the nodes")
             });
-            self.require(names.insert(name), &field("name"), || format!("there is another user {name:?}"));
-            // The text must not repeat the rule, which has the password.
+            self.require(names.insert(name), &field("name"), || format!("duplicate user name {name:?}"));
+            // The message must not quote the rule, which contains the password.
             let has_password = rules.split_whitespace().any(|rule| rule.starts_with(PASSWORD_RULES));
             self.require(rules.len() <= 4096 && !has_password, &field("rules"), || {
                 "must have at most 4096 characters, and no passwords: put them into a Secret, and name it in passwordsFrom"
                     .to_owned()
             });
             self.require(passwords_from.len() <= 2, &field("passwordsFrom"), || {
-                format!("must be at most 2, not {}", passwords_from.len())
+                format!("must have at most 2 entries, not {}", passwords_from.len())
             });
             let needs_none = name == DEFAULT
                 || rules.split_whitespace().any(|rule| ["off", "nopass", "resetpass"].contains(&rule));
             self.require(needs_none || !passwords_from.is_empty(), &field("passwordsFrom"), || {
-                "must name a Secret, unless the rules have nopass, off, or resetpass for a user of client certificates".to_owned()
+                "must name a Secret, unless the rules include nopass, off, or resetpass (for client \
+                 certificate authentication)"
+                    .to_owned()
             });
             self.require(name != DEFAULT || passwords_from.is_empty(), &field("passwordsFrom"), || {
                 "must be empty for the user default, whose password is in spec.auth.secretRef".to_owned()

@@ -1,8 +1,8 @@
-//! Turns the spec of a KvCluster into the planner's spec, or names every field that is wrong. The checks of a part of the spec stand beside its
-//! types, in `failover`, `proxy`, `rebalance`, `replication`, `source` and `users`.
+//! Converts a KvCluster's spec to the planner's spec, or reports every invalid field. Each section's checks
+//! are next to its types, in `failover`, `proxy`, `rebalance`, `replication`, `source` and `users`.
 //!
-//! The API server checks the same rules by the schema, except for two: the directives of `spec.config`, and the shards that
-//! `spec.rebalance.weights` names.
+//! The API server enforces the same rules through the schema, except for the directives in `spec.config` and
+//! the shard indexes in `spec.rebalance.weights`.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -27,7 +27,7 @@ use crate::provider::backup::Archiving;
 pub struct InvalidField {
     /// The path of the field, such as `spec.shards`.
     pub field: String,
-    /// What is wrong, and what would be right.
+    /// What is wrong and how to fix it.
     pub reason: String,
 }
 
@@ -173,8 +173,9 @@ impl Findings {
         }
     }
 
-    /// Checks the quantities of a container. Without this check the API server would refuse the workload later, with a regular
-    /// expression and without the name of a field. A memory of `512m` is half a byte: no node could start with it.
+    /// Validates a container's resource quantities. Otherwise the API server would reject the workload later,
+    /// quoting a regular expression but no field name. Also catches a memory value such as `512m`, which
+    /// means half a byte.
     pub(super) fn resources(
         &mut self,
         field: &str,
@@ -194,7 +195,8 @@ impl Findings {
         }
     }
 
-    /// Reads a duration in milliseconds, and checks that it is within `bounds`, which `told` describes to users.
+    /// Parses a duration into milliseconds and checks it against `bounds`. `told` describes the bounds in the
+    /// error message.
     pub(super) fn duration(
         &mut self,
         field: &str,
@@ -224,7 +226,7 @@ mod tests {
     use super::super::read;
     use crate::testing::{cluster, with_spec};
 
-    /// Each case has the fields under `spec`, and the paths of those that are wrong.
+    /// Each case lists the `spec` fields and the paths of the invalid ones.
     #[test]
     fn wrong_fields_are_named() {
         let cases: &[(&str, &[&str])] = &[

@@ -1,4 +1,4 @@
-//! What the engine does: it starts the jobs that a plan asks for, and takes in how they ended.
+//! The act phase of a reconciliation pass: starts the jobs that a plan requires and handles their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,25 +22,25 @@ use crate::crd::TIERING;
 use crate::force::{self, Force};
 use crate::provider::{Login, Provider};
 
-/// A step that was taken this often in a row, and changed nothing, is slowed down.
+/// A step is throttled after this many consecutive repeats without effect.
 const REPEATS: u32 = 3;
 
-/// The pause between such steps.
+/// Delay between throttled steps.
 const SLOW_DOWN: Duration = Duration::from_millis(100);
 
-/// The directive that may differ between nodes, as their memory limits do.
+/// This directive may differ between nodes, because their memory limits may.
 pub(super) const MAXMEMORY: &str = "maxmemory";
 
-/// How long one round of hasty probes may take.
+/// Timeout for one round of fast probes.
 const HASTY: Duration = Duration::from_millis(100);
 
 impl<P: Provider + 'static> Engine<P> {
-    /// Starts everything that a plan asks for and that is not under way.
+    /// Starts all work in the plan that is not already in progress.
     pub(super) fn act(&mut self, wanted: &Wanted, observed: &Observed, plan: &Plan) {
         self.grant_leases(plan);
         let knows_tls = self.start_tls(wanted, observed);
         if !self.tls.holds_workloads(wanted, observed) {
-            // The workloads of a spec are complete only when its TLS was looked at.
+            // A generation counts as applied only once its TLS settings have been reconciled.
             self.start_apply(if knows_tls { wanted.generation } else { self.applied }, plan);
         } else if self.reporter.failures.contains_key(&Job::Tls) {
             self.applied = wanted.generation;
@@ -61,7 +61,7 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    /// Grants leases to the masters that serve, unless the plan is to replace them.
+    /// Grants leases to the serving masters that the plan does not replace.
     fn grant_leases(&self, plan: &Plan) {
         let stays = |step: &Step| match step {
             Step::Do(Action::Prepare { consent, .. }, _) => matches!(consent, Consent::Renewal(_)),
@@ -86,8 +86,8 @@ impl<P: Provider + 'static> Engine<P> {
         });
     }
 
-    /// Takes the next step of every shard that has none under way. While a master holds its clients' writes, the nodes of its shard are
-    /// asked as fast as they answer, so that the switchover goes on as soon as the successor has caught up.
+    /// Starts the next step for every shard that has none in progress. While a master has paused writes, its
+    /// shard is probed continuously, so that the switchover proceeds as soon as the successor has caught up.
     fn start_steps(&mut self, plan: &Plan, observed: &Observed) {
         for shard in &plan.shards {
             let job = Job::Shard(shard.index);
@@ -119,7 +119,7 @@ impl<P: Provider + 'static> Engine<P> {
 
     /// Sends the cluster map to the nodes that do not have it.
     fn start_maps(&mut self, plan: &Plan) {
-        // A node that has the map needs no other try, even if its answer was lost.
+        // No retry is needed for a node that has the map, even if its reply was lost.
         let targets: BTreeSet<_> = plan.map_targets.iter().copied().collect();
         self.reporter.failures.retain(|job, _| !matches!(job, Job::Map(id) if !targets.contains(id)));
         self.sent_maps.retain(|id, _| targets.contains(id));
@@ -127,7 +127,8 @@ impl<P: Provider + 'static> Engine<P> {
             return;
         }
         let Ok(map) = serde_json::to_vec(&plan.map) else { return };
-        // The nodes of a new cluster come one by one, and each changes the map. Nobody needs it before there is a shard.
+        // The nodes of a new cluster appear one by one, and each changes the map. The map is not needed until
+        // a shard exists.
         if plan.map.shards.is_empty() && map.len() * plan.map_targets.len() > MAP_BYTES {
             return;
         }
@@ -135,7 +136,7 @@ impl<P: Provider + 'static> Engine<P> {
         for id in &plan.map_targets {
             let Some(node) = self.sight.prober.node(*id) else { continue };
             if self.sent_maps.get(id) != Some(&plan.map_digest) {
-                // Clients may wait for the new map, for instance while slots change their owner.
+                // Clients may be waiting for the new map, for example during a slot migration.
                 self.jobs.resume(Job::Map(*id));
             }
             let (request, room) = (Request::Map(Arc::clone(&map)), Arc::clone(&self.map_bytes));
@@ -149,8 +150,8 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    /// Sends the nodes the directives that they can change while they run. Returns whether every node that answers has them. A node that
-    /// refused them counts as well: its failure is reported.
+    /// Sends the runtime directives to the nodes. Returns whether every responsive node has either applied or
+    /// rejected them. Rejections are reported as failures.
     fn start_configs(&mut self, spec: &ClusterSpec, plan: &Plan, observed: &Observed) -> bool {
         self.tiering.awaited.clear();
         if !self.start_login(spec, plan) {
@@ -160,7 +161,7 @@ impl<P: Provider + 'static> Engine<P> {
         let (prober, limits, tiered) = (&self.sight.prober, &self.limits, &self.tiering);
         let mut configs = BTreeMap::new();
         let mut wanted = |report: &NodeReport| {
-            // Nodes of older releases would refuse all directives because of one that they do not know.
+            // Older nodes reject the whole set if it contains a directive they do not know.
             let left_out: &[&str] = match report.users_digest {
                 None => &[BUSY_AFTER],
                 Some(_) if prober.node(report.id).is_some_and(|node| node.refuses_heartbeats()) => {
@@ -170,9 +171,9 @@ impl<P: Provider + 'static> Engine<P> {
             };
             let (of_spec, volume) = (spec.config.get(MAXMEMORY), tiered.volume_of(report));
             let maxmemory = limits.maxmemory.get(&report.name).map_or(of_spec, Option::as_ref);
-            // A pod that is yet to get its first memory limit needs tiering before it restarts.
+            // A pod that is about to get its first memory limit needs tiering enabled before it restarts.
             let maxmemory = maxmemory.or(volume.and(of_spec));
-            // Each shard has its own user at kv-backup.
+            // Each shard authenticates to kv-backup as a separate user.
             let shard = restore.as_ref().map(|_| report.shard);
             Arc::clone(configs.entry((left_out, maxmemory, volume, shard)).or_insert_with(|| {
                 let restore =
@@ -195,7 +196,7 @@ impl<P: Provider + 'static> Engine<P> {
         let reports = nodes.filter_map(|node| node.report.as_ref());
         let shared = &mut self.shared_directives;
         shared.keep(&reports.clone().map(|report| report.id).collect());
-        // What listens at a node's address may belong to another cluster.
+        // The process at a node's address may belong to another cluster.
         let mut outdated = BTreeSet::new();
         let targets: BTreeMap<NodeId, String> = reports
             .filter(|report| report.uid == observed.uid)
@@ -223,8 +224,8 @@ impl<P: Provider + 'static> Engine<P> {
         are_notified
     }
 
-    /// While the cluster follows a source, or is about to, reads the Secrets for the source from time to time. Returns false if they are
-    /// needed and have not been read yet.
+    /// Periodically reads the source's Secrets while the cluster replicates from a source or is about to.
+    /// Returns false if they are needed but have not been read yet.
     fn start_login(&mut self, spec: &ClusterSpec, plan: &Plan) -> bool {
         let followed = plan.shards.iter().filter_map(|shard| shard.config.as_ref()?.source.as_ref());
         let sources = spec.source.iter().flat_map(Sources::iter);
@@ -247,9 +248,9 @@ impl<P: Provider + 'static> Engine<P> {
         known
     }
 
-    /// Removes the wishes for a master that have ended, and reports how they ended.
+    /// Removes finished switchover requests and reports their outcome.
     fn end_wishes(&mut self, wanted: &Wanted, plan: &Plan) {
-        // A wish that is gone was removed, even if the answer was lost.
+        // If a request is gone, its removal succeeded even if the response was lost.
         let ends = |index: u16| plan.shards.iter().any(|shard| shard.index == index && shard.wish.is_some());
         self.reporter.failures.retain(|job, _| !matches!(job, Job::Wish(index) if !ends(*index)));
         for shard in &plan.shards {
@@ -265,11 +266,9 @@ impl<P: Provider + 'static> Engine<P> {
                 continue;
             }
             let (warning, reason, text) = match end {
-                WishEnd::Fulfilled => {
-                    (false, "SwitchedOver", format!("{name} is the master, as was asked for"))
-                }
+                WishEnd::Fulfilled => (false, "SwitchedOver", format!("{name} is the master, as requested")),
                 WishEnd::NoMember => {
-                    let text = format!("{name} was asked to lead, but the shard has no such node");
+                    let text = format!("{name} was requested as master, but the shard has no such node");
                     (true, "SwitchoverRefused", text)
                 }
             };
@@ -277,8 +276,8 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    /// Uses up the permission to go on without a quorum, for the shards that have been without one for a while. Forgets what it was used for
-    /// when the user withdraws it.
+    /// Consumes the one-time permission to force a failover for the shards that have lacked a quorum for long
+    /// enough. Clears the record of its use when the user withdraws the permission.
     fn use_force(&mut self, wanted: &Wanted, plan: &Plan) {
         let decision = match (self.lost.look(&wanted.force, plan, Instant::now()), &wanted.force) {
             (Some(shards), _) => Some(shards),
@@ -303,7 +302,7 @@ impl<P: Provider + 'static> Engine<P> {
             let named: Vec<_> = shards.keys().map(ToString::to_string).collect();
             let what = match named.is_empty() {
                 true => "no shard has been without a quorum for long enough to need it".to_owned(),
-                false => format!("shards {} go on without the nodes that do not answer", named.join(", ")),
+                false => format!("shards {} continue without their unresponsive nodes", named.join(", ")),
             };
             let text = format!(
                 "spec.failover.onQuorumLoss ForceWithPossibleDataLoss is used up: {what}; set it to Abort"
@@ -312,7 +311,7 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    /// Takes in how a job ended. Returns whether that calls for another pass now.
+    /// Handles a finished job. Returns whether another pass should run immediately.
     pub(super) fn take(&mut self, (job, outcome): Finished<P::Error>) -> bool {
         if let (Job::Damage(node), Err(_)) = (job, &outcome) {
             self.damage.remove(&node);
@@ -361,7 +360,7 @@ impl<P: Provider + 'static> Engine<P> {
                     Done::Notified => matches!(job, Job::Shard(_)),
                 }
             }
-            // The next plan takes a node that does not answer into account, and the status shows it.
+            // The next plan accounts for the unresponsive node, and the status reports it.
             Err(JobError::Node(
                 ClientError::Unreachable { .. } | ClientError::Stuck { .. } | ClientError::Refused { .. },
             )) => true,
@@ -372,7 +371,7 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    /// Reports a step that was taken. If the same step is taken again and again, it is reported once, and slowed down.
+    /// Reports an executed step. A step that keeps repeating is reported only once, and is throttled.
     fn stepped(&mut self, job: Job, action: &Action, reason: &Reason) {
         let Job::Shard(shard) = job else { return };
         let (last, times) = self.steps.entry(shard).or_insert_with(|| (action.clone(), 0));
@@ -393,7 +392,7 @@ impl<P: Provider + 'static> Engine<P> {
     }
 }
 
-/// The operator's vote that a step needs. It must be stored before the step is taken.
+/// The operator's witness vote, if the step needs one. It must be persisted before the step runs.
 fn vote(shard: &ShardPlan, action: &Action) -> Option<Vote> {
     let Action::Accept { config, .. } = action else { return None };
     shard.needs_vote.then_some(Vote { epoch: config.epoch, master: config.master })

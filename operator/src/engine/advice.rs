@@ -1,9 +1,9 @@
-//! Reports what a provider knows beside problems: why nodes that are starting take long, and advice on a spec that
-//! works.
+//! Reports a provider's findings that are not failures: why nodes are slow to start, and warnings about a
+//! valid spec.
 
 use kv_core::plan::{ClusterStatus, ConditionKind, Problem};
 
-/// Adds the causes of delays to the conditions Progressing and Ready. They do not make a cluster Degraded.
+/// Adds the causes of delays to the Progressing and Ready conditions. Delays do not make a cluster Degraded.
 pub(super) fn explain(status: &mut ClusterStatus, waits: &[Problem]) {
     let Some(first) = waits.first() else { return };
     let waits = waits.iter().map(|wait| wait.message.as_str()).collect::<Vec<_>>().join("; ");
@@ -17,12 +17,12 @@ pub(super) fn explain(status: &mut ClusterStatus, waits: &[Problem]) {
     }
 }
 
-/// The advice that users were last given.
+/// The most recently reported advice.
 #[derive(Debug, Default)]
 pub(super) struct Advice(Vec<Problem>);
 
 impl Advice {
-    /// Takes the present advice, and returns the part that is new.
+    /// Records the current advice and returns the new entries.
     pub fn news(&mut self, advice: Vec<Problem>) -> Vec<Problem> {
         let before = std::mem::replace(&mut self.0, advice);
         self.0.iter().filter(|one| !before.contains(one)).cloned().collect()

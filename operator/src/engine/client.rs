@@ -1,5 +1,5 @@
-//! A connection to one node's control protocol ([`kv_core::control`]): it sends `KV` commands, and reads the reports
-//! that answer them. Proxies are reached in the same way, with `PROXY` commands.
+//! Client for a node's control protocol ([`kv_core::control`]). It sends `KV` commands and parses the reports
+//! in their replies. It also sends `PROXY` commands to proxies.
 
 use std::io;
 use std::sync::Arc;
@@ -26,49 +26,49 @@ use tokio::sync::Mutex;
 use super::dialer::{Dialer, any_name};
 use super::lifecycle::Save;
 
-/// The time limit for connecting, and for the AUTH after that.
+/// Timeout for connecting, and for the subsequent AUTH.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time limit for a report.
+/// Timeout for a report.
 pub const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time limit for commands that change a node, which writes to its disk before it answers.
+/// Timeout for state-changing commands, which the node persists before it replies.
 const CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The time limit for a heartbeat. Its connection is not given up lightly: a node that is busy takes no new one.
+/// Timeout for a heartbeat. It is generous because a busy node cannot accept a replacement connection.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for the report of `kv-backup`. Nothing else waits for it.
+/// Timeout for a `kv-backup` report. The wait does not block other work.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The longest answer that is accepted, so that a stranger at a node's address cannot fill the operator's memory.
+/// Maximum reply size, so that an unknown process at a node's address cannot exhaust the operator's memory.
 const MOST_BYTES: usize = 16 << 20;
 
-/// Why a node did not do what a request asked for.
+/// Why a request to a node failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// Nothing answers at the address.
+    /// The address is unreachable.
     #[error("{node} does not answer at {address}: {why}")]
     Unreachable {
         /// The node's name.
         node: String,
         /// Host and port that were tried.
         address: String,
-        /// The error of the connection.
+        /// The connection error.
         why: String,
     },
-    /// A process accepts connections at the address, and does not answer.
-    #[error("{node} takes connections at {address}, and does not answer: {why}")]
+    /// A process accepts connections at the address but does not reply.
+    #[error("{node} accepts connections at {address} but does not answer: {why}")]
     Stuck {
         /// The node's name.
         node: String,
         /// Host and port that were tried.
         address: String,
-        /// Which answer did not arrive.
+        /// Which reply timed out.
         why: String,
     },
-    /// The machine refuses connections: no process listens there.
-    #[error("{node} does not listen at {address}: connection refused")]
+    /// The connection was refused, so no process is listening.
+    #[error("{node} is not listening at {address}: connection refused")]
     Refused {
         /// The node's name.
         node: String,
@@ -76,21 +76,21 @@ pub enum ClientError {
         address: String,
     },
     /// The node promised a newer epoch, to another operator or in an earlier pass.
-    #[error("{node} refuses an old epoch, it knows epoch {newer}")]
+    #[error("{node} rejected a stale epoch; its latest is epoch {newer}")]
     StaleEpoch {
         /// The node's name.
         node: String,
         /// The newest epoch that the node knows.
         newer: Epoch,
     },
-    /// The node heard its master a moment ago, and does not vote against it.
-    #[error("{node} hears the master, and does not vote against it")]
+    /// The node recently heard from its master and will not vote to replace it.
+    #[error("{node} is still in contact with the master and will not vote to replace it")]
     Sticky {
         /// The node's name.
         node: String,
     },
     /// Another node, or a node of another cluster or shard, listens at the address.
-    #[error("{node} is not what listens at {address}: {why}")]
+    #[error("{node} is not the node listening at {address}: {why}")]
     WrongCluster {
         /// The node's name.
         node: String,
@@ -99,20 +99,20 @@ pub enum ClientError {
         /// The node's explanation.
         why: String,
     },
-    /// The node answered with an error, or with a text that is no report.
-    #[error("{node} answers {why:?} to {command}")]
+    /// The node replied with an error or an invalid report.
+    #[error("{node} replied {why:?} to {command}")]
     Protocol {
         /// The node's name.
         node: String,
         /// The command.
         command: &'static str,
-        /// The node's answer.
+        /// The node's reply.
         why: String,
     },
 }
 
 impl ClientError {
-    /// What the error tells of the node's health; `None` if the node is healthy and refused the request.
+    /// What the error implies about the node's health, or `None` if a healthy node rejected the request.
     #[must_use]
     pub const fn trouble(&self) -> Option<Trouble> {
         match self {
@@ -132,7 +132,7 @@ pub struct Grant {
     pub run_id: String,
     /// The epoch of the master's config.
     pub epoch: Epoch,
-    /// The master's own clock, from one of its reports: the lease runs from that moment.
+    /// Start of the lease on the master's own clock, taken from one of its reports.
     pub clock_ms: u64,
 }
 
@@ -141,10 +141,10 @@ pub struct Grant {
 pub enum Request {
     /// Send a report.
     Report {
-        /// The lease that the node gets with this request, if it is a master.
+        /// A lease to grant with this request, if the node is a master.
         grant: Option<Grant>,
-        /// The digest of the node's last report. If nothing but counters has changed since, the answer is short. Only
-        /// nodes that sent a digest understand this argument.
+        /// Digest of the node's last report. If only counters have changed since then, the node sends an
+        /// abbreviated reply. Supported only by nodes that have sent a digest.
         since: Option<Arc<str>>,
     },
     /// Promise an epoch.
@@ -153,74 +153,75 @@ pub enum Request {
         shard: u16,
         /// The epoch.
         epoch: Epoch,
-        /// Under which conditions the node may promise.
+        /// The conditions under which the node may promise.
         consent: Consent,
     },
-    /// Accept this config.
+    /// Accept this shard configuration.
     Accept(Box<ShardConfig>),
-    /// Hold the writes of clients, for a switchover.
+    /// Pause client writes for a switchover.
     Pause {
         /// The shard.
         shard: u16,
         /// The master's epoch.
         epoch: Epoch,
-        /// The node ends the pause by itself after this time.
+        /// The pause expires automatically after this time.
         milliseconds: u64,
     },
-    /// Hold the writers of the source until the node has all its data.
+    /// Pause writes on the source until the node has all of its data.
     CutOver {
         /// The shard.
         shard: u16,
         /// The master's epoch.
         epoch: Epoch,
     },
-    /// Import slots from another shard. Without slots: give up the present import.
+    /// Import slots from another shard. An empty slot set aborts the current import.
     Import {
         /// The shard.
         shard: u16,
         /// The master's epoch.
         epoch: Epoch,
-        /// The shard that has the slots.
+        /// The source shard.
         from: u16,
         /// The slots to import.
         slots: SlotSet,
     },
-    /// Hold writes to slots that are being exported.
+    /// Pause writes to slots that are being exported.
     Hold {
         /// The shard.
         shard: u16,
         /// The master's epoch.
         epoch: Epoch,
-        /// The shard that gets the slots.
+        /// The target shard.
         to: u16,
-        /// The slots to hold.
+        /// The slots whose writes are paused.
         slots: SlotSet,
-        /// The node ends the hold by itself after this time.
+        /// The pause expires automatically after this time.
         milliseconds: u64,
     },
-    /// Take this cluster map: a [`ClusterMap`](kv_core::shard::ClusterMap) as JSON. All requests share one copy.
+    /// Install this JSON-encoded [`ClusterMap`](kv_core::shard::ClusterMap). All requests share one copy.
     Map(Arc<[u8]>),
-    /// Apply these directives: a JSON object as text. The node reports its digest from then on.
+    /// Apply the directives in this JSON object. The node then includes their digest in its reports.
     Config(String),
-    /// Send the table of users. The answer is no report, see [`NodeClient::ask`].
+    /// Return the user table instead of a report. See [`NodeClient::ask`].
     Users,
-    /// Say which users of this table have rules that the node cannot apply, and why. The answer is no report.
+    /// List the users in this table whose rules the node cannot apply, with reasons. The reply is not a
+    /// report.
     CheckUsers(Arc<str>),
-    /// Take over what is newer in this table of users: a [`Table`](kv_core::users::Table) as JSON.
+    /// Merge the newer entries of this JSON-encoded user [`Table`](kv_core::users::Table).
     MergeUsers(Arc<str>),
-    /// For a proxy: take this cluster map.
+    /// Install this cluster map on a proxy.
     ProxyMap {
         /// The map, as in [`Request::Map`].
         map: Arc<[u8]>,
-        /// The zones of the proxy and of the nodes as JSON, if the proxy has one.
+        /// The zones of the proxy and the nodes as JSON, if the proxy has a zone.
         zones: Option<String>,
     },
-    /// For a proxy: describe your state, in lines as those of `INFO`.
+    /// Return a proxy's state in `INFO` format.
     ProxyInfo,
 }
 
 impl Request {
-    /// Asks for a whole report, and grants nothing.
+    /// Requests a full report without granting a lease.
     pub const REPORT: Self = Self::Report { grant: None, since: None };
 
     /// The name of the command, for messages.
@@ -293,14 +294,13 @@ impl Request {
     }
 }
 
-/// The client of one node. It connects with the first request, and again after the connection broke.
+/// A client for one node. It connects on first use and reconnects after a connection failure.
 pub struct NodeClient {
     uid: ClusterUid,
     name: String,
     address: NodeAddress,
     user: &'static str,
-    /// The passwords that the node may have, the likeliest first. A node keeps the password that was valid when it
-    /// started.
+    /// Passwords to try, most likely first. A node keeps the password that was valid when it started.
     passwords: Vec<String>,
     dialer: Dialer,
     line: Mutex<Option<Arc<Client>>>,
@@ -313,13 +313,13 @@ impl NodeClient {
         Self { uid, name, address, user: USER, passwords, dialer: Dialer::default(), line: Mutex::new(None) }
     }
 
-    /// Logs in as another user than that of the control protocol.
+    /// Authenticates as `user` instead of the control protocol user.
     #[must_use]
     pub fn logging_in_as(self, user: &'static str) -> Self {
         Self { user, ..self }
     }
 
-    /// Connects by TLS whenever the dialer says so.
+    /// Uses the dialer's TLS configuration for new connections.
     #[must_use]
     pub fn dialing(self, dialer: Dialer) -> Self {
         Self { dialer, ..self }
@@ -331,14 +331,14 @@ impl NodeClient {
         &self.address
     }
 
-    /// Sends a request, and returns the report that answers it. If an old connection turns out to be broken, the
-    /// request is sent once more over a new one: all requests may be repeated.
+    /// Sends a request and returns the resulting report. If an existing connection turns out to be broken,
+    /// retries once on a new connection, which is safe because all requests are idempotent.
     ///
-    /// Does not check whose report it is. If a stranger answers at a node's address, the planner finds that out from the
-    /// report.
+    /// Does not verify the sender's identity. The planner detects from the report if a different node is at
+    /// the address.
     ///
     /// # Errors
-    /// Why no report arrived.
+    /// If no report is received.
     pub async fn call(&self, request: &Request) -> Result<Answer, ClientError> {
         Ok(self.call_with_terms(request).await?.0)
     }
@@ -350,25 +350,23 @@ impl NodeClient {
     ) -> Result<(Answer, Option<TermHistory>), ClientError> {
         let text = self.send(request).await?;
         let answer = Answer::read(&text)
-            .map_err(|error| self.protocol(request.name(), format!("no report ({error})")))?;
+            .map_err(|error| self.protocol(request.name(), format!("invalid report ({error})")))?;
         let terms = matches!(answer, Answer::Report(..)).then(|| TermHistory::in_report(&text));
         Ok((answer, terms))
     }
 
-    /// Sends a request whose answer is no report, but another structure as JSON. Apart from that it is like
-    /// [`NodeClient::call`].
+    /// Like [`NodeClient::call`], for requests that return other JSON instead of a report.
     ///
     /// # Errors
-    /// Why no answer arrived.
+    /// If no valid reply is received.
     pub async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ClientError> {
         let text = self.send(request).await?;
-        // The answer may contain hashes of passwords, which errors must not repeat.
-        serde_json::from_slice(&text)
-            .map_err(|_| self.protocol(request.name(), "another answer than expected".into()))
+        // The reply may contain password hashes, so the error must not quote it.
+        serde_json::from_slice(&text).map_err(|_| self.protocol(request.name(), "unexpected reply".into()))
     }
 
-    /// Has the node take over what is newer in these directives of clients. Returns those that it has then; `None` if its release
-    /// keeps none.
+    /// Merges these client-set directives into the node's and returns the result. Returns `None` if the
+    /// node's release does not support them.
     pub(super) async fn share_directives(
         &self,
         directives: &SharedDirectives,
@@ -385,20 +383,22 @@ impl NodeClient {
         }
     }
 
-    /// The prefixes that the node's clients have combined; `None` without an answer. A failure leaves the connection to the reports.
+    /// The key prefixes that the node's clients have used together, or `None` if there is no reply. A failure
+    /// does not close the connection, which is also used for reports.
     pub(super) async fn combinations(&self) -> Option<Vec<Combination>> {
         let line = self.line.lock().await.clone()?;
         let reply = line.call(&Command::new("KV COMBINED").finish(), HEARTBEAT_TIMEOUT).await.ok()?;
         serde_json::from_slice(reply.value().bytes()).ok()
     }
 
-    /// Whether the node answers that this is not the password of the user `default`.
+    /// Whether the node rejects this password for the `default` user.
     pub(super) async fn refuses_password(&self, password: &[u8]) -> bool {
         let answer = self.connect(DEFAULT, password).await;
         matches!(answer, Err(Error::Refused(text)) if text.starts_with("WRONGPASS"))
     }
 
-    /// A sentence on the files that the node set aside at its start; `None` if there were none, or its release keeps them.
+    /// Describes the damaged files that the node set aside at startup. Returns `None` if there were none or
+    /// its release does not do this.
     pub(super) async fn damage(&self) -> Result<Option<String>, ClientError> {
         const NAME: &str = "KV DAMAGE";
         match self.exchange(NAME, Command::new(NAME), CHANGE_TIMEOUT).await {
@@ -408,7 +408,8 @@ impl NodeClient {
         }
     }
 
-    /// Asks for a heartbeat; `None` if the node knows none. Afterwards this client is of no use for other requests.
+    /// Requests a heartbeat. Returns `None` if the node does not support heartbeats. Afterwards, this client
+    /// cannot be used for other requests.
     pub(super) async fn heartbeat(&self) -> Result<Option<Heartbeat>, ClientError> {
         let (line, _) = self.line().await?;
         let why = match line.call(&Command::new("KV HEARTBEAT").finish(), HEARTBEAT_TIMEOUT).await {
@@ -423,14 +424,14 @@ impl NodeClient {
         why.map_or(Ok(None), |why| Err(self.unreachable(why)))
     }
 
-    /// Sends a request, and returns the text of its answer.
+    /// Sends a request and returns the raw reply.
     pub(super) async fn send(&self, request: &Request) -> Result<Vec<u8>, ClientError> {
         let command =
             request.command(&self.uid).map_err(|error| self.protocol(request.name(), error.to_string()))?;
         self.exchange(request.name(), command, request.timeout()).await
     }
 
-    /// Sends an order about key groups. The answer is `None` if the node's release has none.
+    /// Sends a key group order. Returns `None` if the node's release does not support key groups.
     pub(super) async fn order_groups(&self, order: &Order) -> Result<Option<Report>, ClientError> {
         const NAME: &str = "KV GROUPS";
         let text = serde_json::to_vec(order).map_err(|error| self.protocol(NAME, error.to_string()))?;
@@ -445,7 +446,7 @@ impl NodeClient {
         }
     }
 
-    /// Gives `kv-backup` orders, or without any only asks for its report.
+    /// Sends any orders to `kv-backup` and returns its report.
     pub(crate) async fn order_backups(&self, orders: Option<&Orders>) -> Result<orders::Report, ClientError> {
         const NAME: &str = "KV BACKUP";
         let mut command = Command::new(NAME);
@@ -457,7 +458,7 @@ impl NodeClient {
         serde_json::from_slice(&text).map_err(|error| self.protocol(NAME, error.to_string()))
     }
 
-    /// Has the node put all its data on its disk.
+    /// Asks the node to persist all of its data.
     pub(super) async fn persist(&self) -> Save {
         const NAME: &str = "KV PERSIST";
         let mut command = Command::new(NAME);
@@ -470,7 +471,7 @@ impl NodeClient {
         }
     }
 
-    /// Tells the node that the cluster does not hibernate after all.
+    /// Tells the node that hibernation was cancelled.
     pub(super) async fn cancel_persist(&self) -> Result<(), ClientError> {
         const NAME: &str = "KV PERSIST";
         let mut command = Command::new(NAME);
@@ -496,12 +497,12 @@ impl NodeClient {
         let error = match answer {
             Ok(reply) => match reply.value() {
                 Value::Text(text) => return Ok(text.to_vec()),
-                _ => return Err(self.protocol(name, "another answer than expected".into())),
+                _ => return Err(self.protocol(name, "unexpected reply".into())),
             },
             Err(Error::Refused(text)) => return Err(self.explain(name, &text)),
             Err(Error::ReplyTimeout(limit)) => {
                 let why = format!("no answer to {name} in {limit:?}");
-                // A node that has just answered AUTH can be reached.
+                // A node that has just replied to AUTH is reachable.
                 if fresh { self.stuck(why) } else { self.unreachable(why) }
             }
             Err(error) => self.unreachable(error.to_string()),
@@ -510,8 +511,8 @@ impl NodeClient {
         Err(error)
     }
 
-    /// Waits until the node closes the connection, which happens when its process ends. Without a connection, waits
-    /// forever.
+    /// Waits until the node closes the connection, which happens when its process exits. Never returns if
+    /// there is no connection.
     pub async fn hung_up(&self) {
         let line = self.line.lock().await.clone();
         match line {
@@ -541,7 +542,7 @@ impl NodeClient {
         Err(refusal.unwrap_or_else(|| self.protocol(Request::REPORT.name(), "no password is known".into())))
     }
 
-    /// Connects and logs in.
+    /// Connects and authenticates.
     async fn connect(&self, user: &str, password: &[u8]) -> Result<Client, Error> {
         let tls = self.dialer.config().map(|config| (config, any_name()));
         let options = Options { tls, timeout: CONNECT_TIMEOUT, most_bytes: MOST_BYTES };
@@ -571,7 +572,8 @@ impl NodeClient {
         }
     }
 
-    /// A machine that is gone accepts no connection, and a process that hangs does not answer on one.
+    /// Classifies a connection error. A dead host accepts no connections, whereas a hung process accepts them
+    /// but does not reply.
     fn no_connection(&self, error: &Error) -> ClientError {
         match error {
             Error::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -600,7 +602,7 @@ impl NodeClient {
     }
 }
 
-/// The highest epoch in the text of a refusal, which may also name the refused one.
+/// The highest epoch in a rejection message, which may also mention the rejected epoch.
 fn newest_epoch(text: &str) -> Option<Epoch> {
     text.split(|c: char| !c.is_ascii_digit()).filter_map(|part| part.parse().ok()).max().map(Epoch)
 }
@@ -617,8 +619,8 @@ mod tests {
         assert_eq!(newest_epoch("none"), None);
     }
 
-    /// A node that takes one connection for each script, and gives one answer of it to each request; after the last
-    /// one it closes the connection.
+    /// A fake node that accepts one connection per script. It answers each request with the script's next
+    /// reply, and closes the connection after the last one.
     async fn node(scripts: Vec<Vec<&'static str>>) -> NodeClient {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -668,7 +670,7 @@ mod tests {
             let error = client.call(&PREPARE).await.unwrap_err().to_string();
             assert!(error.contains(text), "{error}");
         }
-        // Nobody listens any more.
+        // The listener is now closed.
         let error = client.call(&PREPARE).await.unwrap_err();
         assert!(matches!(error, ClientError::Refused { .. }), "{error:?}");
     }

@@ -1,4 +1,5 @@
-//! The condition `Shardable`: which prefixes clients combine while one shard has all slots, and the spec that they need on several.
+//! The `Shardable` condition. It reports which key prefixes clients use together on a single-shard cluster,
+//! and the spec that they would need with several shards.
 
 use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::advice::{Combination, Way, yaml};
@@ -10,18 +11,20 @@ pub(crate) const SHARDABLE: &str = "Shardable";
 const KEYS_COMBINED: &str = "KeysCombined";
 const PROXY_SPLITS: &str = "ProxySplitsCommands";
 
-/// The condition; `None` if no client has combined keys. [`ConditionKind`] can get no further variant, so [`is_shardable`] tells
-/// this condition by its reason. All lines of its message but the first are YAML.
+/// Builds the condition, or returns `None` if no client has used keys together. Adding a variant to
+/// [`ConditionKind`] would be a breaking change, so [`is_shardable`] identifies the condition by its reason.
+/// The message is YAML after its first line.
 pub(super) fn condition(groups: &KeyGroups, combinations: &[Combination]) -> Option<Condition> {
     let status = combinations.iter().all(|one| one.way == Way::Split);
     let (reason, summary) = match status {
         true => (
             PROXY_SPLITS,
-            "clients combine keys of several slots, in ways that the proxy serves on several shards, too",
+            "clients combine keys from several slots, in ways that the proxy also supports across shards",
         ),
         false => (
             KEYS_COMBINED,
-            "clients combine keys of several slots; on several shards they need the proxy, and this:",
+            "clients combine keys from several slots; with several shards they need the proxy and these \
+             settings:",
         ),
     };
     let lines = yaml(groups, combinations);
@@ -34,7 +37,7 @@ pub(super) fn condition(groups: &KeyGroups, combinations: &[Combination]) -> Opt
     })
 }
 
-/// Whether a condition is the one that [`condition`] makes.
+/// Whether this condition was built by [`condition`].
 pub(super) fn is_shardable(condition: &Condition) -> bool {
     [KEYS_COMBINED, PROXY_SPLITS].contains(&condition.reason.as_str())
 }

@@ -1,4 +1,4 @@
-//! The directives of `spec.config`: those that a running node can change, and those without effect.
+//! Selects the `spec.config` directives that can change at runtime, and reports those that have no effect.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ pub struct LiveConfig {
     pub digest: String,
 }
 
-/// Picks the directives that a running node can change. Adds the login at a source, and the rate of slot moves.
+/// Selects the directives that can change at runtime, and adds the source credentials and the slot migration
+/// rate limit.
 pub(crate) fn live(
     config: &BTreeMap<String, String>,
     move_rate: Option<u64>,
@@ -35,7 +36,7 @@ pub(crate) fn live(
     LiveConfig { text, digest }
 }
 
-/// The login at a source, as directives.
+/// Converts source credentials to directives.
 fn given(login: &Login) -> impl Iterator<Item = (String, String)> {
     let (certificate, key) = login.certificate.clone().unzip();
     let all = [
@@ -48,17 +49,19 @@ fn given(login: &Login) -> impl Iterator<Item = (String, String)> {
     all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)))
 }
 
-/// The directives without effect that users were last told of.
+/// The no-op directives that were last reported.
 #[derive(Debug, Default)]
 pub struct Idle(Vec<&'static str>);
 
 impl Idle {
-    /// A message about the directives without effect in `config`, if they have changed.
+    /// Returns a message listing the no-op directives in `config`, if the list has changed.
     pub fn news(&mut self, config: &BTreeMap<String, String>) -> Option<String> {
         let idle = without_effect(config);
         let news = idle != self.0 && !idle.is_empty();
         self.0 = idle;
-        news.then(|| format!("in spec.config, accepted without effect: {}", self.0.join(", ")))
+        news.then(|| {
+            format!("these directives in spec.config are accepted but have no effect: {}", self.0.join(", "))
+        })
     }
 }
 

@@ -1,5 +1,5 @@
-//! Adds to a status what the planner cannot know: which commands keep nodes busy, which steps fail, and that an update
-//! goes on between its steps.
+//! Adds information that the planner lacks to a status: the commands that keep nodes busy, failed steps, and
+//! rolling updates that are between steps.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use kv_core::plan::{ClusterStatus, Condition, ConditionKind, Plan, Reason, Step}
 
 use super::jobs::Job;
 
-/// Sets the problems of busy nodes, by their names. They replace what was concluded from the nodes' silence.
+/// Replaces the problem inferred from a node's unresponsiveness with the actual cause. `busy` is keyed by
+/// node name.
 pub(super) fn name_commands(status: &mut ClusterStatus, busy: &BTreeMap<String, String>) {
     for node in status.shards.iter_mut().flat_map(|shard| &mut shard.nodes) {
         let Some(problem) = busy.get(&node.name) else { continue };
@@ -17,11 +18,11 @@ pub(super) fn name_commands(status: &mut ClusterStatus, busy: &BTreeMap<String, 
     }
 }
 
-/// Says of each step that has failed that it cannot be taken. `failures` are the last errors of jobs.
+/// Adds the error of each failed step to the conditions. `failures` holds the last error of each job.
 pub(super) fn name_failures(status: &mut ClusterStatus, plan: &Plan, failures: &BTreeMap<Job, String>) {
     for shard in &plan.shards {
         let failed = failures.get(&Job::Shard(shard.index));
-        // A failure with another reason is that of an earlier step.
+        // A failure with a different reason belongs to an earlier step.
         if let Step::Do(_, reason) = &shard.step
             && let Some(error) = failed.and_then(|failure| failure.strip_prefix(&format!("{reason}: ")))
         {
@@ -30,20 +31,20 @@ pub(super) fn name_failures(status: &mut ClusterStatus, plan: &Plan, failures: &
     }
 }
 
-/// Says that the step of a shard, which has this reason, cannot be taken, and why.
+/// Rewrites the condition messages to say that the shard's step with this reason failed, and why.
 pub(crate) fn name_failure(status: &mut ClusterStatus, shard: u16, reason: &Reason, error: &str) {
     let told = match reason {
         Reason::Promoting { loss, master } | Reason::Electing { loss, candidate: master } => {
             format!("shard {shard}: {loss}; cannot promote {master}: {error}")
         }
-        _ => format!("shard {shard}: {reason}, which fails: {error}"),
+        _ => format!("shard {shard}: {reason}, which failed: {error}"),
     };
     let planned = format!("shard {shard}: {reason}");
     status.conditions.iter_mut().for_each(|one| one.message = one.message.replace(&planned, &told));
 }
 
-/// Keeps Progressing true while nodes are outdated. The planner has no step while a replica that is about to stop still answers,
-/// and Helm and Flux would report success then.
+/// Keeps Progressing true while nodes are outdated. The planner has no step while a terminating replica still
+/// responds, so Helm and Flux would otherwise report success too early.
 pub(super) fn name_update(status: &mut ClusterStatus) {
     let outdated = status.conditions.iter().find(|one| one.kind == ConditionKind::UpToDate && !one.status);
     let Some(outdated) = outdated.cloned() else { return };

@@ -1,4 +1,5 @@
-//! Reports nodes that have set damaged files aside. A node that has started a short while ago, and copies its master, is asked until it answers.
+//! Reports nodes that have set damaged files aside. A recently started node that does a full resync is
+//! queried until it replies.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use super::Engine;
 use super::jobs::{Done, Job};
 use crate::provider::Provider;
 
-/// A node that has run for longer is not asked: an earlier operator has probably reported it.
+/// Nodes with a longer uptime are not queried, because an earlier operator has probably reported them.
 const RECENT_MS: u64 = 15 * 60 * 1000;
 
 /// The run id of each node that was asked.

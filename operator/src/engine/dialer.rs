@@ -1,4 +1,4 @@
-//! Whether, and with which certificates, the operator speaks TLS with the nodes of a cluster.
+//! TLS configuration for the operator's connections to a cluster's nodes.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::tls::State;
 
-/// The TLS for new connections to the nodes of a cluster. Clones share it. The default is plaintext.
+/// TLS configuration for new connections to a cluster's nodes, shared between clones. Defaults to plaintext.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer(Arc<RwLock<Option<Arc<ClientConfig>>>>);
 
@@ -26,10 +26,10 @@ impl Dialer {
         dialer
     }
 
-    /// Connects as this state says from now on.
+    /// Applies this TLS state to future connections.
     pub fn follow(&self, state: Option<&State>) {
         let state = state.filter(|state| state.mode >= Some(Mode::Prefer));
-        // The certificates of a state were checked when it was made or read.
+        // The certificates were validated when the state was created or loaded.
         *self.0.write().unwrap_or_else(PoisonError::into_inner) =
             state.and_then(|state| state.bundle().client().ok());
     }
@@ -41,15 +41,15 @@ impl Dialer {
     }
 }
 
-/// Begins TLS on a connection to a node.
+/// Performs the TLS handshake on a connection to a node.
 ///
 /// # Errors
-/// If the connection fails, or the node does not show a certificate of the cluster.
+/// If the connection fails, or the node does not present one of the cluster's certificates.
 pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     config: Arc<ClientConfig>,
     stream: S,
 ) -> io::Result<TlsStream<S>> {
-    // On the heap: each of thousands of tasks would keep room for the session all the time.
+    // Boxed, so that thousands of tasks do not each permanently reserve space for the TLS session.
     Box::pin(TlsConnector::from(config).connect(any_name(), stream)).await
 }
 

@@ -1,4 +1,4 @@
-//! Carries out the steps of shards that a plan asks for.
+//! Executes the per-shard steps of a plan.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,21 +19,21 @@ const GRACE: Duration = Duration::from_millis(200);
 /// Why an action failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExecuteError<E: std::error::Error> {
-    /// A node refused the request, or did not answer.
+    /// A node rejected the request or did not reply.
     #[error(transparent)]
     Node(#[from] ClientError),
-    /// A node of the action cannot be reached any more. The next pass plans without it.
+    /// A node involved in the action is no longer reachable. The next pass plans without it.
     #[error("node {0} is gone")]
     Gone(NodeId),
-    /// The provider refused.
+    /// The provider returned an error.
     #[error("{0}")]
     Provider(#[source] E),
 }
 
-/// The nodes of an action that can be called.
+/// Handles for the nodes involved in an action.
 pub type Handles = BTreeMap<NodeId, NodeHandle>;
 
-/// Looks up the nodes of an action.
+/// Looks up the nodes involved in an action.
 pub(crate) fn handles(action: &Action, prober: &Prober) -> Handles {
     let ids: Vec<NodeId> = match action {
         Action::Prepare { nodes, .. } => nodes.clone(),
@@ -47,9 +47,9 @@ pub(crate) fn handles(action: &Action, prober: &Prober) -> Handles {
     ids.into_iter().filter_map(|id| Some((id, prober.node(id)?))).collect()
 }
 
-/// Carries out an action on the nodes of a shard, after it has stored `vote`. When it returns, the prober knows every
-/// answer. Returns false if the provider asks to wait.
-/// Fails if the decisive node of the action did not do its part. Other nodes that failed are found by the next pass.
+/// Persists `vote`, then executes an action on a shard's nodes. On return, the prober has recorded every
+/// reply. Returns false if the provider defers the action. Fails if a node that the action depends on fails;
+/// the next pass detects failures of other nodes.
 pub(crate) async fn execute<P: Provider>(
     action: &Action,
     shard: u16,
@@ -100,10 +100,10 @@ pub(crate) async fn execute<P: Provider>(
     Ok(true)
 }
 
-/// Asks all these nodes for a report at once, and waits for the answers up to `limit`.
+/// Probes these nodes concurrently and waits up to `limit` for their reports.
 pub async fn probe_all(nodes: Vec<NodeHandle>, limit: Duration) {
     let round: FuturesUnordered<_> = nodes.iter().map(|node| node.call(&Request::REPORT)).collect();
-    // Slow nodes are asked by the prober as well.
+    // The regular prober covers nodes that reply too late.
     let _ = timeout(limit, round.count()).await;
 }
 
@@ -111,8 +111,8 @@ fn one<E: std::error::Error>(id: NodeId, handles: &Handles) -> Result<&NodeHandl
     handles.get(&id).ok_or(ExecuteError::Gone(id))
 }
 
-/// Sends a request to all nodes at once. After `enough` nodes have succeeded, waits no longer than [`GRACE`] for the
-/// others.
+/// Sends a request to all nodes concurrently. Once `enough` have succeeded, waits at most [`GRACE`] for the
+/// rest.
 async fn call_all<E: std::error::Error>(
     nodes: &[NodeId],
     handles: &Handles,

@@ -1,5 +1,5 @@
-//! The key groups of a cluster: the engine sends the orders of the plan, and keeps the last answer of each node. A cluster without
-//! groups costs one question for each start of a node.
+//! Reconciles a cluster's key groups. The engine sends the planned orders and caches each node's last reply.
+//! In a cluster without groups, this costs one request per node start.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,21 +14,21 @@ use super::Engine;
 use super::jobs::{Done, Job};
 use crate::provider::Provider;
 
-/// How often the nodes of a cluster with groups are asked, in case another operator has changed them.
+/// Polling interval in a cluster with key groups, in case another operator has changed them.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// The pause between two counts of a change that is refused.
+/// Delay before conflicting keys are counted again after a change is rejected.
 const REFUSED: Duration = Duration::from_secs(1);
 
-/// What the engine knows of the groups.
+/// The engine's key group state.
 #[derive(Default)]
 pub(super) struct Groups {
     answers: GroupsAnswers,
-    /// The last order to each node.
+    /// The last order sent to each node.
     sent: BTreeMap<NodeId, Sent>,
     /// The last plan.
     pub plan: GroupsPlan,
-    /// The code of the last delay that users were told of.
+    /// Code of the most recently reported delay.
     told: Option<&'static str>,
 }
 
@@ -39,10 +39,10 @@ struct Sent {
 }
 
 impl Groups {
-    /// Makes the plan of a pass.
+    /// Computes the plan for a reconciliation pass.
     pub fn plan(&mut self, spec: &ClusterSpec, observed: &Observed) -> Plan {
         let runs = runs(observed);
-        // A node that has started again may be of another release.
+        // A restarted node may run a different release.
         self.sent.retain(|id, sent| runs.get(id) == Some(&sent.run_id.as_str()));
         self.answers.retain(|id, _| self.sent.contains_key(id));
         let plan;
@@ -64,7 +64,7 @@ fn runs(observed: &Observed) -> BTreeMap<NodeId, &str> {
 }
 
 impl<P: Provider + 'static> Engine<P> {
-    /// Sends the orders of the last plan, and reports how a change has ended.
+    /// Sends the last plan's orders and reports the outcome of a change.
     pub(super) fn start_groups(&mut self, observed: &Observed) {
         let mut orders = self.groups.plan.orders.clone();
         if self.groups.state().is_some() {
@@ -100,15 +100,15 @@ impl<P: Provider + 'static> Engine<P> {
             (Some(delay), Some(state)) if state.stage != Stage::Open => self.groups.told = Some(delay.code()),
             (None, Some(state)) if self.groups.told.is_some() => {
                 self.groups.told = None;
-                let text = format!("spec.keyGroups is in force: {}", state.groups);
+                let text = format!("spec.keyGroups is in effect: {}", state.groups);
                 self.reporter.event(None, false, "KeyGroupsInForce", text);
             }
             _ => {}
         }
     }
 
-    /// Takes in the answer of a node. Returns whether that calls for another pass: during a change even the same answer does,
-    /// since the node has to be asked again.
+    /// Records a node's reply and returns whether another pass is needed. During a change, even an unchanged
+    /// reply triggers one, because the node must be polled again.
     pub(super) fn take_groups(&mut self, id: NodeId, report: Option<Report>) -> bool {
         if self.groups.plan.problem().is_some() {
             self.jobs.pause(Job::Groups(id), REFUSED);
@@ -120,7 +120,8 @@ impl<P: Provider + 'static> Engine<P> {
     }
 }
 
-/// The plan of a cluster without an engine. The masters count the keys in the way for up to half a minute; no node changes.
+/// Computes a plan without a running engine. The masters count conflicting keys for up to 30 seconds. No node
+/// is modified.
 #[cfg(feature = "kubernetes")]
 pub(super) async fn preview(
     spec: &ClusterSpec,

@@ -1,5 +1,5 @@
-//! Keeps the condition Degraded from flickering: a short interruption is no failure, and a failure lasts until all nodes of its shard are
-//! back. A new engine goes on from the status that the last one left.
+//! Keeps the Degraded condition from flapping. Brief interruptions are ignored, and a degraded shard stays
+//! degraded until all of its nodes are back. A new engine resumes from the previous engine's status.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,19 +11,20 @@ use tokio::time::Instant;
 
 use crate::crd::KvClusterStatus;
 
-/// How long a shard may lack something before it counts as degraded, unless the reason is alarming.
+/// How long a shard may be unhealthy before it is considered degraded. Serious problems count immediately.
 const PASSING: Duration = Duration::from_secs(2);
 
-/// What the engine remembers of the shards between passes.
+/// Shard health carried over between reconciliation passes.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     memory: Memory,
-    /// The shards that lack something, and since when. `None`: the shard counts as degraded until it lacks nothing.
+    /// When each unhealthy shard became unhealthy. `None` means that the shard is degraded until it fully
+    /// recovers.
     lacking: BTreeMap<u16, Option<Instant>>,
 }
 
 impl Health {
-    /// `before` is the status that the last engine of this cluster left, if there was one.
+    /// `before` is the status left by the cluster's previous engine, if any.
     pub fn of(before: Option<&KvClusterStatus>) -> Self {
         let Some(before) = before else { return Self::default() };
         let was_degraded =
@@ -40,8 +41,8 @@ impl Health {
         }
     }
 
-    /// The plan as the conditions are to read it. A degraded shard does not recover because a pod is made anew: its nodes have no good
-    /// reason to be away.
+    /// Returns the plan to compute conditions from. Recreated pods in a degraded shard get no startup
+    /// allowance, so that recreating a pod does not look like a recovery.
     pub fn strict<'a>(&self, plan: &'a Plan) -> Cow<'a, Plan> {
         let is_excused = |shard: &ShardPlan| {
             shard.new_nodes > 0
@@ -59,9 +60,9 @@ impl Health {
         plan
     }
 
-    /// Takes in a plan of [`Self::strict`], and returns what the conditions need to know of earlier passes.
+    /// Records a plan returned by [`Self::strict`], and returns the history needed to compute the conditions.
     pub fn note(&mut self, spec: &ClusterSpec, plan: &Plan, now: Instant) -> &Memory {
-        // A shard that was removed and comes back is a new one.
+        // A shard that is removed and added again is treated as new.
         let there: BTreeSet<u16> = plan.shards.iter().map(|shard| shard.index).collect();
         self.memory.founded.retain(|index| there.contains(index));
         self.lacking.retain(|index, _| there.contains(index));
@@ -69,7 +70,7 @@ impl Health {
         for shard in &plan.shards {
             let has_slots = shard.config.as_ref().map(|config| !config.slots.is_empty());
             match has_slots {
-                // The wait for the first config does not count.
+                // Time spent waiting for the first shard configuration does not count.
                 Some(true) if self.memory.founded.insert(shard.index) => {
                     _ = self.lacking.remove(&shard.index)
                 }
@@ -92,13 +93,14 @@ impl Health {
         &self.memory
     }
 
-    /// The next time at which a shard begins to count as degraded.
+    /// The next time at which an unhealthy shard becomes degraded.
     pub fn next_change(&self) -> Option<Instant> {
         self.lacking.values().flatten().map(|since| *since + PASSING).min()
     }
 }
 
-/// Whether a shard lacks something only because its nodes stop and start, as when a removed shard is wanted again.
+/// Whether a shard is unhealthy only because its nodes are stopping or starting, for example when a removed
+/// shard is added again.
 fn starts(spec: &ClusterSpec, shard: &ShardPlan) -> bool {
     let are_new = shard.ready_nodes + shard.new_nodes >= spec.nodes_per_shard();
     let stops =
@@ -126,7 +128,8 @@ mod tests {
         (spec, plan)
     }
 
-    /// A plan for a shard of two nodes, of which so many are ready and new. Without `slots` no node has told its config.
+    /// A plan for a two-node shard with the given numbers of ready and new nodes. If `slots` is `None`, no
+    /// node has reported a configuration.
     fn founded(slots: Option<SlotSet>, ready: u16, new: u16) -> Plan {
         let (_, mut plan) = shard_plan(ready > 0, Step::Wait(Reason::WaitingForNodes { nodes: Vec::new() }));
         let (uid, id) = (ClusterUid("u".into()), NodeId::from_bytes([1; 20]));
@@ -135,7 +138,7 @@ mod tests {
         plan
     }
 
-    /// Whether the condition Degraded names the shard after each of these plans, which are 3 seconds apart.
+    /// For each plan, whether the Degraded condition mentions the shard. The plans are 3 seconds apart.
     fn degraded<const N: usize>(mut health: Health, plans: [Plan; N]) -> [bool; N] {
         let (spec, _) = shard_plan(true, Step::Nothing);
         let observed = Observed { uid: ClusterUid("u".into()), name: "a".into(), shards: Vec::new() };

@@ -1,5 +1,6 @@
-//! A notification hook: posts warnings and changes of master to a URL as JSON. One task with a bounded queue serves all
-//! clusters. So a receiver that hangs delays nothing, and loses notifications when the queue is full.
+//! The notification webhook, which posts warnings, failovers and switchovers to a URL as JSON. A single task
+//! with a bounded queue serves all clusters, so a hung receiver never blocks an engine. Notifications are
+//! dropped when the queue is full.
 
 use std::time::Duration;
 
@@ -17,22 +18,22 @@ use crate::crd::Receipt;
 /// The size of the queue.
 const WAITING: usize = 256;
 
-/// The time limit of one attempt.
+/// Timeout for each attempt.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The pauses before the second, third and fourth attempt.
+/// Delays before the second, third and fourth attempts.
 const PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(5)];
 
-/// Why nothing can be posted to a URL.
+/// Why a webhook URL cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum BadHook {
-    /// The text is no URL, or none of http or https with a host.
+    /// The string is not an http or https URL with a host.
     #[error(
-        "the URL for notifications must be one of http or https with a host, such as https://alerts.example/kv"
+        "the notification URL must be an http or https URL with a host, such as https://alerts.example/kv"
     )]
     Url,
-    /// The HTTP client could not be made.
-    #[error("no client for the URL for notifications: {0}")]
+    /// The HTTP client could not be created.
+    #[error("cannot create an HTTP client for the notification URL: {0}")]
     Client(#[from] Box<kube::Error>),
 }
 
@@ -60,10 +61,10 @@ struct Notification {
 pub struct Hook(Sender<Notification>);
 
 impl Hook {
-    /// Posts to `url` from now on. The URL may contain a secret, so it is never logged.
+    /// Starts the task that posts to `url`. The URL may contain a secret, so it is never logged.
     ///
     /// # Errors
-    /// If the URL cannot be posted to.
+    /// If the URL is invalid or the HTTP client cannot be created.
     pub fn start(url: &str) -> Result<Self, BadHook> {
         let url: Uri = url.trim().parse().map_err(|_| BadHook::Url)?;
         let is_http = matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some();
@@ -71,14 +72,15 @@ impl Hook {
         let base = Uri::builder().scheme(url.scheme_str().unwrap_or("https"));
         let base = base.authority(url.authority().map_or("", |authority| authority.as_str()));
         let base = base.path_and_query("/").build().map_err(|_| BadHook::Url)?;
-        // The client of the API server is there anyway. It speaks HTTP, and TLS with the certificates of the system.
+        // The Kubernetes client is already a dependency, and supports HTTP as well as TLS with the system's
+        // CAs.
         let client = Client::try_from(Config::new(base)).map_err(Box::new)?;
         let (sender, receiver) = mpsc::channel(WAITING);
         tokio::spawn(post_all(client, path, receiver));
         Ok(Self(sender))
     }
 
-    /// Posts an event, if it is about something that went wrong, or a change of master. Never waits.
+    /// Queues an event if it is a warning or reports a new master. Never blocks.
     pub fn tell(&self, namespace: &str, cluster: &str, event: &Event) {
         if !event.warning && event.receipt.is_none() {
             return;
@@ -94,7 +96,7 @@ impl Hook {
             receipt: event.receipt.clone(),
         };
         if self.0.try_send(notification).is_err() {
-            tracing::warn!(namespace, cluster, reason = %event.reason, "a notification was dropped: too many wait to be posted");
+            tracing::warn!(namespace, cluster, reason = %event.reason, "a notification was dropped: the queue is full");
         }
     }
 }
@@ -114,7 +116,7 @@ async fn post_all(client: Client, path: String, mut waiting: Receiver<Notificati
     }
 }
 
-/// One attempt. What the receiver answers matters only as far as it took it.
+/// Makes one delivery attempt. Only the response status is checked.
 async fn post(client: &Client, path: &str, body: &[u8]) -> Result<(), String> {
     let request = Request::post(path)
         .header(header::CONTENT_TYPE, "application/json")
@@ -151,7 +153,7 @@ mod tests {
         let tries = Arc::new(AtomicUsize::new(0));
         let router = Router::new().fallback(async move |uri: Uri, body: Bytes| {
             told.send((uri.to_string(), serde_json::from_slice::<Value>(&body).unwrap())).unwrap();
-            // The first attempt is not taken.
+            // The first attempt fails.
             if tries.fetch_add(1, Ordering::SeqCst) == 0 {
                 StatusCode::BAD_GATEWAY
             } else {

@@ -1,5 +1,5 @@
-//! The jobs that the engine has under way: at most one for each kind and target. A job that failed is paused for a
-//! moment.
+//! The engine's background jobs. At most one runs for each kind and target, and a failed job is retried after
+//! a short delay.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
@@ -21,47 +21,47 @@ use super::tls::Outcome;
 use super::users::Exchanged;
 use crate::provider::Login;
 
-/// A task that runs beside the engine's passes.
+/// A task that runs concurrently with the reconciliation passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Job {
     /// Create, change or delete workloads.
     Apply,
-    /// The next step of a shard, or a round of hasty probes during its switchover.
+    /// Run a shard's next step, or a round of fast probes during its switchover.
     Shard(u16),
     /// Send the cluster map to a node.
     Map(NodeId),
-    /// Send a node the directives that it can change while it runs, and exchange those that clients have set.
+    /// Send a node its runtime directives, and synchronize the directives set by clients.
     Config(NodeId),
-    /// Send a node an order about key groups.
+    /// Send a key group order to a node.
     Groups(NodeId),
-    /// Exchange the users with the nodes.
+    /// Synchronize the user table with the nodes.
     Users,
-    /// Take the next step of TLS, and look at the certificates of the nodes.
+    /// Advance the TLS state and check the nodes' certificates.
     Tls,
-    /// Remove a wish that has ended, by shard.
+    /// Remove a shard's finished switchover request.
     Wish(u16),
-    /// Read the login for the source.
+    /// Read the source's credentials.
     Login,
-    /// Store for which shards the permission to go on without a quorum was used.
+    /// Record the shards for which a failover without a quorum was forced.
     Force,
-    /// Store which shards have data.
+    /// Record which shards have data.
     Record,
-    /// Store which restarts of shards have been checked for data loss.
+    /// Record which shard restarts have been checked for data loss.
     Restarts,
-    /// Store how far a restore is.
+    /// Record the progress of a restore.
     Restore,
-    /// Remove a consent that is spent, by shard.
+    /// Remove a shard's start-empty confirmation once it is no longer needed.
     Consent(u16),
-    /// Give a node of this shard an empty volume, or refuse to.
+    /// Carry out or reject a request to rebuild one of this shard's nodes from an empty volume.
     Rebuild(u16),
     /// Ask a node whether it has set damaged files aside.
     Damage(NodeId),
-    /// Have masters hold writes and nodes save their data, before they stop.
+    /// Pause writes and persist the nodes' data before they stop.
     Hibernate,
 }
 
 impl Job {
-    /// The shard that the job is about, if it is about one.
+    /// The shard that the job applies to, if any.
     pub const fn shard(self) -> Option<u16> {
         match self {
             Self::Shard(shard) | Self::Wish(shard) | Self::Consent(shard) | Self::Rebuild(shard) => {
@@ -83,7 +83,7 @@ impl Job {
         }
     }
 
-    /// The reason, in one word, of the event and problem that report a failure of the job.
+    /// The event and condition reason for a failure of this job.
     pub const fn failure_reason(self) -> &'static str {
         match self {
             Self::Apply => "ApplyFailed",
@@ -106,7 +106,7 @@ impl Job {
         }
     }
 
-    /// How long the job is paused after a failure.
+    /// Retry delay after a failure.
     const fn pause_after_failure(self) -> Duration {
         match self {
             Self::Shard(_) => Duration::from_millis(200),
@@ -129,11 +129,11 @@ impl Job {
         }
     }
 
-    /// How long the job is paused after a success. Without a pause, a node that accepts a request but does not report
-    /// the change would keep the engine busy.
+    /// Delay before the job may run again after a success. Without it, a node that accepts a request but does
+    /// not report the change would cause a busy loop.
     const fn pause_after_success(self) -> Option<Duration> {
         match self {
-            // It can take this long until the engine sees that the wish is gone, or that the permission is used.
+            // It can take this long for the engine to observe the updated annotation.
             Self::Wish(_)
             | Self::Force
             | Self::Record
@@ -142,7 +142,7 @@ impl Job {
             | Self::Rebuild(_) => Some(Duration::from_secs(1)),
             Self::Map(_) | Self::Config(_) | Self::Groups(_) | Self::Users => Some(Duration::from_millis(50)),
             Self::Tls | Self::Hibernate | Self::Restore => Some(Duration::from_millis(200)),
-            // Secrets are not watched, so the login is read again from time to time.
+            // These Secrets are not watched, so the credentials are reread periodically.
             Self::Login => Some(Duration::from_secs(10)),
             Self::Shard(_) | Self::Apply | Self::Damage(_) => None,
         }
@@ -158,47 +158,48 @@ pub enum Done {
         changes: Vec<String>,
         /// Why some workloads could not be applied.
         failures: Vec<String>,
-        /// When to try those again.
+        /// When to retry the failed workloads.
         retry: Option<Instant>,
-        /// The generation of the spec that is rolled out, or whose failures are reported; `None` while more changes are
-        /// to come.
+        /// The spec generation that was rolled out or whose failures are reported. `None` while more changes
+        /// are pending.
         generation: Option<i64>,
     },
-    /// A step was taken.
+    /// A step was executed.
     Stepped(Box<Action>, Reason),
-    /// The provider asks to take the step later.
+    /// The provider deferred the step.
     Postponed,
-    /// A wish was removed, or the use of a permission was stored.
+    /// An annotation was updated, for example to remove a switchover request or record a forced failover.
     Granted,
-    /// Something has happened that users are told of by an event.
+    /// An event should be emitted.
     Told {
-        /// Whether something is wrong.
+        /// Whether the event is a warning.
         warning: bool,
         /// The reason of the event.
         reason: &'static str,
-        /// Its text.
+        /// The event message.
         message: String,
     },
-    /// The login for this source was read.
+    /// The credentials for this source were read.
     Login(Box<(Source, Login)>),
-    /// A node has answered an order about key groups; `None` if its release has none.
+    /// A node replied to a key group order. `None` if its release does not support key groups.
     Groups(NodeId, Option<Box<Report>>),
-    /// A node has the directives of the spec, and these of clients; `None` if its release keeps none.
+    /// A node applied the spec's directives and returned its client-set directives. `None` if its release
+    /// does not support those.
     Configured(NodeId, Option<SharedDirectives>),
-    /// The users were exchanged with the nodes.
+    /// The user table was synchronized with the nodes.
     Users(Box<Exchanged>),
-    /// A round of TLS has ended.
+    /// A TLS reconciliation round finished.
     Tls(Box<Outcome>),
-    /// Nodes have said how far their data is on their disks.
+    /// Nodes reported how much of their data is persisted.
     Saved(Saves),
-    /// Nodes have answered, and the prober has the answers.
+    /// Nodes replied, and the prober has recorded the replies.
     Notified,
 }
 
 /// Why a job failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JobError<E: std::error::Error> {
-    /// A step could not be taken.
+    /// A step failed.
     #[error("{reason}: {error}")]
     Step {
         /// Why the step was planned.
@@ -207,10 +208,10 @@ pub enum JobError<E: std::error::Error> {
         #[source]
         error: ExecuteError<E>,
     },
-    /// A node did not do what a request asked for.
+    /// A request to a node failed.
     #[error(transparent)]
     Node(#[from] ClientError),
-    /// The provider refused.
+    /// The provider returned an error.
     #[error("{0}")]
     Provider(#[source] E),
     /// The task panicked.
@@ -218,10 +219,10 @@ pub enum JobError<E: std::error::Error> {
     Broken(tokio::task::JoinError),
 }
 
-/// A job that has ended, with its result.
+/// A finished job and its result.
 pub type Finished<E> = (Job, Result<Done, JobError<E>>);
 
-/// The jobs under way.
+/// The set of running jobs.
 pub struct Jobs<E: std::error::Error> {
     tasks: JoinSet<Result<Done, JobError<E>>>,
     running: HashMap<Id, Job>,
@@ -231,7 +232,7 @@ pub struct Jobs<E: std::error::Error> {
 }
 
 impl<E: std::error::Error + Send + Sync + 'static> Jobs<E> {
-    /// No jobs.
+    /// Creates an empty set.
     pub fn new() -> Self {
         Self {
             tasks: JoinSet::new(),
@@ -245,7 +246,7 @@ impl<E: std::error::Error + Send + Sync + 'static> Jobs<E> {
         !self.is_running(job) && self.not_before.get(&job).is_none_or(|time| *time <= Instant::now())
     }
 
-    /// Starts a job, unless it is under way or paused. Returns whether it was started.
+    /// Starts a job unless it is already running or paused. Returns whether it was started.
     pub fn start(
         &mut self,
         job: Job,
@@ -259,34 +260,34 @@ impl<E: std::error::Error + Send + Sync + 'static> Jobs<E> {
         may
     }
 
-    /// Waits until a job ends. Returns `None` if no job is under way.
+    /// Waits for a job to finish. Returns `None` if none is running.
     pub async fn next(&mut self) -> Option<Finished<E>> {
         let ended = self.tasks.join_next_with_id().await?;
         self.finish(ended)
     }
 
-    /// Returns a job that has ended by now, if there is one, without waiting.
+    /// Returns a finished job, if any, without waiting.
     pub fn try_next(&mut self) -> Option<Finished<E>> {
         let ended = self.tasks.try_join_next_with_id()?;
         self.finish(ended)
     }
 
-    /// Pauses a job for a while.
+    /// Prevents the job from starting for the given time.
     pub fn pause(&mut self, job: Job, pause: Duration) {
         self.not_before.insert(job, Instant::now() + pause);
     }
 
-    /// Ends the pause of a job.
+    /// Allows a paused job to start immediately.
     pub fn resume(&mut self, job: Job) {
         self.not_before.remove(&job);
     }
 
-    /// Whether the job is under way.
+    /// Whether the job is running.
     pub fn is_running(&self, job: Job) -> bool {
         self.under_way.contains(&job)
     }
 
-    /// The end of the pause that ends next.
+    /// The earliest time at which a paused job may start again.
     pub fn next_retry(&self) -> Option<Instant> {
         let now = Instant::now();
         self.not_before.values().filter(|time| **time > now).min().copied()

@@ -1,5 +1,5 @@
-//! Since when shards have been without a quorum. A permission to go on without one (`spec.failover.onQuorumLoss`)
-//! applies only to shards that have lacked it for a while: nodes that are merely restarting are waited for.
+//! Tracks how long shards have lacked a quorum. A forced failover (`spec.failover.onQuorumLoss`) applies only
+//! to shards that have lacked one for some time, so that restarting nodes get a chance to return.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,25 +10,26 @@ use tokio::time::Instant;
 
 use crate::force::Force;
 
-/// For how long a shard must have been without a quorum, and the permission must have been there, before it is used.
+/// How long both the quorum loss and the permission must have lasted before a failover is forced.
 const A_WHILE: Duration = Duration::from_secs(5);
 
-/// What the engine remembers between passes of lost quorums, and of the permission.
+/// Quorum loss state carried over between reconciliation passes.
 #[derive(Debug, Default)]
 pub struct Lost {
-    /// For each shard without a quorum: since when, and the epoch of its config.
+    /// For each shard without a quorum, when it was lost and the shard's configuration epoch.
     since: BTreeMap<u16, (Instant, Epoch)>,
-    /// Since when there has been a permission that is not used yet.
+    /// When the unused permission was first observed.
     granted: Option<Instant>,
 }
 
 impl Lost {
-    /// Takes in a plan. Returns the shards for which the permission is to be used now; `None` if there is none, or if
-    /// it is too early.
+    /// Records a plan and returns the shards to force now. Returns `None` if there is no permission or it is
+    /// too early.
     pub fn look(&mut self, force: &Force, plan: &Plan, now: Instant) -> Option<BTreeMap<u16, Epoch>> {
         let lost = plan.shards.iter().filter(|shard| match &shard.step {
             Step::Wait(Reason::NoQuorum { .. } | Reason::NoCandidate { .. }) => true,
-            // A shard without slots that lacks its quorum says so while its pods start, which they may never do.
+            // A shard with no slots and no quorum reports this reason while its pods are starting, which may
+            // never finish.
             Step::Wait(Reason::WaitingForNodes { .. }) => {
                 shard.config.as_ref().is_some_and(|config| config.slots.is_empty())
             }
@@ -53,11 +54,11 @@ impl Lost {
     }
 }
 
-/// The shards for which a used permission is still needed: those without a newer config since. Returns `None` if
-/// nothing has changed.
+/// Returns the shards that still need a consumed permission because they have no newer configuration yet, or
+/// `None` if the set is unchanged.
 ///
-/// The permission ends for the other shards. Otherwise a later operator that sees only a node which was left behind
-/// could go on from there.
+/// The permission expires for the other shards. Otherwise a later operator that sees only a stale node could
+/// force a failover to it.
 pub(crate) fn still_lost(used: &BTreeMap<u16, Epoch>, plan: &Plan) -> Option<BTreeMap<u16, Epoch>> {
     let newest = |index: u16| plan.shards.iter().find(|shard| shard.index == index)?.config.as_ref();
     let is_lost =

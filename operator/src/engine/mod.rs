@@ -1,9 +1,12 @@
-//! The engine of one cluster: it observes, plans, acts and reports, on Kubernetes as with local processes.
+//! The reconciliation loop ("engine") for one cluster. It observes, plans, acts and reports in the same way
+//! for Kubernetes and for local processes.
 //!
-//! Each pass starts from what is seen now, and nothing in the engine's memory needs to survive. After the first, a pass waits for no node: it
-//! starts jobs, at most one of each kind for a shard or node. So a node that hangs delays nothing but the next step of its own shard.
+//! Each pass starts from the currently observed state, so nothing in memory has to survive a restart. Only
+//! the first pass waits for nodes. Later passes start background jobs, at most one of each kind per shard or
+//! node, so a hung node delays only its own shard's next step.
 //!
-//! `sight` is what the engine sees, `act` what it does, and `report` what it tells users. `next_pass` says when it looks again.
+//! `sight` observes the cluster, `act` executes the plan, `report` produces the status and events, and
+//! `next_pass` schedules the next pass.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -91,24 +94,25 @@ use users::Users;
 pub(crate) use users::password_hash;
 pub(crate) use {prober::lock, seen::millis};
 
-/// The directive with the password of the user `default`. Only nodes without a table of users get it.
+/// The directive for the `default` user's password. Sent only to older nodes that have no user table.
 pub const PASSWORD: &str = "requirepass";
 
-/// How long to wait after the provider could not be asked.
+/// Retry delay after a provider query fails.
 const BLIND: Duration = Duration::from_secs(1);
 
-/// How many bytes of maps are on their way to nodes at a time. For a thousand shards all copies take a gigabyte. Sent at once, they would
-/// delay the nodes' reports, and each node that seems down changes the map again.
+/// Limit on the total size of cluster maps in flight. With a thousand shards, the copies add up to a
+/// gigabyte. Sending them all at once would delay the nodes' reports, and each node that then appears down
+/// changes the map again.
 const MAP_BYTES: usize = 2 << 20;
 
-/// The reason of the event that an old master has returned, and reported how much it discarded.
+/// Event reason for a former master that has rejoined and reported how much data it discarded.
 pub const MASTER_RETURNED: &str = "MasterReturned";
 
-/// The reasons of the events for a completed failover and switchover.
+/// Event reasons for a completed failover and switchover.
 pub(crate) const FAILED_OVER: &str = "FailedOver";
 pub(crate) const HANDED_OVER: &str = "HandedOver";
 
-/// The cluster that an engine keeps.
+/// Identifies the cluster that an engine manages.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// UID of the cluster.
@@ -119,26 +123,26 @@ pub struct Identity {
     pub control_password: String,
 }
 
-/// What is wanted of the cluster at present.
+/// The cluster's current desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
     /// The last valid spec.
     pub spec: ClusterSpec,
-    /// Who can log in.
+    /// The cluster's users and passwords.
     pub access: Access,
-    /// The TLS of the cluster; `None` for none.
+    /// TLS settings, or `None` if TLS is disabled.
     pub tls: Option<Box<WantedTls>>,
-    /// The generation of that spec.
+    /// The generation of `spec`.
     pub generation: i64,
-    /// What is wrong with the object, if its newest spec is not valid.
+    /// Problems with the KvCluster object, such as an invalid latest spec.
     pub problems: Vec<Problem>,
-    /// Names of the nodes that a user wants to lead, by shard.
+    /// Switchover requests: the name of the requested master for each shard.
     pub wishes: BTreeMap<u16, String>,
-    /// Whether shards may go on without a quorum.
+    /// Whether shards may fail over without a quorum.
     pub force: Force,
 }
 
-/// Keeps one cluster as it is wanted. Dropping the engine, or the future of [`Engine::run`], stops it at once; nothing is lost.
+/// Reconciles one cluster. Dropping the engine or the [`Engine::run`] future stops it immediately and safely.
 pub struct Engine<P: Provider + 'static> {
     identity: Identity,
     provider: Arc<P>,
@@ -146,25 +150,25 @@ pub struct Engine<P: Provider + 'static> {
     sight: Sight,
     reporter: Reporter,
     jobs: Jobs<P::Error>,
-    /// For each node that lacks the present cluster map: the digest of the map that was last sent to it.
+    /// Digest of the map last sent to each node that lacks the current cluster map.
     sent_maps: BTreeMap<NodeId, String>,
-    /// What is left of [`MAP_BYTES`].
+    /// The remaining [`MAP_BYTES`] budget.
     map_bytes: Arc<Semaphore>,
-    /// The last step of each shard, and how often it was taken in a row.
+    /// Each shard's last step, and how many times in a row it ran.
     steps: BTreeMap<u16, (Action, u32)>,
-    /// Since when each shard has been without a quorum, and since when it may go on without one.
+    /// Tracks quorum loss and the permission to force a failover.
     lost: Lost,
     /// Which shards have data, and which have lost it.
     losses: Losses,
-    /// The nodes that were asked for damaged files.
+    /// The nodes that have been queried about damaged files.
     damage: damage::Asked,
-    /// How much memory the shards take.
+    /// Memory usage of the shards.
     usage: Usage,
-    /// What follows from the memory limits of the nodes.
+    /// Settings derived from the nodes' memory limits.
     limits: MemoryLimits,
-    /// Which nodes keep values on their volumes.
+    /// Which nodes have tiering enabled.
     tiering: tiering::Tiering,
-    /// A source that is followed, and how to log in there.
+    /// The migration source and its credentials.
     login: Option<Box<(Source, Login)>>,
     /// The users that all nodes should have.
     users: Users,
@@ -174,28 +178,28 @@ pub struct Engine<P: Provider + 'static> {
     shared_directives: shared_directives::Known,
     /// The certificates, and which of them the nodes serve.
     tls: tls::Tls,
-    /// The proxies, and what they were told.
+    /// The proxies and the cluster map last sent to them.
     proxies: Proxies,
-    /// Whether the plan has changed since the workloads that are being applied were planned.
+    /// Whether a new plan was computed while an apply job was running.
     apply_again: bool,
-    /// When what could not be applied is to be tried again.
+    /// When to retry the workloads that failed to apply.
     retry_apply: Option<Instant>,
-    /// The generation of the spec from which all objects were last made. The status names no newer one, since tools go by that to see
-    /// whether a change is rolled out.
+    /// The last spec generation for which all objects were applied. The status never reports a newer one,
+    /// because tools use it to tell whether a change has rolled out.
     applied: i64,
-    /// The generation of the spec whose directives and users the nodes have.
+    /// The last spec generation whose directives and users have reached the nodes.
     notified: i64,
-    /// The number of shards that the cluster is brought to.
+    /// The target number of shards.
     steady: Steady,
-    /// How far the nodes are on their way to stop for a hibernation.
+    /// Progress towards stopping the nodes for hibernation.
     hibernation: lifecycle::Hibernation,
-    /// The orders for `kv-backup`, and how far a restore is.
+    /// The orders for `kv-backup`, and restore progress.
     backups: backup::Backups,
 }
 
 impl<P: Provider + 'static> Engine<P> {
-    /// An engine that has not seen anything yet. The provider notifies `wake` when something changed, and the engine looks again at once.
-    /// `before` is the status that the last engine of this cluster left, if there was one.
+    /// Creates an engine. The provider notifies `wake` on changes, which triggers an immediate pass. `before`
+    /// is the status left by the cluster's previous engine, if any.
     pub fn new(
         identity: Identity,
         provider: Arc<P>,
@@ -240,11 +244,12 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    /// Works until the sender of `wanted` is gone, or the future is dropped.
+    /// Runs until the sender of `wanted` or this future is dropped.
     pub async fn run(mut self, mut wanted: watch::Receiver<Wanted>) {
         loop {
             let mut now = wanted.borrow_and_update().clone();
-            // The nodes get a password that was just generated at once, and not when the Secrets are read again.
+            // Send a newly generated password to the nodes immediately, instead of when the Secrets are next
+            // reread.
             now.access
                 .secrets
                 .extend(self.provider.proxy_password().map(|password| digest(password.as_bytes())));
@@ -273,17 +278,17 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    /// Makes one pass, and returns when to make the next one if nothing happens before. `asked` is the number of shards in the spec;
-    /// `wanted` may keep more for now.
+    /// Runs one reconciliation pass and returns the deadline for the next. `asked` is `spec.shards`; `wanted`
+    /// may temporarily have more shards.
     async fn pass(&mut self, wanted: &Wanted, asked: u16) -> Instant {
         if let Err(error) = self.load_tls().await {
-            tracing::warn!(cluster = %self.identity.name, %error, "the cluster cannot be looked at; trying again");
+            tracing::warn!(cluster = %self.identity.name, %error, "cannot load the cluster's TLS state; retrying");
             return Instant::now() + BLIND;
         }
         let sighting = match self.provider.sight().await {
             Ok(sighting) => sighting,
             Err(error) => {
-                tracing::warn!(cluster = %self.identity.name, %error, "the cluster cannot be looked at; trying again");
+                tracing::warn!(cluster = %self.identity.name, %error, "cannot observe the cluster; retrying");
                 return Instant::now() + BLIND;
             }
         };
@@ -335,7 +340,7 @@ impl<P: Provider + 'static> Engine<P> {
         self.next_pass(&wanted.spec, &observed, &plan)
     }
 
-    /// Decides on the memory limits and the tiering of nodes. Returns why they are not those of the spec.
+    /// Chooses the nodes' memory limits and tiering. Returns the reasons for any deviation from the spec.
     fn fit_data(&mut self, spec: &ClusterSpec, observed: &Observed) -> Vec<Problem> {
         let (bytes, keys) = self.usage.largest(spec.shards, observed);
         self.limits = self.provider.limit_memory(self.tiering.needed_memory(spec, observed, bytes, keys));
@@ -347,7 +352,7 @@ impl<P: Provider + 'static> Engine<P> {
         problem.into_iter().chain(self.limits.refusal.clone()).collect()
     }
 
-    /// Makes the plan of a pass, in which no shard that had data starts empty without consent.
+    /// Computes the plan for a pass, ensuring that no shard that had data starts empty without confirmation.
     fn plan(&mut self, spec: &ClusterSpec, observed: &mut Observed) -> Plan {
         let Some(annotations) = self.provider.annotations() else { return self.groups.plan(spec, observed) };
         self.losses.look(spec, &annotations, observed);
@@ -357,7 +362,7 @@ impl<P: Provider + 'static> Engine<P> {
         plan
     }
 
-    /// Takes over a control password that somebody has changed. Nodes read it when they start.
+    /// Picks up a changed control password. Nodes read it only at startup.
     fn renew_password(&mut self) {
         let present = self.provider.control_password();
         if let Some(password) = present.filter(|password| *password != self.identity.control_password) {

@@ -1,6 +1,6 @@
-//! What the engine remembers of slot moves: the number of slots to move, and the last finished moves.
+//! Tracks the total number of slots to migrate and the most recently finished migrations.
 //!
-//! Both also stand in the status, so that another operator can go on from there.
+//! Both are also stored in the status, so that another operator can resume from it.
 
 use std::collections::BTreeMap;
 
@@ -11,25 +11,25 @@ use kv_core::spec::ClusterSpec;
 
 use crate::crd::{KvClusterStatus, MoveStatus};
 
-/// How many finished moves are kept.
+/// Number of finished migrations to keep.
 const KEPT: usize = 5;
 
-/// What the engine remembers of slot moves.
+/// Slot migration progress and history.
 #[derive(Debug, Default)]
 pub struct Moves {
-    /// The finished moves, the latest first.
+    /// Finished migrations, most recent first.
     over: Vec<MoveStatus>,
-    /// The last finished move in the previous report of each node.
+    /// The last finished migration in each node's previous report.
     reported: BTreeMap<NodeId, Option<Moved>>,
-    /// How many slots there were to move when the present moves began.
+    /// Number of slots to migrate at the start of the current rebalance.
     total: usize,
-    /// The number of shards for which the slots move. `None` until the first pass: the moves in the status may have
-    /// begun under another operator.
+    /// Target shard count of the current rebalance. `None` before the first pass, because another operator
+    /// may have started the rebalance.
     shards: Option<u16>,
 }
 
 impl Moves {
-    /// Goes on from a status, if there is one.
+    /// Resumes from a previous status, if any.
     pub(crate) fn of(status: Option<&KvClusterStatus>) -> Self {
         let Some(status) = status else { return Self::default() };
         let over = status.moves.iter().filter(|one| one.state == MoveState::Done).cloned().collect();
@@ -37,17 +37,18 @@ impl Moves {
         Self { over, total: total.unwrap_or(0), ..Self::default() }
     }
 
-    /// The last finished moves, the latest first.
+    /// Recently finished migrations, most recent first.
     pub(crate) fn over(&self) -> &[MoveStatus] {
         &self.over
     }
 
-    /// Takes in a pass. Returns the progress, such as `1024/6553` slots; `None` if no slot is to move.
+    /// Updates the state after a pass. Returns the progress in slots, such as `1024/6553`, or `None` if there
+    /// is nothing to migrate.
     pub fn look(&mut self, spec: &ClusterSpec, observed: &Observed, plan: &Plan) -> Option<String> {
         for node in observed.shards.iter().flat_map(|shard| &shard.nodes) {
             let Some(report) = &node.report else { continue };
             let before = self.reported.insert(report.id, report.moved.clone());
-            // The first report of a node may name a move that ended long ago.
+            // A node's first report may describe a migration that finished long ago.
             let news = before.filter(|before| *before != report.moved).and(report.moved.clone());
             if let Some(Moved { slots, to, progress }) = news {
                 let state = MoveState::Done;

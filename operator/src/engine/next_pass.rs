@@ -1,4 +1,4 @@
-//! When the engine makes its next pass, if nothing wakes it before.
+//! Computes when the next reconciliation pass runs if nothing wakes the engine earlier.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,15 +12,16 @@ use super::sight::SILENT_MS;
 use super::{Engine, prober};
 use crate::provider::Provider;
 
-/// The longest time between two passes.
+/// Maximum interval between passes.
 const TICK: Duration = Duration::from_secs(5);
 
 /// How often the progress of slot migrations is reported, and how often to check whether receipts are published.
 const PROGRESS: Duration = Duration::from_secs(1);
 
 impl<P: Provider + 'static> Engine<P> {
-    /// When to make the next pass if nothing happens. It comes in time for a silent node that begins to count as down, for a shard that
-    /// begins to count as degraded, and for a lease whose end frees the operator to vote for another master.
+    /// Returns the deadline for the next pass. It is no later than the time at which an unresponsive node is
+    /// considered down, a shard becomes degraded, or a lease expires and lets the operator vote for another
+    /// master.
     pub(super) fn next_pass(&self, spec: &ClusterSpec, observed: &Observed, plan: &Plan) -> Instant {
         let now = Instant::now();
         let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
@@ -46,8 +47,8 @@ impl<P: Provider + 'static> Engine<P> {
     }
 }
 
-/// Whether the master of a shard may depend on the lease that the operator grants: the operator is a voter of the shard, and another voter
-/// is silent.
+/// Whether a master may depend on the operator's lease grants, because the operator is a voter and another
+/// voter is unresponsive.
 fn needs_grants(shard: &ShardPlan, observed: &Observed) -> bool {
     let nodes = observed.shards.iter().filter(|seen| seen.index == shard.index).flat_map(|seen| &seen.nodes);
     let heard: BTreeSet<NodeId> = nodes
@@ -69,7 +70,7 @@ pub(super) mod tests {
     use super::*;
     use crate::crd;
 
-    /// A shard with this many nodes. The last one has been silent for `silent_ms`.
+    /// A shard with this many nodes. The last one has been unresponsive for `silent_ms`.
     pub(crate) fn shard(nodes: u8, silent_ms: u64) -> (ClusterSpec, Observed) {
         let text = format!(
             "{{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {{name: a}}, \

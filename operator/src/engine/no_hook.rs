@@ -1,15 +1,16 @@
-//! The notification hook of a program that was built without Kubernetes, whose client posts notifications.
+//! Stub notification webhook for builds without the `kubernetes` feature, which provides the HTTP client.
 
 use super::Event;
 
-/// There is none.
+/// This build does not support notifications.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this program was built without the feature kubernetes, and posts no notifications: build it with `make build`"
+    "this binary was built without the kubernetes feature and cannot post notifications: build it with \
+     `make build`"
 )]
 pub struct BadHook;
 
-/// Where notifications would go.
+/// Placeholder for the webhook. Cannot be constructed.
 #[derive(Clone, Debug)]
 pub enum Hook {}
 

@@ -1,4 +1,5 @@
-//! What nodes of the first release cannot do. `spec.image` may keep them for any time.
+//! Reports features that nodes of the first release do not support. `spec.image` can pin that release
+//! indefinitely.
 
 use kv_core::plan::Observed;
 
@@ -11,13 +12,14 @@ use crate::provider::Provider;
 pub(super) struct WithoutTls(Option<String>);
 
 impl WithoutTls {
-    /// Why `spec.tls` cannot be applied. While no node has reported, as during a restart, the last answer stays.
+    /// Returns why `spec.tls` cannot be applied. Keeps the previous result while no node is reporting, for
+    /// example during a restart.
     pub fn look(&mut self, observed: &Observed) -> Option<String> {
         let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
         let reports =
             nodes.filter_map(|node| node.report.as_ref()).filter(|report| report.uid == observed.uid);
         if reports.clone().next().is_some() {
-            // TLS came with the table of users.
+            // TLS was added in the same release as the user table.
             self.0 = reports
                 .filter(|report| report.users_digest.is_none())
                 .map(|report| report.name.clone())
@@ -28,7 +30,7 @@ impl WithoutTls {
     }
 }
 
-/// The problem if one of these nodes, which read the password only at their start, refuses the present one.
+/// Returns a problem if any of these nodes rejects the current password. They read it only at startup.
 pub(super) async fn refused_password<P: Provider>(
     provider: &P,
     access: &Access,

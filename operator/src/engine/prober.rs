@@ -1,8 +1,9 @@
-//! Asks every node for its report a few times a second, and wakes the engine when a report brings news.
+//! Polls every node for its report several times per second, and wakes the engine on significant changes.
 //!
-//! While a report is late, it asks for heartbeats over a second connection: the node may be busy, or a packet lost.
+//! While a report is overdue, the prober requests heartbeats on a second connection, because the node may
+//! just be busy or a packet may have been lost.
 //!
-//! A new prober knows the same as an old one after one round.
+//! A new prober recovers the full state in one polling round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -30,29 +31,29 @@ use crate::provider::tenure::Tenure;
 /// Requests are sent at multiples of this time, so that one timer serves many nodes.
 const GRID: Duration = Duration::from_millis(10);
 
-/// The shortest time between two requests to a node that closes its connections.
+/// Minimum interval between requests to a node that keeps closing its connections.
 const SOON: Duration = Duration::from_millis(20);
 
-/// For how long the prober repeats a grant that the engine does not renew. So an engine that hangs or has ended stops
-/// granting leases.
+/// How long the prober keeps repeating a grant that the engine has not renewed. This ensures that a hung or
+/// stopped engine stops granting leases.
 pub(super) const STANDS_FOR: Duration = Duration::from_secs(1);
 
-/// The longest time between two heartbeats. A node closes a connection that is silent for a minute.
+/// Maximum interval between heartbeats. A node closes a connection that is idle for a minute.
 const KEEP_OPEN: Duration = Duration::from_secs(20);
 
-/// The pause between two questions for the prefixes that clients combine.
+/// Interval between queries for the key prefixes that clients use together.
 const LISTING: Duration = Duration::from_secs(1);
 
-/// No lease is longer than this.
+/// Upper bound on the duration of a lease.
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
 
-/// A node that can be called. Its answers also go to the prober.
+/// A handle for sending requests to a node. The prober also records the replies.
 #[derive(Clone)]
 pub struct NodeHandle {
     client: Arc<NodeClient>,
     seen: Arc<Mutex<Seen>>,
     wake: Arc<Notify>,
-    /// Notified when the node is to be asked at once.
+    /// Notified to probe the node immediately.
     hurry: Arc<Notify>,
     /// Notified when a heartbeat is needed.
     late: Arc<Notify>,
@@ -61,10 +62,10 @@ pub struct NodeHandle {
 }
 
 impl NodeHandle {
-    /// Sends a request, and remembers the answer.
+    /// Sends a request and records the reply.
     ///
     /// # Errors
-    /// Why no report arrived.
+    /// If no report is received.
     pub async fn call(&self, request: &Request) -> Result<(), ClientError> {
         let outcome = self.client.call_with_terms(request).await;
         let error = outcome.as_ref().err().cloned();
@@ -74,10 +75,10 @@ impl NodeHandle {
         error.map_or(Ok(()), Err)
     }
 
-    /// Sends a request whose answer is no report.
+    /// Sends a request whose reply is not a report.
     ///
     /// # Errors
-    /// Why no answer arrived.
+    /// If no valid reply is received.
     pub async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ClientError> {
         self.client.ask(request).await
     }
@@ -115,17 +116,17 @@ impl NodeHandle {
         self.client.damage().await
     }
 
-    /// Whether the node is of a release that knows no heartbeats.
+    /// Whether the node runs a release without heartbeat support.
     pub(super) fn refuses_heartbeats(&self) -> bool {
         lock(&self.seen).refuses_heartbeats
     }
 
-    /// Asks for reports, and for heartbeats by the second client.
+    /// Polls for reports, and for heartbeats through the second client.
     async fn watch(self, second: NodeClient) {
         tokio::join!(self.probe_forever(), self.beat_forever(&second), self.list_forever());
     }
 
-    /// Asks which prefixes clients combine, while reports say that they do.
+    /// Polls for the key prefixes that clients use together, as long as reports indicate any.
     async fn list_forever(&self) {
         loop {
             self.combines.notified().await;
@@ -153,8 +154,8 @@ impl NodeHandle {
         }
     }
 
-    /// Waits while a report is under way: asks for heartbeats once it is late, and wakes the engine at the moment when the
-    /// node begins to count as down.
+    /// Runs while a report is pending. Starts heartbeats once it is overdue, and wakes the engine as soon as
+    /// the node is considered down.
     async fn mind_silence(&self, began: Instant) -> std::convert::Infallible {
         let period = lock(&self.seen).period();
         sleep_until(together(began + period)).await;
@@ -171,12 +172,12 @@ impl NodeHandle {
     }
 
     async fn probe_forever(&self) {
-        // Spreads the requests to nodes that were found at the same time.
+        // Stagger the probes of nodes that were discovered at the same time.
         let mut early = PERIOD.mul_f64(share(self.client.address()));
         loop {
             let began = Instant::now();
             let request = lock(&self.seen).request(began);
-            // `call` has remembered the outcome.
+            // `call` records the outcome.
             tokio::select! {
                 biased;
                 _ = self.call(&request) => {}
@@ -190,22 +191,21 @@ impl NodeHandle {
             tokio::select! {
                 () = sleep_until(next) => {}
                 () = self.hurry.notified() => {}
-                // As a rule the process has ended. The next request shows whether it has.
+                // This usually means that the process has exited. The next request confirms it.
                 () = self.client.hung_up() => sleep_until(next.min(began + SOON)).await,
             }
         }
     }
 }
 
-/// A number from 0 to 1 that differs between addresses.
+/// Hashes an address to a number between 0 and 1.
 fn share(address: &NodeAddress) -> f64 {
     let text = format!("{}:{}", address.ip, address.port);
     let sum = text.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
     f64::from(sum % 100) / 100.0
 }
 
-/// The last multiple of [`GRID`] up to then, at which other nodes are asked as well: a timer for many costs no more
-/// than a timer for one.
+/// Rounds down to a multiple of [`GRID`], so that the probes of many nodes share one timer wakeup.
 fn together(at: Instant) -> Instant {
     static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
     let since = at.saturating_duration_since(*FIRST);
@@ -238,33 +238,33 @@ impl Drop for Tracked {
 #[derive(Default)]
 pub struct Prober {
     uid: ClusterUid,
-    /// The present password, and the one before it.
+    /// The current and previous passwords.
     passwords: Vec<String>,
-    /// The TLS for connections to the nodes.
+    /// TLS configuration for connections to the nodes.
     pub dialer: Dialer,
     wake: Arc<Notify>,
     tenure: Option<Arc<Tenure>>,
     /// The nodes of each shard, by name.
     shards: BTreeMap<u16, BTreeMap<String, Tracked>>,
-    /// In which shard, and under which name, each node was last found.
+    /// The last known shard and name of each node.
     places: Mutex<BTreeMap<NodeId, (u16, String)>>,
-    /// By shard: nodes that were granted a lease and are out of sight, and when. They may still run.
+    /// Last lease grant to each node that has since disappeared, by shard. These nodes may still be running.
     former: BTreeMap<u16, BTreeMap<NodeId, Instant>>,
-    /// For former lives of nodes: when they were last seen to take writes.
+    /// When each node's previous incarnation was last seen accepting writes.
     served: BTreeMap<String, Instant>,
 }
 
 impl Prober {
-    /// A prober without nodes. It notifies `wake` when a report brings news. `tenure` is that of the operator, if there
-    /// may be several.
+    /// Creates a prober with no nodes. It notifies `wake` on significant changes. `tenure` is the operator's
+    /// leadership term, if leader election is used.
     #[must_use]
     pub fn new(uid: ClusterUid, password: String, wake: Arc<Notify>, tenure: Option<Arc<Tenure>>) -> Self {
         let passwords = vec![password];
         Self { uid, passwords, wake, tenure, ..Self::default() }
     }
 
-    /// Asks exactly these nodes from now on. A node that was restarted is a new one; if only its address changed, its
-    /// reports are kept.
+    /// Sets the nodes to probe. A restarted node is treated as new, but a node that only changed its address
+    /// keeps its reports.
     pub fn follow(&mut self, sighted: &[SightedNode]) {
         let lives: BTreeSet<(&str, &str)> =
             sighted.iter().map(|node| (node.name.as_str(), node.incarnation.as_str())).collect();
@@ -314,8 +314,8 @@ impl Prober {
         }
     }
 
-    /// Tries this password first after the next [`Prober::follow`]. Nodes that are already running have the password
-    /// before it.
+    /// Tries this password first after the next [`Prober::follow`]. Nodes that are already running still use
+    /// the previous one.
     pub fn log_in_with(&mut self, password: &str) {
         self.passwords.insert(0, password.to_owned());
         self.passwords.truncate(2);
@@ -355,7 +355,7 @@ impl Prober {
         self.shards.values().flat_map(BTreeMap::values)
     }
 
-    /// The node with this id, if it has ever answered and can be called.
+    /// Returns a handle for the node with this ID, if it has ever replied and is still being probed.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<NodeHandle> {
         let mut places = lock(&self.places);
@@ -372,9 +372,9 @@ impl Prober {
         places.get(&id).and_then(at)?.handle.clone()
     }
 
-    /// Grants leases to exactly these masters, each under its epoch, until [`STANDS_FOR`] has passed without another
-    /// call. Former grants stay binding, see [`Prober::bound`]. A master with a new epoch is asked at once, since it
-    /// waits for its lease.
+    /// Grants leases to exactly these masters, each for its epoch, until [`STANDS_FOR`] passes without
+    /// another call. Earlier grants remain binding; see [`Prober::bound`]. A master with a new epoch is
+    /// probed immediately, because it is waiting for its lease.
     pub fn grant(&self, masters: &BTreeMap<NodeId, Epoch>) {
         let until = Instant::now() + STANDS_FOR;
         for tracked in self.all() {
@@ -386,7 +386,7 @@ impl Prober {
         }
     }
 
-    /// The nodes of this shard whose leases may still run, and for how long.
+    /// The shard's nodes whose leases may still be valid, with the remaining time.
     #[must_use]
     pub fn bound(&self, shard: u16, lease: Duration) -> BTreeMap<NodeId, Duration> {
         let of_shard = self.shards.get(&shard).into_iter().flat_map(BTreeMap::values);
@@ -415,7 +415,7 @@ impl Prober {
         history
     }
 
-    /// When the node of this name was last seen to take writes.
+    /// When the named node was last seen accepting writes.
     #[must_use]
     pub fn served(&self, name: &str) -> Option<Instant> {
         let mut nodes = self.shards.values().filter_map(|nodes| nodes.get(name));
@@ -423,19 +423,19 @@ impl Prober {
         present.or_else(|| self.served.get(name).copied())
     }
 
-    /// The nodes that are busy, by their names, each with the rest of a sentence that says with what.
+    /// Maps the name of each busy node to a phrase describing what it is busy with.
     pub(super) fn busy(&self) -> BTreeMap<String, String> {
         let nodes = self.shards.values().flatten();
         nodes.filter_map(|(name, node)| lock(&node.seen).busy().map(|text| (name.clone(), text))).collect()
     }
 
-    /// The prefixes that clients combine at a master that has all slots.
+    /// The key prefixes that clients use together on a master that owns all slots.
     pub(super) fn combinations(&self) -> Vec<Combination> {
         let seen = self.all().map(|node| lock(&node.seen));
         seen.filter(|seen| seen.has_combined_keys()).flat_map(|seen| seen.combinations.clone()).collect()
     }
 
-    /// All nodes that can be called.
+    /// Handles for all nodes that are being probed.
     #[must_use]
     pub fn handles(&self) -> Vec<NodeHandle> {
         self.all().filter_map(|tracked| tracked.handle.clone()).collect()
@@ -447,8 +447,8 @@ impl Prober {
     }
 }
 
-/// What the provider says, with one exception: a running process counts as ended if it refuses connections, and no
-/// other node of the shard that answers contradicts.
+/// Returns the provider's view of a node, except that a running process is considered exited if it refuses
+/// connections and no other responsive node in the shard disagrees.
 fn presence(shard: &BTreeMap<String, Tracked>, node: &Tracked, told: Presence) -> Presence {
     let refuses = lock(&node.seen).refuses().filter(|_| told == Presence::Running);
     let Some(id) = refuses else { return told };
@@ -458,7 +458,7 @@ fn presence(shard: &BTreeMap<String, Tracked>, node: &Tracked, told: Presence) -
     }
 }
 
-/// Locks a mutex, also after a panic of another thread.
+/// Locks a mutex, ignoring poisoning.
 pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -476,7 +476,7 @@ mod tests {
         Err(ClientError::Refused { node: "a-0-0".into(), address: "x".into() })
     }
 
-    /// A prober that follows two nodes of a shard, and asks neither.
+    /// A prober that tracks two nodes of a shard without probing them.
     fn prober() -> Prober {
         let mut prober = Prober::new(ClusterUid("u".into()), String::new(), Arc::new(Notify::new()), None);
         prober.follow(&[sighted("a-0-0"), sighted("a-0-1")]);

@@ -1,7 +1,7 @@
 //! Publishes the status and events in the background, so that a slow API server does not delay a failover.
 //!
-//! Status and events have a task each: clients follow the status, and must not wait for events. Of several statuses
-//! that wait, only the newest is published.
+//! Status and events use separate tasks, because clients depend on the status and it must not queue behind
+//! events. If several status updates are pending, only the latest is published.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use crate::crd::{MoveStatus, ProxyStatus, Receipt};
 /// How long to wait before another attempt to publish the status.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How many events may wait. More than that only wait if the publisher hangs, and then they are dropped.
+/// Capacity of the event queue. It fills up only if the publisher hangs, and further events are then dropped.
 const WAITING_EVENTS: usize = 256;
 
-/// For how long an event is not repeated right after itself.
+/// Consecutive identical events are suppressed within this interval.
 const AGAIN: Duration = Duration::from_secs(10);
 
 /// An event for users.
@@ -29,36 +29,37 @@ const AGAIN: Duration = Duration::from_secs(10);
 pub struct Event {
     /// The shard that the event is about; `None` for the whole cluster.
     pub shard: Option<u16>,
-    /// Whether something is wrong.
+    /// Whether the event is a warning.
     pub warning: bool,
-    /// The reason for programs, one word in CamelCase.
+    /// Machine-readable reason, in CamelCase.
     pub reason: String,
-    /// The reason for people, a sentence.
+    /// Human-readable message.
     pub message: String,
-    /// The receipt, if the event reports a change of master.
+    /// The receipt, if the event reports a failover or switchover.
     pub receipt: Option<Box<Receipt>>,
 }
 
-/// A status, with everything that the status of a KvCluster shows beside it.
+/// The planner's status, plus the additional data shown in a KvCluster's status.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StatusUpdate {
     /// Generation of the spec that is rolled out.
     pub generation: i64,
     /// The status.
     pub status: ClusterStatus,
-    /// The number of shards that the cluster is brought to.
+    /// The target number of shards.
     pub shards: u16,
-    /// Receipts of the last changes of master, the latest first.
+    /// Receipts of recent failovers and switchovers, most recent first.
     pub failovers: Vec<Receipt>,
-    /// The progress of slot moves, such as `1024/6553`; `None` if no slot is to move.
+    /// Slot migration progress, such as `1024/6553`, or `None` if there is nothing to migrate.
     pub moved: Option<String>,
-    /// The last finished slot moves, the latest first.
+    /// Recently finished slot migrations, most recent first.
     pub moves: Vec<MoveStatus>,
     /// The proxies, if the cluster has any.
     pub proxy: Option<ProxyStatus>,
 }
 
-/// Where status and events go. The engine calls it in every pass, so an unchanged status must cost nothing.
+/// A sink for status updates and events. The engine calls it in every pass, so publishing an unchanged status
+/// must be cheap.
 pub trait Publisher: Send + Sync + 'static {
     /// Why a status could not be published.
     type Error: std::error::Error + Send + Sync + 'static;
@@ -66,10 +67,10 @@ pub trait Publisher: Send + Sync + 'static {
     /// Publishes the status.
     ///
     /// # Errors
-    /// If that failed. It is called again with the newest status.
+    /// If publishing fails. The caller then retries with the latest status.
     fn status(&self, update: &StatusUpdate) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// When to call [`Publisher::status`] again, if the last call held the status back.
+    /// When to call [`Publisher::status`] again, if the last call deferred the write.
     fn due(&self) -> Option<Instant> {
         None
     }
@@ -78,7 +79,7 @@ pub trait Publisher: Send + Sync + 'static {
     fn event(&self, event: Event) -> impl Future<Output = ()> + Send;
 }
 
-/// Hands statuses and events over to the publishing tasks, which end when it is dropped.
+/// Passes status updates and events to the publishing tasks. Dropping it aborts the tasks.
 pub struct Outbox {
     statuses: watch::Sender<Option<StatusUpdate>>,
     events: mpsc::Sender<Event>,
@@ -119,7 +120,7 @@ impl Outbox {
     /// Publishes an event.
     pub fn event(&self, event: Event) {
         if self.events.try_send(event).is_err() {
-            tracing::warn!("an event was dropped: too many wait to be published");
+            tracing::warn!("an event was dropped: the queue is full");
         }
     }
 }
@@ -129,7 +130,7 @@ async fn publish_events(publisher: Arc<impl Publisher>, mut events: mpsc::Receiv
     while let Some(event) = events.recv().await {
         if last.as_ref().is_none_or(|(told, at)| *told != event || at.elapsed() >= AGAIN) {
             last = Some((event.clone(), Instant::now()));
-            // On the heap: a task would keep room for the largest future all the time.
+            // Boxed, so that the task does not permanently reserve space for its largest future.
             Box::pin(publisher.event(event)).await;
         }
     }
@@ -170,10 +171,10 @@ mod tests {
 
     use super::*;
 
-    /// Events, generations of statuses, and until when the status is held back.
+    /// Published events, published status generations, and when a deferred status is due.
     type Notes = (Vec<String>, Vec<i64>, Option<Instant>);
 
-    /// Remembers what was published, and holds back every other status for a second.
+    /// Records what is published, and defers every other status by a second.
     #[derive(Clone, Default)]
     struct Told(Arc<Mutex<Notes>>);
 

@@ -1,4 +1,5 @@
-//! Gives nodes empty volumes when users ask for it, if the present reports show that their shards can do without them.
+//! Handles user requests to rebuild a node from an empty volume, provided that current reports show its shard
+//! can spare the node.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use super::jobs::{Done, Job, JobError};
 use crate::provider::{Provider, of_shards};
 use crate::rebuild::{self, REFUSED, Refusal};
 
-/// Whether a node may lose its volume now; `None` while its shard changes its master or its members.
+/// Whether a node's volume may be wiped now. Returns `None` while the shard's master or membership is
+/// changing.
 fn verdict(
     spec: &ClusterSpec,
     plan: &ShardPlan,
@@ -59,7 +61,7 @@ impl<P: Provider + 'static> Engine<P> {
     }
 }
 
-/// Takes the request before it acts, so that no request deletes two volumes.
+/// Consumes the request before acting, so that one request can never delete two volumes.
 async fn carry_out<P: Provider>(
     provider: Arc<P>,
     index: u16,
@@ -76,7 +78,7 @@ async fn carry_out<P: Provider>(
         return Ok(Done::Told {
             warning: true,
             reason: "RebuildRefused",
-            message: format!("{node} is not rebuilt: {why}"),
+            message: format!("cannot rebuild {node}: {why}"),
         });
     }
     if let Err(error) = provider.wipe(&node).await {
@@ -86,6 +88,7 @@ async fn carry_out<P: Provider>(
             .map_err(JobError::Provider)?;
         return Err(JobError::Provider(error));
     }
-    let message = format!("{node} gets an empty volume, as a user asked, and copies its master");
+    let message =
+        format!("rebuilding {node} as requested: it gets an empty volume and resyncs from its master");
     Ok(Done::Told { warning: false, reason: "Rebuilding", message })
 }

@@ -1,4 +1,4 @@
-//! What the engine tells users: the status of the cluster, events, and receipts of changes of master.
+//! Publishes the cluster status, events and failover receipts.
 
 use std::collections::BTreeMap;
 
@@ -26,26 +26,26 @@ use super::{FAILED_OVER, HANDED_OVER, MASTER_RETURNED, Wanted, backup, correctio
 use crate::crd::{KvClusterStatus, Lost, Receipt, ReceiptKind};
 use crate::restarts::Record;
 
-/// Words status and events, and remembers what users were told.
+/// Composes the status and events, and tracks what has already been reported.
 pub(super) struct Reporter {
     /// Name of the cluster, for the log.
     cluster: String,
     outbox: Outbox,
     /// The last failure of each job that has not succeeded since.
     pub failures: BTreeMap<Job, String>,
-    /// What the conditions remember of the shards.
+    /// Shard health history, used to compute conditions.
     pub health: Health,
-    /// The condition Secure, and whether the cluster is on its way to the TLS of the spec.
+    /// The Secure condition, and whether a TLS change is still rolling out.
     pub secure: Option<(Condition, bool)>,
-    /// How far the key groups of the spec are.
+    /// Progress in applying the spec's key groups.
     pub groups: GroupsPlan,
-    /// The prefixes that clients combine while one shard has all slots.
+    /// The key prefixes that clients use together while a single shard owns all slots.
     pub combinations: Vec<Combination>,
-    /// What `spec.state` and `spec.updates` hold back.
+    /// Explains the changes that `spec.state` and `spec.updates` defer.
     pub lifecycle: Explainer,
-    /// How backups and a restore stand.
+    /// Backup and restore status.
     pub backups: backup::Findings,
-    /// What keeps nodes busy, by their names.
+    /// Why each busy node is busy, by node name.
     busy: BTreeMap<String, String>,
     receipts: Receipts,
     moves: Moves,
@@ -55,7 +55,7 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// `before` and `restarts` are what the last engine of this cluster has stored, if there was one.
+    /// `before` and `restarts` are the state stored by this cluster's previous engine, if any.
     pub fn new(
         cluster: String,
         publisher: impl Publisher,
@@ -81,7 +81,7 @@ impl Reporter {
         }
     }
 
-    /// Reports an event, also to the log. `shard` is `None` if the event is about the whole cluster.
+    /// Emits and logs an event. `shard` is `None` for cluster-wide events.
     pub fn event(&self, shard: Option<u16>, warning: bool, reason: &str, message: String) {
         self.send(Event { shard, warning, reason: reason.to_owned(), message, receipt: None });
     }
@@ -96,7 +96,7 @@ impl Reporter {
         self.outbox.event(event);
     }
 
-    /// Reports a step of a shard. An inner step is only logged.
+    /// Reports a shard's step. Intermediate steps are only logged.
     pub fn step(&self, shard: u16, step: &Reason) {
         let (cluster, reason) = (&self.cluster, step.code());
         if step.is_detail() {
@@ -108,7 +108,7 @@ impl Reporter {
         }
     }
 
-    /// Reports what the provider has changed at one time, in one event. The log has the changes that the event only counts.
+    /// Reports a batch of provider changes as one event. Changes that do not fit in the event are logged.
     pub fn applied(&self, changes: &[String]) {
         const SHOWN: usize = 12;
         let (shown, more) = changes.split_at(changes.len().min(SHOWN));
@@ -121,7 +121,8 @@ impl Reporter {
         }
     }
 
-    /// Takes in what a job could not do: the conditions show it until the job succeeds, and an event reports it if it is new.
+    /// Records a job's failures. They appear in the conditions until the job succeeds, and new failures also
+    /// emit an event.
     pub fn failed(&mut self, job: Job, failures: &[String]) {
         const SHOWN: usize = 3;
         let mut shown: Vec<_> = failures.iter().take(SHOWN).cloned().collect();
@@ -136,7 +137,7 @@ impl Reporter {
         }
     }
 
-    /// Reports directives without effect, and the provider's advice, unless users know of them.
+    /// Warns about ineffective directives and passes on the provider's advice, unless already reported.
     pub fn advise(&mut self, config: &BTreeMap<String, String>, advice: Vec<Problem>) {
         if let Some(text) = self.idle.news(config) {
             self.event(None, true, "DirectivesWithoutEffect", text);
@@ -146,7 +147,7 @@ impl Reporter {
         }
     }
 
-    /// Takes in what keeps nodes busy, and reports the nodes that were not busy before.
+    /// Records which nodes are busy, and emits an event for each newly busy node.
     pub fn note_busy(&mut self, busy: BTreeMap<String, String>) {
         for (name, problem) in busy.iter().filter(|(name, _)| !self.busy.contains_key(*name)) {
             self.event(None, true, "NodeBusy", format!("{name} {problem}"));
@@ -154,12 +155,13 @@ impl Reporter {
         self.busy = busy;
     }
 
-    /// Has the next receipt of a shard say that it has started empty, with this config.
+    /// Makes the shard's next receipt report that it started empty with this config.
     pub fn note_loss(&mut self, config: &ShardConfig) {
         self.receipts.note_loss(config, Timestamp::now());
     }
 
-    /// Keeps receipts of changes of master. Reports each change when it is over, and the return of the old master.
+    /// Updates the receipts. Emits an event when a failover or switchover completes, and when the old master
+    /// returns.
     pub fn keep_receipts(&mut self, observed: &Observed, plan: &Plan, prober: &Prober) {
         let now = Timestamp::now();
         let served = |name: &str| {
@@ -178,9 +180,9 @@ impl Reporter {
                     let bytes = receipt.discarded_bytes.unwrap_or_default();
                     let (from, to) = (&receipt.from, &receipt.to);
                     let message = match bytes {
-                        0 => format!("{from} is a replica now, and had no write that {to} lacks"),
+                        0 => format!("{from} is now a replica, and had no writes that {to} is missing"),
                         _ => format!(
-                            "{from} has returned, and discarded {bytes} bytes that {to} had never got"
+                            "{from} has returned, and discarded {bytes} bytes that {to} never received"
                         ),
                     };
                     (receipt, bytes > 0, MASTER_RETURNED, message)
@@ -205,8 +207,9 @@ impl Reporter {
         !self.outbox.has_published(self.receipts.list())
     }
 
-    /// Publishes the status, and an event for each condition that changed since the last pass. `generation` is that of the newest spec that
-    /// was rolled out, `asked` the number of shards in the spec, and `waits` are causes of delays.
+    /// Publishes the status, and an event for each condition that changed since the last pass. `generation`
+    /// identifies the newest spec that was rolled out, `asked` is the shard count in the spec, and `waits`
+    /// lists the causes of delays.
     pub fn status(
         &mut self,
         wanted: &Wanted,

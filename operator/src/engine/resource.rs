@@ -10,23 +10,23 @@ use super::combined::{SHARDABLE, is_shardable};
 use super::lifecycle::condition_type;
 use crate::crd::{HIBERNATED, KvCluster, KvClusterStatus, State, TopologyType};
 
-/// How many present slot moves the status shows.
+/// Maximum number of active slot migrations shown in the status.
 const SHOWN_MOVES: usize = 10;
 
-/// The reason of the condition Degraded if the newest spec is not valid.
+/// Reason of the Degraded condition if the latest spec is invalid.
 pub const INVALID_SPEC: &str = "InvalidSpec";
 
-/// The reason of the condition Degraded if the spec has fields that this release does not know.
+/// Reason of the Degraded condition if the spec has fields unknown to this release.
 pub(crate) const UNKNOWN_FIELDS: &str = "UnknownFields";
 
-/// The reason of the condition Degraded if an older CRD has dropped fields of the spec.
+/// Reason of the Degraded condition if an older CRD has pruned spec fields.
 pub(crate) const FIELDS_LOST: &str = "FieldsLost";
 
-/// The condition that the newest spec is not valid, and waits for a correction.
+/// Condition type for a latest spec that is invalid and must be corrected.
 pub const STALLED: &str = "Stalled";
 
-/// The status of a KvCluster. `before` is the previous one: conditions that still hold keep the time of their last
-/// transition.
+/// Builds the status of a KvCluster. Unchanged conditions keep their last transition time from `before`, the
+/// previous status.
 #[must_use]
 pub fn resource_status(
     cluster: &KvCluster,
@@ -67,7 +67,7 @@ pub fn resource_status(
     }
 }
 
-/// Gives a shard of which no node has answered its last known master, slots and roles.
+/// Fills in the last known master, slots and roles of a shard if none of its nodes has responded.
 fn recall(shard: &mut ShardStatus, known: &[ShardStatus]) {
     if shard.master.is_some() || shard.nodes.iter().any(|node| node.id.is_some()) {
         return;
@@ -105,11 +105,11 @@ fn condition(
     }
 }
 
-/// The condition Stalled, if the newest spec needs a correction. Flux, Helm and other tools that use kstatus then stop
-/// waiting for the change.
+/// The Stalled condition, if the latest spec needs correcting. It makes Flux, Helm and other kstatus users
+/// stop waiting.
 ///
-/// These tools read conditions only if `status.observedGeneration` is the generation of the object, so the status must
-/// name the newest one. Each other condition still names the generation that it is about.
+/// These tools read conditions only if `status.observedGeneration` matches the object's generation, so the
+/// status must report the latest one. Every other condition still reports the generation that it describes.
 fn stalled(
     cluster: &KvCluster,
     conditions: &[Condition],

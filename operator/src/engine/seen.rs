@@ -1,5 +1,5 @@
-//! What is known of a node since its process was started: its last report, how long it has been silent, and the lease
-//! that it was granted.
+//! The operator's view of a node process: its last report, how long it has been unresponsive, and the lease
+//! granted to it. The "tenure" is the operator's leadership term.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,67 +22,70 @@ use tokio::time::Instant;
 use super::client::{ClientError, Grant, Request};
 use crate::provider::tenure::{self, Tenure};
 
-/// The time between two requests to a node, unless a short lease or `downAfter` asks for less. If the connection ends,
-/// or the node gets a lease under a new epoch, it is asked at once.
+/// Probe interval, unless a short lease or `downAfter` requires a shorter one. A node is probed immediately
+/// if its connection closes or it is granted a lease in a new epoch.
 pub(super) const PERIOD: Duration = Duration::from_millis(250);
 
-/// How often a replica in sync is asked. No decision depends on it at the moment.
+/// Probe interval for in-sync replicas, on which no decision currently depends.
 const RESTING: Duration = Duration::from_millis(350);
 
-/// So many refused connections in a row mean that the process has ended, if it has answered before, and the provider
-/// takes it for running. Other nodes must not contradict: a node that refuses only some of them is behind a firewall.
+/// Number of consecutive refused connections after which a process is considered to have exited, if it has
+/// responded before and the provider reports it as running. Other nodes must not disagree: a node that
+/// refuses only some peers is behind a firewall.
 const REFUSALS_OF_AN_EXITED: u32 = 2;
 
-/// After so many requests without an answer in a row, a replica no longer counts as in sync.
+/// Number of consecutive failed probes after which a replica is no longer considered in sync.
 const FAILURES_OF_AN_UNSTEADY: u32 = 3;
 
-/// After how many milliseconds the status says that a node is busy.
+/// How long a node must be busy before the status shows it, in milliseconds.
 const BUSY_SHOWN_MS: u64 = 500;
 
-/// What is known of a node since its process was started.
+/// Everything observed about a node since its process started.
 #[derive(Debug)]
 pub(super) struct Seen {
     first: Instant,
     answered: Option<Instant>,
     report: Option<Box<NodeReport>>,
-    /// The digest of the last report. While only counters change, a node that sent a digest gives short answers.
+    /// The digest of the last report. A node that sent a digest uses compact replies as long as only its
+    /// counters change.
     digest: Option<Arc<str>>,
     /// The term history that the node's process has reported.
     pub(super) terms: TermHistory,
     failures: u32,
     refusals: u32,
     pub(super) error: Option<ClientError>,
-    /// The epoch under which the node is granted a lease as master, and until when the engine stands by the grant.
+    /// The epoch in which the node is granted a master lease, and the deadline until which the engine keeps
+    /// granting it.
     grant: Option<(Epoch, Instant)>,
-    /// The node that was last granted a lease, and when the last answer before that arrived. The lease began before
-    /// that moment.
+    /// The node that was last granted a lease, and the arrival time of the reply that preceded the grant. The
+    /// lease started before that time.
     pub(super) granted: Option<(NodeId, Instant)>,
-    /// Run id and clock of the node in its last report from before the last renewal of the tenure. At that time no
-    /// other operator acted.
+    /// The node's run ID and clock in its last report before the latest leadership renewal. No other operator
+    /// was the leader at that time.
     sure: Option<(String, u64)>,
-    /// Run id and clock of the node in its last report from before the latest request to renew the tenure, and when
-    /// that request was sent. They become `sure` if the renewal succeeds.
+    /// When the latest leadership renewal was requested, with the node's run ID and clock in its last report
+    /// before then. These move to `sure` if the renewal succeeds.
     unsure: Option<(Instant, (String, u64))>,
-    /// The operator's tenure; `None` if there is only one operator.
+    /// The operator's leadership term, or `None` if there is only one operator.
     tenure: Option<Arc<Tenure>>,
-    /// When the node was last seen to take writes.
+    /// When the node was last seen accepting writes.
     pub(super) served: Option<Instant>,
-    /// Since when the node has been a replica in sync with its parent.
+    /// When the node became an in-sync replica.
     steady: Option<Instant>,
-    /// Since when the node has answered without interruption.
+    /// The start of the node's current run of successful probes.
     heard: Option<Instant>,
     /// Whether a report is overdue.
     pub(super) is_late: bool,
-    /// When a heartbeat last stood in for a report.
+    /// When a heartbeat last substituted for a report.
     alive: Option<Instant>,
-    /// The last heartbeat, if the node has been busy since its last report, and since when.
+    /// The last heartbeat and the time the node became busy, if it has been busy since its last report.
     busy: Option<Box<(Heartbeat, Timestamp)>>,
     pub(super) refuses_heartbeats: bool,
-    /// The last answer to `KV COMBINED`.
+    /// The last reply to `KV COMBINED`.
     pub(super) combinations: Vec<Combination>,
 }
 
-/// Whether a node reports to be a replica in sync with its parent.
+/// Whether a node reports that it is a replica in sync with its upstream.
 fn is_in_sync(report: &NodeReport) -> bool {
     let streams = report.link.as_ref().is_some_and(|link| link.state == LinkState::Streaming);
     let live = report.data == DataState::Live && report.disk_error.is_none();
@@ -116,11 +119,11 @@ impl Seen {
         }
     }
 
-    /// The next request for a report. A lease is counted from a clock that the node has reported. So it has ended once
-    /// the node has been silent for as long as the lease.
+    /// Builds the next report request. A lease starts at a clock value that the node has reported, so it has
+    /// expired once the node has been unresponsive for the lease duration.
     pub(super) fn request(&mut self, now: Instant) -> Request {
         self.note_tenure();
-        // After a failure an older release may run there, which knows no digests.
+        // After a failure, the node may be running an older release that does not support digests.
         let since = self.digest.clone().filter(|_| self.failures == 0);
         Request::Report { grant: self.next_grant(now), since }
     }
@@ -134,8 +137,8 @@ impl Seen {
         Some(Grant { run_id: report.run_id.clone(), epoch, clock_ms })
     }
 
-    /// Must be called before a new report is taken in: keeps the clock from the last report before the tenure was
-    /// renewed, or is about to be.
+    /// Saves the node's clock from the last report before a completed or pending leadership renewal. Must be
+    /// called before recording a new report.
     fn note_tenure(&mut self) {
         let Some(times) = self.tenure.as_ref().map(|tenure| tenure.times()) else { return };
         self.make_sure(times.renewed);
@@ -152,8 +155,8 @@ impl Seen {
         }
     }
 
-    /// The latest moment, by the node's clock, at which certainly no other operator acted: a lease may be counted from
-    /// there. `None` if the process has not reported since before the last renewal of the tenure.
+    /// The latest time on the node's clock at which no other operator can have been the leader, and so a safe
+    /// start for a lease. `None` if this process sent no report before the last leadership renewal.
     fn safe_clock(&self, report: &NodeReport) -> Option<u64> {
         let Some(tenure) = &self.tenure else { return Some(report.clock_ms) };
         let sure = self.sure.as_ref().filter(|(life, _)| *life == report.run_id);
@@ -163,8 +166,8 @@ impl Seen {
         sure.map(|(_, clock)| report.clock_ms.min(clock.saturating_add(millis(tenure::LASTS))))
     }
 
-    /// How often to ask the node: often enough to renew its lease in time, and to notice silence in spite of one late
-    /// answer.
+    /// The probe interval: short enough to renew the node's lease in time, and to detect a failure while
+    /// tolerating one late reply.
     pub(super) fn period(&self) -> Duration {
         let is_resting = self.steady.is_some() && self.failures == 0;
         let most = if is_resting { RESTING } else { PERIOD };
@@ -177,7 +180,7 @@ impl Seen {
         })
     }
 
-    /// Like [`Seen::record`], for an answer that may come with a term history.
+    /// Like [`Seen::record`], for a reply that may include a term history.
     pub(super) fn record_with_terms(
         &mut self,
         outcome: Result<(Answer, Option<TermHistory>), ClientError>,
@@ -187,13 +190,13 @@ impl Seen {
             if self.report.as_ref().is_some_and(|old| old.run_id != report.run_id) {
                 self.terms = TermHistory::default();
             }
-            // Merged, because answers can arrive out of order.
+            // Merge, because replies can arrive out of order.
             has_new_terms = self.terms.merge(terms);
         }
         self.record(outcome.map(|(answer, _)| answer)) || has_new_terms
     }
 
-    /// Takes in an answer. Returns whether it brings news for the engine.
+    /// Records a reply. Returns whether anything relevant to the engine has changed.
     pub(super) fn record(&mut self, outcome: Result<Answer, ClientError>) -> bool {
         self.note_tenure();
         match outcome {
@@ -203,7 +206,7 @@ impl Seen {
                 let (news, same_life) = match answer {
                     Answer::Report(report, digest) => self.replace(report, digest),
                     Answer::Pulse(since, pulse) => {
-                        // A short answer to an older digest only shows that the node answers.
+                        // A compact reply for an older digest only proves that the node is responsive.
                         if self.digest.as_deref() == Some(&since)
                             && let Some(report) = &mut self.report
                         {
@@ -224,7 +227,7 @@ impl Seen {
                 news.is_some_and(|news| news || recovered)
             }
             Err(error) => {
-                // A refusal of an old epoch is an answer, too.
+                // A node that rejects a stale epoch is still responsive.
                 if matches!(error, ClientError::StaleEpoch { .. } | ClientError::Sticky { .. }) {
                     return true;
                 }
@@ -240,7 +243,7 @@ impl Seen {
         }
     }
 
-    /// Takes in a heartbeat. Returns whether it brings news for the engine.
+    /// Records a heartbeat. Returns whether anything relevant to the engine has changed.
     pub(super) fn record_heartbeat(&mut self, outcome: Result<Option<Heartbeat>, ClientError>) -> bool {
         let (now, before, was_down) = (Instant::now(), self.busy(), self.is_down());
         let refused = self.refuses_heartbeats;
@@ -268,8 +271,8 @@ impl Seen {
         (self.is_late || self.failures > 0) && !self.refuses_heartbeats
     }
 
-    /// What keeps the node busy, as the rest of a sentence that begins with its name. It names a time and no duration, so that
-    /// it stays true.
+    /// Describes why the node is busy, as a phrase that follows its name. Uses a start time rather than a
+    /// duration, so that the text does not go stale.
     pub(super) fn busy(&self) -> Option<String> {
         let (heartbeat, since) = self.busy.as_deref()?;
         let (busy, since) = (heartbeat.busy.as_ref()?, since.strftime("%H:%M:%S UTC"));
@@ -291,7 +294,7 @@ impl Seen {
         Some(Duration::from_millis(self.report.as_ref()?.config.as_ref()?.failover.down_after_ms))
     }
 
-    /// When the node begins to count as down, unless it is heard before.
+    /// When the node will be considered down, unless it responds before then.
     pub(super) fn down_at(&self) -> Option<Instant> {
         Some(self.answered.max(self.alive)? + self.down_after()?)
     }
@@ -300,12 +303,12 @@ impl Seen {
         self.down_at().is_some_and(|at| at <= Instant::now())
     }
 
-    /// Keeps a whole report. Returns whether it brings news (`None` if a later report is known), and whether the
-    /// process is still the same.
+    /// Stores a full report. Returns whether anything relevant has changed (`None` if a newer report is
+    /// already stored), and whether it comes from the same process.
     fn replace(&mut self, mut report: Box<NodeReport>, digest: Option<String>) -> (Option<bool>, bool) {
         let old = self.report.as_deref();
         let same_life = old.is_some_and(|old| old.run_id == report.run_id);
-        // The answers to concurrent requests may arrive out of order.
+        // Replies to concurrent requests may arrive out of order.
         if same_life && old.is_some_and(|old| old.uptime_ms > report.uptime_ms) {
             return (None, true);
         }
@@ -318,14 +321,14 @@ impl Seen {
         (Some(news), same_life)
     }
 
-    /// Grants the node a lease under this epoch until then; without an epoch, grants none. Returns whether the epoch is
-    /// a new one.
+    /// Grants the node leases in `epoch` until `until`, or stops granting them if `epoch` is `None`. Returns
+    /// whether the epoch is new.
     pub(super) fn grant(&mut self, epoch: Option<Epoch>, until: Instant) -> bool {
         let before = std::mem::replace(&mut self.grant, epoch.map(|epoch| (epoch, until)));
         epoch.is_some() && before.map(|(epoch, _)| epoch) != epoch
     }
 
-    /// Whether the node reports that its clients have used keys of several slots together.
+    /// Whether the node reports cross-slot requests from its clients.
     pub(super) fn has_combined_keys(&self) -> bool {
         self.report.as_ref().is_some_and(|report| report.single_server.is_some())
     }
@@ -335,8 +338,9 @@ impl Seen {
         self.report.as_ref().map(|report| report.id)
     }
 
-    /// For how long the node counts as silent. Heartbeats keep a master from counting as down, but do not make its report
-    /// proof of a lease. A busy replica counts as silent, so that no election or switchover waits for it.
+    /// How long the node is considered to have been unresponsive. Heartbeats keep a master from being marked
+    /// down, but do not make its old report proof of a lease. A busy replica counts as unresponsive, so that
+    /// no election or switchover waits for it.
     fn silent_ms(&self) -> u64 {
         let unreported = millis(self.answered.unwrap_or(self.first).elapsed());
         let by_heartbeats = || {
@@ -347,14 +351,14 @@ impl Seen {
         by_heartbeats().map_or(unreported, |silent| silent.min(unreported))
     }
 
-    /// Adds what is known of the node to `observed`.
+    /// Copies the node's observed state into `observed`.
     pub(super) fn tell(&self, observed: &mut NodeObserved) {
         let ago = |since: Instant| millis(since.elapsed());
         observed.report = self.report.as_deref().cloned();
         observed.silent_ms = self.silent_ms();
         let is_old = self.answered.zip(self.down_after()).is_some_and(|(at, most)| at.elapsed() >= most);
         if let Some(report) = observed.report.as_mut().filter(|_| is_old) {
-            // A pause ends by itself, so no switchover may rely on one that a busy master reported long ago.
+            // Pauses expire, so a switchover must not rely on one in a busy master's stale report.
             report.paused = false;
         }
         observed.site.steady_ms = self.steady.map_or(0, ago);
@@ -362,12 +366,12 @@ impl Seen {
         observed.site.trouble = self.error.as_ref().and_then(ClientError::trouble);
     }
 
-    /// The id of the node, if its machine refuses connections.
+    /// The node's ID, if connections to it are being refused.
     pub(super) fn refuses(&self) -> Option<NodeId> {
         self.id().filter(|_| self.refusals >= REFUSALS_OF_AN_EXITED)
     }
 
-    /// Whether this node has reason to believe that the node `id` has not ended.
+    /// Whether this node has evidence that node `id` has not exited.
     pub(super) fn contradicts(&self, id: NodeId) -> bool {
         let opinion =
             self.report.as_ref().filter(|_| self.failures == 0).and_then(|report| opinion::of(report, id));
@@ -375,9 +379,9 @@ impl Seen {
     }
 }
 
-/// Reuses the memory of an equal set of slots: many clusters divide their slots in the same way.
+/// Interns a slot set to save memory, since many clusters divide their slots in the same way.
 fn shared(slots: SlotSet) -> SlotSet {
-    /// The most sets that are kept.
+    /// Maximum number of interned sets.
     const MOST: usize = 4096;
     static KNOWN: Mutex<BTreeSet<SlotSet>> = Mutex::new(BTreeSet::new());
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -394,12 +398,12 @@ fn shared(slots: SlotSet) -> SlotSet {
 /// A replica that is this many bytes behind its source counts as far behind.
 const FAR: u64 = 1 << 20;
 
-/// Whether two reports differ in more than counters that always grow.
+/// Whether two reports differ in anything other than monotonic counters.
 fn matters(old: &NodeReport, new: &NodeReport) -> bool {
     let still = |report: &NodeReport| {
         let mut report = report.clone();
         let _ = Pulse::take(&mut report);
-        // Whether the loads are known matters. Their values are read in every pass.
+        // Only the presence of load figures counts as a change. Their values are read in every pass anyway.
         for loads in [&mut report.loads, &mut report.commands].into_iter().flatten() {
             *loads = SlotLoads::default();
         }
@@ -427,7 +431,7 @@ pub(super) mod tests {
     use kv_core::shard::ShardConfig;
     use kv_core::slot::SlotSet;
 
-    /// The report of a replica in sync. The number makes later reports differ.
+    /// A report from an in-sync replica. `uptime_ms` also sets the counters, so successive reports differ.
     pub fn report(uptime_ms: u64) -> NodeReport {
         serde_json::from_value(serde_json::json!({
             "id": "00".repeat(20), "name": "a-0-0", "runId": "r", "version": "1", "uid": "u", "shard": 0,
@@ -447,7 +451,7 @@ pub(super) mod tests {
         let syncing = Link { parent: None, state: LinkState::Syncing, silent_ms: 0 };
         let changed = NodeReport { link: Some(syncing), ..report(3) };
         assert!(seen.record(Ok(changed.clone().into())));
-        // An answer that a later one has overtaken.
+        // A reply that arrives out of order.
         assert!(!seen.record(Ok(report(2).into())));
         assert_eq!(seen.report.as_deref(), Some(&changed));
         // The node has restarted.
@@ -485,11 +489,11 @@ pub(super) mod tests {
         seen.record(Ok(NodeReport { config: Some(config), ..report(1) }.into()));
         tokio::time::advance(Duration::from_secs(3)).await;
         seen.record_heartbeat(beat(true, serde_json::Value::Null));
-        assert!(seen.is_down(), "it is idle, and could report");
+        assert!(seen.is_down(), "an idle node must send reports");
 
         assert!(seen.record_heartbeat(beat(true, sort())));
         assert!(!seen.is_down());
-        assert!(seen.busy().unwrap().starts_with("is busy with SORT of client 7 at 10.0.0.1:5 since "));
+        assert!(seen.busy().unwrap().starts_with("is busy with SORT from client 7 at 10.0.0.1:5 since "));
         assert!(!seen.record_heartbeat(beat(true, sort())), "nothing is new");
         for (state, silent_ms) in [(NodeState::Replica, 3000), (NodeState::Master, 1500)] {
             seen.report.as_mut().unwrap().state = state;
@@ -503,7 +507,7 @@ pub(super) mod tests {
         assert_eq!(seen.busy(), None);
     }
 
-    /// The clock from which the node is granted a lease.
+    /// The node clock value at which the next granted lease starts.
     fn granted(seen: &mut Seen) -> Option<u64> {
         seen.grant = Some((Epoch(1), Instant::now() + STANDS_FOR));
         match seen.request(Instant::now()) {
@@ -530,23 +534,23 @@ pub(super) mod tests {
         let tenure = Arc::new(Tenure::new());
         let mut seen = Seen::new(Instant::now(), Some(Arc::clone(&tenure)));
         seen.record(master("r", 1000));
-        assert_eq!(granted(&mut seen), None, "another operator may have begun since");
+        assert_eq!(granted(&mut seen), None, "another operator may have become the leader");
         tenure.hastened().await;
         let asked = tenure.ask();
         seen.record(master("r", 1500));
-        assert_eq!(granted(&mut seen), None, "it is not renewed yet");
+        assert_eq!(granted(&mut seen), None, "leadership is not renewed yet");
         tenure.renew(asked);
         assert_eq!(granted(&mut seen), Some(1500));
         seen.record(master("r", 2000));
         assert_eq!(granted(&mut seen), Some(2000));
-        // This machine was suspended, and does not know it.
+        // The operator's host was suspended without the operator noticing.
         seen.record(master("r", 60_000));
         assert_eq!(granted(&mut seen), Some(1000 + lasts));
         tenure.renew(tenure.ask());
         assert_eq!(granted(&mut seen), Some(60_000));
         seen.record(master("s", 61_000));
-        assert_eq!(granted(&mut seen), None, "another life, of which nothing was known");
-        // A single operator need not mind others.
+        assert_eq!(granted(&mut seen), None, "a restarted process has no earlier report");
+        // A lone operator needs no leadership check.
         let mut seen = Seen::new(Instant::now(), None);
         seen.record(master("r", 1000));
         assert_eq!(granted(&mut seen), Some(1000));

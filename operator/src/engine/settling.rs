@@ -1,4 +1,4 @@
-//! Nodes that clients from outside may not reach yet, although they have an external address.
+//! Handles "settling" nodes, which have an external address that clients may not be able to reach yet.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +6,9 @@ use kv_core::control::{LinkState, NodeState};
 use kv_core::plan::{NodeObserved, Observed};
 use kv_core::spec::ClusterSpec;
 
-/// Has the planner treat these nodes as just started: it gives them no slots, and no lead unless the master must go now. A node with a
-/// fault is left out, since the status would excuse the fault as a part of its start. It gets neither anyway.
+/// Makes the planner treat these nodes as newly started, so that they receive no slots and are promoted only
+/// if the master must be replaced immediately. Unhealthy nodes are skipped, because the status would hide
+/// their failure as part of startup. They are not eligible for slots or promotion anyway.
 pub(super) fn hold_back(observed: &mut Observed, settling: &BTreeSet<String>, spec: &ClusterSpec) {
     let nodes = observed.shards.iter_mut().flat_map(|shard| &mut shard.nodes);
     for node in nodes.filter(|node| settling.contains(&node.name)) {

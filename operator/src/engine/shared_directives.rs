@@ -1,5 +1,6 @@
-//! The directives that clients have set through a proxy. The engine takes them from a node whenever it sends that node the directives
-//! of the spec, and hands them to the others. A new engine learns everything from the nodes.
+//! Propagates directives that clients have set through a proxy. Whenever the engine sends a node the spec's
+//! directives, it also collects that node's client-set directives and passes them on to the other nodes. A
+//! new engine recovers them from the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +10,12 @@ use kv_core::id::NodeId;
 use super::client::{ClientError, Request};
 use super::prober::NodeHandle;
 
-/// What the engine knows of these directives.
+/// The engine's view of the client-set directives.
 #[derive(Debug, Default)]
 pub(super) struct Known {
-    /// What all nodes should have.
+    /// The merged directives that all nodes should have.
     all: SharedDirectives,
-    /// What each node had when it was last asked; `None` if its release keeps none.
+    /// Each node's last reported directives, or `None` if its release does not support them.
     of_nodes: BTreeMap<NodeId, Option<SharedDirectives>>,
 }
 
@@ -29,20 +30,21 @@ impl Known {
         self.of_nodes.retain(|id, _| nodes.contains(id));
     }
 
-    /// Forgets what a node has, until an exchange with it succeeds.
+    /// Marks a node's directives as unknown until the next successful exchange.
     pub fn doubt(&mut self, node: NodeId) {
         self.of_nodes.remove(&node);
     }
 
-    /// Takes in what a node has.
+    /// Records and merges a node's directives.
     pub fn take(&mut self, node: NodeId, has: Option<SharedDirectives>) {
         self.all.merge(has.clone().unwrap_or_default());
         self.of_nodes.insert(node, has);
     }
 
-    /// Sends a node the directives of the spec, and then those of clients. Gives what the node has then.
+    /// Sends a node the spec's directives, then the client-set ones, and returns the node's merged set.
     ///
-    /// In this order no change is missed: after a later one, the node no longer reports the digest of `config`.
+    /// This order ensures that no change is missed, because any later change makes the node stop reporting
+    /// the digest of `config`.
     pub fn exchange(
         &self,
         node: NodeHandle,
@@ -50,7 +52,7 @@ impl Known {
     ) -> impl Future<Output = Result<Option<SharedDirectives>, ClientError>> + use<> {
         let all = self.all.clone();
         async move {
-            // A node that refuses the directives of the spec still gets those of clients.
+            // Send the client-set directives even if the node rejects the spec's.
             let configured = match node.call(&Request::Config(config)).await {
                 Err(error) if !matches!(error, ClientError::Protocol { .. }) => return Err(error),
                 outcome => outcome,

@@ -1,4 +1,5 @@
-//! What the engine sees of a cluster: the nodes as the provider shows them, with what they reported last.
+//! The observe phase of a reconciliation pass: combines the provider's view of the nodes (a "sighting") with
+//! their latest reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,16 +14,17 @@ use super::prober::{NodeHandle, Prober};
 use super::{Identity, Wanted, client, execute};
 use crate::provider::Sighting;
 
-/// A node that has been silent for this long is waited for until it counts as down.
+/// After this long without a reply, a node is considered unresponsive, although not yet down.
 pub(super) const SILENT_MS: u64 = 400;
 
-/// What the engine sees of its cluster.
+/// The engine's view of its cluster.
 pub(super) struct Sight {
     /// Asks the nodes for reports.
     pub prober: Prober,
-    /// When the engine was made.
+    /// When the engine was created.
     started: Instant,
-    /// The shards that the first pass found; `None` before it. Another operator may have granted leases to their masters.
+    /// The shards that existed in the first pass, or `None` before it. Another operator may have granted
+    /// leases to their masters.
     inherited: Option<BTreeSet<u16>>,
 }
 
@@ -46,8 +48,8 @@ impl Sight {
             shard.wish = wanted.wishes.get(&shard.index).cloned();
             shard.forced = wanted.force.epoch(shard.index);
             shard.witness = sighting.votes.get(&shard.index).copied();
-            // Until the leases end that this operator has granted, or an operator before it, it must not vote for
-            // another master.
+            // The operator must not vote for another master until all leases granted by it or its predecessor
+            // have expired.
             let inherited = self.inherited.as_ref().is_none_or(|shards| shards.contains(&shard.index));
             let of_predecessor = if inherited { since_start } else { Duration::ZERO };
             let granted = self.prober.bound(shard.index, lease);
@@ -59,7 +61,7 @@ impl Sight {
         observed
     }
 
-    /// The nodes of a shard that answered a moment ago.
+    /// The shard's nodes that have responded recently.
     pub fn answering(&self, index: u16, observed: &Observed) -> Vec<NodeHandle> {
         let shard = observed.shards.iter().filter(|shard| shard.index == index);
         let nodes = shard.flat_map(|shard| &shard.nodes).filter(|node| node.silent_ms < SILENT_MS);
@@ -67,7 +69,7 @@ impl Sight {
     }
 }
 
-/// Returns what the provider and the probes have seen, as the input of a plan.
+/// Combines the provider's view and the probe results into the planner's input.
 #[must_use]
 pub fn observe(identity: &Identity, sighting: &Sighting, prober: &Prober) -> Observed {
     let mut nodes: BTreeMap<u16, Vec<_>> = BTreeMap::new();

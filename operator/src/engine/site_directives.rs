@@ -1,4 +1,4 @@
-//! Which steps wait until a node has heard of `spec.sites`. Pure.
+//! Decides which steps must wait until a node has received the `spec.sites` directives. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -6,11 +6,13 @@ use kv_core::id::NodeId;
 use kv_core::plan::{Action, Observed};
 use kv_core::sites::Mode;
 
-/// Whether an action must wait, since it would found a shard, or elect a master, before that master has got any directives since its
-/// start. The `awaited` nodes have neither taken nor refused theirs.
+/// Whether an action must wait because it would bootstrap a shard with, or elect, a master that has received
+/// no directives since it started. `awaited` are the nodes that have neither applied nor rejected their
+/// directives.
 ///
-/// Such a master would take writes at a standby until they arrive. At an active-active site an empty one would become an ordinary master
-/// for good, by the first write. So it waits also if its directives have failed.
+/// At a standby site, such a master would accept writes until the directives arrive. At an active-active
+/// site, the first write would permanently turn an empty master into an ordinary one, so the action waits
+/// even if sending the directives failed.
 pub(super) fn holds(mode: Mode, action: &Action, observed: &Observed, awaited: &BTreeSet<NodeId>) -> bool {
     let Action::Accept { config, .. } = action else { return false };
     let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);

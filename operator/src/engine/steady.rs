@@ -1,5 +1,5 @@
-//! `spec.rebalance.stabilizationWindow`: surplus shards stay for a while, in case the user or an autoscaler wants them
-//! back.
+//! Implements `spec.rebalance.stabilizationWindow`, which delays scale-in in case the user or an autoscaler
+//! scales back out.
 
 use std::time::Duration;
 
@@ -7,22 +7,23 @@ use kv_core::plan::{Condition, ConditionKind};
 use kv_core::spec::ClusterSpec;
 use tokio::time::Instant;
 
-/// The number of shards that the cluster is brought to.
+/// Computes the target shard count, taking the stabilization window into account.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Steady {
-    /// The number of shards that the cluster is brought to; `None` before the first pass.
+    /// The target shard count, or `None` before the first pass.
     target: Option<u16>,
-    /// The number of shards in the last spec, and since when no spec has asked for more.
+    /// The latest `spec.shards`, and when it was last lowered.
     asked: (u16, Instant),
 }
 
 impl Steady {
-    /// `target` is the number that the last engine went by, if there was one. When the spec asked for it is not known.
+    /// `target` is the previous engine's target, if any. The window restarts, because its original start time
+    /// is unknown.
     pub(super) fn new(target: Option<u16>, now: Instant) -> Self {
         Self { target, asked: (0, now) }
     }
 
-    /// Takes the number of shards in the spec, and returns the number that the cluster is brought to for now.
+    /// Records the current `spec.shards` and returns the target shard count.
     pub(super) fn look(&mut self, shards: u16, window: Duration, now: Instant) -> u16 {
         if shards < self.asked.0 {
             self.asked.1 = now;
@@ -34,7 +35,7 @@ impl Steady {
     }
 }
 
-/// The condition that reports surplus shards which stay for a while.
+/// The condition that reports a delayed scale-in.
 pub(super) fn waiting(asked: u16, spec: &ClusterSpec) -> Condition {
     let seconds = spec.rebalance.stabilization_ms / 1000;
     Condition {
@@ -42,8 +43,8 @@ pub(super) fn waiting(asked: u16, spec: &ClusterSpec) -> Condition {
         status: false,
         reason: "Stabilizing".to_owned(),
         message: format!(
-            "{} shards stay until no more than {asked} have been asked for during {seconds} s \
-             (spec.rebalance.stabilizationWindow)",
+            "scale-in from {} shards is delayed until spec.shards has been {asked} or lower for {seconds} \
+             s (spec.rebalance.stabilizationWindow)",
             spec.shards
         ),
     }

@@ -1,8 +1,8 @@
-//! Which nodes keep values on their volumes. Pure.
+//! Decides which nodes have tiering enabled. Performs no I/O.
 //!
-//! Tiering is switched by directives while nodes run, so the pods are the same with and without it. A node stores these directives for
-//! its next start, and refuses to switch off while its data do not fit its memory. From that refusal a new engine learns of a tiering
-//! that the spec no longer has.
+//! Tiering is controlled by runtime directives, so the pod spec is the same with or without it. A node
+//! persists these directives for its next start, and refuses to disable tiering while its data does not fit
+//! in memory. That error tells a new engine that tiering is still active after its removal from the spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,29 +18,32 @@ use crate::provider::MemoryLimits;
 
 const VOLUME_SIZE: &str = "kv-tiering-volume-size";
 
-/// Tiering ends when the data take at most this percentage of `maxmemory`. The rest is for writes while the values come back.
+/// Tiering is disabled once the data fits in this percentage of `maxmemory`. The rest is headroom for writes
+/// while cold values are loaded back.
 const SHARE: u64 = 90;
 
-/// The memory of a key whose value is on the volume, if its name is short. Reports do not have the lengths of names.
+/// Estimated memory per key with a cold value. Assumes short keys, because reports do not include key
+/// lengths.
 const KEY_BYTES: u64 = 40;
 
 const MI: u64 = 1 << 20;
 
-/// What the engine knows of tiering.
+/// The engine's tiering state.
 #[derive(Debug, Default)]
 pub(super) struct Tiering {
     is_on: bool,
-    /// Whether all nodes can keep values on their volumes, and are to.
+    /// Whether tiering is requested and all nodes support it.
     relieves_memory: bool,
     /// A node that is too old for tiering.
     old: Option<String>,
-    /// The bytes of each node's volume, by the node's name.
+    /// Volume size in bytes, by node name.
     pub volumes: BTreeMap<String, u64>,
-    /// The nodes that answer, and have neither taken nor refused their directives.
+    /// Responsive nodes that have neither applied nor rejected their directives.
     pub awaited: BTreeSet<NodeId>,
 }
 
-/// Whether a node is of a release that knows the directives. Older ones would refuse all others with them.
+/// Whether the node's release supports the tiering directives. An older node would reject the whole set of
+/// directives.
 fn is_able(report: &NodeReport) -> bool {
     !report.version.starts_with("0.1.")
 }
@@ -51,12 +54,13 @@ fn reports(observed: &Observed) -> impl Iterator<Item = &NodeReport> {
 }
 
 impl Tiering {
-    /// Whether nodes get tiering.
+    /// Whether tiering is enabled.
     pub const fn is_on(&self) -> bool {
         self.is_on
     }
 
-    /// Takes in the nodes of a pass. Returns how much memory a node needs, if the largest shards have so many bytes and keys.
+    /// Records the observed nodes and returns the memory that a node needs. `bytes` and `keys` are the
+    /// maximums over all shards.
     pub fn needed_memory(&mut self, spec: &ClusterSpec, observed: &Observed, bytes: u64, keys: u64) -> u64 {
         if !spec.config.contains_key(TIERING) {
             (self.old, self.relieves_memory) = (None, false);
@@ -64,17 +68,19 @@ impl Tiering {
         }
         let old = reports(observed).filter(|report| !is_able(report)).map(|report| &report.name).min();
         let answers = reports(observed).count();
-        // A node that restarts may come back as old as it was.
+        // A restarting node may come back with the same old release.
         if old.is_some() || answers == observed.shards.iter().map(|shard| shard.nodes.len()).sum::<usize>() {
             self.old = old.cloned();
         }
-        // Nodes that do not run cannot be told of tiering. They would load all their data under a lower limit.
+        // Tiering cannot be enabled on stopped nodes, so they would try to load all of their data under the
+        // lower limit.
         self.relieves_memory = self.old.is_none() && (self.relieves_memory || answers > 0);
         if self.relieves_memory { keys.saturating_mul(KEY_BYTES).min(bytes) } else { bytes }
     }
 
-    /// Decides whether nodes get tiering, and returns why that differs from the spec. `bytes` are those of the largest shard, and
-    /// `refusals` the errors with which nodes have answered their directives.
+    /// Decides whether tiering is enabled, and returns a problem if the result differs from the spec. `bytes`
+    /// is the size of the largest shard, and `refusals` are the errors with which nodes rejected their
+    /// directives.
     pub fn decide<'a>(
         &mut self,
         spec: &ClusterSpec,
@@ -96,22 +102,23 @@ impl Tiering {
         let exceeded = was_on.then(least).flatten().filter(|most| bytes > most / 100 * SHARE);
         self.is_on = exceeded.is_some();
         let message = format!(
-            "spec.storage.tiering is removed, but the largest shard has {}Mi, and maxmemory is {}Mi. The nodes go on with tiering until \
-             the data fit {SHARE} % of it: raise spec.config.maxmemory (if it is not set, spec.resources.limits.memory), delete keys, or \
-             add shards",
+            "spec.storage.tiering was removed, but the largest shard has {}Mi, and maxmemory is {}Mi. \
+             Tiering stays enabled until the data fits in {SHARE} % of maxmemory: raise \
+             spec.config.maxmemory (if it is not set, spec.resources.limits.memory), delete keys, or add \
+             shards",
             bytes.div_ceil(MI),
             exceeded? / MI,
         );
         Some(Problem { reason: "TieringStillNeeded".to_owned(), message })
     }
 
-    /// The bytes of a node's volume if the node is to have tiering; 0 if they are not known.
+    /// The node's volume size in bytes (0 if unknown), or `None` if the node should not use tiering.
     pub fn volume_of(&self, report: &NodeReport) -> Option<u64> {
         (self.is_on && is_able(report)).then(|| self.volumes.get(&report.name).copied().unwrap_or_default())
     }
 
-    /// Whether an action must wait until a node has its directives: a new node would copy all data into its memory, and a restarted
-    /// one would load them.
+    /// Whether an action must wait until a node has its directives. Otherwise a new or restarted node would
+    /// load all data into memory.
     pub fn holds(&self, action: &Action, observed: &Observed) -> bool {
         if !self.is_on {
             return false;
@@ -127,7 +134,7 @@ impl Tiering {
     }
 }
 
-/// The directives that switch tiering on, for a node with a volume of so many bytes.
+/// The directives that enable tiering on a node whose volume has `volume` bytes.
 pub(super) fn directives(volume: u64) -> [(String, String); 2] {
     [(TIERING.to_owned(), "yes".to_owned()), (VOLUME_SIZE.to_owned(), volume.to_string())]
 }

@@ -1,4 +1,4 @@
-//! Finds the conditions that changed since the last pass, and words the events about them.
+//! Detects condition transitions ("turns") between reconciliation passes and builds the corresponding events.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use kv_core::plan::{Condition, ConditionKind};
 
 use crate::crd::RESTARTING;
 
-/// The reason of UpToDate while an update is under way, and of the event that one is due.
+/// Reason of UpToDate during a rolling update, and of the event that announces one.
 const OUTDATED_NODES: &str = "OutdatedNodes";
 
 /// The status of each condition in the last pass.
@@ -22,8 +22,9 @@ pub(super) struct Turn {
 }
 
 impl Turns {
-    /// The events for conditions that changed since the last pass. `serves` says whether all shards serve, with all their
-    /// nodes: without that, a cluster that is no longer Degraded has not recovered. It may be between two crashes of its pods.
+    /// Returns events for the conditions that changed since the last pass. `serves` is true if all shards are
+    /// serving with all of their nodes. Otherwise a cluster that is no longer Degraded is not reported as
+    /// recovered, because its pods may be crash-looping.
     pub fn look(&mut self, conditions: &[Condition], serves: bool) -> Vec<Turn> {
         let mut turns = Vec::new();
         for condition in conditions.iter().filter(|condition| condition.kind != ConditionKind::Progressing) {
@@ -43,18 +44,19 @@ impl Turns {
         if !is_told(ConditionKind::Rebalancing)
             && self.0.insert(ConditionKind::Rebalancing, false) == Some(true)
         {
-            let message = "every slot is where it should be".to_owned();
+            let message = "all slots are on their target shards".to_owned();
             turns.push(Turn { warning: false, reason: "Rebalanced".to_owned(), message });
         }
         turns
     }
 }
 
-/// The conditions without those that only show a planned change passing by: Ready between two steps of an update or of a move of slots,
-/// and Durable while a shard is founded or switches over. `is_weakened` says that a master acknowledges writes with too few copies.
+/// Filters out conditions that are transient effects of a planned change: Ready between the steps of a
+/// rolling update or slot migration, and Durable during a bootstrap or switchover. `is_weakened` is true if a
+/// master is acknowledging writes with too few copies.
 pub(super) fn settled(conditions: &[Condition], is_weakened: bool) -> Vec<Condition> {
     let is = |kind, status| conditions.iter().any(|one| (one.kind, one.status) == (kind, status));
-    // An update that waits for a window, or for the end of a pause, may do so for days.
+    // An update can be deferred for days by a maintenance window or a pause.
     let is_updated = conditions.iter().any(|one| {
         one.kind == ConditionKind::UpToDate && [OUTDATED_NODES, RESTARTING].contains(&one.reason.as_str())
     });

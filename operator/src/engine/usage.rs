@@ -1,4 +1,4 @@
-//! How large each shard was when its master last answered.
+//! Tracks the size of each shard as last reported by its master.
 
 use std::collections::BTreeMap;
 
@@ -7,19 +7,20 @@ use kv_core::plan::Observed;
 
 use crate::crd::KvClusterStatus;
 
-/// The bytes that a shard uses, and the number of its keys, by shard.
+/// Used bytes and key count, by shard.
 #[derive(Debug, Default)]
 pub(super) struct Usage(BTreeMap<u16, (u64, u64)>);
 
 impl Usage {
-    /// Goes on from a status: the nodes may not run.
+    /// Initializes the sizes from a status, since the nodes may not be running.
     pub fn of(status: Option<&KvClusterStatus>) -> Self {
         let shards = status.into_iter().flat_map(|status| &status.shards);
         let usages = shards.filter_map(|shard| Some((shard.index, shard.usage.as_ref()?)));
         Self(usages.map(|(index, usage)| (index, (usage.used_bytes, usage.keys))).collect())
     }
 
-    /// Takes in a pass over a cluster that should have so many shards. Returns the most bytes and the most keys that one has.
+    /// Updates the sizes and returns the maximum bytes and maximum key count over all shards. `shards` is the
+    /// desired shard count.
     pub fn largest(&mut self, shards: u16, observed: &Observed) -> (u64, u64) {
         self.0
             .retain(|index, _| *index < shards || observed.shards.iter().any(|shard| shard.index == *index));

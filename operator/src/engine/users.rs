@@ -1,5 +1,6 @@
-//! The users of a cluster. Each node keeps a table of them. The engine merges the tables that differ, adds what the spec says, and hands
-//! the result to the nodes that lack it. So it needs no memory of its own: a new engine learns everything from the nodes.
+//! Synchronizes a cluster's ACL users. Each node stores a user table. The engine merges differing tables,
+//! applies the spec, and sends the result to the nodes that lack it. It needs no persistent state, because a
+//! new engine recovers everything from the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,22 +22,24 @@ use super::{Engine, Wanted, old_nodes};
 use crate::crd::{Access, PROXY_USER, PasswordPlace};
 use crate::provider::{Provider, SecretValues};
 
-/// How often the Secrets are read. Those of users are not watched: they have no label to select them by.
+/// How often the Secrets are read. User-provided Secrets are not watched, because they have no label to
+/// select them by.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// How many Secrets are read at a time.
+/// Number of concurrent Secret reads.
 const READERS: usize = 8;
 
-/// What the engine knows of the users.
+/// The engine's view of the users.
 pub(super) struct Users {
     /// The table that all nodes should have, and its digest.
     table: Table,
     digest: String,
-    /// What the spec said when the table was made.
+    /// The spec's users at the time the table was built.
     access: Option<Access>,
-    /// When to make it again, even if nothing seems to have changed.
+    /// When to rebuild the table even if nothing appears to have changed.
     due: Instant,
-    /// The hash of the password of the user `default` in the table, and whether the provider knows that the nodes have it.
+    /// The `default` user's password hash in the table, and whether the provider has been told that the nodes
+    /// have it.
     password: (Option<String>, bool),
 }
 
@@ -52,19 +55,20 @@ impl Users {
 pub struct Exchanged {
     table: Table,
     access: Access,
-    /// The hash of the password of the user `default`, if it was read.
+    /// The `default` user's password hash, if the password could be read.
     password: Option<String>,
-    /// What is wrong with users of the spec. They go on with what they had.
+    /// Problems with users in the spec. Affected users keep their previous settings.
     pub problems: Vec<String>,
-    /// What the nodes have lost, because `spec.users` no longer has it.
+    /// Warnings about users and rules that were removed because they are no longer in `spec.users`.
     removals: Vec<String>,
 }
 
 impl<P: Provider + 'static> Engine<P> {
-    /// Exchanges the users with the nodes if that is due. Returns whether every node that answers has the users of the spec.
+    /// Synchronizes the users with the nodes if needed. Returns whether every responsive node has the spec's
+    /// users.
     pub(super) fn start_users(&mut self, wanted: &Wanted, observed: &Observed) -> bool {
         let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
-        // What listens at a node's address may belong to another cluster.
+        // The process at a node's address may belong to another cluster.
         let is_ours =
             |node: &&NodeObserved| node.report.as_ref().is_some_and(|report| report.uid == observed.uid);
         let nodes: Vec<_> = nodes.filter(|node| node.silent_ms < SILENT_MS).filter(is_ours).collect();
@@ -114,7 +118,7 @@ impl<P: Provider + 'static> Engine<P> {
         })
     }
 
-    /// Takes in the result of an exchange. Returns whether anything has changed.
+    /// Applies the result of an exchange. Returns whether anything changed.
     pub(super) fn take_users(&mut self, exchanged: Exchanged) -> bool {
         self.reporter.failed(Job::Users, &exchanged.problems);
         let Exchanged { table, access, password, removals, .. } = exchanged;
@@ -136,16 +140,16 @@ fn now_ms() -> u64 {
     u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default()
 }
 
-/// A node that answers.
+/// A responsive node.
 struct Peer {
     name: String,
     version: String,
-    /// The digest of its table; `None` if its release keeps none.
+    /// Digest of the node's user table, or `None` if its release has no user table.
     digest: Option<String>,
     handle: NodeHandle,
 }
 
-/// What is exchanged with the nodes.
+/// One synchronization of the user table with the nodes.
 struct Exchange {
     access: Access,
     table: Table,
@@ -153,11 +157,11 @@ struct Exchange {
     now_ms: u64,
 }
 
-/// The SHA-256 of each password of a user in hex digits, or what is wrong with the Secrets.
+/// For each user, the hex-encoded SHA-256 hashes of its passwords, or the problem with its Secrets.
 type Passwords = Vec<Result<Vec<String>, Option<String>>>;
 
 impl Exchange {
-    /// Merges the tables of the nodes, adds the users of the spec, and sends the result to the nodes that lack it.
+    /// Merges the nodes' tables, applies the spec's users, and sends the result to the nodes that lack it.
     async fn run(mut self, passwords: Passwords) -> Result<Exchanged, ClientError> {
         self.collect().await?;
         self.table.forget(self.now_ms);
@@ -190,14 +194,14 @@ impl Exchange {
         Ok(Exchanged { table: next, access: self.access, password, problems, removals })
     }
 
-    /// Warnings of the users that the spec has given to the nodes, and no longer has.
+    /// Warnings about users that were created from the spec and have since been removed from it.
     fn removals(&self, next: &Table) -> Vec<String> {
         let given = self.table.given_since(&Table::default());
         let names = given.rules().map(|(name, _)| name);
         let gone: Vec<_> =
             names.filter(|name| *name != PROXY_USER && next.rules_of(name).is_none()).collect();
         let deleted = (!gone.is_empty())
-            .then(|| format!("users are deleted, since spec.users no longer has them: {}", gone.join(", ")));
+            .then(|| format!("deleted users that are no longer in spec.users: {}", gone.join(", ")));
         let rights = |rules: &str| -> Vec<String> {
             let is_right = |word: &&str| !["on", "nopass"].contains(word) && !word.starts_with('#');
             rules.split(' ').filter(is_right).map(str::to_owned).collect()
@@ -207,7 +211,8 @@ impl Exchange {
         let rules = given.rules_of(users::DEFAULT).zip(changed.rules_of(users::DEFAULT));
         let opened =
             (is_unnamed && rules.is_some_and(|(before, now)| rights(before) != rights(now))).then(|| {
-                "the user default may do everything again, since spec.users no longer has it".to_owned()
+                "the default user has full permissions again, because it is no longer in spec.users"
+                    .to_owned()
             });
         deleted.into_iter().chain(opened).collect()
     }
@@ -218,7 +223,8 @@ impl Exchange {
         table
     }
 
-    /// Merges the tables of the nodes. If one is missing, its users might be taken for new ones, and lose the passwords that end soon.
+    /// Merges the nodes' tables. Fails if one cannot be fetched, because its users might be mistaken for new
+    /// ones and lose passwords that are still in their grace period.
     async fn collect(&mut self) -> Result<(), ClientError> {
         let mut known = BTreeSet::from([self.table.digest(), String::new()]);
         let is_new = |peer: &&Peer| peer.digest.as_ref().is_some_and(|digest| known.insert(digest.clone()));
@@ -230,7 +236,7 @@ impl Exchange {
         Ok(())
     }
 
-    /// Asks a node of each release about new rules. Returns why rules were refused, by the names of their users.
+    /// Validates new rules against one node of each release. Returns the errors by user name.
     async fn refused(&self, new: &Table) -> Result<BTreeMap<String, String>, ClientError> {
         let mut refused = BTreeMap::new();
         if *new == Table::default() {
@@ -248,7 +254,7 @@ impl Exchange {
         Ok(refused)
     }
 
-    /// Sends a table to the nodes that lack it. Returns why nodes refused it. A node that does not answer gets it later.
+    /// Sends a table to the nodes that lack it, and returns any rejections. Unresponsive nodes get it later.
     async fn send(&self, table: &Table) -> Vec<String> {
         let (digest, text): (_, Arc<str>) = (table.digest(), json(table).into());
         let lacks = |peer: &&Peer| peer.digest.as_ref().is_some_and(|has| *has != digest);
@@ -261,7 +267,7 @@ impl Exchange {
         refused.map(|error| error.to_string()).collect()
     }
 
-    /// Users of the spec need nodes that keep a table.
+    /// Returns a problem if the spec defines users but a node's release has no user table.
     fn too_old(&self) -> Option<String> {
         let old = self.peers.iter().find(|peer| peer.digest.is_none())?;
         let of_spec = self.access.users.iter().filter(|user| !user.is_of_proxies());
@@ -275,7 +281,7 @@ impl Exchange {
 }
 
 fn json(table: &Table) -> String {
-    // A table has only texts and numbers, which can always be written.
+    // Serialization cannot fail, because a table contains only strings and numbers.
     serde_json::to_string(table).unwrap_or_default()
 }
 
@@ -303,7 +309,7 @@ async fn passwords<P: Provider>(provider: &P, access: &Access) -> Passwords {
     users.collect()
 }
 
-/// The hash of a password. It is read as a node reads it from a file.
+/// Hashes a password, parsing it the same way as a node parses a password file.
 fn hash(place: &PasswordPlace, secret: Result<Option<&SecretValues>, &String>) -> Result<String, String> {
     let PasswordPlace { secret: name, key, .. } = place;
     let secret = secret.map_err(Clone::clone)?.ok_or_else(|| format!("Secret {name} does not exist"))?;
@@ -314,7 +320,7 @@ fn hash(place: &PasswordPlace, secret: Result<Option<&SecretValues>, &String>) -
     }
 }
 
-/// The SHA-256 of a password in hex digits.
+/// The hex-encoded SHA-256 hash of a password.
 pub(crate) fn password_hash(password: &[u8]) -> String {
     Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,5 +1,5 @@
-//! Canary writes: each node of a shard gets writes to a key of its own, again and again. Only a master accepts them, so
-//! the acknowledged writes show which node is the master, and since when.
+//! Canary writes. Every node in a shard is continuously sent writes under its own key prefix. Only a master
+//! accepts them, so the acknowledgements show which node was master at what time.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,26 +14,26 @@ use super::Ground;
 use super::judge::Ack;
 use crate::engine::lock;
 
-/// The pause between two writes to a node.
+/// Delay between writes to a node.
 const PACE: Duration = Duration::from_millis(20);
 
-/// The time limit for connecting and logging in.
+/// Timeout for connecting and authenticating.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 
-/// The time limit of an answer. A frozen node answers when the fault is over.
+/// Reply timeout. A frozen node only replies once the fault is over.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(90);
 
-/// When a canary key expires, in seconds, so that a game day that was killed leaves nothing behind.
+/// TTL of canary keys in seconds, so that a killed game day leaves nothing behind.
 const LIVES_S: u64 = 900;
 
 /// How many keys are read or deleted in one request.
 const BATCH: usize = 256;
 
-/// The writers to the nodes of one shard.
+/// The canary writers for one shard's nodes.
 pub struct Canaries {
     /// Names of the shard's nodes.
     pub nodes: Vec<String>,
-    /// The beginning of their keys.
+    /// Prefix of the canary keys.
     prefix: String,
     log: Arc<Mutex<Log>>,
     writers: Vec<JoinHandle<()>>,
@@ -46,16 +46,16 @@ struct Log {
     sent: Vec<u64>,
 }
 
-/// A hash tag whose slot is among these slots; `None` if there are none.
+/// Finds a hash tag that maps to one of `slots`. Returns `None` if the set is empty.
 pub(crate) fn tag(slots: &SlotSet) -> Option<String> {
     let all = (0_u32..).map(|n| format!("gameday-{n}")).take(1 << 20);
     all.into_iter().find(|tag| !slots.is_empty() && slots.contains(key_slot(tag.as_bytes())))
 }
 
-/// Connects to a node and logs in.
+/// Connects to a node and authenticates.
 ///
 /// # Errors
-/// If it does not answer in time, or refuses.
+/// Fails if the node times out or rejects the connection.
 pub async fn connect(ground: &impl Ground, node: &str) -> RedisResult<MultiplexedConnection> {
     let connecting = async {
         let stream = ground.dial(node).await?;
@@ -78,7 +78,7 @@ pub async fn connect(ground: &impl Ground, node: &str) -> RedisResult<Multiplexe
 }
 
 impl Canaries {
-    /// Starts writing to these nodes, under keys with this hash tag. `run` differs between game days.
+    /// Starts writing to `nodes`, using keys with the hash tag `tag`. `run` is unique to each game day.
     pub fn start<G: Ground>(
         ground: &Arc<G>,
         nodes: Vec<String>,
@@ -107,8 +107,7 @@ impl Canaries {
         lock(&self.log).acks.iter().any(|ack| ack.sent > since)
     }
 
-    /// How many of these writes the master lacks.
-    /// Fails if the master does not answer.
+    /// Counts the writes in `acks` that are missing on the master. Fails if the master does not reply.
     pub(crate) async fn missing(
         &self,
         master: &mut MultiplexedConnection,
@@ -123,8 +122,7 @@ impl Canaries {
         Ok(missing)
     }
 
-    /// Deletes all canary keys.
-    /// Fails if the master does not answer.
+    /// Deletes all canary keys. Fails if the master does not reply.
     pub(crate) async fn clean(&self, master: &mut MultiplexedConnection) -> RedisResult<()> {
         let sent = lock(&self.log).sent.clone();
         let keys = |(node, count): (usize, u64)| (0..count).map(move |number| self.key(node, number));

@@ -1,4 +1,5 @@
-//! Judges the effects of a fault by the canary writes. Pure. All times count from the start of the game day.
+//! Pure functions that measure a fault's impact from the canary writes. All times are relative to the start
+//! of the game day.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,9 +7,9 @@ use std::time::Duration;
 /// A canary write that a node acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// The node, by its index in the list of names.
+    /// Index of the node in the list of names.
     pub node: usize,
-    /// The number of the write among those to this node.
+    /// Per-node sequence number of the write.
     pub number: u64,
     /// When the write was sent.
     pub sent: Duration,
@@ -16,8 +17,8 @@ pub struct Ack {
     pub answered: Duration,
 }
 
-/// How long a shard accepted no writes: the longest time between two acknowledgements, if it ended after `struck`. An
-/// interruption that still lasts at `now` counts, too.
+/// Returns a shard's write downtime: the longest gap between acknowledgements that ended after `struck`,
+/// including a gap that is still open at `now`.
 pub(crate) fn interruption(acks: &[Ack], struck: Duration, now: Duration) -> Duration {
     let mut answered: Vec<_> = acks.iter().map(|ack| ack.answered).collect();
     answered.sort_unstable();
@@ -32,8 +33,8 @@ pub(crate) fn interruption(acks: &[Ack], struck: Duration, now: Duration) -> Dur
         .unwrap_or_default()
 }
 
-/// How many writes a node acknowledged while another node was the master: the other node acknowledged writes that were
-/// sent before and after.
+/// Counts split-brain writes: those that one node acknowledged while another node acknowledged both earlier
+/// and later writes.
 pub(crate) fn rivals(acks: &[Ack]) -> usize {
     let mut spans: BTreeMap<usize, (Duration, Duration)> = BTreeMap::new();
     for ack in acks {

@@ -1,7 +1,8 @@
-//! Game days: cause faults on the masters of a running cluster, one at a time, while canary writes to every shard show
-//! how clients are affected.
+//! Game days inject faults into the masters of a running cluster, one at a time, while canary writes to every
+//! shard measure the impact on clients.
 //!
-//! The nodes cause the faults themselves (`KVFAULT`), if `spec.failover.gameDays` allows it. Each fault ends by itself.
+//! The nodes inject the faults themselves (`KVFAULT`) if `spec.failover.gameDays` allows it. Every fault ends
+//! automatically.
 
 use std::fmt;
 use std::future::Future;
@@ -25,13 +26,13 @@ mod judge;
 
 use canary::{Canaries, connect};
 
-/// A connection to a node. It may lead through the API server.
+/// A connection to a node, possibly tunnelled through the API server.
 pub type Stream = Box<dyn Duplex>;
 
-/// Begins TLS on a connection to a node, if the cluster has TLS.
+/// Performs the TLS handshake on a node connection if the cluster uses TLS.
 ///
 /// # Errors
-/// If the handshake fails.
+/// Fails if the handshake fails.
 pub async fn secured(dialer: &Dialer, stream: impl Duplex + 'static) -> io::Result<Stream> {
     Ok(match dialer.config() {
         Some(config) => Box::new(handshake(config, stream).await?),
@@ -39,7 +40,7 @@ pub async fn secured(dialer: &Dialer, stream: impl Duplex + 'static) -> io::Resu
     })
 }
 
-/// Anything that can be read and written.
+/// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
@@ -47,38 +48,38 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 /// Why the cluster could not be read or reached.
 pub type Blind = Box<dyn std::error::Error + Send + Sync>;
 
-/// The cluster that a game day is held on.
+/// The cluster against which a game day runs.
 pub trait Ground: Send + Sync + 'static {
-    /// The cluster with its present status.
+    /// Returns the cluster with its current status.
     fn cluster(&self) -> impl Future<Output = Result<KvCluster, Blind>> + Send;
 
-    /// Connects to a node's port for clients.
+    /// Connects to a node's client port.
     fn dial(&self, node: &str) -> impl Future<Output = io::Result<Stream>> + Send;
 
     /// The password of the default user, if it has one.
     fn password(&self) -> Option<&str>;
 }
 
-/// What is done to a master.
+/// A fault to inject into a master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Fault {
-    /// Its process ends at once, as by `kill -9`.
+    /// The process exits immediately, as with `kill -9`.
     Kill,
-    /// Its data thread stands still: connections are taken, and nothing is answered.
+    /// The data thread hangs: connections are accepted, but get no replies.
     Freeze,
-    /// The other nodes and the operator do not reach it, nor it them; its clients do.
+    /// The node is partitioned from the other nodes and the operator, but clients can still reach it.
     Isolate,
 }
 
 /// The options of a game day.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The shards whose masters get faults; empty for all.
+    /// The shards whose masters are targeted. Empty means all shards.
     pub shards: Vec<u16>,
     /// The faults for each master.
     pub faults: Vec<Fault>,
-    /// How long a shard may accept no writes; `None` for `downAfter` and 3 seconds.
+    /// Maximum allowed write downtime per shard. `None` means `downAfter` plus 3 seconds.
     pub within: Option<Duration>,
 }
 
@@ -90,27 +91,27 @@ pub struct Outcome {
     pub shard: u16,
     /// The fault.
     pub fault: Fault,
-    /// The node with the fault: the master at that time.
+    /// The targeted node, which was master at the time.
     pub node: String,
     /// The master afterwards.
     pub successor: Option<String>,
-    /// How long no write to the shard was acknowledged, in milliseconds.
+    /// The shard's write downtime, in milliseconds.
     pub interrupted_ms: u64,
-    /// The longest such time of any other shard, in milliseconds.
+    /// The longest write downtime of any other shard, in milliseconds.
     pub others_interrupted_ms: u64,
-    /// When the cluster was as specified again, in milliseconds after the fault; absent if it was not.
+    /// Milliseconds from the fault to full recovery, or `None` if the cluster did not recover.
     pub settled_ms: Option<u64>,
-    /// The acknowledged canary writes to the shard.
+    /// Number of canary writes that the shard acknowledged.
     pub acknowledged: usize,
-    /// The acknowledged writes that were lost.
+    /// Number of acknowledged writes that were lost.
     pub lost: usize,
-    /// Whether everything went as it should.
+    /// Whether all checks passed.
     pub passed: bool,
-    /// What did not go as it should.
+    /// The checks that failed.
     pub problems: Vec<String>,
 }
 
-/// Why a game day was not held, or ended early.
+/// Why a game day could not start or stopped early.
 #[derive(Debug, thiserror::Error)]
 pub enum GameDayError {
     /// The spec does not allow game days.
@@ -119,32 +120,33 @@ pub enum GameDayError {
     /// There is no such shard.
     #[error("there is no shard {0}")]
     NoShard(u16),
-    /// The cluster is not ready. Another fault could be one too many.
-    #[error("{name} is not as specified, and no fault is inflicted: {why}")]
+    /// The cluster is not ready, so injecting another fault would be unsafe.
+    #[error("{name} is not ready, so no further faults are injected: {why}")]
     NotReady {
         /// Name of the cluster.
         name: String,
-        /// The message of the condition Ready.
+        /// Message of the Ready condition.
         why: String,
     },
-    /// No canary write is acknowledged.
+    /// No canary write was acknowledged.
     #[error(
-        "no canary write to shard {0} is acknowledged, though the cluster is ready: no fault is inflicted"
+        "shard {0} acknowledged no canary writes although the cluster is ready, so the fault was not \
+         injected"
     )]
     NoCanary(u16),
-    /// A node refused to cause the fault.
-    #[error("{node} refuses the fault: {why}")]
+    /// A node refused to inject the fault.
+    #[error("cannot inject the fault into {node}: {why}")]
     Refused {
         /// Name of the node.
         node: String,
-        /// The node's answer.
+        /// The node's reply.
         why: String,
     },
     /// The cluster could not be read or reached.
-    #[error("the cluster cannot be seen: {0}")]
+    #[error("cannot access the cluster: {0}")]
     Blind(#[from] Blind),
-    /// A user ended the game day.
-    #[error("interrupted; the fault under way ends by itself{0}")]
+    /// The user interrupted the game day.
+    #[error("interrupted; the current fault will end automatically{0}")]
     Interrupted(Left),
 }
 
@@ -156,11 +158,11 @@ impl fmt::Display for Left {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shards: Vec<_> = self.0.iter().map(ToString::to_string).collect();
         match shards.is_empty() {
-            true => f.write_str(", and no canary key is left"),
+            true => f.write_str(", and all canary keys were removed"),
             false => {
                 write!(
                     f,
-                    "; canary keys are left in shards {}, and expire within 15 minutes",
+                    "; canary keys remain in shards {} and will expire within 15 minutes",
                     shards.join(", ")
                 )
             }
@@ -174,25 +176,25 @@ const LOOK: Duration = Duration::from_millis(100);
 /// How long the cluster may take to become ready, before and after a fault.
 const SETTLE_WITHIN: Duration = Duration::from_secs(120);
 
-/// How long the first acknowledged canary write may take.
+/// Timeout for the first canary write to be acknowledged.
 const BEGIN_WITHIN: Duration = Duration::from_secs(15);
 
-/// How long a fault lasts after the master counts as down.
+/// How long a fault continues after the master is considered down.
 const BEYOND: Duration = Duration::from_secs(3);
 
-/// How long deleting the canary keys may take. Another master may have to be elected first.
+/// Timeout for deleting the canary keys. A new master may have to be elected first.
 const CLEAN_WITHIN: Duration = Duration::from_secs(15);
 
-/// How long one attempt to delete them may take.
+/// Timeout for a single attempt to delete the canary keys.
 const TRY_FOR: Duration = Duration::from_secs(3);
 
-/// How long a node may take to refuse a fault.
+/// How long to wait for a node to reject a fault.
 const REFUSE_WITHIN: Duration = Duration::from_millis(500);
 
-/// Causes each fault on each master, and reports each outcome. Ends early when `stop` completes.
+/// Injects each fault into each master and reports the outcomes. Stops early when `stop` completes.
 ///
 /// # Errors
-/// If game days are not allowed, or going on makes no sense.
+/// Fails if game days are not allowed, or if the game day cannot continue.
 pub async fn hold<G: Ground>(
     ground: &Arc<G>,
     options: &Options,
@@ -228,7 +230,7 @@ fn name(cluster: &KvCluster) -> String {
     cluster.metadata.name.clone().unwrap_or_default()
 }
 
-/// The game day on one shard.
+/// A single fault test on one shard.
 struct Struck<'a, G> {
     ground: &'a Arc<G>,
     cluster: KvCluster,
@@ -267,7 +269,7 @@ async fn inflict<G: Ground>(
     match outcome {
         Err(GameDayError::Interrupted(_)) => Err(GameDayError::Interrupted(left)),
         Ok(mut outcome) if !left.0.is_empty() => {
-            outcome.problems.push(format!("not all could be undone{left}"));
+            outcome.problems.push(format!("cleanup is incomplete{left}"));
             outcome.passed = false;
             Ok(outcome)
         }
@@ -301,7 +303,7 @@ fn of_shard(status: Option<&KvClusterStatus>, shard: u16) -> Option<&ShardStatus
 }
 
 impl<G: Ground> Struck<'_, G> {
-    /// Causes the fault, waits until it is over, and judges the effects.
+    /// Injects the fault, waits for it to end, and evaluates the impact.
     async fn watch(&self, within: Option<Duration>) -> Result<Outcome, GameDayError> {
         let before =
             of_shard(self.cluster.status.as_ref(), self.shard).ok_or(GameDayError::NoShard(self.shard))?;
@@ -344,9 +346,9 @@ impl<G: Ground> Struck<'_, G> {
         Ok(outcome)
     }
 
-    /// Adds to the outcome what the canary writes show.
+    /// Adds the canary results to the outcome.
     async fn judge(&self, outcome: &mut Outcome, struck: Duration, limit: Duration) {
-        // If the shard still accepts no writes, the length of the interruption shows it.
+        // Ignore a timeout here: it shows up as write downtime.
         let _ = self.writes_are_taken(self.began.elapsed(), BEGIN_WITHIN).await;
         let now = self.began.elapsed();
         for (shard, canaries) in &self.canaries {
@@ -361,21 +363,21 @@ impl<G: Ground> Struck<'_, G> {
             if rivals > 0 {
                 outcome
                     .problems
-                    .push(format!("{rivals} writes were acknowledged by a node beside the master"));
+                    .push(format!("{rivals} writes were acknowledged by a node other than the master"));
             }
             match self.missing(*shard, canaries, &acks).await {
                 Ok(missing) => outcome.lost = missing,
                 Err(error) => {
-                    outcome.problems.push(format!("what was written cannot be looked at: {error}"));
+                    outcome.problems.push(format!("cannot verify the canary writes: {error}"));
                 }
             }
         }
         if outcome.interrupted_ms > millis(limit) {
-            outcome.problems.push(format!("no write was taken for more than {} ms", limit.as_millis()));
+            outcome.problems.push(format!("writes were unavailable for more than {} ms", limit.as_millis()));
         }
         let promises = self.cluster.spec.replication.acknowledge.mode == AcknowledgeMode::Quorum;
         if promises && outcome.lost > 0 {
-            let text = format!("{} writes are lost that were acknowledged under Quorum", outcome.lost);
+            let text = format!("{} writes acknowledged under Quorum were lost", outcome.lost);
             outcome.problems.push(text);
         }
     }
@@ -393,7 +395,7 @@ impl<G: Ground> Struck<'_, G> {
         Ok(())
     }
 
-    /// Asks a node to cause a fault on itself. A node that is frozen or killed does not answer.
+    /// Tells a node to inject the fault. A frozen or killed node does not reply.
     async fn strike(&self, node: &str, lasts: Duration) -> Result<(), GameDayError> {
         let refused = |why: String| GameDayError::Refused { node: node.to_owned(), why };
         let mut connection =
@@ -417,7 +419,7 @@ impl<G: Ground> Struck<'_, G> {
         Ok(canaries.missing(&mut master, acks).await?)
     }
 
-    /// Connects to the present master of a shard.
+    /// Connects to a shard's current master.
     async fn master(&self, shard: u16, canaries: &Canaries) -> Result<MultiplexedConnection, Blind> {
         let cluster = self.ground.cluster().await?;
         let named = of_shard(cluster.status.as_ref(), shard).and_then(|shard| shard.master.clone());
@@ -425,11 +427,11 @@ impl<G: Ground> Struck<'_, G> {
         Ok(connect(&**self.ground, &name).await?)
     }
 
-    /// Deletes the canary keys. Returns the shards whose master did not do it in time. There the keys expire.
+    /// Deletes the canary keys. Returns the shards where this timed out, whose keys are left to expire.
     async fn clean(&self) -> Left {
         let deadline = Instant::now() + CLEAN_WITHIN;
         self.canaries.iter().for_each(|(_, canaries)| canaries.stop());
-        // The last writes may still be on their way.
+        // The last writes may still be in flight.
         sleep(LOOK).await;
         let mut left = Vec::new();
         for (shard, canaries) in &self.canaries {

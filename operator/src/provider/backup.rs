@@ -1,4 +1,5 @@
-//! What both providers have in common about `kv-backup`: whether it is to run, its configuration, and what is seen of it.
+//! `kv-backup` logic shared by both providers: whether it should run, its configuration, and its observed
+//! state.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,16 +12,17 @@ use serde::{Deserialize, Serialize};
 use crate::crd::{Backup, Encryption, KvCluster, Restore, SitePeer, Sites, Store, Stream, WantedState};
 use crate::restore::{self, Record};
 
-/// The name of the program.
+/// Name of the binary.
 pub(crate) const PROGRAM: &str = "kv-backup";
 
-/// The entry of the planner's `config` that brings [`Archiving`] to engine and provider, whose types can get no further field.
+/// Key in the planner's `config` that carries [`Archiving`] to the engine and provider, whose public types
+/// cannot gain new fields.
 const ENTRY: &str = "spec.backup";
 
-/// What a KvCluster says about backups, a restore and sites.
+/// A KvCluster's backup, restore and site settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Archiving {
-    /// The UID of the KvCluster. Nodes on the volumes of a former one have that one's.
+    /// UID of the KvCluster. Nodes that reuse a previous KvCluster's volumes keep that cluster's UID instead.
     pub uid: String,
     pub backup: Option<Backup>,
     pub restore: Option<Restore>,
@@ -30,7 +32,8 @@ pub(crate) struct Archiving {
 }
 
 impl Archiving {
-    /// The entry for the `config` of a cluster; `None` if it has no backups and no sites, and never had a restore.
+    /// Builds the cluster's `config` entry. Returns `None` if it has no backups or sites and was never
+    /// restored.
     pub(crate) fn entry(cluster: &KvCluster) -> Option<(String, String)> {
         let (backup, restore) = (cluster.spec.added::<Backup>(), cluster.spec.added::<Restore>());
         let sites = cluster.spec.added::<Sites>();
@@ -49,7 +52,7 @@ impl Archiving {
         Some((ENTRY.to_owned(), text))
     }
 
-    /// Reads that entry.
+    /// Reads the settings from their entry in `config`.
     pub(crate) fn of(config: &BTreeMap<String, String>) -> Self {
         config.get(ENTRY).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
@@ -60,16 +63,18 @@ impl Archiving {
 pub(crate) struct BackupWork {
     /// The name of the cluster.
     cluster: String,
-    /// `spec.backup`, unless a restore is under way: a part of its data must not pass for a backup.
+    /// `spec.backup`, or `None` during a restore, because partially restored data must not be backed up.
     pub backup: Option<Backup>,
     /// `spec.restore`, until the restore is finished.
     pub restore: Option<Restore>,
-    /// The mode and the peers of `spec.sites`. The nodes have the rest of that field, so a switchover restarts nothing.
+    /// The mode and peers from `spec.sites`. The rest of that field is stored on the nodes, so a site
+    /// switchover needs no restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<(Mode, Vec<SitePeer>)>,
 }
 
-/// The part of the configuration that follows from where `kv-backup` runs. Fields without a comment are those of [`Settings`].
+/// The part of the configuration that depends on where `kv-backup` runs. See [`Settings`] for the
+/// undocumented fields.
 pub(crate) struct BackupPlace<'a> {
     pub uid: ClusterUid,
     pub listen: String,
@@ -78,19 +83,21 @@ pub(crate) struct BackupPlace<'a> {
     pub tls_file: Option<PathBuf>,
     pub scratch: PathBuf,
     pub node_program: PathBuf,
-    /// The folder of the Secret with this name.
+    /// Maps a Secret name to its directory.
     pub secret_dir: &'a dyn Fn(&str) -> PathBuf,
-    /// The folder at which the claim with this name is mounted; `None` if the URL names a folder of the machine.
+    /// Maps a PVC name to its mount point. Returns `None` if the URL refers to a host directory.
     pub claim_dir: &'a dyn Fn(&str) -> Option<PathBuf>,
 }
 
 impl BackupWork {
-    /// The work for a valid KvCluster; `None` if the program is not to run. It also depends on an annotation that the engine writes.
+    /// Returns the work for a valid KvCluster, or `None` if `kv-backup` should not run. The result also
+    /// depends on an annotation that the engine writes.
     pub(crate) fn of(cluster: &KvCluster) -> Option<Self> {
         Self::until_nodes_stop(cluster).filter(|_| cluster.spec.state() != WantedState::Hibernated)
     }
 
-    /// The same, but also for a cluster that is to hibernate. That may take writes until its nodes stop.
+    /// Like [`Self::of`], but includes a cluster that is entering hibernation, which may accept writes until
+    /// its nodes stop.
     pub(crate) fn until_nodes_stop(cluster: &KvCluster) -> Option<Self> {
         let (asked, record) = (cluster.spec.added(), Record::of(cluster));
         let restore = restore::under_way(asked.as_ref(), record.as_ref()).cloned();
@@ -100,20 +107,20 @@ impl BackupWork {
         (work.backup.is_some() || work.restore.is_some() || work.link.is_some()).then_some(work)
     }
 
-    /// The stores that the program uses, each with its keys.
+    /// Returns the stores that `kv-backup` uses, each with its encryption keys.
     pub(crate) fn stores(&self) -> impl Iterator<Item = (&Store, Option<&Encryption>)> {
         let backup = self.backup.iter().map(|backup| (&backup.store, backup.encryption.as_ref()));
         backup.chain(self.restore.iter().map(|restore| (&restore.store, restore.encryption.as_ref())))
     }
 
-    /// What the spec gives to the program's container.
+    /// Returns the container resources that the spec sets for `kv-backup`.
     #[cfg(feature = "kubernetes")]
     pub(crate) fn resources(&self) -> Option<&crate::crd::BackupResources> {
         let of_restore = self.restore.as_ref().and_then(|restore| restore.resources.as_ref());
         of_restore.or(self.backup.as_ref().and_then(|backup| backup.resources.as_ref()))
     }
 
-    /// The names of the Secrets that the program reads. A name may come twice.
+    /// Returns the names of the Secrets that `kv-backup` reads. May contain duplicates.
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &str> {
         let of_stores = self.stores().flat_map(|(store, keys)| {
             let others = [store.ca_secret_ref.as_ref(), keys.map(|keys| &keys.secret_ref)];
@@ -125,12 +132,13 @@ impl BackupWork {
         of_stores.chain(self.link.iter().flat_map(|(_, peers)| peers).flat_map(SitePeer::secrets))
     }
 
-    /// What [`SightedBackup::restore_id`] is for a process that was started for this work.
+    /// Returns the expected [`SightedBackup::restore_id`] of a process started for this work.
     pub(crate) fn restore_id(&self) -> Option<String> {
         self.restore.as_ref().map(Restore::id)
     }
 
-    /// The configuration of `kv-backup run`. It has no schedules, so their changes restart nothing.
+    /// Builds the configuration for `kv-backup run`. Schedules are excluded so that changing them does not
+    /// cause a restart.
     pub(crate) fn settings(&self, place: BackupPlace<'_>) -> Settings {
         let backup = self.backup.as_ref().map(|backup| BackupSettings {
             store: place.store(&backup.store, backup.encryption.as_ref()),
@@ -199,16 +207,17 @@ impl BackupPlace<'_> {
     }
 }
 
-/// What a provider sees of the `kv-backup` of a cluster.
+/// The state of a cluster's `kv-backup`, as observed by the provider.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SightedBackup {
-    /// The IP address and port at which the operator reaches it; `None` while it does not run.
+    /// The IP address and port that the operator connects to, or `None` while `kv-backup` is not running.
     pub(crate) address: Option<(String, u16)>,
-    /// The [`BackupWork::restore_id`] with which the process at `address` was started. After a correction of `spec.restore`, the
-    /// process of the old one gets no orders.
+    /// The [`BackupWork::restore_id`] with which the process at `address` was started. After `spec.restore`
+    /// is corrected, this prevents sending commands to the old process.
     pub(crate) restore_id: Option<String>,
-    /// The host and port at which nodes reach it. They stay the same when it restarts, and are known before it runs.
+    /// The host and port that nodes connect to. They are stable across restarts and known before `kv-backup`
+    /// starts.
     pub(crate) source: Option<(String, u16)>,
-    /// Why it does not run, if that is a fault: a sentence that names the object and what to do.
+    /// If `kv-backup` is failing to run, a message that names the object and says what to do.
     pub(crate) problem: Option<String>,
 }

@@ -1,5 +1,5 @@
-//! Where a cluster runs. The engine decides, and talks to nodes. A provider creates nodes, and says what it sees of
-//! them.
+//! Providers abstract over where a cluster runs. The engine makes decisions and talks to nodes, while a
+//! provider creates the nodes and reports their observed state (a "sighting").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -30,38 +30,37 @@ pub use tls::TlsProvider;
 
 /// Runs the nodes of one cluster.
 pub trait Provider: TlsProvider {
-    /// Why a call failed. The text names the object that is concerned.
+    /// The provider's error type. Its message names the affected object.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// What exists now. Asks no node.
+    /// Returns the current state without contacting any node.
     ///
     /// # Errors
-    /// If the provider does not answer.
+    /// Fails if the provider's backend does not respond.
     fn sight(&self) -> impl Future<Output = Result<Sighting, Self::Error>> + Send;
 
-    /// Creates and changes workloads until they are as wanted, and deletes those of other shards. Writes nothing if
-    /// nothing differs. If an object cannot be written, the others are written all the same, and a later call tries
-    /// again.
+    /// Creates and updates workloads to match `wanted`, and deletes those of other shards. Writes nothing if
+    /// they already match. A failed write does not block the others, and is retried by a later call.
     fn apply(&self, wanted: &[Workload]) -> impl Future<Output = Applied<Self::Error>> + Send;
 
-    /// Stores the operator's vote in a shard, so that later sightings show it. Nobody may act on the vote before this
-    /// has succeeded.
+    /// Stores the operator's vote for a shard, so that later sightings include it. The vote must not be acted
+    /// on until this succeeds.
     ///
     /// # Errors
-    /// If the vote cannot be stored, or another operator has voted under this epoch or a newer one.
+    /// Fails if the vote cannot be stored, or another operator has voted in this or a later epoch.
     fn vote(&self, shard: u16, vote: Vote) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Removes the user's wish that `node` leads the shard, after it was fulfilled or refused. A newer wish for another
-    /// node stays.
+    /// Removes the switchover request for `node` after it was completed or rejected. A newer request for
+    /// another node is kept.
     ///
     /// # Errors
-    /// If the wish cannot be removed.
+    /// Fails if the request cannot be removed.
     fn end_wish(&self, shard: u16, node: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Reads the Secrets that `spec.source` names.
+    /// Reads the Secrets referenced by `spec.source`.
     ///
     /// # Errors
-    /// If they cannot be read, or lack something.
+    /// Fails if they are unreadable or incomplete.
     fn login(&self, source: &Source) -> impl Future<Output = Result<Login, Self::Error>> + Send;
 
     /// Reads a Secret that the spec names; `None` if it does not exist.
@@ -70,91 +69,95 @@ pub trait Provider: TlsProvider {
     /// If it cannot be read.
     fn secret(&self, name: &str) -> impl Future<Output = Result<Option<SecretValues>, Self::Error>> + Send;
 
-    /// Reads the Secret of this name that cert-manager has made for the cluster's present order; `None` until it has.
+    /// Reads the Secret that cert-manager issued for the cluster's current certificate request, or returns
+    /// `None` if it has not been issued yet.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the Secret cannot be read.
     fn issued(&self, name: &str) -> impl Future<Output = Result<Option<SecretValues>, Self::Error>> + Send {
         self.secret(name)
     }
 
-    /// The names of the nodes that have an external address, and that clients may not reach there yet.
+    /// Returns the nodes whose external address may not be reachable yet.
     fn settling_nodes(&self) -> BTreeSet<String> {
         BTreeSet::new()
     }
 
-    /// Stores for which shards the permission to go on without a quorum was used ([`crate::force`]). Without `text`,
-    /// removes what is stored. Does nothing if the stored text is not the one for `before`.
+    /// Records which shards have used the permission to fail over without a quorum ([`crate::force`]), or
+    /// removes the record if `text` is `None`. Does nothing if the stored record does not match `before`.
     ///
     /// # Errors
-    /// If it cannot be stored.
+    /// Fails if the record cannot be stored.
     fn keep_force(
         &self,
         text: Option<&str>,
         before: Option<&BTreeMap<u16, Epoch>>,
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// The present password of the control protocol; `None` if it never changes.
+    /// Returns the current control protocol password, or `None` if it never changes.
     fn control_password(&self) -> Option<String> {
         None
     }
 
-    /// The present password of the proxies; `None` while there is none.
+    /// Returns the current proxy password, if there is one.
     fn proxy_password(&self) -> Option<String>;
 
-    /// Whether the proxies count in the conditions of the cluster.
+    /// Whether proxy health affects the cluster's conditions.
     fn needs_proxies(&self) -> bool {
         false
     }
 
-    /// Takes note that all nodes that answer accept a password for the user `default`. `hash` is its SHA-256 in hex digits.
+    /// Records that all responding nodes accept a password for the `default` user. `hash` is its SHA-256 in
+    /// hex.
     fn note_password(&self, _hash: &str) {}
 
-    /// The operator's tenure; `None` if there is only one operator.
+    /// Returns the operator's leadership term, or `None` without leader election.
     fn tenure(&self) -> Option<Arc<Tenure>> {
         None
     }
 
-    /// Says whether the nodes of a cluster with the state Hibernated may stop. Until they may, and while the state is Paused,
-    /// [`Provider::apply`] changes no workload.
+    /// Sets whether the nodes of a cluster in the Hibernated state may stop. Until then, and while the state
+    /// is Paused, [`Provider::apply`] leaves workloads unchanged.
     fn stop_nodes(&self, _may: bool) {}
 
-    /// Whether all workloads were told to stop for a hibernation, also by an earlier operator. Sightings show them with the nodes
-    /// that they wake with.
+    /// Whether all workloads have been told to stop for hibernation, by this or a previous operator.
+    /// Sightings report the node counts that they will resume with.
     fn has_stopped_nodes(&self) -> bool {
         false
     }
 
-    /// Whether a user has asked for the restart of this node. Sightings show it as outdated then.
+    /// Whether a user has requested a restart of this node. If so, sightings report it as outdated.
     fn is_restart_due(&self, _node: &str) -> bool {
         false
     }
 
-    /// Whether proxies wait for an update window.
+    /// Whether a proxy update is waiting for an update window.
     fn has_outdated_proxies(&self) -> bool {
         false
     }
 
-    /// Restarts a node as it is wanted now. The node keeps its volume.
+    /// Restarts a node with the current desired settings. The node keeps its volume.
     ///
-    /// Does nothing if the node is no longer the one that was seen, or its template is no longer `seen`: a stuck node
-    /// may have become ready. Returns false if the shard must not lose a node at the moment. Then it should be called
-    /// again later, and calls that come too early cost nothing.
+    /// Does nothing if the node has been replaced since it was observed, or its template state is no longer
+    /// `seen` (a stuck node may have become ready). Returns false if the shard cannot afford to lose a node
+    /// right now. The caller should then retry later; retrying too early is harmless.
     ///
     /// # Errors
-    /// If the provider refuses.
+    /// Fails if the provider rejects the request.
     fn replace(&self, node: &str, seen: Template) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
-    /// The annotations of the KvCluster by which users consent to a loss or ask for a rebuild, and the records of a restore and of the
-    /// shards that have data. `None` if the provider keeps none; a shard that has lost its volumes then starts empty.
+    /// Returns the KvCluster annotations that confirm data loss, request rebuilds, record a restore, and
+    /// record which shards have data. Returns `None` if the provider does not store annotations, in which
+    /// case a shard that has lost its volumes starts empty.
     fn annotations(&self) -> Option<Annotations> {
         None
     }
 
-    /// Sets an annotation of the KvCluster, or removes it. Returns false if it no longer has the value `before`.
+    /// Sets or removes a KvCluster annotation with compare-and-swap. Returns false if its value is no longer
+    /// `before`.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the annotation cannot be written.
     fn swap_annotation(
         &self,
         _name: &str,
@@ -164,49 +167,51 @@ pub trait Provider: TlsProvider {
         async { Ok(false) }
     }
 
-    /// The command by which a user lets a shard start empty. `value` is that of the annotation.
+    /// Returns the command that a user runs to let a shard start empty. `value` is the annotation value.
     fn consent_command(&self, shard: u16, value: &str) -> String {
         format!("{}={value}", consent::annotation(shard))
     }
 
-    /// Stops a node, and starts it again on an empty volume.
+    /// Restarts a node with an empty volume.
     ///
     /// # Errors
-    /// If the provider refuses.
+    /// Fails if the provider rejects the request.
     fn wipe(&self, _node: &str) -> impl Future<Output = Result<(), Self::Error>> + Send {
         async { Ok(()) }
     }
 
-    /// Takes in how much memory the data of the largest shard need, and returns what follows for the nodes. From then on
-    /// [`Provider::apply`] gives them no lower memory limit that is too small for that.
+    /// Records the memory needed by the largest shard's data, and returns the resulting node limits. From
+    /// then on, [`Provider::apply`] will not lower the memory limit below what that data needs.
     fn limit_memory(&self, _used: u64) -> MemoryLimits {
         MemoryLimits::default()
     }
 
-    /// The bytes of each node's volume, by the node's name, but no more than the spec asks for. Asks nobody.
+    /// Returns each node's volume size in bytes, keyed by node name and capped at the spec's size. Uses only
+    /// cached state.
     fn volume_sizes(&self) -> BTreeMap<String, u64> {
         BTreeMap::new()
     }
 
-    /// What is seen of `kv-backup`. Asks nobody, and is called at least once a second while the program is to run.
+    /// Returns the observed state of `kv-backup`, using only cached state. Called at least once a second
+    /// while `kv-backup` should be running.
     fn sight_backup(&self) -> SightedBackup {
         SightedBackup::default()
     }
 
-    /// The names of the backups that users have asked for, and that are not known to be complete.
+    /// Returns the names of requested backups that are not known to be complete.
     fn requested_backups(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Takes in the report of `kv-backup` about once a second, or why there is none. Is not called for a cluster without the program.
-    /// Must not wait.
+    /// Called about once a second with the report from `kv-backup`, or the error from fetching it. Not called
+    /// for clusters without `kv-backup`. Must not block.
     fn note_backups(&self, _report: Result<&Report, &str>) {}
 }
 
 /// Annotations by name.
 pub type Annotations = BTreeMap<String, String>;
 
-/// Picks what [`Provider::annotations`] returns.
+/// Selects the annotations that [`Provider::annotations`] returns.
 pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
     let is_own = |name: &str| {
         [
@@ -223,7 +228,7 @@ pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
     own.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// The values of the annotations whose names are `prefix` and the index of a shard.
+/// Returns the values of annotations named `prefix` followed by a shard index, keyed by shard.
 pub(crate) fn of_shards<'a>(annotations: &'a Annotations, prefix: &str) -> BTreeMap<u16, &'a String> {
     let shard = |name: &str| {
         name.strip_prefix(prefix)?.parse().ok().filter(|shard: &u16| format!("{prefix}{shard}") == name)
@@ -231,37 +236,37 @@ pub(crate) fn of_shards<'a>(annotations: &'a Annotations, prefix: &str) -> BTree
     annotations.iter().filter_map(|(name, value)| Some((shard(name)?, value))).collect()
 }
 
-/// What follows from the memory limits that nodes really have.
+/// Settings derived from the nodes' actual memory limits.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLimits {
-    /// The `maxmemory` of nodes by name, in place of that of the spec; `None` for no limit.
+    /// Per-node overrides of the spec's `maxmemory`, keyed by node name. `None` means no limit.
     pub(crate) maxmemory: BTreeMap<String, Option<String>>,
-    /// Why nodes do not get the limit of the spec.
+    /// Why the spec's limit is not being applied.
     pub(crate) refusal: Option<Problem>,
 }
 
-/// The reason of the problem that a node would lose its volume if it stopped.
+/// The reason reported when a node would lose its volume if it stopped.
 pub(crate) const VOLUME_BEING_DELETED: &str = "VolumeBeingDeleted";
 
 /// The values of a Secret by key.
 pub type SecretValues = BTreeMap<String, Vec<u8>>;
 
-/// How a node logs in at the server that it follows.
+/// Credentials with which a node authenticates to the external server that it replicates from.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Login {
     /// The user; `None` for the default user.
     pub username: Option<String>,
-    /// The password, if the server wants one.
+    /// The password, if the server requires one.
     pub password: Option<String>,
-    /// PEM text of the authorities that sign the server's certificate; `None` for those of the system.
+    /// CA certificates for verifying the server, in PEM format. `None` selects the system trust store.
     pub authorities: Option<String>,
-    /// PEM texts of the client certificate, and of its key, if the server wants one.
+    /// The client certificate and its key in PEM format, if the server requires them.
     pub certificate: Option<(String, String)>,
 }
 
 impl Login {
-    /// Adds the contents of a Secret of certificates: `ca.crt`, and `tls.crt` with `tls.key`. `text` looks up a key.
-    /// Returns `None` if the Secret has neither, or only one of the latter two.
+    /// Adds the contents of a TLS Secret: `ca.crt`, the `tls.crt` and `tls.key` pair, or both. `text` looks
+    /// up a key. Returns `None` if the Secret has neither, or only half of the pair.
     #[must_use]
     pub fn with_certificates(mut self, text: impl Fn(&str) -> Option<String>) -> Option<Self> {
         self.authorities = text("ca.crt");
@@ -273,8 +278,8 @@ impl Login {
         Some(self)
     }
 
-    /// Like [`Self::with_certificates`], from the values of the Secret. Also returns `None` if one of them is no PEM: a node would take
-    /// it for the name of a file, and show it in its errors.
+    /// Like [`Self::with_certificates`], but takes the Secret's data. Also returns `None` if a value is not
+    /// PEM, because a node would treat it as a file name and leak it in error messages.
     pub(crate) fn with_secret(self, secret: &SecretValues) -> Option<Self> {
         let mut texts = BTreeMap::new();
         for key in ["ca.crt", "tls.crt", "tls.key"] {
@@ -298,12 +303,12 @@ impl std::fmt::Debug for Login {
 pub struct Applied<E> {
     /// One line for each change that was made.
     pub changes: Vec<String>,
-    /// Why objects are not as wanted. Each failure names its object.
+    /// Why objects could not be reconciled. Each error names its object.
     pub failures: Vec<E>,
-    /// When to call again: because something failed, or because a change does not show yet.
+    /// When to call again, after a failure or because a change is not visible yet.
     pub retry: Option<Instant>,
-    /// Whether a change is written, but Kubernetes has not taken it in yet. Until then, outdated nodes may seem to be
-    /// up to date.
+    /// Whether Kubernetes has yet to process a written change. Until it does, outdated nodes may appear up to
+    /// date.
     pub pending: bool,
 }
 
@@ -313,29 +318,29 @@ impl<E> Default for Applied<E> {
     }
 }
 
-/// What a provider sees of a cluster.
+/// A cluster's state, as observed by its provider.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sighting {
     /// The workloads that exist.
     pub workloads: Vec<Workload>,
     /// The nodes that exist.
     pub nodes: Vec<SightedNode>,
-    /// The shards that have existed for a while, and whose nodes have no volume that is older than the workload.
+    /// Shards that have existed for a while and have no volume that predates their workload.
     pub new_shards: BTreeSet<u16>,
-    /// The shards whose changed workloads Kubernetes has not taken in yet. Until then, outdated nodes may seem to be up
-    /// to date.
+    /// Shards with workload changes that Kubernetes has not processed yet. Until it does, outdated nodes may
+    /// appear up to date.
     pub settling: BTreeSet<u16>,
     /// The operator's last vote in each shard.
     pub votes: BTreeMap<u16, Vote>,
-    /// Faults that the nodes themselves cannot report. They make the cluster Degraded.
+    /// Problems that the nodes cannot report themselves. They make the cluster Degraded.
     pub problems: Vec<Problem>,
-    /// Causes of delays of nodes that are starting.
+    /// Reasons why starting nodes are delayed.
     pub waits: Vec<Problem>,
-    /// Advice on a cluster that works. Each piece becomes a warning event.
+    /// Recommendations for a working cluster. Each becomes a Warning event.
     pub advice: Vec<Problem>,
-    /// Conditions that only the provider can judge.
+    /// Conditions that only the provider can evaluate.
     pub conditions: Vec<Condition>,
-    /// The proxies; `None` if the cluster is to have none.
+    /// The proxies, or `None` if none are configured.
     pub proxies: Option<SightedProxies>,
 }
 
@@ -348,7 +353,7 @@ impl Sighting {
     }
 }
 
-/// What a provider sees of a node.
+/// A node's state, as observed by its provider.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SightedNode {
     /// The node's name, `NAME-SHARD-ORDINAL`.
@@ -357,24 +362,25 @@ pub struct SightedNode {
     pub shard: u16,
     /// The node's number within the shard.
     pub ordinal: u16,
-    /// Whether the node's process runs.
+    /// Whether the node's process is running.
     pub presence: Presence,
-    /// Differs after each restart of the node: pod UID and restart count, or process id.
+    /// An identifier that changes with each restart: the pod UID and restart count, or the PID.
     pub incarnation: String,
     /// Where the node can be reached, if known.
     pub address: Option<NodeAddress>,
-    /// Whether the node was started from the present spec.
+    /// Whether the node was started from the current spec.
     pub template: Template,
-    /// The name of the node's machine, if known; `None` for local processes, which share one.
+    /// The Kubernetes node that hosts this node, if known. `None` for local processes, which share one host.
     pub machine: Option<String>,
     /// Whether the node was stopped on purpose, by the operator or by others, and has not been ready since.
     pub renewed: bool,
-    /// The zone of the node's machine, if known.
+    /// The zone of the hosting Kubernetes node, if known.
     pub zone: Option<String>,
-    /// Whether the node's machine is being drained.
+    /// Whether the hosting Kubernetes node is being drained.
     pub draining: bool,
-    /// Whether the node's machine is silent, or not ready.
+    /// Whether the hosting Kubernetes node is unresponsive or not ready.
     pub machine_silent: bool,
-    /// Whether another container of the node's pod is not ready. Services then send no clients to the node.
+    /// Whether another container in the node's pod is not ready, in which case Services do not route to the
+    /// node.
     pub sidecar_down: bool,
 }

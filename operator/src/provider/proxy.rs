@@ -1,4 +1,4 @@
-//! What both providers have in common about proxies: their configuration, and what is seen of them.
+//! Proxy configuration and observed proxy state, shared by both providers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 
 use crate::crd::{KvClusterSpec, PROXY_USER, Proxy, Reads, duration};
 
-/// How much longer than `spec.failover.downAfter` a request waits for a master: the time of an election on busy machines.
+/// How long a request waits for a master beyond `spec.failover.downAfter`, to allow for an election on loaded
+/// hosts.
 const ELECTION: Duration = Duration::from_secs(8);
 
-/// The part of a proxy's configuration that follows from the spec.
+/// The part of a proxy's configuration that is derived from the spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProxySettings {
     reads: Reads,
@@ -21,27 +22,27 @@ pub struct ProxySettings {
     splits_transactions: bool,
 }
 
-/// The part of a proxy's configuration that follows from where it runs.
+/// The part of a proxy's configuration that depends on where it runs.
 #[derive(Clone, Debug)]
 pub struct ProxyPlace<'a> {
-    /// The addresses for clients.
+    /// Listen addresses for clients.
     pub listen: Vec<String>,
-    /// The addresses for health and metrics.
+    /// Listen addresses for health checks and metrics.
     pub health_listen: Vec<String>,
-    /// The nodes that are asked first.
+    /// The seed nodes for topology discovery.
     pub nodes: Vec<String>,
     /// The file with the proxy's own password.
     pub password_file: &'a Path,
     /// The file with the certificates, if the cluster has TLS.
     pub tls_file: Option<&'a Path>,
-    /// How long a proxy still takes new clients after SIGTERM.
+    /// How long a proxy keeps accepting clients after SIGTERM.
     pub linger: Duration,
-    /// How long it may take to close its clients after that.
+    /// Timeout for draining clients after the linger period.
     pub drain: Duration,
 }
 
 impl ProxySettings {
-    /// The settings of a valid spec.
+    /// Derives the settings from a validated spec.
     #[must_use]
     pub fn of(spec: &KvClusterSpec, proxy: &Proxy) -> Self {
         let protected = spec.config.iter().find(|(name, _)| name.eq_ignore_ascii_case("protected-mode"));
@@ -53,7 +54,7 @@ impl ProxySettings {
         }
     }
 
-    /// The text of the file for `kv-proxy --config`.
+    /// Renders the file for `kv-proxy --config`.
     #[must_use]
     pub fn config(&self, place: &ProxyPlace<'_>) -> String {
         let written = |time: Duration| format!("{}ms", time.as_millis());
@@ -72,45 +73,46 @@ impl ProxySettings {
         if let (Value::Object(config), Some(file)) = (&mut config, place.tls_file) {
             config.insert("tls".to_owned(), json!({ "bundleFile": file.to_string_lossy() }));
         }
-        // Without the setting the text stays as it is, and proxies of older releases can read it.
+        // Omit the setting by default, so that the file is unchanged and older proxies can still read it.
         if let (Value::Object(config), true) = (&mut config, self.splits_transactions) {
             config.insert("transactionsAcrossShards".to_owned(), "Split".into());
         }
-        // The order of keys must not depend on the features of a dependency: another text would restart all proxies.
+        // Key order must not depend on a dependency's feature flags, because any change to the text restarts
+        // all proxies.
         config.sort_all_objects();
         config.to_string()
     }
 }
 
-/// What a provider sees of the proxies of a cluster.
+/// The observed state of a cluster's proxies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SightedProxies {
-    /// How many proxies are wanted.
+    /// The desired number of proxies.
     pub wanted: u16,
     /// Host and port that clients connect to.
     pub address: String,
-    /// The proxies that exist, in order of their names.
+    /// The existing proxies, sorted by name.
     pub instances: Vec<SightedProxy>,
-    /// What is left of a change of the proxies. The cluster is Progressing meanwhile.
+    /// Describes an unfinished proxy rollout. While set, the cluster is Progressing.
     pub rollout: Option<String>,
-    /// Why clients reach no proxy. The cluster is not Ready meanwhile.
+    /// Why no proxy is reachable. While set, the cluster is not Ready.
     pub outage: Option<String>,
 }
 
-/// What a provider sees of one proxy.
+/// The observed state of one proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SightedProxy {
     /// The proxy's name.
     pub name: String,
-    /// Whether its process runs.
+    /// Whether the proxy's process is running.
     pub presence: Presence,
-    /// Differs after each restart.
+    /// Changes on every restart.
     pub incarnation: String,
-    /// Its IP address and its port for clients, if known.
+    /// The proxy's IP address and client port, if known.
     pub address: Option<(String, u16)>,
-    /// The zone of its machine, if known.
+    /// The zone of the proxy's Kubernetes node, if known.
     pub zone: Option<String>,
-    /// Why it does not run.
+    /// Why the proxy is not running.
     pub problem: Option<String>,
 }
 

@@ -1,7 +1,8 @@
-//! Makes sure that this operator is still the one that acts, where several take turns.
+//! Tracks this operator's leadership term (its "tenure"), to verify that it is still the leader.
 //!
-//! If a machine was suspended, its own clock does not say for how long. So the operator goes by the clocks of nodes:
-//! what a node reported before the tenure was last renewed, it reported while no other operator acted.
+//! A host's own clock does not show how long the host was suspended, so the operator relies on the nodes'
+//! clocks instead. Any report that a node sent before the last renewal was sent while no other operator was
+//! the leader.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,18 +10,18 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// How long a tenure lasts, at least, after it was renewed. Other operators wait some seconds longer before they act,
-/// since clocks may differ.
+/// Minimum duration of a leadership term after a renewal. Other operators wait a few seconds longer before
+/// taking over, to allow for clock drift.
 pub const LASTS: Duration = Duration::from_secs(7);
 
-/// The tenure of one operator.
+/// An operator's leadership term.
 #[derive(Debug)]
 pub struct Tenure {
     times: Mutex<Times>,
     due: Notify,
 }
 
-/// When a tenure was renewed, and when that was last requested.
+/// The times of the last renewal attempt and the last successful renewal.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
     /// When the last renewal was requested. It may not have succeeded yet.
@@ -30,14 +31,14 @@ pub struct Times {
 }
 
 impl Tenure {
-    /// A tenure that is requested now.
+    /// Creates a leadership term that starts now.
     #[must_use]
     pub fn new() -> Self {
         let now = Instant::now();
         Self { times: Mutex::new(Times { asked: now, renewed: now }), due: Notify::new() }
     }
 
-    /// Notes that a renewal is about to be requested. Returns the time, for [`Tenure::renew`].
+    /// Records the start of a renewal attempt. Returns the time to pass to [`Tenure::renew`].
     #[must_use]
     pub fn ask(&self) -> Instant {
         let now = Instant::now();
@@ -45,18 +46,18 @@ impl Tenure {
         now
     }
 
-    /// Notes that the renewal has succeeded that was requested then.
+    /// Records that the renewal requested at `asked` has succeeded.
     pub fn renew(&self, asked: Instant) {
         self.lock().renewed = asked;
     }
 
-    /// When the tenure was renewed, and when that was last requested.
+    /// Returns the times of the last renewal attempt and the last successful renewal.
     #[must_use]
     pub fn times(&self) -> Times {
         *self.lock()
     }
 
-    /// Asks for a renewal soon.
+    /// Requests an early renewal.
     pub fn hasten(&self) {
         self.due.notify_one();
     }

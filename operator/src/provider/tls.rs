@@ -1,4 +1,4 @@
-//! What a provider does for a cluster with TLS.
+//! The provider interface for TLS.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -7,9 +7,9 @@ use super::SecretValues;
 use crate::crd::IssuerRef;
 use crate::tls::Order;
 
-/// Stores the certificates of one cluster, and brings them to its nodes.
+/// Stores a cluster's certificates and distributes them to its nodes.
 pub trait TlsProvider: Send + Sync {
-    /// Why a call failed. The text names the object that is concerned.
+    /// The provider's TLS error type. Its message names the affected object.
     type TlsError: std::error::Error + Send + Sync + 'static;
 
     /// The DNS names and IP addresses at which clients reach the cluster.
@@ -18,22 +18,23 @@ pub trait TlsProvider: Send + Sync {
     /// Whether the existing workloads start nodes with TLS.
     fn has_tls(&self) -> bool;
 
-    /// Says whether nodes start with TLS from now on. Nodes that were started the other way become outdated.
+    /// Sets whether nodes start with TLS from now on. Nodes started with the other setting become outdated.
     fn start_with_tls(&self, tls: bool);
 
-    /// Reads a Secret that the operator made for this cluster; `None` if there is none.
+    /// Reads one of this cluster's operator-generated Secrets, or returns `None` if it does not exist.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the Secret cannot be read.
     fn own_secret(
         &self,
         name: &str,
     ) -> impl Future<Output = Result<Option<SecretValues>, Self::TlsError>> + Send;
 
-    /// Writes such a Secret. Returns false if it no longer has the values `before`, as another operator has written it.
+    /// Writes an operator-generated Secret. Returns false if it no longer matches `before` because another
+    /// operator has written it.
     ///
     /// # Errors
-    /// If it cannot be written, or belongs to somebody else.
+    /// Fails if the Secret cannot be written or does not belong to the cluster.
     fn write_secret(
         &self,
         name: &str,
@@ -41,22 +42,24 @@ pub trait TlsProvider: Send + Sync {
         before: Option<&SecretValues>,
     ) -> impl Future<Output = Result<bool, Self::TlsError>> + Send;
 
-    /// Has a changed Secret reach a node or a proxy soon. Without this call, or if it fails, the Secret arrives later.
+    /// Speeds up delivery of a changed Secret to a node or proxy. This is best effort: the Secret arrives
+    /// eventually either way.
     fn hurry(&self, node: &str) -> impl Future<Output = ()> + Send;
 
-    /// Orders a certificate from cert-manager, unless the same order stands.
+    /// Requests a certificate from cert-manager, unless an identical request exists.
     ///
     /// # Errors
-    /// If there is no cert-manager, if it fails or takes long to issue the certificate, or if it would overwrite somebody else's Secret.
+    /// Fails if cert-manager is not installed, if issuance fails or is overdue, or if it would overwrite
+    /// someone else's Secret.
     fn order(
         &self,
         issuer: &IssuerRef,
         order: &Order,
     ) -> impl Future<Output = Result<(), Self::TlsError>> + Send;
 
-    /// Withdraws the order, if there is one.
+    /// Withdraws the certificate request, if there is one.
     ///
     /// # Errors
-    /// If it cannot be withdrawn.
+    /// Fails if the request cannot be withdrawn.
     fn withdraw_order(&self) -> impl Future<Output = Result<(), Self::TlsError>> + Send;
 }

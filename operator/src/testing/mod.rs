@@ -1,4 +1,4 @@
-//! What several unit tests share.
+//! Shared fixtures for unit tests.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +20,12 @@ pub(crate) fn with_spec(spec: &str) -> KvCluster {
     crd::read(&text).unwrap()
 }
 
-/// The cluster `shop` with one shard, and these further fields of the spec.
+/// The cluster `shop` with one shard and these additional spec fields.
 pub(crate) fn cluster(fields: &str) -> KvCluster {
     with_spec(&format!("{{shards: 1, {fields}}}"))
 }
 
-/// One shard of three nodes with volumes, as the planner takes it.
+/// A planner spec for one shard of three nodes with volumes.
 pub(crate) fn spec() -> ClusterSpec {
     ClusterSpec {
         shards: 1,

@@ -1,7 +1,7 @@
-//! The CA that the operator keeps for a cluster whose spec names no other source of certificates.
+//! The operator-managed CA, used if the spec names no other certificate source.
 //!
-//! The old CA signs its successor, and nodes send this cross-certificate along. So clients that know only the old CA go on until that
-//! one ends.
+//! Each CA cross-signs its successor, and nodes include the cross-certificate in their chain. Clients that
+//! trust only the old CA therefore keep working until it expires.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use serde::{Deserialize, Serialize};
 
 use super::issued::Issued;
 
-/// How long a CA is valid, in seconds. The last third is longer than the life of any certificate.
+/// CA lifetime in seconds. A third of it exceeds the maximum certificate lifetime.
 const CA_LIFETIME: i64 = 3650 * 24 * 3600;
 
-/// Certificates begin this many seconds early, for clients whose clocks are behind.
+/// Certificates are backdated by this many seconds to tolerate client clock skew.
 const SKEW: i64 = 3600;
 
-/// Names for clients beside a node, or behind `kubectl port-forward`.
+/// Names used by clients on the same host or behind `kubectl port-forward`.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// The certificate that a cluster needs.
+/// A request for a cluster's certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Order {
@@ -33,14 +33,14 @@ pub struct Order {
     pub names: BTreeSet<String>,
     /// How long the certificate is valid, in seconds.
     pub lifetime: i64,
-    /// A new value asks for a new certificate.
+    /// Changing this value forces a new certificate.
     pub renew_certificate: Option<String>,
-    /// A new value asks for a new CA.
+    /// Changing this value forces a new CA.
     pub renew_ca: Option<String>,
 }
 
 impl Order {
-    /// The names of the order, and those of the loopback address.
+    /// The requested names plus the loopback names.
     #[must_use]
     pub fn all_names(&self) -> BTreeSet<String> {
         self.names.iter().cloned().chain(LOOPBACK.map(str::to_owned)).collect()
@@ -58,7 +58,7 @@ pub struct OwnCa {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Ca {
-    /// Counts the CAs of the cluster, so that each has a name of its own.
+    /// Sequence number that gives each of the cluster's CAs a distinct name.
     number: u64,
     certificate: String,
     key: String,
@@ -68,13 +68,14 @@ struct Ca {
 }
 
 impl OwnCa {
-    /// The CA and the certificate for an order. Those of `before` stay unless they are due, or the order differs.
+    /// Returns the CA and certificate for an order, reusing those in `before` unless they are due for renewal
+    /// or the order has changed.
     ///
     /// # Errors
-    /// If a name cannot stand in a certificate, or the system provides no random bytes.
+    /// If a name is not valid in a certificate, or the system's random source fails.
     pub fn renewed(before: Option<&Self>, mut order: Order, now: i64) -> Result<Self, Error> {
         if let Some(before) = before {
-            // An annotation that was removed, for instance by `kubectl replace`, asks for nothing.
+            // Removing an annotation, for instance through `kubectl replace`, does not trigger a renewal.
             order.renew_ca = order.renew_ca.or_else(|| before.order.renew_ca.clone());
             order.renew_certificate =
                 order.renew_certificate.or_else(|| before.order.renew_certificate.clone());
@@ -139,7 +140,7 @@ fn params(name: &str, now: i64, ends: i64) -> CertificateParams {
     params.distinguished_name.push(DnType::OrganizationName, "kvcluster");
     params.distinguished_name.push(DnType::CommonName, name);
     (params.not_before, params.not_after) = (time(now - SKEW), time(ends));
-    // Strict clients, such as those of Python 3.13, refuse a certificate without this extension.
+    // Strict clients, such as Python 3.13, reject a certificate without this extension.
     params.use_authority_key_identifier_extension = true;
     params
 }

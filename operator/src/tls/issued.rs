@@ -1,4 +1,4 @@
-//! A certificate for the nodes, and the checks of a Secret that holds one.
+//! The nodes' certificate, and validation of the Secret that contains it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,15 +12,15 @@ use tokio_rustls::rustls::{CertificateError, Error};
 use super::date;
 use crate::provider::SecretValues;
 
-/// Name of the entry of a Secret that holds the certificates of CAs.
+/// The Secret key that holds CA certificates.
 pub const CA: &str = "ca.crt";
 const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";
 
-/// The longest value of a key. Several of them must fit into one Secret of 1 MiB.
+/// Maximum size of a Secret value. Several values must fit in one 1 MiB Secret.
 const LONGEST: usize = 48 * 1024;
 
-/// Why a Secret cannot be used. The text follows the name of the Secret, and shows nothing of its values.
+/// Why a Secret cannot be used. Messages are appended to the Secret's name and never reveal its values.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum BadSecret {
     /// A key is missing or empty.
@@ -32,36 +32,36 @@ pub enum BadSecret {
     /// A value cannot be used.
     #[error("has an unusable {0}: {1}")]
     Unusable(&'static str, Unusable),
-    /// The certificate has ended.
-    #[error("has a certificate in {CERTIFICATE} that ended at {}; renew it", date(*.0))]
+    /// The certificate has expired.
+    #[error("has a certificate in {CERTIFICATE} that expired at {}; renew it", date(*.0))]
     Ended(i64),
     /// The certificate is not valid yet.
     #[error("has a certificate in {CERTIFICATE} that is not valid before {}", date(*.0))]
     Early(i64),
-    /// Clients that trust the CA would refuse the certificate.
+    /// Clients that trust the CA would reject the certificate.
     #[error(
-        "has a certificate in {CERTIFICATE} that is no server certificate of the CA in {CA}; correct {CA}, or add the \
-         intermediate certificates to {CERTIFICATE}"
+        "has a certificate in {CERTIFICATE} that is not a server certificate issued by the CA in {CA}; \
+         correct {CA}, or add the intermediate certificates to {CERTIFICATE}"
     )]
     OtherCa,
-    /// Clients that check names would refuse the certificate, and accept the present one.
+    /// Clients that verify host names accept the current certificate but would reject this one.
     #[error(
-        "has a certificate in {CERTIFICATE} with no name of this cluster; if clients use another name, add it to \
-         spec.tls.extraNames"
+        "has a certificate in {CERTIFICATE} that covers none of this cluster's names; if clients use \
+         another name, add it to spec.tls.extraNames"
     )]
     OtherNames,
 }
 
-/// A certificate for the nodes. All texts are PEM.
+/// A certificate for the nodes. All strings are PEM-encoded.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issued {
-    /// The certificate, followed by intermediate ones.
+    /// The leaf certificate, followed by any intermediates.
     pub certificate: String,
-    /// The key of the certificate.
+    /// The private key.
     pub key: String,
-    /// The CAs by which clients check the certificate; empty for a public CA.
+    /// The CAs that clients use to verify the certificate. Empty for a public CA.
     pub authorities: String,
-    /// The end of the certificate, in seconds since 1970.
+    /// Expiry as Unix time in seconds.
     pub ends: i64,
 }
 
@@ -72,10 +72,10 @@ impl fmt::Debug for Issued {
 }
 
 impl Issued {
-    /// The certificate in a Secret of the type `kubernetes.io/tls`.
+    /// Reads the certificate from a `kubernetes.io/tls` Secret.
     ///
     /// # Errors
-    /// If nodes could not serve it now, or clients would refuse it.
+    /// If nodes could not serve it now, or clients would reject it.
     pub fn of_secret(values: &SecretValues, now: i64) -> Result<Self, BadSecret> {
         let (certificate, key) = (value(values, CERTIFICATE)?, value(values, KEY)?);
         let own = kv_tls::read_certificates(certificate).map_err(unusable(CERTIFICATE))?;
@@ -95,7 +95,7 @@ impl Issued {
         if now < first.begins {
             return Err(BadSecret::Early(first.begins));
         }
-        // Nodes get plain PEM with their own certificate first, as those of earlier releases need it.
+        // Normalize to plain PEM with the leaf certificate first, which older nodes require.
         let (certificate, key) = (kv_tls::write_certificates(&chain), kv_tls::write_key(&key));
         let issued = Self { certificate, key, authorities, ends: first.ends };
         match issued.verify(&issued.authorities, now) {
@@ -107,10 +107,11 @@ impl Issued {
         }
     }
 
-    /// This certificate as the successor of one that is served. If its Secret has lost the CA, the known one stays.
+    /// Validates this certificate as the replacement for `present`. Keeps the known CA if the Secret no
+    /// longer includes one.
     ///
     /// # Errors
-    /// If the present certificate has one of the cluster's names, and this one has none.
+    /// If `present` covers one of the cluster's names and this certificate covers none.
     pub fn succeeding(
         mut self,
         present: &Self,
@@ -133,7 +134,7 @@ impl Issued {
         names.any(|name| kv_tls::has_name(first, &name))
     }
 
-    /// Whether a client with these CAs accepts the certificate, apart from its names.
+    /// Whether a client that trusts these CAs accepts the certificate, ignoring host names.
     #[must_use]
     pub fn is_trusted_by(&self, authorities: &str, now: i64) -> bool {
         self.verify(authorities, now).is_ok()
@@ -154,10 +155,11 @@ impl Issued {
     }
 }
 
-/// The CAs of clients in a Secret, in PEM. Other parts of the value, such as a key, are left out: the result is published.
+/// Extracts the client CAs from a Secret as PEM. Anything else in the value, such as a private key, is
+/// dropped because the result is published.
 ///
 /// # Errors
-/// If the Secret has none.
+/// If the Secret contains no CA.
 pub fn authorities(values: &SecretValues) -> Result<String, BadSecret> {
     trusted(values, Purpose::Clients)
 }

@@ -1,4 +1,5 @@
-//! The certificates of a cluster, and the order in which they change. These modules read no Secret and ask no node; `engine/tls` does.
+//! A cluster's certificates and their rotation logic. These modules perform no I/O; `engine/tls` reads the
+//! Secrets and talks to the nodes.
 
 mod authority;
 mod issued;
@@ -14,10 +15,10 @@ pub use state::{BUNDLE, DamagedState, Goal, State, Uptake};
 
 use crate::crd::{KvCluster, Tls, duration};
 
-/// Annotation on a KvCluster: each new value has the operator's CA issue a new certificate.
+/// KvCluster annotation. Changing its value makes the operator's CA issue a new certificate.
 pub const RENEW_CERTIFICATE: &str = "kvcluster.io/renew-certificate";
 
-/// Annotation on a KvCluster: each new value has the operator make a new CA.
+/// KvCluster annotation. Changing its value makes the operator create a new CA.
 pub const RENEW_CA: &str = "kvcluster.io/renew-ca";
 
 /// Name of the Secret with the [`State`] of a cluster.
@@ -32,13 +33,13 @@ pub fn ca_secret(cluster: &str) -> String {
     format!("{cluster}-ca")
 }
 
-/// Name of the Certificate for cert-manager, and of the Secret that cert-manager makes of it.
+/// Name of the cert-manager Certificate and of the Secret that it produces.
 #[must_use]
 pub fn issued_secret(cluster: &str) -> String {
     format!("{cluster}-tls")
 }
 
-/// The TLS that a KvCluster asks for.
+/// The desired TLS settings of a KvCluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedTls {
     /// `spec.tls`.
@@ -59,7 +60,7 @@ impl WantedTls {
         }))
     }
 
-    /// The order for a certificate with these names and those of the spec.
+    /// Builds a certificate request for these names plus `spec.tls.extraNames`.
     #[must_use]
     pub fn order(&self, cluster: &str, mut names: BTreeSet<String>) -> Order {
         names.extend(self.spec.extra_names.iter().cloned());
@@ -83,7 +84,7 @@ fn seconds(text: &str) -> i64 {
     duration(text).unwrap_or_default().as_secs().cast_signed()
 }
 
-/// Seconds since 1970 as a date for users.
+/// Converts Unix time in seconds to a timestamp for display.
 #[must_use]
 pub fn date(seconds: i64) -> jiff::Timestamp {
     jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX)

@@ -1,8 +1,8 @@
-//! The TLS of a cluster as the operator stores it, and the steps by which it changes.
+//! A cluster's persistent TLS state and its transitions.
 //!
-//! Nodes take up a change at different times, so a node must understand the others one step before and one step after its own. A
-//! certificate is therefore first announced, then served, and then its predecessor is forgotten. The mode changes one step at a time:
-//! off, `Accept`, `Prefer`, `Require`.
+//! Nodes load a change at different times, so each must interoperate with peers that are one step ahead or
+//! behind. A new certificate is therefore first announced, then served, and only then is its predecessor
+//! dropped. The mode also changes one step at a time: off, `Accept`, `Prefer`, `Require`.
 
 use std::collections::BTreeSet;
 
@@ -14,68 +14,69 @@ use super::authority::OwnCa;
 use super::issued::Issued;
 use crate::provider::SecretValues;
 
-/// The key of the Secret that nodes read.
+/// The Secret key that nodes read.
 pub const BUNDLE: &str = "node.json";
 
-/// The key of the Secret that only the operator reads.
+/// The Secret key that only the operator reads.
 const STATE: &str = "state.json";
 
-/// The key of a Secret that has no state yet, but the CA of a former cluster.
+/// The Secret key for a CA inherited from a previous cluster, used before any state exists.
 const INHERITED_CA: &str = "ca.json";
 
-/// How many replaced certificates stay trusted for a node that cannot be reached.
+/// Maximum number of replaced certificates that stay trusted while a node is unreachable.
 const MOST_FORMER: usize = 3;
 
-/// A certificate that waits is served this many seconds before the present one ends, at the latest.
+/// A pending certificate is served at least this many seconds before the current one expires.
 const LAST_MINUTES: i64 = 300;
 
-/// The TLS of a cluster.
+/// The TLS state of a cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct State {
     revision: u64,
-    /// The mode of the nodes; `None` after TLS was switched off, when nodes start without it.
+    /// The nodes' TLS mode, or `None` once TLS has been disabled and nodes start without it.
     pub mode: Option<Mode>,
     /// The certificate that nodes serve.
     pub current: Issued,
     next: Option<Next>,
     former: Vec<Issued>,
-    /// How the certificates of clients are checked.
+    /// Client certificate verification settings.
     pub clients: Option<ClientCertificates>,
-    /// The operator's CA, if the cluster ever had one. It stays, so that clients still know it when it is used again.
+    /// The operator-managed CA, if the cluster ever had one. It is retained so that clients still trust it if
+    /// it is used again.
     pub own: Option<OwnCa>,
-    /// Whether a Certificate for cert-manager may exist.
+    /// Whether a cert-manager Certificate may exist.
     pub is_ordered: bool,
 }
 
-/// A certificate that is announced, and the time from which it may be served.
+/// An announced certificate and the earliest time at which it may be served.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Next {
     issued: Issued,
     from: i64,
 }
 
-/// The state that the spec and its Secrets ask for.
+/// The desired state according to the spec and its Secrets.
 #[derive(Clone)]
 pub struct Goal {
     /// The mode; `None` for no TLS.
     pub mode: Option<Mode>,
     /// The certificate.
     pub issued: Issued,
-    /// How the certificates of clients are checked.
+    /// Client certificate verification settings.
     pub clients: Option<ClientCertificates>,
-    /// For how many seconds a certificate of another CA waits.
+    /// Delay in seconds before a certificate from a new CA is served.
     pub grace: i64,
 }
 
-/// How many nodes have taken up the present state.
+/// How far the current state has rolled out to the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Uptake {
-    /// A node that answers has an older one.
+    /// A responsive node still has an older state.
     Partial,
-    /// All nodes with TLS that answer have it.
+    /// All responsive TLS nodes have the state.
     Answering,
-    /// All nodes with TLS that run have it. The others read it when they start.
+    /// All running TLS nodes have the state. The others load it at startup.
     Running,
     /// All nodes have TLS, and have the state.
     All,
@@ -87,7 +88,8 @@ pub enum Uptake {
 pub struct DamagedState;
 
 impl State {
-    /// The first state. Unless `at_once`, the nodes may run without TLS, and begin in the first mode.
+    /// The initial state. Unless `at_once` is set, it starts in `Accept` mode, because nodes may be running
+    /// without TLS.
     #[must_use]
     pub fn first(goal: Goal, at_once: bool) -> Self {
         Self {
@@ -102,7 +104,8 @@ impl State {
         }
     }
 
-    /// The next state on the way to a goal. It equals this one while nodes are waited for, and at the goal.
+    /// Returns the next state towards `goal`. The state is unchanged while waiting for nodes, and once the
+    /// goal is reached.
     #[must_use]
     pub fn step(&self, goal: Goal, uptake: Uptake, now: i64) -> Self {
         let mut state =
@@ -111,7 +114,7 @@ impl State {
             state.former.clear();
         }
         let issued = goal.issued;
-        // Without TLS nobody depends on the present certificate.
+        // While TLS is off, nothing depends on the current certificate.
         if self.mode.is_none() || issued.certificate == self.current.certificate {
             (state.current, state.next) = (issued, None);
         } else {
@@ -135,13 +138,13 @@ impl State {
         state
     }
 
-    /// The certificate that was accepted last: the announced one, or else the one that is served.
+    /// The announced certificate if there is one, otherwise the one being served.
     #[must_use]
     pub fn newest(&self) -> &Issued {
         self.next.as_ref().map_or(&self.current, |next| &next.issued)
     }
 
-    /// From when the announced certificate may be served; `None` if there is none.
+    /// The earliest time at which the announced certificate, if any, may be served.
     #[must_use]
     pub fn next_from(&self) -> Option<i64> {
         self.next.as_ref().map(|next| next.from)
@@ -157,7 +160,7 @@ impl State {
         self.next.iter().map(|next| &next.issued).chain(&self.former)
     }
 
-    /// The part that nodes get.
+    /// The part of the state that is distributed to nodes.
     #[must_use]
     pub fn bundle(&self) -> Bundle {
         Bundle {
@@ -190,13 +193,14 @@ impl State {
         [(STATE.to_owned(), json(self)), (BUNDLE.to_owned(), json(&self.bundle()))].into()
     }
 
-    /// The values of a Secret from which a new state gets this one's CA; `None` if the operator has kept none.
+    /// Secret values that pass only this state's CA on to a new state. Returns `None` if there is no
+    /// operator-managed CA.
     #[cfg(feature = "kubernetes")]
     pub(crate) fn only_ca(&self) -> Option<SecretValues> {
         self.own.as_ref().map(|own| [(INHERITED_CA.to_owned(), json(own))].into())
     }
 
-    /// The CA of a former cluster in a Secret that holds no state.
+    /// Reads a previous cluster's CA from a Secret that has no state yet.
     pub(crate) fn inherited_ca(values: Option<&SecretValues>) -> Option<OwnCa> {
         serde_json::from_slice(values?.get(INHERITED_CA)?).ok()
     }
@@ -228,6 +232,6 @@ fn next_mode(mode: Option<Mode>, goal: Option<Mode>, uptake: Uptake) -> Option<M
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {
-    // The values have only texts and numbers, which can always be written.
+    // Serialization cannot fail, because the values contain only strings and numbers.
     serde_json::to_vec(value).unwrap_or_default()
 }

@@ -138,8 +138,8 @@ fn a_bad_secret_is_refused_with_its_key_and_without_its_values() {
         (with("tls.crt", &good.key), NOW, "tls.crt: no certificate"),
         (with("tls.crt", &good.certificate.repeat(200)), NOW, "bytes in tls.crt"),
         (with(CA, "text"), NOW, "ca.crt: no certificate"),
-        (with(CA, &other.authorities), NOW, "no server certificate of the CA"),
-        (with("", ""), NOW + 91 * DAY, "ended at 2027-04-15T08:00:00Z"),
+        (with(CA, &other.authorities), NOW, "not a server certificate issued by the CA"),
+        (with("", ""), NOW + 91 * DAY, "expired at 2027-04-15T08:00:00Z"),
         (with("", ""), NOW - DAY, "not valid before"),
     ] {
         let error = Issued::of_secret(&secret, now).unwrap_err().to_string();

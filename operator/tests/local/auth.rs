@@ -1,4 +1,4 @@
-//! The password of a local cluster, and its terminal.
+//! Tests for a local cluster's password and for terminal hangups.
 
 use std::process::Stdio;
 
@@ -9,7 +9,7 @@ use crate::harness::{Cluster, eventually, runs, signal};
 const OPEN: &str = "{shards: 1, replicasPerShard: 1}";
 const LOCKED: &str = "{shards: 1, replicasPerShard: 1, auth: {secretRef: {name: mine}}}";
 
-/// What a client is told that has this password, or none.
+/// Sends PING, after authenticating if a password is given.
 fn ping(connection: &mut Connection, password: Option<&str>) -> RedisResult<String> {
     if let Some(password) = password {
         let () = cmd("AUTH").arg(password).query(connection)?;
@@ -77,7 +77,7 @@ fn a_cluster_goes_on_when_its_terminal_is_closed() {
     let node = cluster.pid("shop-0-1");
     signal(node, "HUP");
     signal(node, "KILL");
-    cluster.wait_restarted("shop-0-1", node); // somebody still looks after it
+    cluster.wait_restarted("shop-0-1", node); // `up` is still supervising the node
     assert!(runs(cluster.pid("shop-0-0")));
     assert!(cluster.run(&["down"]).status.success());
     assert!(up.wait().unwrap().success());

@@ -1,24 +1,25 @@
-//! Backups in a folder, and the restore of a cluster that is gone. `restore` has the slower variants.
+//! Tests for backing up to a directory and restoring a destroyed cluster. The slower variants are in
+//! `restore`.
 
 use redis::{Connection, cmd, pipe};
 use serde_json::Value;
 
 use crate::harness::{Cluster, connect, eventually};
 
-/// Keeps masters in place on a busy machine.
+/// Prevents spurious failovers on a busy host.
 const PATIENT: &str = "failover: {downAfter: 30s}";
 
-/// The field `store` for a folder that outlives the cluster.
+/// Returns a `store` field that points to a directory which outlives the cluster.
 pub fn store(cluster: &Cluster) -> String {
     format!("store: {{url: 'file://{}'}}", cluster.file().with_file_name("store").display())
 }
 
-/// The spec of a cluster with so many shards and replicas, and these fields.
+/// Builds a spec with the given shard and replica counts and additional fields.
 pub fn spec(shards: u16, replicas: u16, fields: &str) -> String {
     format!("{{shards: {shards}, replicasPerShard: {replicas}, {PATIENT}, {fields}}}")
 }
 
-/// Starts a cluster, and returns a client of its proxy when it is ready.
+/// Starts a cluster, waits until it is ready, and connects to its proxy.
 pub fn start(cluster: &mut Cluster, spec: &str) -> Connection {
     cluster.write(spec);
     cluster.up();
@@ -30,13 +31,13 @@ pub fn proxy(cluster: &Cluster) -> Connection {
     connect(cluster.base_port + 4500)
 }
 
-/// Stops the cluster, and deletes all but its store.
+/// Stops the cluster and deletes everything except its backup store.
 pub fn destroy(cluster: &mut Cluster) {
     assert!(cluster.stop_up());
     assert!(cluster.run(&["down", "--purge"]).status.success());
 }
 
-/// What a command prints with `-o json`.
+/// Runs a command with `-o json` and parses the output.
 #[track_caller]
 pub fn json(cluster: &Cluster, args: &[&str]) -> Value {
     let output = cluster.run(&[args, &["-o", "json"]].concat());
@@ -55,14 +56,14 @@ pub fn wait_reason(cluster: &Cluster, type_: &str, reason: &str) -> String {
     found["message"].as_str().unwrap().to_owned()
 }
 
-/// Sets 100 keys with this prefix to their numbers.
+/// Writes 100 numbered keys with this prefix, each with its number as the value.
 pub fn fill(client: &mut Connection, prefix: &str) {
     let mut writes = pipe();
     (0..100).for_each(|number| _ = writes.set(format!("{prefix}{number}"), number));
     writes.exec(client).unwrap();
 }
 
-/// Asserts that the cluster has the keys of [`fill`] with these prefixes, and no others.
+/// Asserts that the cluster contains exactly the keys that [`fill`] writes for these prefixes.
 #[track_caller]
 pub fn assert_filled(client: &mut Connection, prefixes: &[&str]) {
     for prefix in prefixes {

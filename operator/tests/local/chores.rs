@@ -1,4 +1,4 @@
-//! `cli`, `logs` and `report`.
+//! Tests for the `cli`, `logs` and `report` commands.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Lines, Write};
@@ -12,7 +12,7 @@ fn cli(cluster: &Cluster, args: &[&str], input: &str) -> Output {
     command.args(args).env_remove("KV_PASSWORD").env_remove("REDISCLI_AUTH");
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // It may have refused its arguments, and ended.
+    // The command may already have rejected its arguments and exited.
     _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     child.wait_with_output().unwrap()
 }
@@ -21,7 +21,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// The output of commands that must succeed.
+/// Runs commands that must succeed, and returns stdout.
 #[track_caller]
 fn well(cluster: &Cluster, args: &[&str], input: &str) -> String {
     let output = cli(cluster, args, input);
@@ -29,7 +29,7 @@ fn well(cluster: &Cluster, args: &[&str], input: &str) -> String {
     text(&output.stdout)
 }
 
-/// All output of commands that must fail.
+/// Runs commands that must fail, and returns stdout and stderr.
 #[track_caller]
 fn failed(cluster: &Cluster, args: &[&str], input: &str) -> String {
     let output = cli(cluster, args, input);
@@ -77,7 +77,7 @@ fn start(spec: &str, files: &[(&str, &str)]) -> Cluster {
     cluster
 }
 
-/// Of two shards, the first has the key `b` and the second the key `a`.
+/// With two shards, key `b` is in the first and key `a` is in the second.
 #[test]
 fn several_shards_with_tls_answer_as_one_server() {
     let mut params = rcgen::CertificateParams::default();
@@ -117,7 +117,7 @@ fn several_shards_with_tls_answer_as_one_server() {
     let refused = cli(&cluster, &["--", "LPUSH", "a", "-1"], "");
     assert_eq!((refused.status.code(), refused.stdout.len()), (Some(1), 0));
     assert!(text(&refused.stderr).starts_with("WRONGTYPE"));
-    assert!(failed("SELECT 99\nFLUSHDB").contains("line 1: SELECT has failed"));
+    assert!(failed("SELECT 99\nFLUSHDB").contains("line 1: SELECT failed"));
     assert!(failed("EVAL \"return redis.call('dbsize')\" 0").contains("only one of 2 shards"));
     assert!(self::failed(&cluster, &["--node", "shop-0-0", "--", "GET", "a"], "").starts_with("MOVED"));
     assert_eq!(self::well(&cluster, &["--node", "shop-1-0", "--", "DBSIZE"], ""), "1\n");
@@ -125,7 +125,7 @@ fn several_shards_with_tls_answer_as_one_server() {
     assert_eq!(well("MULTI\nPING\nINCR a\nEXEC"), "OK\nQUEUED\nQUEUED\nPONG\n2\n");
     assert!(failed("MULTI\nINCR a\nDEL b\nEXEC").contains("CROSSSLOT"));
     assert!(failed("MULTI\nINCR a\nDBSIZE\nEXEC").contains("EXECABORT"));
-    assert!(failed("MULTI\nINCR a").contains("MULTI has no EXEC"));
+    assert!(failed("MULTI\nINCR a").contains("MULTI was not followed by EXEC"));
     assert_eq!(well("WATCH a\nGET b\nINCR a\nMULTI\nINCR a\nEXEC\nGET a"), "OK\nx y\n\n3\nOK\nQUEUED\n\n3\n");
     let as_app = |input| cli(&cluster, &["--user", "app"], input);
     assert_eq!(text(&as_app("GET a").stdout), "3\n");
@@ -241,13 +241,13 @@ fn a_report_has_no_secrets_and_no_data_and_names_what_it_lacks() {
     cluster.kill_up();
     assert!(cluster.apply(&spec.replace("tls: {}, ", "")).status.success());
     assert_eq!(well(&cluster, &["PING"], ""), "PONG\n", "the node has TLS until an operator acts");
-    assert!(!all.contains("Warning: no `kv-operator local up` runs"), "{all}");
-    assert!(report(&cluster, "alone.tar.gz").contains("Warning: no `kv-operator local up` runs"));
+    assert!(!all.contains("Warning: `kv-operator local up` is not running"), "{all}");
+    assert!(report(&cluster, "alone.tar.gz").contains("Warning: `kv-operator local up` is not running"));
     signal(node, "KILL");
     eventually("the node ends", || (!crate::harness::runs(node)).then_some(()));
     std::fs::write(cluster.dir().join("cluster.yaml"), "spec: {PLANTED").unwrap();
     let all = report(&cluster, "broken.tar.gz");
-    for kept in ["cluster.yaml is damaged", "- the answers of the nodes: ", "Ready to accept connections"] {
+    for kept in ["cluster.yaml is damaged", "- node diagnostics: ", "Ready to accept connections"] {
         assert!(all.contains(kept), "{kept}: {all}");
     }
 }

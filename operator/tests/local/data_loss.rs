@@ -179,7 +179,8 @@ fn failovers_that_lose_nothing_report_no_loss() {
     assert_eq!(record(&cluster.wait_ready())["losses"], Value::Null);
 }
 
-/// Restarts the only node in some way, and returns the counts of losses once the restart has been checked.
+/// Restarts the only node using `restart`, and returns the loss counts once the operator has checked the
+/// restart.
 fn restart_from_disk(cluster: &mut Cluster, restart: impl FnOnce(&mut Cluster)) -> Value {
     let before = record(&cluster.wait_ready());
     write(cluster, keys(cluster), 0);

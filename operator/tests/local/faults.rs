@@ -1,4 +1,4 @@
-//! Nodes and the operator die.
+//! Tests for node and operator crashes.
 
 use std::time::{Duration, Instant};
 
@@ -7,8 +7,8 @@ use serde_json::json;
 
 use crate::harness::{Cluster, PATIENT_PAIR, connect, eventually, master, runs, signal};
 
-/// Writes until `until`, one key after the other, to whoever takes them; returns the longest time without an
-/// acknowledged write, and how many were acknowledged.
+/// Writes keys sequentially to whichever node accepts them, until `until` returns true. Returns the longest
+/// gap between acknowledgements and the number of acknowledged writes.
 fn write_through(ports: &[u16], until: impl Fn() -> bool) -> (Duration, u32) {
     let (mut longest, mut last, mut acknowledged) = (Duration::ZERO, Instant::now(), 0_u32);
     let mut at = 0;
@@ -39,8 +39,8 @@ fn keys(port: u16) -> u32 {
     redis::cmd("DBSIZE").query(&mut connect(port)).unwrap()
 }
 
-/// Makes `old` stop being the master while keys are written. Returns the longest time without an acknowledged write,
-/// how many were acknowledged, and how many keys the new master holds.
+/// Triggers a change of master away from `old` while keys are being written. Returns the longest gap between
+/// acknowledgements, the number of acknowledged writes, and the new master's key count.
 fn change_of_master(cluster: &Cluster, old: &str, strike: impl FnOnce()) -> (Duration, u32, u32) {
     let ports: Vec<_> = ["shop-0-0", "shop-0-1"].map(|node| cluster.port(node)).into();
     let old_port = cluster.port(old);
@@ -49,7 +49,7 @@ fn change_of_master(cluster: &Cluster, old: &str, strike: impl FnOnce()) -> (Dur
     let (gap, acknowledged) = std::thread::scope(|scope| {
         let writer =
             scope.spawn(|| write_through(&ports, || done.load(std::sync::atomic::Ordering::Relaxed)));
-        // Once some keys are there the writer is at work.
+        // Wait for some keys to confirm that the writer is running.
         eventually("writes", || (keys(old_port) > 100).then_some(()));
         strike();
         cluster.wait_for("another master, all ready", |status| master(status, 0) != old);
@@ -75,7 +75,7 @@ fn a_killed_master_is_replaced_and_returns_as_a_replica() {
         let receipt = &receipts[0];
         assert_eq!((&receipt["from"], &receipt["by"]), (&json!(old), &json!("Operator")), "{receipt:#}");
         assert_eq!(receipt["kind"], "Unplanned");
-        // Its memory is gone: it cannot tell.
+        // The killed master lost its in-memory state, so the exact loss is unknown.
         assert!(receipt["lost"] == "Unknown" || receipt["lost"] == "AtLeast", "{receipt:#}");
         let names = receipt["candidates"].as_array().unwrap().iter().map(|one| one["name"].as_str().unwrap());
         assert!(names.eq(["shop-0-0", "shop-0-1"]), "{receipt:#}");
@@ -85,7 +85,7 @@ fn a_killed_master_is_replaced_and_returns_as_a_replica() {
     }
     let text = String::from_utf8(cluster.run(&["receipts"]).stdout).unwrap();
     assert!(
-        text.contains("shard 0: shop-0-1 -> shop-0-0") && text.contains("new master takes writes"),
+        text.contains("shard 0: shop-0-1 -> shop-0-0") && text.contains("new master accepts writes"),
         "{text}"
     );
 }
@@ -148,13 +148,13 @@ fn nodes_outlive_a_killed_up_and_are_taken_over() {
     let (first, second) = (cluster.pid("shop-0-0"), cluster.pid("shop-0-1"));
     let _: () = cluster.connect(&master(&cluster.status().unwrap(), 0)).set("key", "value").unwrap();
     cluster.kill_up();
-    // As if it had been killed between starting a node and writing it down.
+    // Simulate `up` being killed between starting a node and recording its process.
     std::fs::remove_file(cluster.dir().join("nodes/shop-0-1/process.json")).unwrap();
     cluster.up();
     let status = cluster.wait_ready();
     assert_eq!((cluster.pid("shop-0-0"), cluster.pid("shop-0-1")), (first, second));
 
-    // An adopted node that dies is noticed and started again, although it is no child.
+    // An adopted node is restarted when it dies, even though it is not a child process.
     let old = master(&status, 0);
     let pid = cluster.pid(&old);
     signal(pid, "KILL");
@@ -162,7 +162,7 @@ fn nodes_outlive_a_killed_up_and_are_taken_over() {
     let value: String = cluster.connect(&master(&status, 0)).get("key").unwrap();
     assert_eq!(value, "value");
 
-    // A node that dies while nobody looks is started again by the next `up`.
+    // A node that dies while unsupervised is restarted by the next `up`.
     cluster.kill_up();
     let old = master(&status, 0);
     signal(cluster.pid(&old), "KILL");
@@ -176,7 +176,7 @@ fn nodes_outlive_a_killed_up_and_are_taken_over() {
 fn a_node_that_was_told_to_leave_goes_also_if_up_is_killed_meanwhile() {
     let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 2, failover: {downAfter: 15s}}");
     let pid = cluster.pid("shop-0-2");
-    // So it cannot be gone before `up` is.
+    // Suspend the node so that it cannot exit before `up` is killed.
     signal(pid, "STOP");
     assert!(cluster.apply(PATIENT_PAIR).status.success());
     eventually("it is told", || cluster.said().contains("shop-0-2 is being removed").then_some(()));
@@ -202,19 +202,19 @@ fn files_that_are_lost_are_told_or_written_again() {
     assert_eq!(cluster.status().unwrap()["cluster"]["metadata"]["uid"], uid);
     cluster.wait_ready();
 
-    // Without an `up` nobody knows what it was.
+    // Without a running `up`, the file cannot be restored.
     cluster.kill_up();
     let pid = cluster.pid("shop-0-0");
     let kept = std::fs::read(&file).unwrap();
     std::fs::remove_file(&file).unwrap();
     let told = error(cluster.apply("{shards: 1, replicasPerShard: 0}"));
-    assert!(told.contains("cluster.yaml is gone"), "{told}");
+    assert!(told.contains("cluster.yaml is missing"), "{told}");
     std::fs::write(&file, kept).unwrap();
 
-    // A node takes no other password than the one that it was started with.
+    // A node only accepts the control password that it was started with.
     std::fs::remove_file(cluster.dir().join("control-password")).unwrap();
     let told = error(cluster.up_command().output().unwrap());
-    assert!(told.contains("control-password is gone, and shop-0-0 runs"), "{told}");
+    assert!(told.contains("control-password is missing, and shop-0-0 is still running"), "{told}");
     assert!(cluster.run(&["down"]).status.success() && !runs(pid));
     cluster.up();
     cluster.wait_ready();
@@ -232,7 +232,7 @@ fn why_a_node_does_not_start_is_told_until_it_does() {
         let conditions = cluster.status()?["cluster"]["status"]["conditions"].clone();
         let degraded = conditions.as_array()?.iter().find(|one| one["type"] == "Degraded")?.clone();
         let message = degraded["message"].as_str()?.to_owned();
-        message.contains("ends again and again").then_some(message)
+        message.contains("keeps crashing").then_some(message)
     });
     assert!(told.contains("exited with code 1: ") && told.contains("node.json"), "{told}");
     std::fs::write(&state, sound).unwrap();

@@ -1,4 +1,4 @@
-//! Key groups: at creation, added to a cluster that has data and clients, and refused.
+//! Tests for key groups: set at creation, added to a cluster with data and clients, and rejected.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::AtomicBool;
@@ -17,7 +17,7 @@ fn proxy(cluster: &Cluster) -> Connection {
     connect(cluster.base_port + 4500)
 }
 
-/// Writes keys of the groups in one transaction.
+/// Writes keys from both groups in one transaction.
 fn enqueue(client: &mut Connection, job: u32) -> RedisResult<()> {
     pipe()
         .atomic()
@@ -132,17 +132,18 @@ fn several_shards_refuse_a_change_while_keys_are_in_the_way() {
     });
     assert_eq!(cmd("EXISTS").arg(&staying).arg(&in_the_way).query(&mut client), Ok(staying.len()));
 
-    // The same rule holds for their removal.
+    // The same rule applies when groups are removed.
     cluster.apply(&spec("keyGroups: []"));
     await_refusal(": 1 key is in the way");
     let mut watcher = connect(cluster.base_port + 4500);
     cmd("WATCH").arg(&staying[1]).exec(&mut watcher).unwrap();
     cmd("DEL").arg(&in_the_way[0]).exec(&mut client).unwrap();
-    // The change holds up a whole request, a first part and a last part. Each has keys of several slots afterwards.
+    // Cover the change delaying a whole request, the first part of a split request, and its last part. Each
+    // spans several slots afterwards.
     let grouped = [&in_the_way[1], &staying[1]];
     let mut reads = pipe();
     reads.cmd("EXISTS").arg(&grouped).cmd("MGET").arg(&grouped).arg("a").cmd("MGET").arg("a").arg(&grouped);
-    let is_removed = || cluster.said().contains("is in force: []");
+    let is_removed = || cluster.said().contains("is in effect: []");
     for _ in (0..100_000).take_while(|_| !is_removed()) {
         assert_eq!(reads.query(&mut client), Ok((1, vec![None, Some(1), None], vec![None, None, Some(1)])));
     }
@@ -155,7 +156,7 @@ fn several_shards_refuse_a_change_while_keys_are_in_the_way() {
     assert_eq!(pipe().atomic().incr(&staying[1], 1).query(&mut watcher), Ok((2,)));
 }
 
-/// A server of its own, which ends with the test.
+/// A standalone server that is stopped when the test ends.
 struct Source(Child, #[expect(dead_code, reason = "its folder lasts as long as it does")] tempfile::TempDir);
 
 impl Source {

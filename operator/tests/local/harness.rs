@@ -1,4 +1,4 @@
-//! A local cluster under test: runs the programs, and cleans up after itself.
+//! Test harness that runs a local cluster and cleans up afterwards.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use redis::Connection;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// How long any event may take, also on a busy machine.
+/// Timeout for any awaited event. It is long enough for a busy host.
 pub const SOON: Duration = Duration::from_secs(150);
 
-/// A master and a replica, neither of which is taken for lost because it is slow.
+/// A master and a replica, with a timeout long enough that slowness is not mistaken for a failure.
 pub const PATIENT_PAIR: &str = "{shards: 1, replicasPerShard: 1, failover: {downAfter: 15s}}";
 
-/// Under `cargo test`, on few cores: one cluster at a time.
+/// Runs one cluster at a time under `cargo test`, for hosts with few cores.
 static ALONE: Mutex<()> = Mutex::new(());
 
 pub struct Cluster {
@@ -28,7 +28,7 @@ pub struct Cluster {
     _alone: MutexGuard<'static, ()>,
 }
 
-/// The node program: from $KV_NODE, or beside the operator.
+/// Finds the node binary, from $KV_NODE or next to the operator.
 pub fn node_program() -> PathBuf {
     let beside = Path::new(env!("CARGO_BIN_EXE_kv-operator")).with_file_name("kv-node");
     let program = std::env::var_os("KV_NODE").map_or(beside, PathBuf::from);
@@ -36,7 +36,7 @@ pub fn node_program() -> PathBuf {
     program
 }
 
-/// A port from which on some are free. Tests that run at one time begin at different ports.
+/// Finds the start of a free port range. Concurrent tests start searching at different ports.
 pub fn free_base_port() -> u16 {
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u32>().ok());
     let mut port = 14_500 + u16::try_from(slot.unwrap_or_else(std::process::id) % 30).unwrap() * 40;
@@ -49,10 +49,10 @@ pub fn free_base_port() -> u16 {
     }
 }
 
-/// Between two looks at a cluster, most of which start a program.
+/// Polling interval. Most polls spawn a process.
 const POLL: Duration = Duration::from_millis(150);
 
-/// Waits until something is there.
+/// Polls until `look` returns a value.
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + SOON;
     loop {
@@ -65,7 +65,7 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 }
 
 impl Cluster {
-    /// A folder in which nothing runs yet.
+    /// Creates an empty cluster directory without starting anything.
     pub fn new() -> Self {
         let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
         Self {
@@ -77,7 +77,7 @@ impl Cluster {
         }
     }
 
-    /// A cluster that is ready.
+    /// Starts a cluster and waits until it is ready.
     pub fn ready(spec: &str) -> Self {
         let mut cluster = Self::new();
         cluster.write(spec);
@@ -106,7 +106,7 @@ impl Cluster {
         self.command_in(&self.dir(), args)
     }
 
-    /// A command for another folder than the cluster's.
+    /// Builds a command that uses `dir` instead of the cluster's directory.
     pub fn command_in(&self, dir: &Path, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv-operator"));
         command.args(["local", "--dir"]).arg(dir).args(args).env("KV_NODE", node_program());
@@ -144,7 +144,7 @@ impl Cluster {
         up.wait().unwrap();
     }
 
-    /// Asks `up` to stop as Ctrl-C does; whether it ended well.
+    /// Stops `up` with SIGINT, like Ctrl-C, and returns whether it exited successfully.
     pub fn stop_up(&mut self) -> bool {
         let mut up = self.up.take().unwrap();
         signal(i32::try_from(up.id()).unwrap(), "INT");
@@ -157,12 +157,12 @@ impl Cluster {
         self.run(&["apply", "-f", self.file().to_str().unwrap()])
     }
 
-    /// What `receipts -o json` prints.
+    /// Returns the output of `receipts -o json`.
     pub fn receipts(&self) -> Value {
         serde_json::from_slice(&self.run(&["receipts", "-o", "json"]).stdout).unwrap()
     }
 
-    /// What `status -o json` prints.
+    /// Returns the output of `status -o json`.
     pub fn status(&self) -> Option<Value> {
         let output = self.run(&["status", "-o", "json"]);
         serde_json::from_slice(&output.stdout).ok()
@@ -172,7 +172,7 @@ impl Cluster {
         self.wait_for("ready", |_| true)
     }
 
-    /// Waits until the cluster is ready and something else holds too.
+    /// Waits until the cluster is ready and its status satisfies `holds`.
     pub fn wait_for(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
         let mut last = Value::Null;
         let deadline = Instant::now() + SOON;
@@ -197,7 +197,7 @@ impl Cluster {
         process(&self.status().unwrap(), node)["pid"].as_i64().unwrap().try_into().unwrap()
     }
 
-    /// Waits until all is ready and a node has another process than this one.
+    /// Waits until the cluster is ready and `node` has a PID other than `pid`.
     pub fn wait_restarted(&self, node: &str, pid: i32) {
         self.wait_for("another process, all ready", |status| {
             let processes = status["processes"].as_array().unwrap();
@@ -240,7 +240,7 @@ pub fn connect(port: u16) -> Connection {
     redis::Client::open(("127.0.0.1", port)).unwrap().get_connection_with_timeout(SOON).unwrap()
 }
 
-/// Whether a process runs; one that waits for its parent to take note of its end does not.
+/// Whether a process is running. Zombies do not count.
 pub fn runs(pid: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))

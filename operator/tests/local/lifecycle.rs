@@ -1,4 +1,4 @@
-//! Start, change, stop.
+//! Tests for starting, changing and stopping a cluster.
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
@@ -45,7 +45,7 @@ fn a_second_up_changes_what_the_first_looks_after() {
     let cluster = Cluster::ready("{shards: 1, replicasPerShard: 0}");
     let output = cluster.run(&["up"]);
     let error = text(&output.stderr);
-    assert!(!output.status.success() && error.contains("runs already, with process id"), "{error}");
+    assert!(!output.status.success() && error.contains("is already running with process id"), "{error}");
     cluster.write("{shards: 1, replicasPerShard: 1}");
     let output = cluster.up_command().arg("--detach").output().unwrap();
     assert!(output.status.success(), "{}", text(&output.stderr));
@@ -58,7 +58,7 @@ fn a_spec_that_is_applied_while_up_starts_is_carried_out() {
     for millis in 0..24 {
         cluster.kill_up();
         cluster.up();
-        // It has read what was applied before, or not.
+        // Vary the delay so that `up` may or may not have read the previous spec yet.
         std::thread::sleep(Duration::from_millis(millis));
         let applied =
             cluster.apply(&format!("{{shards: 1, replicasPerShard: 0, config: {{timeout: {millis}}}}}"));
@@ -148,7 +148,7 @@ fn replicas_and_topology_are_changed_live() {
 fn directives_are_changed_live() {
     let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1, config: {maxclients: 111}}");
     let pid = cluster.pid("shop-0-1");
-    // What somebody else sets is set right, too.
+    // Manual changes are reverted as well.
     let mut connection = cluster.connect("shop-0-0");
     let _: () = redis::cmd("CONFIG").arg("SET").arg("maxclients").arg(333).query(&mut connection).unwrap();
     let value = |node: &str| {
@@ -209,7 +209,10 @@ fn a_cluster_that_follows_a_source_is_as_far_as_it_can_come_by_itself() {
     source.wait().unwrap();
     assert!(output.status.success(), "{}", text(&output.stderr));
     let told = text(&output.stdout);
-    assert!(told.contains("follows its source, and takes writes once spec.source is removed"), "{told}");
+    assert!(
+        told.contains("is replicating from its source, and will accept writes once spec.source is removed"),
+        "{told}"
+    );
 }
 
 #[test]
@@ -223,7 +226,7 @@ fn nodes_without_an_up_are_shown_and_stopped() {
         (cluster.status()?["cluster"]["status"]["ready"] == "1/2").then_some(())
     });
     let table = text(&cluster.run(&["status"]).stdout);
-    assert!(table.contains("nothing repairs or changes the cluster until"), "{table}");
+    assert!(table.contains("the cluster will not be repaired or updated until"), "{table}");
     let other = cluster.pid("shop-0-0");
     let output = cluster.run(&["down"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
@@ -237,12 +240,12 @@ fn a_copied_folder_leaves_the_original_alone_and_a_moved_one_is_the_same() {
     let copy = cluster.dir().with_file_name("copy");
     assert!(Command::new("cp").arg("-a").arg(cluster.dir()).arg(&copy).status().unwrap().success());
     let in_copy = |args: &[&str]| cluster.command_in(&copy, args).output().unwrap();
-    // With other ports nothing else would keep them apart.
+    // With different ports, no port conflict would stop the copy from starting.
     let other_ports = (cluster.base_port + 20).to_string();
     for args in [&["up"][..], &["up", "--base-port", &other_ports]] {
         let output = in_copy(args);
         let error = text(&output.stderr);
-        assert!(!output.status.success() && error.contains("is a copy of a cluster that runs"), "{error}");
+        assert!(!output.status.success() && error.contains("is a copy of a running cluster"), "{error}");
         assert!(error.contains(cluster.dir().to_str().unwrap()), "{error}");
     }
     let status: Value = serde_json::from_slice(&in_copy(&["status", "-o", "json"]).stdout).unwrap();
@@ -252,7 +255,7 @@ fn a_copied_folder_leaves_the_original_alone_and_a_moved_one_is_the_same() {
     assert!(pids.into_iter().all(runs));
     cluster.wait_ready();
 
-    // A folder that is moved takes its nodes along.
+    // A moved directory still controls its nodes.
     cluster.kill_up();
     std::fs::rename(cluster.dir(), &copy).unwrap();
     let output = cluster.command_in(&copy, &["down"]).output().unwrap();
@@ -288,7 +291,7 @@ fn a_cluster_that_was_never_started_says_so() {
     let ready = conditions.as_array().unwrap().iter().find(|one| one["type"] == "Ready").unwrap();
     assert_eq!(ready["message"], degraded["message"], "it waits for nobody");
     let table = text(&cluster.run(&["status"]).stdout);
-    assert!(!table.contains("waits for"), "{table}");
+    assert!(!table.contains("waiting for"), "{table}");
 }
 
 #[test]
@@ -299,7 +302,11 @@ fn of_two_that_go_to_the_background_at_once_one_is_told_of_the_other() {
     let both = [start().unwrap(), start().unwrap()].map(|child| child.wait_with_output().unwrap());
     let (won, lost): (Vec<_>, Vec<_>) = both.iter().partition(|output| output.status.success());
     assert_eq!((won.len(), lost.len()), (1, 1), "{both:?}");
-    assert!(text(&lost[0].stderr).contains("runs already, with process id"), "{}", text(&lost[0].stderr));
+    assert!(
+        text(&lost[0].stderr).contains("is already running with process id"),
+        "{}",
+        text(&lost[0].stderr)
+    );
     let log = std::fs::read_to_string(cluster.dir().join("up.log")).unwrap();
     assert!(log.contains("shop is ready"), "{log}");
 }

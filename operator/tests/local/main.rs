@@ -1,4 +1,4 @@
-//! `kv-operator local` with real nodes: what a user of it sees.
+//! Tests the user-visible behavior of `kv-operator local` with real nodes.
 
 #![allow(
     clippy::unwrap_used,

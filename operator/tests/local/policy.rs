@@ -1,4 +1,4 @@
-//! What users say of failover: where masters should live, and what is done without a quorum.
+//! Tests for failover policy: preferred master placement and behavior without a quorum.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -30,7 +30,7 @@ fn masters_come_back_to_where_they_should_live() {
     assert_eq!(cluster.receipts()[0]["lost"], "None");
 }
 
-/// Takes one request with a JSON body, and answers that it did.
+/// Accepts one HTTP request, responds with success, and returns its JSON body.
 fn take_notification(listener: &TcpListener) -> Value {
     let (mut stream, _) = eventually("a notification", || listener.accept().ok());
     stream.set_nonblocking(false).unwrap();
@@ -101,7 +101,7 @@ fn a_shard_without_a_quorum_goes_on_once_where_a_user_says_so() {
     let receipt = &cluster.receipts()[0];
     assert_eq!((&receipt["from"], &receipt["to"]), (&json!(old), &json!(left)), "{receipt:#}");
     assert_eq!(receipt["reason"], "ForcedWithPossibleDataLoss", "{receipt:#}");
-    // It is used up, also for whoever applies the same again.
+    // The permission stays used up even if the same spec is applied again.
     let kept = |status: &Value| status["cluster"]["metadata"]["annotations"]["kvcluster.io/forced"].clone();
     // The record names the shard until the operator sees that it has recovered.
     let is_used_up = |status: &Value| kept(status) == "0@1" || kept(status) == "none";

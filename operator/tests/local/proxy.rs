@@ -1,4 +1,4 @@
-//! The proxy of a local cluster: it comes and goes with the cluster, which also works without it.
+//! Tests for a local cluster's proxy, which starts and stops with the cluster but is optional.
 
 use std::net::TcpListener;
 
@@ -13,7 +13,7 @@ fn stdout(cluster: &Cluster, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Waits until a proxy is ready whose process is not `before`, and returns its process id.
+/// Waits for a ready proxy with a PID other than `before`, and returns its PID.
 fn ready_proxy(cluster: &Cluster, before: i32) -> i32 {
     let is_ready = |status: &Value| status["cluster"]["status"]["proxy"]["ready"] == "1/1";
     let pid = |status: &Value| status["proxy"]["pid"].as_i64().map(|pid| i32::try_from(pid).unwrap());

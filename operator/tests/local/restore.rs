@@ -1,4 +1,4 @@
-//! What a restore brings back, and what may go wrong on the way.
+//! Tests for restores and their failure modes.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::backup::{assert_filled, condition, destroy, fill, json, proxy, spec, start, store, wait_reason};
 use crate::harness::{Cluster, SOON, connect, eventually, runs, signal};
 
-/// A cluster with backups that has the keys `kept:`, and its field `store`.
+/// Returns a backed-up cluster that contains `kept:` keys, and its `store` field.
 fn archived(shards: u16, fields: &str) -> (Cluster, String) {
     let mut cluster = Cluster::new();
     let store = store(&cluster);
@@ -21,7 +21,7 @@ fn archived(shards: u16, fields: &str) -> (Cluster, String) {
     (cluster, store)
 }
 
-/// Waits until the store has all writes so far, and returns a time that has them.
+/// Waits until all writes so far are archived, and returns a recovery point that includes them.
 fn archived_time(cluster: &Cluster) -> Timestamp {
     let now = Timestamp::now();
     let until = || json(cluster, &["backups"])["restorableUntil"].as_str()?.parse::<Timestamp>().ok();
@@ -34,7 +34,7 @@ fn put_secret(cluster: &Cluster, name: &str, key: &str, value: &str) {
     std::fs::write(folder.join(key), value).unwrap();
 }
 
-/// The process of `kv-backup`, if it runs.
+/// Returns the PID of `kv-backup`, if it is running.
 fn program(cluster: &Cluster) -> Option<i32> {
     let record: Value =
         serde_json::from_slice(&std::fs::read(cluster.dir().join("kv-backup/process.json")).ok()?).ok()?;
@@ -81,7 +81,7 @@ fn data_that_does_not_fit_is_not_loaded_until_the_nodes_have_room() {
     cluster.write(&restore("8mb"));
     cluster.up();
     let told = wait_reason(&cluster, "Restored", "NoRoomForData");
-    assert!(told.contains("shard 0 needs about 13 MB for its keys, and has room for 8 MB"), "{told}");
+    assert!(told.contains("shard 0 needs about 13 MB for its keys, but only 8 MB are available"), "{told}");
     assert!(cluster.apply(&restore("64mb")).status.success());
     wait_reason(&cluster, "Restored", "RestoreFinished");
     assert_eq!(cmd("DBSIZE").query(&mut proxy(&cluster)), Ok(101));
@@ -229,7 +229,7 @@ fn a_failing_store_leaves_the_cluster_ready_and_drills_run_by_their_schedule() {
 
     std::fs::remove_file(folder).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60) + SOON;
-    while !cluster.said().contains("DrillPassed: a drill has restored 100 keys") {
+    while !cluster.said().contains("DrillPassed: a drill restored and verified 100 keys") {
         assert!(Instant::now() < deadline, "no drill has passed");
         std::thread::sleep(Duration::from_millis(200));
     }

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use crate::harness::{Cluster, eventually, master, runs, signal};
 
-/// No master falls silent on a busy machine, and the folder of a removed node would be deleted.
+/// A long `downAfter` avoids failovers on a busy host, and `Delete` retention makes removing a node delete
+/// its directory.
 const BASE: &str =
     "replicasPerShard: 1, failover: {downAfter: 30s}, storage: {volume: {size: 1Gi, retention: Delete}}";
 
@@ -16,7 +17,8 @@ fn apply(cluster: &Cluster, fields: &str) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Waits until a condition of the present spec has this reason, and returns it with the whole status.
+/// Waits until a condition for the current generation has this reason. Returns the condition and the full
+/// status.
 fn wait_reason(cluster: &Cluster, kind: &str, reason: &str) -> (Value, Value) {
     eventually(reason, || {
         let status = cluster.status()?;
@@ -27,7 +29,7 @@ fn wait_reason(cluster: &Cluster, kind: &str, reason: &str) -> (Value, Value) {
     })
 }
 
-/// The process ids of nodes and proxy.
+/// Returns the PIDs of the nodes and the proxy.
 fn pids(status: &Value) -> BTreeMap<String, i64> {
     let nodes = status["processes"]
         .as_array()
@@ -59,7 +61,7 @@ fn a_hibernated_cluster_wakes_with_every_write_and_without_a_full_copy_whatever_
         let mut client = cluster.connect(&master(&before, 0));
         let mut write = move || client.incr::<_, _, u64>("count", 1).ok();
         assert!(write().is_some());
-        // The writer goes on until its node has ended.
+        // The writer continues until its node exits.
         let writer = std::thread::spawn(move || {
             std::iter::from_fn(write)
                 .inspect(|_| std::thread::sleep(std::time::Duration::from_millis(1)))
@@ -106,7 +108,7 @@ fn a_paused_cluster_takes_no_change_and_still_replaces_its_master() {
     );
     assert!(!cluster.run(&["restart"]).status.success());
 
-    // The next operator knows the spec before the pause, and gives it to a node that has restarted.
+    // The next operator knows the pre-pause spec and applies it to a restarted node.
     cluster.kill_up();
     let (old, pid) = (master(&before, 0), cluster.pid(&master(&before, 0)));
     signal(pid, "KILL");
@@ -204,7 +206,7 @@ fn a_hibernation_that_is_cancelled_leaves_no_snapshot_that_would_grow_old() {
     let master = master(&cluster.status().unwrap(), 0);
     let replica = cluster.pid(if master == "shop-0-0" { "shop-0-1" } else { "shop-0-0" });
     let snapshot = cluster.dir().join("nodes").join(&master).join("data/dump.rdb");
-    // The hibernation waits for this node.
+    // Suspend the replica so that hibernation has to wait for it.
     signal(replica, "STOP");
     apply(&cluster, &format!("state: Hibernated, {fields}"));
     eventually("the master has saved", || snapshot.exists().then_some(()));

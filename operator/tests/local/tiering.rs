@@ -1,4 +1,4 @@
-//! `spec.storage.tiering`: more data than memory.
+//! Tests for `spec.storage.tiering` with more data than fits in memory.
 
 use redis::{Commands, Connection, InfoDict};
 
@@ -23,7 +23,7 @@ fn number(connection: &mut Connection, field: &str) -> u64 {
     info.get(field).unwrap_or_default()
 }
 
-/// Asserts that each key is at one of the masters, with its value.
+/// Asserts that every key exists on one of the masters with the correct value.
 fn assert_complete(cluster: &Cluster, shards: usize) {
     let status = cluster.wait_ready();
     let mut masters: Vec<_> = (0..shards).map(|shard| cluster.connect(&master(&status, shard))).collect();
@@ -35,7 +35,7 @@ fn assert_complete(cluster: &Cluster, shards: usize) {
     }
 }
 
-/// A cluster of one shard that got tiering while it had data, and has three times `maxmemory` now.
+/// A single-shard cluster that had tiering enabled while it held data, and now holds three times `maxmemory`.
 fn filled() -> Cluster {
     let cluster = Cluster::ready(&spec(1, "", "16mb"));
     let old = master(&cluster.wait_ready(), 0);
@@ -69,7 +69,7 @@ fn more_data_than_memory_outlast_a_killed_master_and_a_new_shard() {
 #[test]
 fn it_ends_only_when_the_data_fit() {
     let mut cluster = filled();
-    // Nodes that are new get tiering from an operator that has not seen it in the spec.
+    // New nodes must get tiering even from an operator that never saw it in the spec.
     cluster.kill_up();
     cluster.write(&spec(1, "", "16mb"));
     cluster.up();

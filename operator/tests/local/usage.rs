@@ -1,4 +1,4 @@
-//! What one does with a local cluster in its first minutes, and from time to time.
+//! Tests for getting started with a local cluster, and for routine operations.
 
 use std::process::Output;
 
@@ -46,7 +46,7 @@ fn a_cluster_is_made_changed_and_looked_at_without_a_file() {
     assert!(ping(None).is_err());
     assert_eq!(ping(Some("open sesame")).unwrap(), "PONG");
 
-    // Each client is sent on by the address by which it came.
+    // Redirections use the same address that the client connected to.
     for address in ["127.0.0.1", "127.0.0.2"] {
         let client = redis::Client::open(format!("redis://:open%20sesame@{address}:{port}/")).unwrap();
         let slots: redis::Value =
@@ -87,7 +87,7 @@ fn a_cluster_is_made_changed_and_looked_at_without_a_file() {
 
     let log = text(&cluster.run(&["logs", "kv-0-0", "--tail", "1000"]));
     assert!(log.contains("kv-node is starting"), "{log}");
-    assert!(text(&cluster.run(&["logs", "kv-9-0"])).contains("there are: kv-0-0"));
+    assert!(text(&cluster.run(&["logs", "kv-9-0"])).contains("available: kv-0-0"));
     assert!(text(&cluster.run(&["logs"])).contains("NodeStarted"));
     let listed = text(&cluster.run(&["list"]));
     let folder = cluster.dir().display().to_string();
@@ -137,7 +137,7 @@ fn nodes_are_started_anew_one_by_one_for_a_directive_and_when_asked() {
             let now = pids(status);
             now.len() == 2 && now.iter().all(|pid| !before.contains(pid))
         });
-        // Nothing is on a disk: the data went from one to the other.
+        // There is no persistence, so the data survived through replication alone.
         let value: String = cluster.connect(&master(&status, 0)).get("key").unwrap();
         assert_eq!(value, "value", "{what}");
     }
@@ -151,7 +151,7 @@ fn a_cluster_whose_folder_was_deleted_can_be_stopped() {
     is_stopped_after_deletion(false);
 }
 
-/// `up` makes the folder of a node again when it starts that node, and then writes the cluster's file again.
+/// `up` recreates a node's directory when it starts the node, and then restores the cluster's manifest.
 #[test]
 fn a_cluster_whose_deleted_folder_has_partly_come_back_can_be_stopped() {
     is_stopped_after_deletion(true);
@@ -164,7 +164,7 @@ fn is_stopped_after_deletion(comes_back: bool) {
     let made = up();
     assert!(made.status.success(), "{}", text(&made));
     let pid = cluster.pid("kv-0-0");
-    // A node that writes meanwhile can fill a folder again that was just emptied.
+    // Retry, because a running node may write new files while the directory is being deleted.
     while cluster.dir().exists() {
         let _ = std::fs::remove_dir_all(cluster.dir());
     }
@@ -174,7 +174,7 @@ fn is_stopped_after_deletion(comes_back: bool) {
     }
     assert!(text(&up()).contains("local down"), "the next one is told");
     let down = cluster.run(&["down", "--purge"]);
-    assert!(down.status.success() && text(&down).contains("whose folder was deleted"), "{}", text(&down));
+    assert!(down.status.success() && text(&down).contains("whose directory was deleted"), "{}", text(&down));
     assert!(!runs(pid));
     assert!(text(&cluster.run(&["down"])).contains("holds no cluster"));
 }

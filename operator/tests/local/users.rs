@@ -1,4 +1,4 @@
-//! The users of a local cluster's spec.
+//! Tests for `spec.users` in a local cluster.
 
 use redis::{RedisResult, cmd};
 
@@ -24,7 +24,7 @@ fn log_in(cluster: &Cluster, node: &str, password: &str) -> RedisResult<()> {
     cmd("AUTH").arg("app").arg(password).query(&mut cluster.connect(node))
 }
 
-/// Waits until the condition Degraded says this.
+/// Waits until the Degraded condition's message contains `text`.
 fn wait_degraded(cluster: &Cluster, text: &str) {
     eventually(text, || {
         let status = cluster.status()?;

@@ -1,4 +1,4 @@
-//! Nodes lose their folders, have damaged files, or are rebuilt.
+//! Tests for lost node directories, corrupt files and rebuilds.
 
 use std::process::{Output, Stdio};
 
@@ -41,7 +41,7 @@ fn error(output: &Output) -> String {
 #[test]
 fn a_shard_without_its_folders_waits_for_them_or_for_consent() {
     let (mut cluster, _) = cluster(0);
-    assert!(error(&cluster.run(&["start-empty", "--shard", "0"])).contains("is left as it is"));
+    assert!(error(&cluster.run(&["start-empty", "--shard", "0"])).contains("was not changed"));
     assert!(error(&cluster.run(&["rebuild", "shop-0-0"])).contains("the only copy"));
     assert!(cluster.stop_up());
     let (nodes, away) = (cluster.dir().join("nodes"), cluster.dir().join("away"));
@@ -54,7 +54,7 @@ fn a_shard_without_its_folders_waits_for_them_or_for_consent() {
     cluster.up();
     assert_eq!(keys(&cluster), 1);
 
-    // A folder of an earlier release has no record of its shards.
+    // A directory from an older release has no record of its shards.
     let mut object = cluster.status().unwrap()["cluster"].take();
     assert!(cluster.stop_up());
     object["metadata"].as_object_mut().unwrap().remove("annotations");

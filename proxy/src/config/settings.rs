@@ -1,4 +1,5 @@
-//! All settings of a proxy. Programs construct [`Config`] by its fields, so it cannot get another one.
+//! The complete proxy settings. New settings go here, because adding a field to [`Config`] would break
+//! callers that use struct literals.
 
 use std::fmt;
 use std::path::Path;
@@ -9,21 +10,21 @@ use serde::{Deserialize, Deserializer};
 
 use super::{Config, ConfigError, read_file};
 
-/// All settings. In a file they stand side by side.
+/// All settings. In the configuration file they share the top level.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Settings {
-    /// Addresses, logins and limits.
+    /// Addresses, credentials and limits.
     pub config: Config,
-    /// What happens to a transaction with keys of several slots.
+    /// How to handle a transaction whose keys span slots.
     pub transactions_across_shards: TransactionsAcrossShards,
 }
 
-/// What happens to a transaction with keys of several slots.
+/// How to handle a transaction whose keys span slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub enum TransactionsAcrossShards {
-    /// It is refused with `CROSSSLOT`, and nothing runs.
+    /// Reject it with `CROSSSLOT` without running anything.
     #[default]
     Refuse,
     /// Each shard runs its part as one transaction.
@@ -46,7 +47,8 @@ impl From<Config> for Settings {
     }
 }
 
-// With `serde(flatten)`, errors would lose their lines, and a password such as `0123` would become a number.
+// With `serde(flatten)`, errors would lose their line numbers, and a password such as `0123` would become a
+// number.
 impl<'de> Deserialize<'de> for Settings {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self::default())
@@ -57,7 +59,7 @@ impl<'de> Visitor<'de> for Settings {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the settings of a proxy")
+        f.write_str("a map of proxy settings")
     }
 
     fn visit_map<M: MapAccess<'de>>(mut self, map: M) -> Result<Self, M::Error> {
@@ -66,7 +68,7 @@ impl<'de> Visitor<'de> for Settings {
     }
 }
 
-/// The entries of a file that [`Config`] has. The rest goes to `others`.
+/// Yields the map entries that belong to [`Config`], and stores the rest in `others`.
 struct OfConfig<'a, M> {
     map: M,
     others: &'a mut Settings,

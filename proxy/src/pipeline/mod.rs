@@ -1,12 +1,14 @@
-//! The order of one client's requests, and which of them may be sent again. The pipeline knows no sockets and no clock.
+//! Orders one client's requests, and decides which may be retried. This module uses no sockets and no clock.
 //!
-//! It keeps these rules, whatever the nodes refuse and whichever connections break:
+//! It maintains these invariants, even when nodes reject requests or connections break:
 //!
-//! - Replies leave in the order of the requests.
-//! - A write that may have run is never sent again.
-//! - Requests that share a key take effect in their order. Where that has become impossible, the earlier one fails without running.
+//! - Replies are delivered in request order.
+//! - A write that may have run is never retried.
+//! - Requests that share a key take effect in order. If that is no longer possible, the earlier request fails
+//!   without running.
 //!
-//! The caller provides that requests which are sent to the same master under the same map run in the order of sending.
+//! The caller must ensure that requests sent to the same master under the same slot map run in the order
+//! sent.
 
 #[cfg(test)]
 mod tests;
@@ -16,26 +18,26 @@ use std::collections::VecDeque;
 use foldhash::HashSet;
 use smallvec::SmallVec;
 
-/// The number of a request in its pipeline.
+/// A request's sequence number in its pipeline.
 pub type Ticket = u64;
 
-/// What a request does to data.
+/// How a request accesses data.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     /// Whether running the request twice may differ from running it once.
     pub writes: bool,
-    /// Hashes of the keys. A request without keys may touch all.
+    /// Hashes of the keys. A request without keys may touch any key.
     pub keys: SmallVec<[u64; 2]>,
 }
 
-/// How a request has ended.
+/// The final outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The reply of a node, or of the proxy.
+    /// A reply from a node or from the proxy.
     Reply(Vec<u8>),
-    /// The connection broke after the write had left.
+    /// The connection broke after the write was sent.
     Uncertain,
-    /// A node refused the request, and has run a later write to one of its keys.
+    /// A node rejected the request, and a later write to one of its keys has already run.
     Overtaken,
 }
 
@@ -55,39 +57,40 @@ struct Entry<J> {
     job: J,
     access: Access,
     state: State,
-    /// Whether the request must take effect before later ones with its keys.
+    /// Whether the request must take effect before later requests on the same keys.
     is_ordered: bool,
 }
 
-/// The request that is to be sent next.
+/// The next request to send.
 #[derive(Debug)]
 pub struct Next<'a, J> {
     pub ticket: Ticket,
     pub job: &'a mut J,
     pub access: &'a Access,
-    /// Whether the request reads, and no write of this client is on its way.
+    /// Whether the request is a read and the client has no write in flight.
     pub may_use_replica: bool,
 }
 
-/// The requests of a client that are not answered yet. `J` is whatever the caller needs to send one.
+/// A client's unanswered requests. `J` is the data that the caller needs to send a request.
 #[derive(Debug)]
 pub struct Pipeline<J> {
     entries: VecDeque<Entry<J>>,
     /// The ticket of the first entry.
     first: Ticket,
-    /// No entry before this ticket waits, unless the pipeline is draining.
+    /// No entry before this ticket is waiting to be sent, unless the pipeline is draining.
     next: Ticket,
-    /// The map under which the requests in flight were sent.
+    /// The slot map under which the in-flight requests were sent.
     map: u64,
     in_flight: usize,
     writes_in_flight: usize,
     at_replicas: usize,
-    /// A request has come back without running. Nothing is sent until all others are back, too.
+    /// A request was returned without running. Nothing more is sent until all in-flight requests have
+    /// completed.
     draining: bool,
     returns: u32,
-    /// How many entries have their outcome.
+    /// Number of entries that have an outcome.
     finished: usize,
-    /// The bytes of their replies.
+    /// Total size of the buffered replies.
     reply_bytes: usize,
 }
 
@@ -118,17 +121,17 @@ impl<J> Pipeline<J> {
         self.entries.is_empty()
     }
 
-    /// Whether replies wait for earlier ones.
+    /// Whether any replies are buffered behind earlier requests.
     pub fn holds_replies(&self) -> bool {
         self.finished > 0
     }
 
-    /// The bytes of entries and held replies.
+    /// Memory used by entries and buffered replies, in bytes.
     pub fn memory(&self) -> usize {
         self.entries.len() * size_of::<Entry<J>>() + self.reply_bytes
     }
 
-    /// Frees the room of an unusually long pipeline.
+    /// Releases excess capacity after an unusually long pipeline.
     pub fn trim(&mut self, kept: usize) {
         self.entries.shrink_to(kept);
     }
@@ -144,12 +147,12 @@ impl<J> Pipeline<J> {
         self.entries.back_mut().into_iter().for_each(|entry| entry.is_ordered = false);
     }
 
-    /// A count that changes whenever a request comes back without running.
+    /// A counter that changes whenever a request is returned without running.
     pub(crate) fn returns(&self) -> u32 {
         self.returns
     }
 
-    /// Adds a reply that needs no node.
+    /// Adds a locally generated reply.
     pub fn push_reply(&mut self, job: J, reply: Vec<u8>) {
         self.finished += 1;
         self.reply_bytes += reply.len();
@@ -166,7 +169,7 @@ impl<J> Pipeline<J> {
         self.entries.get_mut(usize::try_from(ticket.checked_sub(self.first)?).ok()?)
     }
 
-    /// The job and the access of a request.
+    /// Looks up a request's job and access.
     #[inline]
     pub fn get(&mut self, ticket: Ticket) -> Option<(&mut J, &Access)> {
         self.entry(ticket).map(|entry| (&mut entry.job, &entry.access))
@@ -177,8 +180,8 @@ impl<J> Pipeline<J> {
         self.entries.front().map(|entry| &entry.job)
     }
 
-    /// The request that may be sent now. `map` stands for the owners of all slots. The caller then calls [`Self::sent`],
-    /// [`Self::end_next`] or [`Self::replace_next`], or asks again later.
+    /// Returns the request that may be sent now. `map` identifies the current slot map. The caller must then
+    /// call [`Self::sent`], [`Self::end_next`] or [`Self::replace_next`], or try again later.
     #[inline]
     pub fn next(&mut self, map: u64) -> Option<Next<'_, J>> {
         // Under a new map, a request could reach the new owner of a key while an earlier one is still at the old owner.
@@ -199,7 +202,7 @@ impl<J> Pipeline<J> {
         Some(Next { ticket, may_use_replica: !access.writes && writes_in_flight == 0, job, access })
     }
 
-    /// Records that the next request is on its way.
+    /// Marks the next request as in flight.
     #[inline]
     pub fn sent(&mut self, to_replica: bool) {
         let Some(entry) = self.entry(self.next) else { return };
@@ -215,7 +218,8 @@ impl<J> Pipeline<J> {
         self.finish(self.next, State::Ended(Outcome::Reply(reply)));
     }
 
-    /// Puts several requests in the place of the next one, and returns it. No later request is in flight, so no ticket is lost.
+    /// Replaces the next request with `parts`, and returns it. No later request is in flight, so no ticket is
+    /// invalidated.
     pub fn replace_next(&mut self, parts: impl IntoIterator<Item = (J, Access)>) -> Option<J> {
         let mut later = self.entries.split_off(usize::try_from(self.next - self.first).ok()?);
         let replaced = later.pop_front();
@@ -224,8 +228,8 @@ impl<J> Pipeline<J> {
         replaced.map(|entry| entry.job)
     }
 
-    /// Records a node's reply. If no earlier reply is missing, the request leaves the pipeline at once: the caller gets its job, and
-    /// passes `reply` on.
+    /// Records a node's reply. If the request is at the front of the pipeline, it is removed and its job is
+    /// returned, and the caller must forward `reply`.
     #[inline]
     pub fn answered(&mut self, ticket: Ticket, reply: &[u8]) -> Option<J> {
         self.land(ticket)?;
@@ -240,7 +244,7 @@ impl<J> Pipeline<J> {
         job
     }
 
-    /// Records that a request has not run: a node refused it, or it never left the proxy.
+    /// Records that a request did not run, because a node rejected it or it was never sent.
     pub fn returned(&mut self, ticket: Ticket) {
         if self.land(ticket).is_some() {
             (self.draining, self.returns) = (true, self.returns.wrapping_add(1));
@@ -248,7 +252,7 @@ impl<J> Pipeline<J> {
         }
     }
 
-    /// Records that a request has left, and no reply will come. A read is sent again.
+    /// Records that a request was sent but will get no reply. Reads are retried.
     pub fn lost(&mut self, ticket: Ticket) {
         if !self.entry(ticket).is_some_and(|entry| entry.access.writes) {
             return self.returned(ticket);
@@ -259,7 +263,7 @@ impl<J> Pipeline<J> {
         }
     }
 
-    /// Takes the first request out, if it has ended.
+    /// Removes the first request if it has completed.
     #[inline]
     pub fn pop(&mut self) -> Option<(J, Outcome)> {
         if self.finished == 0 || !matches!(self.entries.front()?.state, State::Ran(_) | State::Ended(_)) {
@@ -276,7 +280,7 @@ impl<J> Pipeline<J> {
         Some((job, outcome))
     }
 
-    /// Ends the flight of a request, which then waits. `None` if the request is not in flight.
+    /// Moves an in-flight request back to the waiting state. Returns `None` if it is not in flight.
     #[inline]
     fn land(&mut self, ticket: Ticket) -> Option<()> {
         let entry =
@@ -307,7 +311,8 @@ impl<J> Pipeline<J> {
         }
     }
 
-    /// Forgets the replies of reads that ran before an earlier write to their key.
+    /// Discards the replies of reads that overtook an earlier write to the same key, so that they are
+    /// retried.
     fn repeat_early_reads(&mut self) {
         let mut missing = Keys::default();
         for Entry { access, state, .. } in &mut self.entries {
@@ -323,8 +328,8 @@ impl<J> Pipeline<J> {
         }
     }
 
-    /// Fails the waiting requests that would now run after a later write to their key. A write with an unknown outcome fails no
-    /// read: its client cannot tell when it ran.
+    /// Fails waiting requests that would now run after a later write to the same key. A write with an unknown
+    /// outcome does not fail reads, because the client cannot tell when it ran.
     fn fail_overtaken(&mut self) {
         let (mut written, mut perhaps) = (Keys::default(), Keys::default());
         for Entry { access, state, .. } in self.entries.iter_mut().rev().filter(|entry| entry.is_ordered) {

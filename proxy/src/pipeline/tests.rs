@@ -1,4 +1,4 @@
-//! Pipelines against simulated masters that refuse, lose and delay requests, and whose slots move.
+//! Tests pipelines against simulated masters that reject, lose and delay requests, and migrate slots.
 
 use proptest::prelude::*;
 
@@ -6,10 +6,10 @@ use super::*;
 
 const KEYS: u64 = 3;
 const MASTERS: usize = 2;
-/// The queue of the replica, after those of the masters.
+/// The index of the replica's queue, after the masters' queues.
 const REPLICA: usize = MASTERS;
 
-/// The number of a request, its key, and whether it writes. A write stores the number.
+/// A request's number, its key, and whether it is a write. A write stores its number.
 type Request = (usize, u64, bool);
 
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +23,8 @@ enum Event {
     },
     Run(usize),
     Refuse(usize),
-    /// The node runs some requests, whose replies are lost. Some more have left the proxy.
+    /// The connection breaks: `run` requests execute but lose their replies, and `left` more were already
+    /// sent.
     Break {
         node: usize,
         run: usize,
@@ -108,7 +109,7 @@ impl World {
         self.outcomes.extend(std::iter::from_fn(|| self.pipeline.pop()));
     }
 
-    /// The world after these events, and after all nodes have answered.
+    /// Applies `events`, and then lets all nodes finish answering.
     fn after(events: Vec<Event>) -> Self {
         let mut world = Self::default();
         events.into_iter().for_each(|event| world.apply(event));

@@ -1,10 +1,11 @@
-//! The arguments of a blocking command that count from the moment when a node gets it: the timeout, and the IDs `$` and `+`.
+//! Handles the arguments of blocking commands that are relative to when a node receives them: the timeout,
+//! and the IDs `$` and `+`.
 
 use kv_data::command::Args;
 
 use crate::freshness::Micros;
 
-/// The shortest timeout that is sent. A server could round a shorter one to 0, and wait for ever.
+/// The minimum timeout to send. A server could round a shorter one down to 0 and block forever.
 const SHORTEST_MS: u64 = 10;
 
 /// The timeout of a request.
@@ -17,7 +18,8 @@ pub struct Timeout {
 }
 
 impl Timeout {
-    /// `None` if the request waits for ever, is malformed, or belongs to an unknown command.
+    /// Finds a request's timeout. Returns `None` if it blocks indefinitely, is malformed, or is an unknown
+    /// command.
     pub fn of(name: &str, args: Args<'_>) -> Option<Self> {
         let (place, is_in_seconds) = match name {
             "blpop" | "brpop" | "brpoplpush" | "blmove" | "bzpopmin" | "bzpopmax" => (args.len() - 1, true),
@@ -34,14 +36,15 @@ impl Timeout {
         (1..1 << 48).contains(&millis).then_some(Self { place, millis, is_in_seconds })
     }
 
-    /// The argument for a request that has waited for this long.
+    /// Formats the timeout that remains after `waited`.
     pub fn after(self, waited: Micros) -> String {
         let left = self.millis.saturating_sub(waited / 1000).max(SHORTEST_MS);
         if self.is_in_seconds { format!("{}.{:03}", left / 1000, left % 1000) } else { left.to_string() }
     }
 }
 
-/// The index of the value of `BLOCK` in `XREAD` or `XREADGROUP`. A stream, a group or a consumer may have that name, too.
+/// The index of the `BLOCK` value in `XREAD` or `XREADGROUP`, ignoring any stream, group or consumer named
+/// "block".
 pub fn block_option(args: Args<'_>) -> Option<usize> {
     let (mut index, mut found) = (1, None);
     while index + 1 < args.len() && !args.is(index, "streams") {
@@ -55,13 +58,15 @@ pub fn block_option(args: Args<'_>) -> Option<usize> {
     found
 }
 
-/// The index of each key of `XREAD` whose ID is `$` or `+`, and that of the ID. `keys` are the indices of all keys.
+/// The key and ID indices of each `XREAD` stream whose ID is `$` or `+`. `keys` holds the indices of all
+/// keys.
 pub fn relative_ids(args: Args<'_>, keys: &[usize]) -> Vec<(usize, usize)> {
     let places = keys.iter().map(|key| (*key, key + keys.len()));
     places.filter(|(_, id)| matches!(args.at(*id), b"$" | b"+")).collect()
 }
 
-/// What takes the place of `$` or `+` for a stream whose last entry has this ID. `+` stays if there is an entry: it does not wait then.
+/// Resolves `$` or `+` given the ID of the stream's last entry. `+` is kept if the stream has entries,
+/// because it then does not block.
 pub fn fixed_id<'a>(id: &'a [u8], last: Option<&'a [u8]>) -> &'a [u8] {
     match last {
         None => b"0-0",

@@ -1,20 +1,20 @@
-//! What the text of a script shows of the commands that it calls. Redis and Valkey let a script take one shard for the whole
-//! cluster, and do not tell where its keys are, so the text is all that the proxy can go by.
+//! Heuristically detects which commands a script calls. Redis and Valkey let a script treat one shard as the
+//! whole cluster and do not report where its keys are, so the proxy can only inspect the source.
 
 use kv_core::slot::hash_tag;
 
-/// The commands that concern all keys.
+/// Commands that operate on the whole keyspace.
 const ON_ALL_KEYS: [&str; 7] = ["DBSIZE", "RANDOMKEY", "FLUSHDB", "FLUSHALL", "SWAPDB", "KEYS", "SCAN"];
 
-/// Those of them that take a pattern.
+/// The keyspace-wide commands that take a pattern.
 const WITH_PATTERN: [&str; 2] = ["KEYS", "SCAN"];
 
-/// The calls of a script.
+/// A summary of the commands that a script calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Calls {
     /// The first of [`ON_ALL_KEYS`] that the script calls.
     on_all_keys: Option<&'static str>,
-    /// Whether the name of some command is computed.
+    /// Whether any command name is computed at run time.
     is_computed: bool,
     /// Whether the script may publish a message.
     pub publishes: bool,
@@ -36,8 +36,9 @@ impl Calls {
         }
     }
 
-    /// The command by which the script would see one shard where it means all, if it gets these keys and other arguments. A
-    /// script whose first key has a hash tag is taken to look only for keys with that tag.
+    /// Returns the keyspace-wide command, if any, that would see only one shard when the script runs with
+    /// these keys and arguments. If the first key has a hash tag, the script is assumed to search only for
+    /// keys with that tag.
     pub fn on_all_keys(&self, keys: &[&[u8]], others: &[&[u8]]) -> Option<&'static str> {
         let is_given = |name: &&str| others.iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()));
         let given = ON_ALL_KEYS.into_iter().find(|name| self.is_computed && is_given(name));
@@ -46,7 +47,7 @@ impl Calls {
     }
 }
 
-/// The name of the command in the text after `.call`, unless it is computed.
+/// Extracts the command name that follows `.call`, if it is a string literal.
 fn name_called(rest: &str) -> Option<&str> {
     let rest = rest.trim_start().strip_prefix('(')?.trim_start().strip_prefix(['"', '\''])?;
     let (name, rest) = rest.split_once(['"', '\''])?;

@@ -1,5 +1,5 @@
-//! Runs a read such as `SINTER` on values from several shards. The node's own code computes the result, on a keyspace that holds
-//! nothing else.
+//! Runs a read such as `SINTER` on values from several shards, using the node's own command code on a
+//! temporary keyspace.
 
 use kv_data::command::{Args, CommandError, CommandResult, Ctx, Effects, Settings, row};
 use kv_data::keyspace::Keyspace;
@@ -7,10 +7,10 @@ use kv_data::resp::{Protocol, Reply};
 
 use crate::wire::{self, Value};
 
-/// The most bytes of values for one command. Other clients of the thread wait while the result is computed.
+/// Maximum total size of the values for one command. The computation blocks the worker's other clients.
 const MOST_BYTES: usize = 16 << 20;
 
-/// The reply to `words`, where `dumps` are the replies to `DUMP` of `keys`.
+/// Computes the reply to `words`. `dumps` holds the `DUMP` reply for each of `keys`.
 pub(super) fn run(words: &[Vec<u8>], keys: &[Vec<u8>], dumps: &[Vec<u8>], protocol: Protocol) -> Vec<u8> {
     if dumps.iter().map(Vec::len).sum::<usize>() > MOST_BYTES {
         return wire::error(format!(
@@ -37,7 +37,7 @@ pub(super) fn run(words: &[Vec<u8>], keys: &[Vec<u8>], dumps: &[Vec<u8>], protoc
     }
 }
 
-/// The error with which a node refuses a malformed request, whatever its data are.
+/// The error that a node would return for a malformed request, regardless of its data.
 pub fn syntax_error(args: Args<'_>) -> Option<String> {
     execute(&mut Keyspace::new(1), args.all(), &mut Vec::new(), Protocol::Resp2)
         .err()
@@ -51,7 +51,7 @@ fn execute(keyspace: &mut Keyspace, words: &[&[u8]], out: &mut Vec<u8>, protocol
     let mut ctx = Ctx {
         keyspace,
         db: 0,
-        // No key here expires, and the nodes have left out what had.
+        // These keys have no TTL, and the nodes have already omitted expired data.
         now: 1,
         reply: Reply::new(out, protocol),
         effects: &mut Effects::default(),

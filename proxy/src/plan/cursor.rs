@@ -1,24 +1,24 @@
-//! The cursor of `SCAN` over all shards. The number holds all state, so any proxy can go on with a scan.
+//! The cluster-wide `SCAN` cursor. It encodes all state, so any proxy can continue a scan.
 
 const SHARD_BITS: u32 = 10;
 const MAP_BITS: u32 = 12;
-/// The whole cursor fits the signed 64 bits that some clients read it into.
+/// The whole cursor must fit in a signed 64-bit integer, which some clients parse it into.
 const INNER_BITS: u32 = 63 - MAP_BITS - SHARD_BITS;
 
-/// A place in a scan.
+/// A position in a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cursor {
     /// The index of the shard.
     pub shard: usize,
     /// The cursor of the shard's master.
     pub inner: u64,
-    /// Some bits of the map under which the scan has begun.
+    /// The low bits of the slot map identifier at the start of the scan.
     map: u64,
 }
 
 impl Cursor {
-    /// The place that a client's number stands for. If masters or slots have changed meanwhile, the scan begins again: it may
-    /// show a key twice, but must miss none.
+    /// Decodes a client's cursor. If masters or slots have changed, the scan restarts, because it may return
+    /// duplicates but must not miss keys.
     pub fn read(number: u64, map: u64, shards: usize) -> Self {
         let (map, shard) = (map % (1 << MAP_BITS), (number % (1 << SHARD_BITS)) as usize);
         if (number >> SHARD_BITS) % (1 << MAP_BITS) != map || shard >= shards {
@@ -27,7 +27,7 @@ impl Cursor {
         Self { shard, inner: number >> (SHARD_BITS + MAP_BITS), map }
     }
 
-    /// The number for the client, after the master has answered with the cursor `inner`. `None` if that does not fit.
+    /// Encodes the client's next cursor after the master returned `inner`. Returns `None` if it does not fit.
     pub fn after(self, inner: u64, shards: usize) -> Option<u64> {
         let shard = self.shard + usize::from(inner == 0);
         if shard >= shards {

@@ -1,13 +1,13 @@
-//! Finds what the proxy does with a command. That is a part of the command's row in the node's table, and holds for Redis
-//! and Valkey, too.
+//! Looks up how the proxy handles a command. This comes from the node's command table, and also applies to
+//! Redis and Valkey backends.
 
 use kv_data::command::ROWS;
 
 use super::server_commands::HANDLING;
 use super::{Handling, Local};
 
-/// The handling of a command, or of a subcommand such as `config|get`. An unknown subcommand is handled as its command is,
-/// and an unknown command is forwarded.
+/// The handling of a command, or of a subcommand such as `config|get`. An unknown subcommand inherits its
+/// parent's handling, and an unknown command is forwarded.
 pub fn handling(name: &str) -> Handling {
     let of = |name: &str| {
         let on_data = ROWS.iter().copied().flatten().flat_map(|row| {

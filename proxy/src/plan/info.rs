@@ -1,22 +1,22 @@
-//! The text of `INFO` for all shards together, as one server without replicas would give it.
+//! Merges `INFO` from all shards into the output of a standalone server without replicas.
 
 use std::borrow::Cow;
 
 use foldhash::HashMap;
 
-/// What the proxy tells of itself. The nodes see its links, and not its clients.
+/// Fields that the proxy supplies itself, because nodes see its backend connections rather than its clients.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Front {
-    /// The port at which the client has connected.
+    /// The port that the client connected to.
     pub port: u16,
     pub clients: usize,
     pub connections: u64,
     pub rejected_connections: u64,
-    /// How many slots belong to shards that were not asked, since they have no master.
+    /// Number of slots in shards that were skipped because they have no master.
     pub slots_left_out: usize,
 }
 
-/// The sections whose fields are joined. The others are those of the first master.
+/// The sections whose fields are aggregated. Other sections are taken from the first master.
 const JOINED: [&str; 12] = [
     "Clients",
     "Memory",
@@ -32,7 +32,7 @@ const JOINED: [&str; 12] = [
     "Debug",
 ];
 
-/// The numbers that are not added up: they are flags or times, or tell of something that each master has.
+/// Fields aggregated by maximum instead of sum: flags, durations, and counts that every master duplicates.
 const GREATEST: [&str; 19] = [
     "loading",
     "async_loading",
@@ -66,7 +66,7 @@ const GREATEST_PARTS: [&str; 9] = [
     "number_of_",
 ];
 
-/// Each field that is the quotient of two others.
+/// Fields that are the ratio of two others.
 const QUOTIENTS: [(&str, &str, &str); 4] = [
     ("used_memory_peak_perc", "used_memory", "used_memory_peak"),
     ("used_memory_dataset_perc", "used_memory_dataset", "used_memory"),
@@ -74,7 +74,7 @@ const QUOTIENTS: [(&str, &str, &str); 4] = [
     ("loading_loaded_perc", "loading_loaded_bytes", "loading_total_bytes"),
 ];
 
-/// The values of each field at the masters that have it, and the names in their order.
+/// Each field's values across masters, with the names in first-seen order.
 #[derive(Default)]
 struct Fields<'a> {
     names: Vec<&'a str>,
@@ -99,7 +99,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// One text for the texts of all masters.
+/// Merges the `INFO` output of all masters.
 pub(super) fn merge(texts: &[Cow<'_, str>], front: Front) -> String {
     let all: Vec<_> = texts.iter().map(|text| sections(text)).collect();
     let mut merged = Vec::new();
@@ -125,7 +125,7 @@ pub(super) fn merge(texts: &[Cow<'_, str>], front: Front) -> String {
     merged.join("\r\n")
 }
 
-/// The title of each section, with the names and values of its lines.
+/// Parses `INFO` output into section titles and their name/value pairs.
 fn sections(text: &str) -> Vec<(&str, Vec<(&str, &str)>)> {
     let mut sections: Vec<(&str, Vec<_>)> = Vec::new();
     for line in text.lines() {
@@ -138,7 +138,8 @@ fn sections(text: &str) -> Vec<(&str, Vec<(&str, &str)>)> {
     sections
 }
 
-/// The value that a client of the proxy sees; `None` if a server without cluster and replicas lacks the field.
+/// The value to show to proxy clients, or `None` if a standalone server without replicas would not have the
+/// field.
 fn shown<'a>(title: &str, name: &str, value: Cow<'a, str>, front: Front) -> Option<Cow<'a, str>> {
     Some(match (title, name) {
         (_, "redis_mode" | "server_mode") => "standalone".into(),
@@ -169,7 +170,7 @@ fn numbers(values: &[&str]) -> impl Iterator<Item = f64> {
     values.iter().filter_map(|value| number(value))
 }
 
-/// The value of a field for all masters together.
+/// Aggregates a field across all masters.
 fn join(name: &str, fields: &Fields<'_>) -> String {
     let values = fields.of(name);
     let first = values.first().copied().unwrap_or_default();
@@ -182,7 +183,7 @@ fn join(name: &str, fields: &Fields<'_>) -> String {
         return join_pairs(name, values);
     }
     if number(first).is_none() || name.contains("replid") || name == "second_repl_offset" {
-        // Trouble at one master shows.
+        // Surface a problem reported by any master.
         return values.iter().find(|value| !matches!(**value, "ok" | "none")).unwrap_or(&first).to_string();
     }
     let quotient = QUOTIENTS.iter().find(|(known, ..)| *known == name);
@@ -191,7 +192,7 @@ fn join(name: &str, fields: &Fields<'_>) -> String {
             fields.sum(part) / fields.sum(whole).max(1.0) * if name.ends_with("_perc") { 100.0 } else { 1.0 }
         }
         ("rdb_last_save_time" | "loading_start_time", _) => least,
-        // A master without a limit lifts that of all.
+        // If any master is unlimited, so is the total.
         ("maxmemory" | "kv_memory_limit", _) if least == 0.0 => least,
         ("kv_container_free", _) if least < 0.0 => least,
         _ if name.ends_with("_perc") || name.ends_with("_ratio") => fields.sum(name) / values.len() as f64,
@@ -201,7 +202,7 @@ fn join(name: &str, fields: &Fields<'_>) -> String {
     in_form_of(first, joined)
 }
 
-/// The value of a field such as `db0:keys=1,expires=0,avg_ttl=0`.
+/// Aggregates a compound field such as `db0:keys=1,expires=0,avg_ttl=0`.
 fn join_pairs(name: &str, values: &[&str]) -> String {
     let mut pairs = Fields::default();
     for (key, value) in
@@ -227,7 +228,7 @@ fn join_pairs(name: &str, values: &[&str]) -> String {
     pairs.names.iter().map(join).collect::<Vec<_>>().join(",")
 }
 
-/// A number with as many decimals as `model`, and with its percent sign.
+/// Formats `number` with the same precision and percent sign as `model`.
 fn in_form_of(model: &str, number: f64) -> String {
     let digits = model.trim_end_matches('%');
     let decimals = digits.split_once('.').map_or(0, |(_, decimals)| decimals.len());

@@ -1,4 +1,4 @@
-//! Makes one reply of the replies to the parts of a request.
+//! Merges the replies to the parts of a split request.
 
 use kv_data::command::bloom_info::Form;
 use kv_data::resp::Protocol;
@@ -7,30 +7,30 @@ use kv_wire::Token;
 use super::{Combine, Cursor, Report, compute};
 use crate::wire::{self, Scanner, Value};
 
-/// How the replies to the parts of a request become one.
+/// How to merge the replies to a split request.
 #[derive(Debug)]
 pub enum Merge {
     Combine(Combine),
     Report(Report),
-    /// A list with the next value of each of these parts.
+    /// Builds an array by taking the next value from each listed part in turn.
     Values(Vec<usize>),
-    /// The result of a command on values that were fetched with `DUMP`. The first part is the command itself, which shows whether the
-    /// user may run it.
+    /// Computes the result from values fetched with `DUMP`. The first part is the command itself, which
+    /// serves as the ACL check.
     Compute {
         words: Vec<Vec<u8>>,
         keys: Vec<Vec<u8>>,
     },
-    /// The reply of one shard to `SCAN`, with a cursor over all shards.
+    /// One shard's `SCAN` reply, rewritten with a cluster-wide cursor.
     Scan {
         cursor: Cursor,
         shards: usize,
     },
-    /// The reply to `BF.INFO`, in the form that the client reads.
+    /// The `BF.INFO` reply, converted to the format that the client expects.
     BloomInfo(Form),
 }
 
 impl Merge {
-    /// The reply for the client. `writes` tells that the parts change something.
+    /// Builds the reply for the client. `writes` means that the parts modify data.
     pub fn apply(&self, parts: &[Vec<u8>], writes: bool, protocol: Protocol) -> Vec<u8> {
         let parts = match (self, parts) {
             (Self::Compute { .. }, [whole, dumps @ ..]) => match wire::error_text(whole) {
@@ -49,7 +49,7 @@ impl Merge {
             (Some(error), _) => wire::error(error),
             (None, _) => self
                 .join(parts, protocol)
-                .unwrap_or_else(|| wire::error("ERR the replies of the nodes do not fit together")),
+                .unwrap_or_else(|| wire::error("ERR the replies from the nodes cannot be merged")),
         }
     }
 
@@ -85,7 +85,7 @@ impl Merge {
     }
 }
 
-/// The count of a list or a map, and the bytes of its items. `None` for any other reply.
+/// The length of an array, set or map, and its encoded items. Returns `None` for other replies.
 pub(super) fn items(mut reply: &[u8]) -> Option<(usize, &[u8])> {
     match Token::take(&mut reply).ok()? {
         Token::Array(count) | Token::Set(count) | Token::Map(count) => Some((count, reply)),

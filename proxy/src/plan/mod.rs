@@ -1,4 +1,4 @@
-//! Which nodes a request needs, and how their replies become one. Nothing here does I/O.
+//! Decides which nodes a request goes to, and how their replies are merged. This module does no I/O.
 
 pub mod blocking;
 mod calls;

@@ -1,4 +1,4 @@
-//! Divides a transaction among shards, and makes one reply of theirs.
+//! Splits a transaction across shards, and merges their replies.
 
 use std::hash::Hash;
 
@@ -12,32 +12,33 @@ use crate::pipeline::Access;
 use crate::scripts::Sha;
 use crate::wire::{self, Scanner};
 
-/// A command of a transaction, or what one slot gets of a command with keys of several.
+/// A command in a transaction, or one slot's share of a multi-slot command.
 #[derive(Debug)]
 pub struct Piece {
     /// `None` for a command without keys.
     pub slot: Option<Slot>,
     pub request: Vec<u8>,
     pub access: Access,
-    /// Whether it may write keys that it does not name.
+    /// Whether the command may write undeclared keys.
     pub hides_writes: bool,
-    /// The script that it names.
+    /// The SHA of the script that the command calls, if any.
     pub script: Option<Sha>,
 }
 
-/// The commands of a transaction, as pieces of one slot each. A *part* is the pieces that run as one transaction, by their indices.
+/// A transaction's commands, split into single-slot pieces. A *part* is a list of indices of the pieces that
+/// run together as one transaction.
 #[derive(Debug, Default)]
 pub struct Pieces {
     all: Vec<Piece>,
-    /// For each command, the number of its pieces, and how their replies become one.
+    /// For each command, its number of pieces and how to merge their replies.
     commands: Vec<(usize, Option<Merge>)>,
-    /// The slots of the first and of the latest key.
+    /// The slots of the first and the most recent key.
     ends: Option<(Slot, Slot)>,
     bytes: usize,
 }
 
 impl Pieces {
-    /// Adds a command. One without keys runs with the command before it.
+    /// Adds a command. A keyless command runs with the preceding command.
     pub fn push(&mut self, pieces: Vec<Piece>, merge: Option<Merge>) {
         self.commands.push((pieces.len(), merge));
         for mut piece in pieces {
@@ -71,7 +72,7 @@ impl Pieces {
         own.or(self.ends.map(|(first, _)| first)).unwrap_or_default()
     }
 
-    /// Divides a part, so that pieces stay together and in order if their slots have the same `place`.
+    /// Splits a part by `place(slot)`, preserving the order within each group.
     pub fn divide<P: Hash + Eq>(&self, part: &[usize], place: impl Fn(Slot) -> P) -> Vec<Vec<usize>> {
         let (mut parts, mut index_of) = (Vec::<Vec<usize>>::new(), HashMap::default());
         for &piece in part {
@@ -84,7 +85,7 @@ impl Pieces {
         parts
     }
 
-    /// The reply to `EXEC`, from the reply to each part.
+    /// Builds the `EXEC` reply from the replies to all parts.
     pub fn join(&self, parts: &[Vec<usize>], replies: &[Vec<u8>], protocol: Protocol) -> Vec<u8> {
         let errors = || replies.iter().filter_map(|reply| wire::error_text(reply));
         let has_written = |(part, reply): (&Vec<usize>, &Vec<u8>)| {
@@ -101,7 +102,7 @@ impl Pieces {
             (None, Some(error)) => wire::error(error),
             (None, None) => self
                 .in_order(parts, replies, protocol)
-                .unwrap_or_else(|| wire::error("UNCERTAIN the replies of the nodes do not fit together")),
+                .unwrap_or_else(|| wire::error("UNCERTAIN the replies from the nodes cannot be merged")),
         }
     }
 
@@ -135,7 +136,7 @@ mod tests {
     use super::*;
     use crate::plan::Combine;
 
-    /// `PING`, a `DEL` in the slots 1 and 12, `PING`, and a read in slot 2.
+    /// `PING`, a `DEL` in slots 1 and 12, `PING`, and a read in slot 2.
     fn pieces() -> Pieces {
         let piece = |slot, writes| Piece {
             slot,

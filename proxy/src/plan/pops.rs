@@ -1,6 +1,6 @@
-//! A blocking pop with keys of several slots, as a series of short ones that each have keys of one slot.
+//! Emulates a cross-slot blocking pop by polling with short single-slot pops.
 //!
-//! Only one of them is at a node at any time, so no element is taken that the client does not get.
+//! Only one pop is in flight at a time, so every popped element reaches the client.
 
 use kv_core::slot::Slot;
 use kv_data::command::Args;
@@ -8,24 +8,24 @@ use kv_data::command::Args;
 use crate::freshness::Micros;
 use crate::wire;
 
-/// The time that the parts share in each round but the first, in milliseconds.
+/// Total blocking time in milliseconds for each round after the first, divided among the parts.
 const ROUND_MS: u64 = 50;
 
-/// The shortest timeout of a part. Redis before 7.2 may round 1 ms down to 0, which means none.
+/// Minimum timeout per part. Redis before 7.2 may round 1 ms down to 0, which blocks forever.
 const SHORTEST_MS: u64 = 2;
 
-/// The request for some neighbouring keys of one slot, without its timeout.
+/// The request for a run of adjacent keys in the same slot, without its timeout.
 #[derive(Debug)]
 struct Part {
     slot: Slot,
     words: Vec<Vec<u8>>,
 }
 
-/// The parts of a request, and how far they have come.
+/// The parts of a blocking pop, and the polling progress.
 #[derive(Debug)]
 pub struct Pops {
     parts: Vec<Part>,
-    /// Whether the timeout is the first argument, and not the last.
+    /// Whether the timeout is the first argument rather than the last.
     timeout_is_first: bool,
     /// How many parts were sent.
     sent: usize,
@@ -33,12 +33,12 @@ pub struct Pops {
 }
 
 impl Pops {
-    /// Whether a command takes one element, or some of one key, from the first key that has any.
+    /// Whether `command` pops from the first non-empty key, and so can be emulated this way.
     pub fn suit(command: &str) -> bool {
         matches!(command, "blpop" | "brpop" | "bzpopmin" | "bzpopmax" | "blmpop" | "bzmpop")
     }
 
-    /// The parts of a request of such a command, given the place and the slot of each key. The error is that of a node.
+    /// Splits a request, given each key's index and slot. Errors match those of a node.
     pub fn new(args: Args<'_>, keys: &[(usize, Slot)], now: Micros) -> Result<Self, &'static str> {
         let timeout_is_first = args.is(0, "blmpop") || args.is(0, "bzmpop");
         let seconds = args.float(if timeout_is_first { 1 } else { args.len() - 1 });
@@ -59,7 +59,7 @@ impl Pops {
             words.extend(options.iter().map(|word| word.to_vec()));
             Some(Part { slot: run.first()?.1, words })
         };
-        // Each part repeats the options, of which a valid request has three words at most.
+        // Each part repeats the options, so bound them. A valid request has at most three.
         if options.len() > 3 || options.iter().any(|word| word.len() > 32) {
             return Err("ERR syntax error");
         }
@@ -68,14 +68,15 @@ impl Pops {
         Ok(Self { parts, timeout_is_first, sent: 0, until })
     }
 
-    /// The bytes that the parts take.
+    /// Memory used by the parts, in bytes.
     pub fn memory(&self) -> usize {
         let words = self.parts.iter().flat_map(|part| &part.words);
         self.parts.len() * size_of::<Part>()
             + words.map(|word| size_of::<Vec<u8>>() + word.len()).sum::<usize>()
     }
 
-    /// The next request and its slot. `None` when the time is over and each key was looked at.
+    /// The next request and its slot. Returns `None` once the timeout has expired and every key has been
+    /// tried.
     pub fn next(&mut self, now: Micros) -> Option<(Slot, Vec<u8>)> {
         let is_first_round = self.sent < self.parts.len();
         if !is_first_round && self.until.is_some_and(|until| now >= until) {

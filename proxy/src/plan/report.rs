@@ -1,4 +1,4 @@
-//! Makes one report on the server of those of several nodes, as one server without replicas would give it.
+//! Merges server reports from several nodes into that of a standalone server without replicas.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,13 +11,13 @@ use kv_wire::Token;
 use super::info::{self, Front};
 use crate::wire::{self, Scanner, Value};
 
-/// How many entries of a log are shown by default.
+/// Default number of log entries returned.
 const SHOWN: usize = 10;
 
-/// How many samples a server keeps of an event.
+/// Number of latency samples that a server keeps per event.
 const SAMPLES: usize = 160;
 
-/// Parts of the names of directives in which masters differ by design.
+/// Substrings that identify directives that are expected to differ between masters.
 const OF_ONE_NODE: [&str; 5] = ["announce", "availability-zone", "priority", "dbfilename", "cpulist"];
 
 /// A command that reports on the server.
@@ -40,12 +40,12 @@ pub enum Report {
     LatencyHistogram,
     MemoryStats,
     FunctionStats,
-    /// A text for people.
+    /// Human-readable text.
     Text,
 }
 
 impl Report {
-    /// The report that a request of the command with this name asks for.
+    /// Determines the report type for the command `name`.
     pub fn of(name: &str, args: Args<'_>, front: Front) -> Self {
         let count = args.integer(2).ok();
         match name {
@@ -69,10 +69,10 @@ impl Report {
         }
     }
 
-    /// The reply for the client; `None` if the replies of the nodes do not fit together.
+    /// Builds the reply for the client. Returns `None` if the nodes' replies cannot be merged.
     pub(super) fn join(&self, parts: &[Vec<u8>], protocol: Protocol) -> Option<Vec<u8>> {
         let first = parts.first()?;
-        // `LATENCY GRAPH` fails at the masters that have not had the event.
+        // `LATENCY GRAPH` fails on masters that have no samples for the event.
         let is_missing = |error: &[u8]| matches!(self, Self::Text) && error.starts_with(b"ERR No samples");
         if let Some(error) =
             parts.iter().find(|part| wire::error_text(part).is_some_and(|error| !is_missing(error)))
@@ -113,7 +113,7 @@ impl Report {
     }
 }
 
-/// The bytes of each item of a list or a map.
+/// Splits an array or map into its encoded items.
 fn items(mut reply: &[u8]) -> Vec<&[u8]> {
     if !matches!(Token::take(&mut reply), Ok(Token::Array(_) | Token::Map(_))) {
         return Vec::new();
@@ -134,13 +134,13 @@ fn sum(numbers: impl Iterator<Item = i64>) -> i64 {
     numbers.fold(0, i64::saturating_add)
 }
 
-/// An id that no entry of another of `count` nodes has.
+/// Makes an entry ID unique across `count` nodes.
 fn unique(id: i64, node: usize, count: usize) -> i64 {
     id.wrapping_mul(count as i64).wrapping_add(node as i64)
 }
 
 fn role(roles: &[Value<'_>], reply: &mut Reply<'_>) {
-    // A master that follows `spec.source` answers as a replica does.
+    // A master that replicates from `spec.source` reports itself as a replica.
     let offset = |role: &Value<'_>| role.at(1).integer().unwrap_or_else(|| integer(role.at(4)).max(0));
     reply.array(3);
     reply.bulk(b"master");
@@ -148,7 +148,8 @@ fn role(roles: &[Value<'_>], reply: &mut Reply<'_>) {
     reply.array(0);
 }
 
-/// A directive in which the masters differ is an error if the request names it, and is left out if a pattern matches it.
+/// Merges `CONFIG GET`. A directive that differs between masters is an error if requested by name, and is
+/// omitted if matched by a pattern.
 fn directives(maps: &[Value<'_>], patterns: &[Vec<u8>], port: u16, reply: &mut Reply<'_>) {
     let others: Vec<BTreeMap<_, _>> = maps
         .iter()
@@ -168,7 +169,8 @@ fn directives(maps: &[Value<'_>], patterns: &[Vec<u8>], port: u16, reply: &mut R
             "replicaof" | "slaveof" => Vec::new(),
             "port" | "tls-port" if value != b"0" => port.to_string().into_bytes(),
             _ if !is_common || elsewhere().all(|other| *other == value) => value.to_vec(),
-            // The events that all masters send. Applications read them at their start, and add those that they miss.
+            // Report the event classes enabled on every master. Applications read this at startup, and add
+            // the classes that they need.
             "notify-keyspace-events" => value
                 .iter()
                 .copied()
@@ -176,7 +178,8 @@ fn directives(maps: &[Value<'_>], patterns: &[Vec<u8>], port: u16, reply: &mut R
                 .collect(),
             _ if patterns.iter().any(|pattern| pattern.eq_ignore_ascii_case(name.as_bytes())) => {
                 return reply.error(format!(
-                    "ERR the masters have different values of '{name}': ask each of them, or give all one value by CONFIG SET"
+                    "ERR the masters have different values of '{name}': query each master directly, or \
+                     set one value with CONFIG SET"
                 ));
             }
             _ => continue,
@@ -187,7 +190,8 @@ fn directives(maps: &[Value<'_>], patterns: &[Vec<u8>], port: u16, reply: &mut R
     found.iter().for_each(|(name, value)| reply.field(name).bulk(value));
 }
 
-/// The latest entries first. Their new ids grow with their times, and stay the same from one request to the next.
+/// Merges command logs, newest first. Entries get new IDs that increase with time and are stable across
+/// requests.
 fn commands(logs: &[Vec<u8>], count: usize, reply: &mut Reply<'_>) {
     const IDS_PER_SECOND: i64 = 1 << 20;
     let mut entries = Vec::new();
@@ -210,7 +214,7 @@ fn commands(logs: &[Vec<u8>], count: usize, reply: &mut Reply<'_>) {
     }
 }
 
-/// The latest entries first. The same refusal at several nodes is one entry.
+/// Merges ACL logs, newest first. The same denial on several nodes becomes one entry.
 fn refusals(logs: &[Vec<u8>], count: usize, reply: &mut Reply<'_>) {
     struct Entry<'a> {
         bytes: &'a [u8],
@@ -253,7 +257,7 @@ fn refusals(logs: &[Vec<u8>], count: usize, reply: &mut Reply<'_>) {
     }
 }
 
-/// For each event: its last time and duration, its longest duration, and the sum and the count of all.
+/// Merges `LATENCY LATEST`: for each event, the latest time and duration, the maximum, the sum and the count.
 fn latest_latencies(reports: &[Value<'_>], reply: &mut Reply<'_>) {
     let mut events = BTreeMap::<_, Vec<_>>::new();
     reports
@@ -272,7 +276,7 @@ fn latest_latencies(reports: &[Value<'_>], reply: &mut Reply<'_>) {
     }
 }
 
-/// The longest duration in each second.
+/// Merges `LATENCY HISTORY`, keeping the longest duration in each second.
 fn latency_history(histories: &[Value<'_>], reply: &mut Reply<'_>) {
     let mut samples = BTreeMap::new();
     for sample in histories.iter().flat_map(Value::items) {
@@ -287,7 +291,7 @@ fn latency_history(histories: &[Value<'_>], reply: &mut Reply<'_>) {
     }
 }
 
-/// For each command: its calls, and how many of them took at most each duration.
+/// Merges `LATENCY HISTOGRAM`: the call count and cumulative buckets for each command.
 fn latency_histogram(reports: &[Value<'_>], reply: &mut Reply<'_>) {
     let mut commands = BTreeMap::<_, (i64, BTreeMap<i64, i64>)>::new();
     for (name, report) in reports.iter().flat_map(pairs) {
@@ -315,7 +319,7 @@ fn latency_histogram(reports: &[Value<'_>], reply: &mut Reply<'_>) {
     }
 }
 
-/// Bytes and keys are added up. Of ratios, the mean is given.
+/// Merges `MEMORY STATS`. Byte and key counts are summed, and ratios are averaged.
 fn memory_stats(reports: &[&Value<'_>], reply: &mut Reply<'_>) {
     let mut fields: Vec<(&str, Vec<&Value<'_>>)> = Vec::new();
     for (name, value) in reports.iter().flat_map(|report| pairs(report)) {

@@ -1,4 +1,4 @@
-//! Takes a request with keys of several slots apart. A node of a cluster takes only keys of one slot together.
+//! Splits a cross-slot request, because a cluster node accepts keys from only one slot per command.
 
 use foldhash::{HashMap, HashSet};
 use kv_core::key_groups::KeyGroups;
@@ -15,7 +15,8 @@ pub struct Part<'a> {
     pub keys: Vec<&'a [u8]>,
 }
 
-/// The parts of a request with keys at `places`, and how to join their replies. `None` if the request is malformed.
+/// Splits a request whose keys are at the indices `places`, and returns how to merge the replies. Returns
+/// `None` if the request is malformed.
 pub fn split<'a>(
     how: Split,
     args: Args<'a>,
@@ -46,7 +47,8 @@ pub fn split<'a>(
             let keys: Vec<_> = keys.filter(|key| seen.insert(*key)).collect();
             let owned = |words: &[&[u8]]| words.iter().map(|word| word.to_vec()).collect();
             let merge = Merge::Compute { words: owned(args.all()), keys: owned(&keys) };
-            // A node checks the user's right to the command before it refuses the keys.
+            // Send the original command as an ACL check: a node checks permissions before it rejects
+            // cross-slot keys.
             let whole = single(args.all().to_vec(), keys.first()?);
             let dumps = keys.into_iter().map(|key| single(vec![b"DUMP", key], key));
             (std::iter::once(whole).chain(dumps).collect(), merge)
@@ -54,7 +56,8 @@ pub fn split<'a>(
     })
 }
 
-/// A part for each slot, and the index of each key's part. `width` counts a key and the words that belong to it.
+/// Returns one part per slot, and the part index of each key. `width` is the number of arguments per key,
+/// including the key.
 fn by_slot<'a>(
     args: Args<'a>,
     places: &[usize],

@@ -1,4 +1,4 @@
-//! Which addresses serve which slots, as the operator or a node tells it.
+//! The mapping from slots to node addresses, as reported by the operator or a node.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,11 +8,11 @@ use kv_core::slot::{SLOT_COUNT, Slot};
 
 use crate::wire::Value;
 
-/// Where a node is.
+/// A node's address.
 #[derive(Clone, Debug)]
 pub struct Address {
     pub socket: SocketAddr,
-    /// The name by which the node is known, or its IP address.
+    /// The node's host name or IP address.
     pub host: String,
 }
 
@@ -42,7 +42,7 @@ pub struct ShardLayout {
 pub struct Layout(pub Vec<ShardLayout>);
 
 impl Layout {
-    /// The same order for the same layout, whoever has told it.
+    /// Sorts into a canonical order, so that layouts from different sources compare equal.
     fn sorted(mut shards: Vec<ShardLayout>) -> Self {
         for shard in &mut shards {
             shard.slots.sort_unstable();
@@ -57,7 +57,7 @@ impl Layout {
         Self::sorted(vec![ShardLayout { master, replicas, slots: vec![(0, SLOT_COUNT - 1)] }])
     }
 
-    /// The layout in the operator's map.
+    /// Builds the layout from the operator's cluster map.
     pub fn of_map(map: &ClusterMap) -> Self {
         let owners = Owners::of(None, Some(map));
         let address = |id| Address::of(map.addresses.get(id)?);
@@ -93,7 +93,7 @@ impl Layout {
         names
     }
 
-    /// The layout in the reply of the node at `from` to `CLUSTER SLOTS`.
+    /// Builds the layout from the `CLUSTER SLOTS` reply of the node at `from`.
     pub fn of_slots(reply: &Value<'_>, from: &Address, resolved: impl Fn(&str) -> Option<IpAddr>) -> Self {
         let address = |node: &Value<'_>| {
             let (endpoint, port) = (node.at(0).text(), u16::try_from(node.at(1).integer()?).ok()?);

@@ -1,7 +1,8 @@
-//! The watcher: finds out which node is what, and tells the workers.
+//! The watcher, which discovers the cluster topology and publishes it to the workers.
 //!
-//! A task for each node asks it for its role and offset (`probe`). `survey` draws the conclusions. The map of a cluster comes from the
-//! operator, and from `CLUSTER SLOTS` of one node: every second, and at once when requests wait.
+//! One task per node polls its role and offset (`probe`), and `survey` interprets the results. The slot map
+//! comes from the operator and from `CLUSTER SLOTS` on one node, which is polled every second, or immediately
+//! when requests are waiting.
 
 mod layout;
 mod outages;
@@ -30,18 +31,18 @@ use crate::worker::Crew;
 
 const SECOND: Micros = 1_000_000;
 
-/// How often the map is asked for: as a rule, and while requests wait.
+/// Slot map refresh intervals: normally, and while requests are waiting.
 const MAP_PERIOD: Micros = SECOND;
 const EAGER_PERIOD: Micros = 10_000;
 
-/// How often the names of the settings are resolved: as a rule, and while a shard has no master.
+/// Seed DNS refresh intervals: normally, and while a shard has no master.
 const SEED_PERIOD: Micros = 10 * SECOND;
 const EAGER_SEED_PERIOD: Micros = SECOND / 2;
 
-/// How long the resolution of a name may take.
+/// Timeout for a DNS lookup.
 const RESOLVING: Duration = Duration::from_secs(3);
 
-/// A node with its task.
+/// A node and its probe task.
 struct Probed {
     node: Arc<Node>,
     orders: Arc<Orders>,
@@ -56,22 +57,22 @@ struct Watcher {
     view: Arc<View>,
     survey: Survey,
     outages: Outages,
-    /// The first fault of any shard.
+    /// The first problem found in any shard.
     fault: Option<String>,
-    /// The slots for which workers let no request wait.
+    /// The slots for which requests fail fast instead of waiting.
     given_up: SlotSet,
     probed: HashMap<SocketAddr, Probed>,
     events: mpsc::UnboundedSender<Event>,
-    /// The node that is asked for the map.
+    /// The node that the slot map is fetched from.
     source: Option<SocketAddr>,
     zones: (Option<String>, HashMap<SocketAddr, String>),
     asked_map: Micros,
     asked_seeds: Micros,
-    /// Whether requests have been waiting since the map was last asked for.
+    /// Whether requests have been waiting since the last map refresh.
     is_alarmed: bool,
     last_alarm: Micros,
     last_report: Micros,
-    /// When tasks were last started and ended.
+    /// When the set of probe tasks was last updated.
     tidied: Micros,
 }
 
@@ -119,7 +120,7 @@ pub async fn watch(shared: Arc<Shared>, crew: Crew, view: Arc<View>) {
     }
 }
 
-/// The addresses of the nodes that the settings name, or why there are none.
+/// Resolves the configured seed nodes. Fails if none of them resolves.
 async fn resolve(names: Vec<String>) -> Result<Vec<Address>, String> {
     let (mut found, mut problem) = (Vec::new(), String::new());
     for (host, port) in names.iter().filter_map(|name| crate::config::host_and_port(name)) {
@@ -178,7 +179,7 @@ impl Watcher {
         }
     }
 
-    /// Has a task for each node that the survey or a worker needs.
+    /// Starts a probe for each node that the survey or a worker needs.
     fn start_probes(&mut self) {
         let surveyed = self
             .survey
@@ -199,7 +200,8 @@ impl Watcher {
         }
     }
 
-    /// Ends the tasks of nodes that neither the survey nor a link needs. The watcher and the task hold two references to a node.
+    /// Stops probing nodes that neither the survey nor any connection uses. The watcher and the probe task
+    /// account for two references.
     fn stop_probes(&mut self) {
         let needed: foldhash::HashSet<_> =
             self.survey.addresses().into_iter().map(|address| address.socket).collect();
@@ -235,7 +237,7 @@ impl Watcher {
         }
         if view.map != old.map {
             lock(&self.shared.members).known.clear();
-            // A key may have come to a shard whose replicas do not have it yet.
+            // A key may have migrated to a shard whose replicas do not have it yet.
             self.shared.written.note(&[], now);
             view.nodes().for_each(|node| node.hurry.notify_one());
             let masters =
@@ -248,7 +250,7 @@ impl Watcher {
         self.crew.tell_all(move |worker| worker.show(View::clone(&view)));
     }
 
-    /// Gives each replica its age and its weight, and now and then says how things are.
+    /// Updates each replica's staleness and weight, and periodically publishes the status.
     fn weigh(&mut self, now: Micros) {
         let is_due = self.last_report == 0 || now - self.last_report >= SECOND / 20;
         for (address, as_of, weight) in self.survey.weigh(now, is_due) {
@@ -274,10 +276,10 @@ impl Watcher {
         self.report(nodes, now);
     }
 
-    /// Says whether the proxy is ready, and tells the workers which slots are given up.
+    /// Publishes readiness, and tells the workers which slots should fail fast.
     fn report(&mut self, nodes: Vec<NodeStatus>, now: Micros) {
         let unowned =
-            || Some(format!("a shard has no master: none has slot {}", self.view.unowned.iter().next()?));
+            || Some(format!("a shard has no master: no node owns slot {}", self.view.unowned.iter().next()?));
         let (fault, any_serves) = (self.survey.fault().or_else(unowned), self.survey.any_serves());
         let not_ready = self.outages.not_ready(fault.clone(), any_serves);
         let down = self.slots_down();
@@ -291,7 +293,7 @@ impl Watcher {
         }
         self.fault = fault;
 
-        // While no shard serves, a request that waits holds up none that could succeed.
+        // If no shard is serving, a waiting request cannot delay any request that would succeed.
         let holds_up_others = any_serves && down != SlotSet::all();
         let lasting = self.outages.lasting(down, now, micros(self.shared.config.max_wait));
         let given_up = if holds_up_others { lasting } else { SlotSet::default() };
@@ -301,7 +303,7 @@ impl Watcher {
         }
     }
 
-    /// The slots that have no master, or one that is silent or isolated.
+    /// The slots whose master is missing, unresponsive or isolated.
     fn slots_down(&self) -> SlotSet {
         let is_down = |shard: &&Shard| {
             let address = shard.master.address;
@@ -327,7 +329,7 @@ impl Watcher {
             self.survey.addresses().iter().map(|address| address.socket).collect();
         let answers = |address: &SocketAddr| named.contains(address) && self.survey.answers(*address);
         let hint = lock(&self.shared.hint).take().filter(answers);
-        // The same node is asked as long as its map does well. Maps of several nodes in turn would differ back and forth.
+        // Stay with the same node while its map works. Alternating between nodes could make the map flap.
         let is_doubted = was_alarmed && now - std::mem::replace(&mut self.last_alarm, now) < SECOND;
         let kept = self.source.filter(answers).filter(|source| !is_doubted && self.survey.has_map(*source));
         let other = || fastrand::choice(self.probed.keys().copied().filter(answers).collect::<Vec<_>>());

@@ -1,26 +1,29 @@
-//! Keeps the fault of one shard from becoming one of all: when the proxy is ready, and for which slots requests no longer wait. No I/O.
+//! Keeps one shard's outage from affecting the others, by deciding when the proxy is ready and which slots
+//! fail fast. This module does no I/O.
 
 use kv_core::slot::SlotSet;
 
 use crate::freshness::Micros;
 
-/// What the watcher remembers of shards without a master.
+/// Tracks shards without a master.
 #[derive(Debug, Default)]
 pub struct Outages {
-    /// Whether each shard has had one master at some time.
+    /// Whether there has ever been a time when every shard had exactly one master.
     has_started: bool,
-    /// The slots without a master, and since when. A shard may have another address or none meanwhile, but it keeps its slots.
+    /// The slots without a master, and when each outage began. Keyed by slot, because a shard's address may
+    /// change or disappear during an outage.
     since: Vec<(SlotSet, Micros)>,
 }
 
 impl Outages {
-    /// Why the proxy is not ready, given the first fault of any shard. Only at its start does it need all shards.
+    /// Why the proxy is not ready, given the first problem in any shard. All shards are required only at
+    /// startup.
     pub fn not_ready(&mut self, fault: Option<String>, any_serves: bool) -> Option<String> {
         self.has_started |= fault.is_none();
         fault.filter(|_| !(self.has_started && any_serves))
     }
 
-    /// Takes in the slots that have no master now. Returns those that have had none for `patience`.
+    /// Records the slots that are currently down. Returns those that have been down for at least `patience`.
     pub fn lasting(&mut self, down: SlotSet, now: Micros, patience: Micros) -> SlotSet {
         let mut new = down.clone();
         self.since.retain_mut(|(slots, _)| {

@@ -1,4 +1,4 @@
-//! Asks one node again and again for its role and its offset, and on request for the map and the commands.
+//! Polls one node for its role and offset, and on demand for the slot map and the command table.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -21,31 +21,31 @@ use crate::shared::{Shared, lock};
 use crate::view::{Kind, Node};
 use crate::wire::{self, field};
 
-/// After this time without an answer a node counts as silent. The question stays open.
+/// A node is reported as unresponsive after this long, although the probe keeps waiting.
 const SILENT: Duration = Duration::from_secs(1);
 
-/// After this time the connection is given up.
+/// Timeout after which the connection is dropped.
 const GIVE_UP: Duration = Duration::from_secs(10);
 
-/// How often a node is asked if no read depends on the answer.
+/// Probe interval when replica reads are disabled.
 const CALM: Duration = Duration::from_millis(500);
 
-/// The shortest time between two questions.
+/// Minimum interval between probes.
 const LEAST: Duration = Duration::from_millis(1);
 
 /// How often a node is asked for its `timeout`.
 const TIMEOUT_PERIOD: Duration = Duration::from_secs(1);
 
-/// How long the address of a name is used.
+/// How long a DNS result is cached.
 const NAME_LASTS: Duration = Duration::from_secs(2);
 
-/// The largest reply. The map of a thousand shards with scattered slots is smaller.
+/// Maximum reply size, enough for the map of a thousand shards with fragmented slots.
 const MOST_BYTES: usize = 64 << 20;
 
-/// The kind of the errors that a node has answered with.
+/// The `ErrorKind` that marks an error reply from the node.
 const REFUSAL: io::ErrorKind = io::ErrorKind::PermissionDenied;
 
-/// What the watcher wants of a node beside its role.
+/// Additional information that the watcher requests from a probe.
 #[derive(Debug, Default)]
 pub struct Orders {
     pub wants_map: AtomicBool,
@@ -53,15 +53,15 @@ pub struct Orders {
     pub wants_table: AtomicBool,
 }
 
-/// An answer of a node, or why there is none.
+/// The result of one probe.
 pub struct Event {
     pub node: Arc<Node>,
     pub sample: Result<Sample, String>,
-    /// Whether the node has answered with an error. It may serve clients all the same.
+    /// Whether the node replied with an error. It may still be able to serve clients.
     pub is_refusal: bool,
 }
 
-/// Asks a node until the task is aborted.
+/// Probes a node until the task is aborted.
 pub async fn run(shared: Arc<Shared>, node: Arc<Node>, orders: Arc<Orders>, events: UnboundedSender<Event>) {
     let reads = shared.config.reads;
     let period = match reads.from {
@@ -128,15 +128,15 @@ async fn ask(shared: &Shared, node: &Node, orders: &Orders, line: &mut Option<Li
     }
     if orders.wants_map.swap(false, Relaxed) && line.kind.is_cluster {
         sample.map = line.map(node).await?;
-        // Slots move only after the groups have changed. So groups that are read after a map fit it.
+        // Key groups change before slots migrate, so groups read after a map are consistent with it.
         sample.groups = if line.kind.is_kv { line.groups().await? } else { None };
     }
     if orders.wants_members.swap(false, Relaxed) {
         match line.ask(&[b"CLUSTER", b"NODES"]).await {
             Ok(reply) => lock(&shared.members).known = members(reply.value().text()),
             Err(error) if !std::mem::replace(&mut line.has_warned, true) => tracing::warn!(
-                "Requests for a slot that moves to a new master wait until it has moved, unless the proxy's login has \
-                 +cluster|nodes. {}: {error}",
+                "Requests for a slot that is migrating to a new master will wait until the migration \
+                 ends, unless the proxy's user has +cluster|nodes. {}: {error}",
                 node.address
             ),
             Err(_) => {}
@@ -146,7 +146,8 @@ async fn ask(shared: &Shared, node: &Node, orders: &Orders, line: &mut Option<Li
     Ok(sample)
 }
 
-/// The address and the host name of each node in the text of `CLUSTER NODES` that has joined the cluster.
+/// Parses the address and host name of each node in `CLUSTER NODES`, skipping nodes that are still in the
+/// handshake.
 fn members(text: &str) -> Vec<(SocketAddr, String)> {
     let member = |line: &str| {
         let mut words = line.split(' ').skip(1);
@@ -158,7 +159,7 @@ fn members(text: &str) -> Vec<(SocketAddr, String)> {
     text.lines().filter_map(member).collect()
 }
 
-/// Whether the text of `INFO memory` shows a policy of LRU or LFU, and half of `maxmemory` in use.
+/// Whether `INFO memory` shows an LRU or LFU policy with at least half of `maxmemory` in use.
 fn evicts_unused(text: &str) -> bool {
     let number = |name| field(text, name).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
     field(text, "maxmemory_policy").is_some_and(|policy| policy.ends_with("-lru") || policy.ends_with("-lfu"))
@@ -166,7 +167,7 @@ fn evicts_unused(text: &str) -> bool {
         && number("used_memory") >= number("maxmemory") / 2
 }
 
-/// The master and the replicas that the text of `INFO replication` names.
+/// The master and replicas listed in `INFO replication`.
 fn related(text: &str) -> Vec<(&str, u16)> {
     let master = field(text, "master_host").zip(field(text, "master_port"));
     let replicas = text.lines().filter(|line| line.starts_with("slave")).filter_map(|line| {
@@ -185,12 +186,13 @@ struct Line {
     client: Client,
     kind: Kind,
     zone: Option<String>,
-    /// When the node is next asked for its memory. Never in a KvCluster, whose replicas tell their master what is read.
+    /// When to next poll the node's memory. `None` in a KvCluster, whose replicas report their reads to the
+    /// master.
     memory_due: Option<Instant>,
     names: HashMap<String, (Instant, Option<IpAddr>)>,
-    /// Whether the log says that the node refuses to list its cluster.
+    /// Whether the warning about a rejected `CLUSTER NODES` has been logged.
     has_warned: bool,
-    /// When to ask for `timeout` next; `None` if the proxy's login may not see it.
+    /// When to next poll `timeout`, or `None` if the proxy's user may not read it.
     timeout_due: Option<Instant>,
 }
 
@@ -221,7 +223,7 @@ impl Line {
         let reply = line.ask(&hello).await?;
         let hello = reply.value();
         if hello.get("mode").text() == "sentinel" {
-            return Err(io::Error::other("it is a Sentinel; name the master and its replicas instead"));
+            return Err(io::Error::other("it is a Sentinel; specify the master and its replicas instead"));
         }
         let server = line.ask(&[b"INFO", b"server"]).await?;
         let is_cluster = hello.get("mode").text() == "cluster";
@@ -231,7 +233,7 @@ impl Line {
         line.kind = Kind {
             is_cluster,
             is_managed,
-            // Valkey tells its replicas of slots that move since version 8.
+            // Valkey 8 and later replicate slot migration state.
             hides_moves: is_cluster
                 && !is_managed
                 && (hello.get("server").text() != "valkey" || hello.get("version").text().starts_with("7.")),
@@ -245,13 +247,14 @@ impl Line {
         Ok(line)
     }
 
-    /// The reply to a request, unless it is an error.
+    /// Sends a request. An error reply becomes an `Err`.
     async fn ask(&self, words: &[&[u8]]) -> io::Result<Reply> {
         let command = words.first().copied().unwrap_or_default();
         self.client.call(&wire::request(words), GIVE_UP).await.map_err(|error| explain(command, error))
     }
 
-    /// Finds out the node's `timeout`, if that is due. A KV node shows it to a login without the right to `CONFIG GET`, too.
+    /// Refreshes the node's `timeout` setting when due. KV nodes expose it even to users without `CONFIG GET`
+    /// permission.
     async fn read_timeout(&mut self, node: &Node) -> io::Result<()> {
         if self.timeout_due.take_if(|due| *due <= Instant::now()).is_none() {
             return Ok(());
@@ -278,7 +281,7 @@ impl Line {
         Ok(())
     }
 
-    /// The map of the cluster; `None` while the node loads its data.
+    /// Fetches the slot map. Returns `None` while the node is loading.
     async fn map(&mut self, node: &Node) -> io::Result<Option<Layout>> {
         let reply = match self.client.call(&wire::request(&[b"CLUSTER", b"SLOTS"]), GIVE_UP).await {
             Err(Error::Refused(error)) if error.starts_with("LOADING") => return Ok(None),
@@ -294,7 +297,7 @@ impl Line {
         Ok(Some(Layout::of_slots(&slots, &from, |name| self.names.get(name)?.1)))
     }
 
-    /// The key groups of the cluster; `None` if the node is not part of it yet.
+    /// Fetches the cluster's key groups. Returns `None` if the node has not joined yet.
     async fn groups(&self) -> io::Result<Option<KeyGroups>> {
         let reply = self.ask(&[b"INFO", b"cluster"]).await?;
         let text = reply.value().text();
@@ -302,7 +305,7 @@ impl Line {
         Ok((field(text, "kv_state") != Some("Blank")).then(|| groups.unwrap_or_default()))
     }
 
-    /// The address of a name, of the same family as that of `node` if there is one.
+    /// Resolves a host name, preferring the same address family as `node`.
     async fn resolve(&mut self, host: &str, node: &Node) -> Option<IpAddr> {
         if let Ok(ip) = host.parse() {
             return Some(ip);
@@ -321,7 +324,7 @@ impl Line {
     }
 }
 
-/// Why a node did not answer a command, in words for `/readyz` and the log.
+/// Describes a probe failure for `/readyz` and the log.
 fn explain(command: &[u8], error: Error) -> io::Error {
     let error = match error {
         Error::Refused(text) => text,
@@ -330,8 +333,8 @@ fn explain(command: &[u8], error: Error) -> io::Error {
         error => return io::Error::other(error),
     };
     let why: String = match error.split(' ').next() {
-        Some("NOAUTH") => "it needs a password; give the proxy a login (--password)".into(),
-        Some("WRONGPASS") => "it refuses the proxy's login".into(),
+        Some("NOAUTH") => "it needs a password; start the proxy with --password".into(),
+        Some("WRONGPASS") => "it rejects the proxy's credentials".into(),
         _ if command == b"HELLO" && error.starts_with("ERR unknown") => "it is older than Redis 6".into(),
         _ => format!("it refuses {}: {}", wire::shown(command), wire::shown(error.as_bytes())),
     };

@@ -1,4 +1,5 @@
-//! The conclusions from what nodes have answered: the layout, the weights of replicas, and which shards have a master. No I/O.
+//! Interprets probe results: the layout, replica weights, and which shards have a master. This module does no
+//! I/O.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,26 +13,26 @@ use crate::table::Table;
 use crate::view::Kind;
 use crate::wire::{Value, field};
 
-/// How often the commands are read again. Modules and updates add some.
+/// How often the command table is reloaded, since modules and upgrades can add commands.
 const TABLE_PERIOD: Micros = 60_000_000;
 
-/// A replica that was promoted may be seen beside its former master for this long, and still succeeds it.
+/// How long a promoted replica may coexist with its former master and still be accepted as its successor.
 const PROMOTION: Micros = 3_000_000;
 
-/// Outside a cluster, how long a silent node is remembered that no other names.
+/// In non-cluster mode, how long to remember an unresponsive node that no other node lists.
 const REMEMBERED: Micros = 600_000_000;
 
-/// What `INFO` says of replication.
+/// The replication fields of `INFO`.
 #[derive(Clone, Debug, Default)]
 pub struct Replication {
     pub is_master: bool,
-    /// The node is the master of its shard, but calls itself a replica until the cut-over from `spec.source`.
+    /// The node is its shard's master, but reports itself as a replica until the cutover from `spec.source`.
     pub follows_source: bool,
-    /// The master refuses writes, since it reaches too few nodes of its shard.
+    /// The master rejects writes because it can reach too few nodes in its shard.
     pub is_isolated: bool,
     pub is_syncing: bool,
     pub replid: String,
-    /// The history that this one continues.
+    /// The previous replication ID.
     pub replid2: String,
     pub offset: u64,
     /// How many replicas are connected.
@@ -40,7 +41,7 @@ pub struct Replication {
 
 impl Replication {
     pub fn read(text: &str) -> Self {
-        // A node of a KvCluster that waits for its role follows nobody, and so calls itself a master.
+        // A KvCluster node that is waiting for its role has no upstream, and so reports itself as a master.
         let has_role = !matches!(field(text, "kv_state"), Some("Blank" | "Joining"))
             && field(text, "kv_unconfirmed_master").is_none();
         let is_master = has_role && field(text, "role") == Some("master");
@@ -58,15 +59,15 @@ impl Replication {
     }
 }
 
-/// One answer of a node.
+/// The result of a successful probe.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
-    /// When the question left.
+    /// When the probe was sent.
     pub asked: Micros,
     pub replication: Replication,
     pub kind: Kind,
     pub zone: Option<String>,
-    /// Outside a cluster: the node's master and its replicas.
+    /// In non-cluster mode, the node's master and replicas.
     pub related: Vec<Address>,
     pub map: Option<Layout>,
     pub groups: Option<KeyGroups>,
@@ -76,7 +77,7 @@ pub struct Sample {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// The last answer; `None` if the node is silent.
+    /// The latest sample, or `None` if the node is unresponsive.
     sample: Option<Sample>,
     silence: Option<String>,
     history: History,
@@ -84,35 +85,36 @@ struct Known {
     reason: Reason,
     /// Whether the node's last map had slots.
     has_map: bool,
-    /// When the question of the last answer left, and whether the node was a master then.
+    /// When the last successful probe was sent, and whether the node was a master then.
     last: Option<(Micros, bool)>,
-    /// When the node was first seen as the master of its present history; 0 if it never was anything else.
+    /// When the node was first seen as the master of its current replication history, or 0 if it always was.
     leads_since: Micros,
-    /// Outside a cluster: the node has called itself master while another one led, and has not been a replica since.
+    /// In non-cluster mode: the node claimed to be a master while another node was, and has not been a
+    /// replica since.
     is_stray: bool,
     /// Whether the node was a replica just before `leads_since`.
     was_promoted: bool,
 }
 
-/// All that the watcher knows.
+/// The watcher's knowledge of all nodes.
 #[derive(Debug)]
 pub struct Survey {
     max_staleness: Micros,
     seeds: Result<Vec<Address>, String>,
     known: HashMap<SocketAddr, Known>,
     layout: Layout,
-    /// The time of the question, or of the push, that the layout is from.
+    /// The time of the probe or push that the layout came from.
     layout_time: Micros,
-    /// Outside a cluster, the nodes that were found through others.
+    /// In non-cluster mode, the nodes discovered through other nodes.
     found: Vec<Address>,
     kind: Option<Kind>,
     is_spread: bool,
-    /// The key groups, and the time that they are from.
+    /// The key groups, and when they were observed.
     groups: (KeyGroups, Micros),
     table: Arc<Table>,
     /// When the commands were read, and a hash of the reply.
     table_read: (Micros, [u8; 40]),
-    /// The nodes that have answered or fallen silent since the last weighing.
+    /// The nodes with new probe results since the weights were last updated.
     fresh: HashSet<SocketAddr>,
     has_changed: bool,
 }
@@ -145,7 +147,7 @@ impl Survey {
         &self.layout
     }
 
-    /// What the servers are, once their commands are known.
+    /// The backend properties and the command table, once the table has been loaded.
     pub fn kind(&self) -> Option<(Kind, Arc<Table>)> {
         self.kind.clone().filter(|_| self.table.is_complete).map(|kind| {
             (
@@ -155,7 +157,7 @@ impl Survey {
         })
     }
 
-    /// The nodes that must be asked.
+    /// The nodes to probe.
     pub fn addresses(&self) -> Vec<Address> {
         self.layout.addresses().chain(self.seeds.iter().flatten()).chain(&self.found).cloned().collect()
     }
@@ -196,7 +198,7 @@ impl Survey {
         self.sample(address.socket).is_some_and(|sample| sample.replication.is_master)
     }
 
-    /// Takes the addresses of the nodes that the settings name. If a name cannot be resolved, the earlier ones stay.
+    /// Updates the seed addresses. If resolution failed, the previous addresses are kept.
     pub fn take_seeds(&mut self, seeds: Result<Vec<Address>, String>) {
         if seeds.is_ok() || self.seeds.as_ref().is_ok_and(Vec::is_empty) || self.seeds.is_err() {
             self.has_changed |= seeds != self.seeds;
@@ -204,7 +206,8 @@ impl Survey {
         }
     }
 
-    /// Takes a map that is from `time`. A node that was reset, or has just started, has one without slots.
+    /// Accepts a map observed at `time`. Ignores empty maps, which come from nodes that were reset or have
+    /// just started.
     pub fn take_map(&mut self, time: Micros, layout: Layout) {
         if time >= self.layout_time && !layout.0.is_empty() {
             self.set_layout(layout);
@@ -212,7 +215,7 @@ impl Survey {
         }
     }
 
-    /// Takes the key groups that are from `time`, if there are any news of them.
+    /// Accepts the key groups observed at `time`, unless newer ones are known.
     pub fn take_groups(&mut self, time: Micros, groups: Option<KeyGroups>) {
         if let Some(groups) = groups.filter(|_| time >= self.groups.1) {
             self.has_changed |= groups != self.groups.0;
@@ -264,7 +267,8 @@ impl Survey {
     }
 
     fn take_table(&mut self, asked: Micros, reply: &[u8], kind: Kind) {
-        // Servers list their commands in an order of their own, so the hash differs among them. A new table is only some work.
+        // Each server lists its commands in its own order, so hashes differ between servers. That only costs
+        // an unnecessary rebuild.
         let hash = crate::scripts::sha_of(reply);
         if std::mem::replace(&mut self.table_read, (asked, hash)).1 != hash {
             self.table = Arc::new(self.table.learn(&Value::parse(reply)));
@@ -277,7 +281,7 @@ impl Survey {
         self.seeds.iter().flatten().any(|seed| seed == address)
     }
 
-    /// Outside a cluster: the nodes that call themselves master, and that nothing speaks against.
+    /// In non-cluster mode, the nodes with a credible claim to be the master.
     fn claimants(&self) -> Vec<Address> {
         let replication = |address: &Address| self.sample(address.socket).map(|sample| &sample.replication);
         let has_replicas = |address: &Address| replication(address).is_some_and(|it| it.replicas > 0);
@@ -292,7 +296,8 @@ impl Survey {
         let present =
             self.layout.0.first().map(|shard| &shard.master).filter(|master| masters.contains(master));
         if let Some(present) = present {
-            // While the master answers, only a named node is its rival, or a former replica that others follow.
+            // While the current master responds, it can only be challenged by a seed node, or by a promoted
+            // replica that has replicas of its own.
             let succeeds = |address: &Address| {
                 replication(address).map(|it| &it.replid2) == replication(present).map(|it| &it.replid)
             };
@@ -300,7 +305,7 @@ impl Survey {
                 address == present || self.is_seed(address) || (succeeds(address) && has_replicas(address))
             });
         }
-        // A master that was replaced, and has come back, has no replicas.
+        // A replaced master that has come back has no replicas.
         if masters.iter().any(has_replicas) {
             masters.retain(has_replicas);
         }
@@ -329,13 +334,14 @@ impl Survey {
                     .collect();
                 self.set_layout(Layout::single(master, replicas));
             }
-            // A master that is only silent may go on, and has open requests.
+            // Keep a master that is merely unresponsive, because it may recover and has requests in flight.
             Err(claimants) if claimants.is_empty() && is_only_silent => {}
             Err(_) => self.set_layout(Layout::default()),
         }
     }
 
-    /// Keeps the other nodes that call themselves master from taking over when `master` is silent for a moment.
+    /// Marks other self-declared masters as strays, so that they do not take over when `master` is briefly
+    /// unresponsive.
     fn mark_strays(&mut self, master: &Address) {
         let Some(Sample { asked, replication, .. }) = self.sample(master.socket).cloned() else { return };
         for known in self.known.values_mut() {
@@ -348,7 +354,7 @@ impl Survey {
         self.known.entry(master.socket).or_default().is_stray = false;
     }
 
-    /// Adds the nodes that others name, and drops those that can be neither master nor replica.
+    /// Adds the nodes that other nodes list, and drops those that can be neither master nor replica.
     fn find_others(&mut self) {
         let samples = self.addresses().into_iter().filter_map(|address| self.sample(address.socket));
         let related: Vec<_> = samples.flat_map(|sample| &sample.related).collect();
@@ -368,7 +374,8 @@ impl Survey {
         self.found = found;
     }
 
-    /// The time up to which each replica has all writes, and its weight: of `all` shards, or of those with news.
+    /// Returns the time up to which each replica has all writes, and its weight. Covers only shards with new
+    /// samples, unless `all` is set.
     pub fn weigh(&mut self, now: Micros, all: bool) -> Vec<(SocketAddr, Micros, u32)> {
         let (fresh, mut weights) = (std::mem::take(&mut self.fresh), Vec::new());
         for ShardLayout { master, replicas, .. } in &self.layout.0 {
@@ -400,7 +407,7 @@ impl Survey {
         weights
     }
 
-    /// The first fault of any shard; `None` if each has exactly one master, and that one answers.
+    /// The first problem in any shard, or `None` if every shard has exactly one master and it responds.
     pub fn fault(&self) -> Option<String> {
         let Some((kind, _)) = self.kind() else {
             let seeds = match &self.seeds {
@@ -414,7 +421,7 @@ impl Survey {
             let claimants: Vec<_> =
                 self.claimants().iter().map(|address| address.socket.to_string()).collect();
             return Some(match claimants.as_slice() {
-                _ if kind.is_cluster => "no node of the cluster knows of slots".into(),
+                _ if kind.is_cluster => "no cluster node reports any slots".into(),
                 [] => "no node is a master".into(),
                 several => format!("several nodes are masters: {}", several.join(" ")),
             });
@@ -422,12 +429,12 @@ impl Survey {
         self.layout.0.iter().find_map(|shard| self.fault_of(shard))
     }
 
-    /// Whether any shard has exactly one master, and that one answers.
+    /// Whether any shard has exactly one master and it responds.
     pub fn any_serves(&self) -> bool {
         self.layout.0.iter().any(|shard| self.fault_of(shard).is_none())
     }
 
-    /// Whether a node answers as a master that is not isolated.
+    /// Whether the node is a responsive master that is not isolated.
     pub fn takes_requests(&self, master: SocketAddr) -> bool {
         self.sample(master).is_some_and(|sample| leads(sample) && !sample.replication.is_isolated)
     }
@@ -448,7 +455,7 @@ impl Survey {
     }
 }
 
-/// Whether a node answers as the master of its shard.
+/// Whether the sample shows the node as its shard's master.
 fn leads(sample: &Sample) -> bool {
     sample.replication.is_master || (sample.kind.is_cluster && sample.replication.follows_source)
 }
@@ -461,7 +468,7 @@ mod tests {
         Address { socket: ([127, 0, 0, 1], port).into(), host: String::new() }
     }
 
-    /// The answer of a server outside a cluster.
+    /// Feeds in a sample from a non-cluster server.
     fn answer(survey: &mut Survey, port: u16, is_master: bool, related: &[u16]) {
         let replicas = if is_master { related.len() } else { 0 };
         let replication =
@@ -476,7 +483,7 @@ mod tests {
         survey.layout().addresses().map(|address| address.socket.port()).collect()
     }
 
-    /// The master 1, which the settings name, with the replicas 2 and 3.
+    /// A survey with seed master 1 and replicas 2 and 3.
     fn trio() -> Survey {
         let mut survey = Survey::new(1_000_000, Arc::default());
         survey.take_seeds(Ok(vec![at(1)]));

@@ -1,6 +1,7 @@
-//! `CLIENT` and `PROXY`: the commands on the proxy's own clients and counts.
+//! `CLIENT` and `PROXY`, which operate on the proxy's own clients and statistics.
 //!
-//! The proxy knows no rights. Before it shows or closes other clients, it sends a node a harmless command that needs the same right.
+//! The proxy has no ACLs of its own. Before it lists or closes other clients, it sends a node a harmless
+//! command that requires the same permission.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::stats::Stats;
 use crate::table::Command;
 use crate::wire;
 
-/// An id that no client of a node has.
+/// A client ID that never exists on a node.
 const NOBODY: &[u8] = b"9000000000000000000";
 
 const RESET_SLOW_LOG: &[&[u8]] = &[b"SLOWLOG", b"RESET"];
@@ -30,13 +31,14 @@ const RESET_SLOW_LOG: &[&[u8]] = &[b"SLOWLOG", b"RESET"];
 const HELP: [&str; 9] = [
     "PROXY <subcommand> [<arg> ...]. Subcommands are:",
     "INFO",
-    "    Return the state of the proxy, its counts, and the weight of each replica.",
+    "    Return the proxy's state, statistics and replica weights.",
     "SLOWLOG [<count> | RESET]",
-    "    Return the latest slow requests (10): time, microseconds, command, first key and client id.",
+    "    Return the latest slow requests (default: 10): time, microseconds, command, first key and client \
+     id.",
     "HOTKEYS [<count>]",
-    "    Return the most used keys (10), each with its estimated requests per second.",
+    "    Return the hottest keys (default: 10), with estimated requests per second.",
     "MAP <map> [<zones>]",
-    "    Take the map of a KvCluster. The operator sends this.",
+    "    Update the KvCluster's map. Sent by the operator.",
 ];
 
 impl Worker {
@@ -97,7 +99,7 @@ impl Serve<'_> {
             (word, _) if command.name == "client" => {
                 self.refuse(format!("ERR unknown subcommand '{}'. Try CLIENT HELP.", wire::shown(word)));
             }
-            _ => self.refuse(format!("ERR the proxy does not have '{}' in this form", command.name)),
+            _ => self.refuse(format!("ERR the proxy does not support '{}' in this form", command.name)),
         }
         Ok(())
     }
@@ -142,7 +144,7 @@ impl Serve<'_> {
             (b"slowlog", 3) if args.is(2, "reset") => self.permit(args, RESET_SLOW_LOG)?,
             (b"slowlog" | b"hotkeys", 2 | 3) => self.permit(args, &[b"SLOWLOG", b"GET", b"0"])?,
             (b"map", 3 | 4) if self.client.login == Login::Own => self.take_map(args),
-            (b"map", 3 | 4) => self.refuse("NOPERM only the proxy's own login may send a map"),
+            (b"map", 3 | 4) => self.refuse("NOPERM only the proxy's own user may send a map"),
             (word, _) => self.refuse(format!(
                 "ERR unknown subcommand or wrong number of arguments for '{}'. Try PROXY HELP.",
                 wire::shown(word)
@@ -160,11 +162,11 @@ impl Serve<'_> {
                 self.hub.alarm();
                 self.answer(|reply| reply.ok());
             }
-            Err(error) => self.refuse(format!("ERR this is no map of a KvCluster: {error}")),
+            Err(error) => self.refuse(format!("ERR invalid KvCluster map: {error}")),
         }
     }
 
-    /// Runs a command of the proxy if a node runs `probe` for this client.
+    /// Runs a proxy command if a node allows this client to run `probe`.
     fn permit(&mut self, args: Args<'_>, probe: &[&[u8]]) -> Result<(), Later> {
         self.alone()?;
         if self.client.login == Login::Own && args.is(0, "proxy") {
@@ -172,7 +174,8 @@ impl Serve<'_> {
         } else {
             let words = args.all().iter().map(|word| word.to_vec()).collect();
             let mut job = self.job(&wire::request(probe), Route::Any);
-            // This command has no harmless form, so it is only queued. A malformed `EXEC` discards it, and needs no right.
+            // This command has no harmless form, so only queue it in a MULTI. A malformed `EXEC` then
+            // discards it without needing any permission.
             if probe == RESET_SLOW_LOG {
                 job.more().profile = Some(self.client.profile.clone());
                 job.more().preface = Some(wire::request(&[b"MULTI"]));
@@ -226,7 +229,7 @@ impl Serve<'_> {
         };
         let kill = move |worker: &mut Worker| {
             let found = filter.apply(worker);
-            // The client that asks still gets its reply.
+            // The calling client still gets its reply.
             let phase = |client: ClientRef| if client.id == me { Phase::Closing } else { Phase::Broken };
             for (client, _) in &found {
                 worker.wake(*client, |serve| serve.client.reach(phase(*client)));
@@ -240,7 +243,7 @@ impl Serve<'_> {
         });
     }
 
-    /// Has the node of a blocked client end its wait.
+    /// Asks the node on which a client is blocked to unblock it.
     fn unblock(&mut self, args: Args<'_>) {
         let id = match args.integer(2) {
             Ok(id) => id.cast_unsigned(),

@@ -1,4 +1,5 @@
-//! Makes a blocking command mean the same when it is sent again: it ends at the same time, and `XREAD` begins at the same entry.
+//! Preserves the meaning of a blocking command across retries: the deadline stays the same, and `XREAD`
+//! starts at the same entry.
 
 use kv_data::command::Args;
 
@@ -10,33 +11,33 @@ use crate::plan::blocking::{Timeout, fixed_id, relative_ids};
 use crate::table::Command;
 use crate::wire::{self, Value};
 
-/// A command that is sent within this time is sent as it came.
+/// A command that is forwarded within this time is not rewritten.
 const AT_ONCE: Micros = 100_000;
 
-const PLACE_LOST: &str = "UNBLOCKED the node of this stream has changed, and entries may have been added meanwhile: \
-    read on from an ID, or give the user the right to XREVRANGE so that the proxy can do so";
+const PLACE_LOST: &str = "UNBLOCKED the node serving this stream has changed, and entries may have been missed: resume from an \
+     explicit ID, or grant the user XREVRANGE so that the proxy can resume automatically";
 
-/// What is needed to send a blocking command again.
+/// State needed to retry a blocking command.
 #[derive(Debug)]
 pub(super) struct Blocking {
-    /// When the client sent it.
+    /// When the client sent the command.
     began: Micros,
     timeout: Option<Timeout>,
-    /// Whether an ID still stands for the end of its stream, wherever that is by now.
+    /// Whether an ID is still relative to the end of its stream.
     is_relative: bool,
 }
 
-/// An `XREAD` that waits for the last entries of its streams.
+/// An `XREAD` that is waiting for the last IDs of its streams to be fetched.
 #[derive(Debug)]
 pub(super) struct Read {
     job: Job,
     access: Access,
-    /// The index of the ID that each reply is for.
+    /// The argument index of the ID that each reply resolves.
     places: Vec<usize>,
 }
 
 impl Serve<'_> {
-    /// Submits the job of a blocking command. `XREAD` first asks where its streams end.
+    /// Submits a blocking command. For `XREAD`, relative IDs are resolved first.
     pub fn submit_blocking(&mut self, command: &Command, args: Args<'_>, mut job: Job, access: Access) {
         let relative =
             if command.name == "xread" { relative_ids(args, &command.keys(args)) } else { Vec::new() };
@@ -54,7 +55,8 @@ impl Serve<'_> {
 
     /// The job that asks for the last entry of a stream.
     fn last_entry(&self, read: &Job, key: &[u8]) -> Job {
-        // The first form needs no further right. Redis before 7.4 lacks it, and Valkey finds nothing if the newest entry was deleted.
+        // The XREAD form needs no extra permission, but Redis before 7.4 lacks it, and Valkey returns nothing
+        // if the newest entry was deleted.
         let words: [&[u8]; 6] = match self.hub.view.kind.is_kv {
             true => [b"XREAD", b"COUNT", b"1", b"STREAMS", key, b"+"],
             false => [b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"],
@@ -63,7 +65,8 @@ impl Serve<'_> {
         Job { then: Then::Gather, traits: Traits { blocks: false, ..read.traits }, ..job }
     }
 
-    /// Submits `XREAD` with the IDs that these replies show. After an error the ID stays, and the node judges the request.
+    /// Submits `XREAD` with the IDs resolved from `replies`. If a lookup failed, its ID is left unchanged for
+    /// the node to handle.
     pub fn submit_read(&mut self, Read { mut job, access, places }: Read, replies: &[Vec<u8>]) {
         let (mut words, mut is_relative) = (job.words(), false);
         let replies: Vec<_> = replies.iter().map(|reply| Value::parse(reply)).collect();
@@ -92,7 +95,7 @@ fn last_id<'a>(reply: &'a Value<'_>) -> Option<&'a [u8]> {
 }
 
 impl Job {
-    /// The request with the time that is left, if the job has waited.
+    /// Rewrites the request with the remaining timeout, if the job was delayed.
     pub fn shortened(&self, now: Micros) -> Option<Vec<u8>> {
         let Blocking { began, timeout, .. } = self.more.as_ref()?.blocking.as_ref()?;
         let (timeout, waited) = ((*timeout)?, now.saturating_sub(*began));
@@ -106,7 +109,7 @@ impl Job {
 }
 
 impl Blocking {
-    /// The error for a command that has come back, if it could miss entries when it is sent again.
+    /// The error to return instead of retrying, if a retry could miss entries.
     pub fn objection(&self, now: Micros) -> Option<Vec<u8>> {
         (self.is_relative && now.saturating_sub(self.began) >= AT_ONCE).then(|| wire::error(PLACE_LOST))
     }

@@ -16,13 +16,13 @@ use crate::freshness::Micros;
 use crate::net::Socket;
 use crate::pipeline::Pipeline;
 
-/// The most bytes of a buffer that is kept for the next client.
+/// Maximum buffer capacity retained for reuse.
 const KEPT_BYTES: usize = 32 * 1024;
 
-/// The most entries of a pipeline that is kept for the next client.
+/// Maximum pipeline capacity retained for reuse.
 const KEPT_ENTRIES: usize = 128;
 
-/// Finds a client in its worker. A later client may have the same key, but never the same id.
+/// Identifies a client within its worker. Keys are reused, but IDs are not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClientRef {
     pub key: usize,
@@ -37,17 +37,18 @@ pub(super) enum Replies {
     SkipNext,
 }
 
-/// How far the end of a connection has come.
+/// A connection's progress towards closing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
     Open,
-    /// The client sends nothing more. Its requests still run.
+    /// The client has stopped sending. Its buffered requests still run.
     Spent,
-    /// No further request runs. The connection ends after the open ones.
+    /// No new requests run. The connection closes once in-flight requests complete.
     Closing,
-    /// All replies have left. The proxy reads until the client closes: unread bytes would make the system drop these replies.
+    /// All replies are sent. The proxy drains input until the client closes, because closing with unread data
+    /// would reset the connection and lose replies.
     Leaving,
-    /// The connection ends at once.
+    /// The connection is closed immediately.
     Broken,
 }
 
@@ -65,21 +66,22 @@ pub(super) struct Client {
     pub is_parked: bool,
     pub last_command: Option<u16>,
     pub connected: Micros,
-    /// When the client last sent or took something.
+    /// When the client last sent or received data.
     pub active: Micros,
-    /// When a script of this client last ran. It may have written keys that it did not name.
+    /// When the client last ran a script, which may have written undeclared keys.
     pub ran_script: Micros,
-    /// A bit for each shard that the client has written to, by the shard's index modulo 64, and the map of these indices.
+    /// A bitmap of the shards that the client has written to (shard index modulo 64), and the slot map that
+    /// the indices refer to.
     shards_written: (u64, u64),
-    /// The bytes that count for this client in its worker's memory.
+    /// The bytes charged to this client in its worker's memory accounting.
     pub charged: usize,
-    /// The part of them that its open requests take.
+    /// The part of `charged` used by in-flight requests.
     pub charged_open: usize,
     /// When the first write since the last `WAIT` was sent.
     pub unconfirmed_since: Option<NonZeroU64>,
 }
 
-/// What a client has said about itself.
+/// The values of `CLIENT SETNAME` and `CLIENT SETINFO`.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     pub name: Box<str>,
@@ -90,45 +92,45 @@ pub(super) struct Names {
 /// The state of transactions, subscriptions and client-side caching.
 #[derive(Default)]
 pub(super) struct Extras {
-    /// The links that belong to this client alone.
+    /// The client's dedicated node connections.
     pub links: Vec<LinkKey>,
     pub transaction: Option<Transaction>,
     pub watch: Option<Watch>,
     pub listening: Listening,
     pub tracking: Option<Tracking>,
-    /// The serial number of the own link that has got the last request.
+    /// The serial number of the dedicated connection that carried the last request.
     pub last_link: u64,
-    /// Whether links or nodes have changed, so that subscriptions may be missing.
+    /// Whether connections or nodes have changed, so that subscriptions may need restoring.
     pub needs_restoring: bool,
-    /// Whether `CLIENT UNBLOCK` has come since a pop with keys of several slots began.
+    /// Whether `CLIENT UNBLOCK` was received during a cross-slot blocking pop.
     pub is_unblocked: bool,
 }
 
-/// The buffers of a client while it has requests or replies.
+/// A client's buffers, held only while it has pending requests or replies.
 #[derive(Default)]
 pub(super) struct Busy {
     pub input: Vec<u8>,
-    /// The offset of the first request in `input` that was not taken yet.
+    /// The offset of the first unprocessed request in `input`.
     pub taken: usize,
     pub parser: RequestParser,
     pub request: Request,
     pub pipeline: Pipeline<Job>,
-    /// The bytes of requests that their jobs hold outside the pipeline.
+    /// Request bytes that jobs hold on the heap, outside the pipeline.
     pub request_bytes: usize,
-    /// The replies to the earlier parts of the first request, and their bytes.
+    /// The replies gathered so far for the parts of the first request, and their total size.
     pub gathered: (Vec<Vec<u8>>, usize),
     pub output: Vec<u8>,
-    /// The offset of the first byte in `output` that the system has not taken yet.
+    /// The offset of the first unwritten byte in `output`.
     pub sent: usize,
-    /// Whether the next request is taken only when the pipeline is empty.
+    /// Whether the next request must wait until the pipeline is empty.
     pub awaits_empty: bool,
-    /// What the present request waits for. The pipeline is empty meanwhile.
+    /// What the current request is waiting for. The pipeline is empty during the wait.
     pub wait: Option<Box<Wait>>,
-    /// Whether the present request has waited for a map with all shards.
+    /// Whether the current request has already waited for a complete slot map.
     pub has_awaited_shards: bool,
-    /// The id of the master that has got the last request that publishes, since the pipeline was last empty.
+    /// The ID of the master that received the last publishing request since the pipeline was last empty.
     pub published_at: Option<u64>,
-    /// Whether the present request gets no reply (`CLIENT REPLY`).
+    /// Whether the current request's reply is suppressed (`CLIENT REPLY`).
     pub is_muted: bool,
 }
 
@@ -166,7 +168,7 @@ impl Client {
         self.extras.get_or_insert_default()
     }
 
-    /// Moves the end of the connection on, never back.
+    /// Advances to `phase`, unless the connection is already past it.
     pub fn reach(&mut self, phase: Phase) {
         self.phase = self.phase.max(phase);
     }
@@ -176,14 +178,14 @@ impl Client {
         self.extras.as_deref().is_some_and(is)
     }
 
-    /// Records that a write goes to the shard with this index in this map.
+    /// Records a write to the shard at index `shard` in `map`.
     #[inline]
     pub fn note_write(&mut self, shard: usize, map: u64, now: Micros) {
         self.unconfirmed_since = self.unconfirmed_since.or(NonZeroU64::new(now));
         self.shards_written = (self.shards_written(map) | 1 << (shard % 64), map);
     }
 
-    /// The bits of the shards of this map that may have writes of the client.
+    /// A bitmap of the shards in `map` that the client may have written to.
     #[inline]
     pub fn shards_written(&self, map: u64) -> u64 {
         let (bits, under) = self.shards_written;
@@ -203,7 +205,7 @@ impl Extras {
 }
 
 impl Busy {
-    /// Whether all requests that were taken have their replies, and these have left.
+    /// Whether all accepted requests have been answered and the replies flushed.
     #[inline]
     pub fn is_answered(&self) -> bool {
         self.pipeline.is_empty() && self.wait.is_none() && self.output.is_empty()
@@ -219,13 +221,13 @@ impl Busy {
         self.input.len() + self.output.len() + self.request.memory() + self.open_memory()
     }
 
-    /// The bytes of open requests, and of replies that wait for earlier ones.
+    /// Memory used by in-flight requests and out-of-order replies.
     #[inline]
     pub fn open_memory(&self) -> usize {
         self.pipeline.memory() + self.request_bytes + self.gathered.1
     }
 
-    /// Makes idle buffers fit for another client.
+    /// Resets idle buffers for reuse by another client.
     #[inline]
     pub fn clear(&mut self) {
         self.request.trim();
@@ -235,7 +237,7 @@ impl Busy {
     }
 }
 
-/// Drops the first `count` bytes of a buffer. An empty buffer gives back unusual room.
+/// Drops the first `count` bytes of a buffer, and releases excess capacity.
 #[inline]
 pub(super) fn consume(buffer: &mut Vec<u8>, count: usize) {
     if count < buffer.len() {
@@ -245,5 +247,8 @@ pub(super) fn consume(buffer: &mut Vec<u8>, count: usize) {
     }
     if buffer.capacity() > 8 * KEPT_BYTES && count > 0 && buffer.len() < buffer.capacity() / 8 {
         buffer.shrink_to(KEPT_BYTES);
+    } else if count > 32 * KEPT_BYTES {
+        // The memory budget counts only the length, but the dropped bytes would stay resident.
+        buffer.shrink_to_fit();
     }
 }

@@ -1,7 +1,9 @@
-//! Tells a keyspace notification from the copies of a message that a client has published on the channel of one.
+//! Deduplicates messages that clients publish on keyspace notification channels, without dropping real
+//! notifications.
 //!
-//! A notification comes from one master, as a rule the owner of its key. A published message comes from each master.
-//! Only Redis, Valkey and KV nodes of older releases need this guess: the others send no copies.
+//! A notification comes from one master, usually the key's owner, whereas a published message arrives from
+//! every master. This heuristic is needed only for Redis, Valkey and older KV nodes. Current KV nodes send no
+//! duplicates.
 
 use std::collections::VecDeque;
 
@@ -9,14 +11,14 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::freshness::Micros;
 
-/// How long after a message its copies are expected, and how many other messages may come between.
+/// The deduplication window, in time and in number of messages.
 const WINDOW: Micros = 5_000_000;
 const MOST: usize = 1024;
 
-/// The latest messages that a subscriber has got on channels of notifications.
+/// A subscriber's recent messages on notification channels.
 #[derive(Debug, Default)]
 pub(super) struct Copies {
-    /// Those that came first from the owner of their key, and those that came first from another master.
+    /// Messages first seen from the key's owner, and messages first seen from another master.
     of_owners: VecDeque<Seen>,
     of_others: VecDeque<Seen>,
 }
@@ -25,7 +27,7 @@ pub(super) struct Copies {
 struct Seen {
     hash: u64,
     since: Micros,
-    /// The ids of the masters that have sent it.
+    /// The IDs of the masters that have sent the message.
     nodes: SmallVec<[u64; 2]>,
 }
 
@@ -40,7 +42,7 @@ impl Copies {
                 list.pop_front();
             }
         }
-        // Two owners have sent the same only if the key has moved between two events.
+        // The same message from two owners is not a duplicate: the key migrated between two events.
         let of_owners = self.of_owners.iter_mut().take(if is_owner { 0 } else { MOST });
         let mut earlier = self.of_others.iter_mut().chain(of_owners);
         if let Some(seen) = earlier.find(|seen| seen.hash == hash && !seen.nodes.contains(&node)) {
@@ -61,7 +63,7 @@ impl Copies {
 mod tests {
     use super::*;
 
-    /// How many of these arrivals of one message are passed on. The master 0 owns the key.
+    /// Counts how many arrivals of one message are delivered. Master 0 owns the key.
     fn passed(nodes: &[u64]) -> usize {
         let mut copies = Copies::default();
         nodes.iter().filter(|node| !copies.is_copy(7, **node, **node == 0, 1)).count()

@@ -1,4 +1,4 @@
-//! How other threads have workers do something.
+//! Lets other threads run closures on the workers (the "crew").
 
 use std::io;
 use std::sync::{Arc, Mutex, mpsc};
@@ -9,13 +9,13 @@ use super::Worker;
 use crate::shared::lock;
 use crate::stats::Stats;
 
-/// The token by which a worker learns of mail.
+/// The poll token that signals new mail.
 pub(super) const WAKER: Token = Token(usize::MAX);
 
-/// Something that a worker does between two turns.
+/// A closure that a worker runs between event loop iterations.
 pub(super) type Mail = Box<dyn FnOnce(&mut Worker) + Send>;
 
-/// All workers.
+/// A handle to all workers.
 #[derive(Clone, Debug)]
 pub struct Crew(Arc<[(mpsc::Sender<Mail>, Waker)]>);
 
@@ -34,21 +34,21 @@ impl Crew {
         self.0.len()
     }
 
-    /// Has one worker do something.
+    /// Runs a closure on one worker.
     pub fn tell(&self, index: usize, errand: impl FnOnce(&mut Worker) + Send + 'static) {
         if let Some((sender, waker)) = self.0.get(index) {
-            // A worker ends only with the process.
+            // Workers only stop when the process exits.
             let _ = sender.send(Box::new(errand));
             let _ = waker.wake();
         }
     }
 
-    /// Has each worker do something.
+    /// Runs a closure on every worker.
     pub fn tell_all(&self, errand: impl Fn(&mut Worker) + Clone + Send + 'static) {
         (0..self.size()).for_each(|index| self.tell(index, errand.clone()));
     }
 
-    /// Asks each worker. The last one to answer calls `then` with all answers.
+    /// Runs `question` on every worker. The last worker to finish calls `then` with all results.
     pub fn ask_all<T: Send + 'static>(
         &self,
         question: impl Fn(&mut Worker) -> T + Clone + Send + 'static,
@@ -65,7 +65,7 @@ impl Crew {
         });
     }
 
-    /// The counts of all workers together.
+    /// The combined statistics of all workers.
     pub async fn stats(&self) -> Stats {
         let (sender, all) = tokio::sync::oneshot::channel();
         self.ask_all(|worker| worker.stats(), |answers| drop(sender.send(answers)));

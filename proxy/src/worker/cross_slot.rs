@@ -1,4 +1,5 @@
-//! The error for keys of several slots that must be used at one moment. It names the key group that would help.
+//! Builds the CROSSSLOT error for keys that must be used atomically, and suggests a key group that would
+//! avoid it.
 
 use kv_core::key_groups::advice::{MOST_PREFIXES, Way, remedy};
 use kv_data::command::Args;
@@ -16,7 +17,7 @@ pub(super) fn error<'a>(view: &View, keys: impl IntoIterator<Item = &'a [u8]>, w
     )
 }
 
-/// The words of each request in a row of them.
+/// Parses a buffer of encoded requests into their arguments.
 fn requests(bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
     let mut start = 0;
     std::iter::from_fn(move || {
@@ -29,7 +30,8 @@ fn requests(bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
 }
 
 impl Serve<'_> {
-    /// Refuses a request whose keys are in several slots, or in another one than those that the client has watched or queued.
+    /// Rejects a request whose keys span slots, or are in a different slot from the client's watched or
+    /// queued keys.
     #[cold]
     pub fn refuse_cross_slot(&mut self, command: &Command, args: Args<'_>) {
         let (view, extras) = (&self.hub.view, self.client.extras.as_deref());

@@ -1,4 +1,4 @@
-//! Sends the jobs of a client, each to the node that should run it now.
+//! Routes a client's jobs to nodes.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use super::job::{Finish, Job, Route, Then};
 use super::link::{Expect, Lane};
 use super::links::Unready;
 use super::login::{is_login_refused, log_out};
+use super::resending;
 use super::script_errors::check_ahead;
 use super::serve::Serve;
 use super::split_transaction::smaller_jobs;
@@ -25,13 +26,15 @@ use crate::stats::Failure;
 use crate::view::{Node, Shard, View};
 use crate::wire;
 
-/// How long a job waits while a node refuses the client's login. A new node gets its users within this time.
+/// How long a job waits while a node rejects the client's credentials. A new node receives its users within
+/// this time.
 const LOGIN_PATIENCE: Micros = 1_000_000;
 
-/// How long a read at the master keeps a key from being evicted as unused. The clock of LRU counts seconds.
+/// How long a read on the master keeps a key marked as recently used. The LRU clock has one-second
+/// resolution.
 const USE_LASTS: Micros = 1_000_000;
 
-/// What became of the next job.
+/// The result of trying to send the next job.
 enum Step {
     Sent { to_replica: bool },
     Waits,
@@ -58,7 +61,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Takes the next job apart, after its node has refused keys of several slots, or a part of a transaction.
+    /// Splits the next job after its node rejected it as cross-slot, or rejected part of a transaction.
     #[cold]
     fn split_next(&mut self, view: &View) {
         let Some(Next { job, .. }) = self.busy.pipeline.next(view.map) else { return };
@@ -87,7 +90,8 @@ impl Serve<'_> {
     }
 }
 
-/// Has the joined reply of `parts` used like that of the job that they replace, which may be a part itself.
+/// Passes the replaced job's continuation on to `parts`, since that job may itself be part of a split
+/// request.
 fn hand_over(job: &mut Job, parts: &mut [(Job, Access)]) {
     let count = parts.len();
     if let Some((last, _)) = parts.last_mut().filter(|_| !matches!(job.then, Then::Reply))
@@ -143,6 +147,9 @@ impl Hub {
         let profile = more.and_then(|more| more.profile.as_deref());
         let lane = if profile.is_some() { Lane::Check } else { lane };
         match self.link(client, profile, node, lane) {
+            Ok(_) if more.is_some_and(|more| !more.resend.allows(node)) => {
+                Step::Ends(resending::refuse(next.job))
+            }
             Ok(link) => {
                 let serial = self.links.all.get(link).map_or(0, |link| link.serial);
                 if more.and_then(|more| more.watched_on).is_some_and(|watching| watching != serial) {
@@ -154,7 +161,7 @@ impl Hub {
                 self.write(link, client, &mut next);
                 Step::Sent { to_replica: false }
             }
-            // Only for a silent master: an isolated one may serve reads.
+            // Fail fast only if the master is unresponsive. An isolated master may still serve reads.
             Err(Unready::Soon)
                 if !node.answers.load(Relaxed)
                     && let Some(error) = self.refuse_in_outage(next.job) =>
@@ -165,7 +172,7 @@ impl Hub {
         }
     }
 
-    /// What becomes of a job that has come back, if it is not sent again now.
+    /// Decides what to do with a returned job. `None` means retry it now.
     #[cold]
     fn hold_back(&mut self, client: &Client, view: &View, job: &mut Job) -> Option<Step> {
         let is_over = self.now.saturating_sub(job.since) >= self.max_wait;
@@ -192,7 +199,7 @@ impl Hub {
         self.refuse_in_outage(job).map(Step::Ends).or_else(|| pauses.then_some(Step::Waits))
     }
 
-    /// The link to a replica that may answer a read. While it is not ready, the master answers.
+    /// A connection to a replica that may serve this read. Until one is ready, the read goes to the master.
     fn replica_link(&mut self, client: &mut Client, shard: &Shard, next: &Next<'_, Job>) -> Option<usize> {
         if next.job.more.as_ref().is_some_and(|more| more.returns > 0) {
             return None;
@@ -209,7 +216,7 @@ impl Hub {
         self.link(client, None, replica, Lane::Replica).ok()
     }
 
-    /// Whether the master must answer this read, so that it sees that the keys are in use.
+    /// Whether this read must go to the master to refresh the keys' LRU/LFU statistics.
     fn is_use_due(&self, keys: &[u64]) -> bool {
         let seen = &self.shared.read_at_master;
         let is_due = keys.iter().any(|key| self.now.saturating_sub(seen.last(&[*key])) > USE_LASTS);
@@ -219,7 +226,7 @@ impl Hub {
         is_due
     }
 
-    /// Adds a job to a link.
+    /// Queues a job on a node connection.
     #[inline]
     fn write(&mut self, index: usize, client: &Client, next: &mut Next<'_, Job>) {
         let Some(link) = self.links.writable(index) else { return };
@@ -261,7 +268,7 @@ impl Hub {
         link.counts.1 += u64::from(!next.access.writes && !next.access.keys.is_empty());
     }
 
-    /// What becomes of a job that has no link.
+    /// Decides what to do with a job that has no usable connection.
     #[cold]
     fn unready(&mut self, client: &mut Client, job: &mut Job, why: Unready) -> Step {
         let waited = self.now.saturating_sub(job.since);
@@ -299,7 +306,7 @@ impl Hub {
     }
 }
 
-/// The reply to `EXEC` after a watched key has changed. The proxy gives it also when it cannot know.
+/// The `EXEC` reply for a changed watched key. Also used when the proxy cannot tell whether the key changed.
 fn aborted(client: &Client) -> Vec<u8> {
     wire::reply(client.protocol(), |reply| reply.nil_array())
 }

@@ -1,4 +1,4 @@
-//! Gives the client the replies of its jobs, in order.
+//! Delivers job replies to the client in order.
 
 use kv_data::command::Args;
 
@@ -11,7 +11,7 @@ use crate::stats::{Failure, Slow};
 use crate::wire;
 
 impl Serve<'_> {
-    /// Completes the jobs at the front of the pipeline that have ended. Returns whether there were any.
+    /// Delivers the completed jobs at the front of the pipeline. Returns whether there were any.
     #[inline]
     pub fn deliver(&mut self) -> bool {
         let mut has_delivered = false;
@@ -34,10 +34,11 @@ impl Serve<'_> {
         if *outcome == Outcome::Overtaken {
             job.failure = Failure::Unavailable;
             return wire::error(
-                "TRYAGAIN a node has refused this request, and has then run a later write to the same key",
+                "TRYAGAIN a node rejected this request, and then ran a later write to the same key",
             );
         }
-        // The workers of job queues end at an error reply, and go on after a lost connection. That is what a single server would show.
+        // Close the connection, as a failed standalone server would. Job queue workers recover from a
+        // disconnect, but exit on an error reply.
         if job.traits.blocks || job.is_transaction() {
             self.hub.stats.count_error(Failure::Uncertain);
             self.client.reach(Phase::Broken);
@@ -48,13 +49,13 @@ impl Serve<'_> {
         ))
     }
 
-    /// Uses the reply of the first job.
+    /// Handles the reply to the first job.
     #[inline]
     pub fn complete(&mut self, mut job: Job, reply: &[u8]) {
         self.busy.request_bytes -= job.spilled();
         let then = std::mem::replace(&mut job.then, Then::Reply);
         self.use_reply(&job, then, reply);
-        // `ASKING` has used up `CLIENT CACHING`, so the node does not track what it has shown.
+        // `ASKING` consumed the `CLIENT CACHING` flag, so the node is not tracking the keys that it returned.
         if job.more.is_some_and(|more| more.preface.is_some() && matches!(more.redirect, Some((_, true)))) {
             self.invalidate_all();
         }
@@ -70,7 +71,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Keeps the reply of a part. A node that was left out has none.
+    /// Stores the reply to one part. A skipped node has an empty reply, which is ignored.
     pub fn gather(&mut self, reply: &[u8]) {
         if !reply.is_empty() {
             self.busy.gathered.0.push(reply.to_vec());
@@ -84,6 +85,7 @@ impl Serve<'_> {
                 self.gather(reply);
                 let (parts, _) = std::mem::take(&mut self.busy.gathered);
                 let reply = merge.apply(&parts, writes, self.client.protocol());
+                drop(parts);
                 let command = self.hub.view.table.get(job.command).filter(|_| reply.starts_with(b"+"));
                 match command.map(|command| command.name.as_str()) {
                     Some("script|flush") => self.forget_scripts(),
@@ -125,7 +127,7 @@ impl Serve<'_> {
                     );
                 }
             }
-            // The reply to this part was lost, and the client sees only the end of its connection.
+            // The reply to this part was lost, and the client only sees a disconnect.
             Finish::Part if self.client.phase == Phase::Broken => {}
             Finish::Part => {
                 self.gather(reply);
@@ -136,7 +138,8 @@ impl Serve<'_> {
             Finish::Multi => self.begin_transaction(reply),
             _ if wire::error_text(reply).is_some() => {
                 self.emit(job, reply);
-                // The client may have sent more, which must not run as another user, in another database or unwatched.
+                // Close the client, so that pipelined requests do not run as the wrong user, in the wrong
+                // database or without their WATCH.
                 if job.failure == Failure::Unavailable && !matches!(finish, Finish::Permit(_)) {
                     self.client.reach(Phase::Closing);
                 } else if let Finish::Become { profile, .. } = finish
@@ -156,7 +159,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Writes the reply to a request, and counts it.
+    /// Writes a reply to the client and updates the statistics.
     #[inline]
     fn emit(&mut self, job: &Job, reply: &[u8]) {
         if !job.traits.is_muted {
@@ -177,7 +180,7 @@ impl Serve<'_> {
 
     #[cold]
     fn note_slow(&mut self, job: &Job, took: u64) {
-        // Under overload every request is slow, and the log must not add to that.
+        // Under overload every request is slow, so rate-limit the slow log to avoid adding more load.
         if self.hub.stats.slow.front().is_some_and(|last| last.ended == self.hub.now && last.took >= took) {
             return;
         }

@@ -1,7 +1,8 @@
-//! `FLUSHDB` and `FLUSHALL` while slots move. A flush that was sent by an old map may have missed keys, so shards whose slots have
-//! changed get it again. No other shard does: it would lose what was written since.
+//! Handles `FLUSHDB` and `FLUSHALL` during slot migration. A flush routed with a stale map may miss keys, so
+//! it is repeated on the shards whose slots have changed. Other shards are not flushed again, because that
+//! would delete newer writes.
 //!
-//! While a shard takes slots, their source refuses a flush. That is the sign to wait for a newer map.
+//! A migration source rejects flushes, which tells the proxy to wait for a newer map.
 
 use kv_core::slot::Slot;
 
@@ -11,38 +12,38 @@ use crate::freshness::Micros;
 use crate::pipeline::Access;
 use crate::wire;
 
-/// How long a flush that was refused waits for a newer map.
+/// How long a rejected flush waits for a newer map.
 const PAUSE: Micros = 300_000;
 
-/// The most times that a flush is sent to a shard. While slots move, the map changes again and again.
+/// Maximum number of flush rounds, since the map changes repeatedly during a migration.
 const ROUNDS: u8 = 10;
 
-/// The error for a flush during whose last round slots have moved.
+/// The error returned if slots were still migrating in the last round.
 const UNFINISHED: &str = "UNCERTAIN slots kept moving during this flush, so keys may be left. Send it again";
 
-/// How far a flush has come.
+/// The progress of a flush.
 #[derive(Debug)]
 pub(super) struct Flushed {
     request: Vec<u8>,
     /// The map of the last round, and the slots of each of its shards.
     map: u64,
     slots: Vec<Vec<(Slot, Slot)>>,
-    /// How many requests of the client had come back without running.
+    /// The pipeline's count of returned requests at the start of the round.
     returns: u32,
     round: u8,
-    /// The job that it finishes only lets time pass.
+    /// The associated job is only a delay.
     is_pause: bool,
 }
 
 impl Serve<'_> {
-    /// What finishes the first round of a flush.
+    /// Creates the state for the first round of a flush.
     pub fn first_flush(&self, request: &[u8]) -> Flushed {
         let slots = self.hub.view.shards.iter().map(|shard| shard.slots.clone()).collect();
         let (map, returns) = (self.hub.view.map, self.busy.pipeline.returns());
         Flushed { request: request.to_vec(), map, slots, returns, round: 1, is_pause: false }
     }
 
-    /// Takes the last reply of a round. Returns whether the flush goes on.
+    /// Handles the last reply of a round. Returns whether the flush continues.
     pub fn flush_again(&mut self, flushed: Flushed, reply: &[u8]) -> bool {
         let view = std::rc::Rc::clone(&self.hub.view);
         if !flushed.is_pause {

@@ -1,7 +1,8 @@
-//! The part of a worker that all its clients use.
+//! Worker state shared by all of its clients.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use kv_core::slot::SlotSet;
 use mio::Registry;
@@ -17,26 +18,26 @@ use crate::shared::{Shared, lock, micros};
 use crate::stats::Stats;
 use crate::view::View;
 
-/// The most bytes that are read from a socket at once.
+/// Maximum bytes per socket read.
 const PIECE: usize = 64 * 1024;
 
-/// How far the end of the process has come.
+/// The shutdown phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// A client is closed at a moment when it has no open request.
+    /// Each client is closed as soon as it has no request in flight.
     Gentle,
-    /// New requests are not taken any more, so that such a moment comes.
+    /// New requests are no longer read, which forces clients to become idle.
     Firm,
 }
 
 pub(super) struct Hub {
     pub shared: Arc<Shared>,
-    /// A copy, so that threads do not count references to one view for each request.
+    /// A per-worker copy, so that threads do not contend on a shared reference count.
     pub view: Rc<View>,
     /// The time of the last poll, or of the last read from a node.
     pub now: Micros,
     pub max_wait: Micros,
-    /// The slots for which no request waits, see `outage.rs`.
+    /// The slots for which requests fail fast. See `outage.rs`.
     pub given_up: SlotSet,
     pub slow_log_over: Micros,
     pub links: Links,
@@ -44,29 +45,32 @@ pub(super) struct Hub {
     pub publishing: Publishing,
     pub stats: Stats,
     pub random: fastrand::Rng,
-    /// The clients that get a turn next.
+    /// The clients that are ready to be served.
     pub queue: Vec<ClientRef>,
-    /// The clients that wait for a node. They get a turn every few milliseconds.
+    /// The clients waiting for a node. They are retried every few milliseconds.
     pub parked: Vec<ClientRef>,
-    /// The buffers that idle clients have given back.
+    /// Buffers released by idle clients, kept for reuse.
     #[expect(clippy::vec_box, reason = "the boxes move to clients and back")]
     pub spare: Vec<Box<Busy>>,
     pub scratch: Box<[u8]>,
-    /// The bytes that the clients of this worker hold.
+    /// Memory used by this worker's clients, in bytes.
     pub memory: usize,
-    /// The part of them that open requests take.
+    /// The part of `memory` used by in-flight requests.
     pub open_memory: usize,
-    /// This worker's part of `maxMemory`.
+    /// This worker's share of the memory budget.
     pub most_memory: usize,
-    /// Until then the nodes are taken to need a password.
+    /// When a reply was last discarded for lack of memory.
+    pub discarded_at: Option<Micros>,
+    /// Until this time, the nodes are assumed to require a password.
     pub closed_until: Micros,
-    /// Until then commands with keys of several slots are taken apart, even for a single shard: it has refused one.
+    /// Until this time, cross-slot commands are split even with a single shard, because that shard recently
+    /// rejected one.
     pub splits_until: Micros,
     pub ending: Option<Ending>,
     pub crew: Crew,
-    /// The place of this worker in the crew.
+    /// This worker's index.
     pub index: usize,
-    /// The keys of clients that were looked for by id.
+    /// Cache from client ID to slab key.
     pub found: foldhash::HashMap<u64, usize>,
     last_client: u64,
 }
@@ -97,7 +101,8 @@ impl Hub {
             scratch: vec![0; PIECE].into(),
             memory: 0,
             open_memory: 0,
-            most_memory: config.max_memory / config.threads,
+            most_memory: shared.memory_budget.load(Relaxed) / config.threads,
+            discarded_at: None,
             closed_until: 0,
             splits_until: 0,
             ending: None,
@@ -109,13 +114,13 @@ impl Hub {
         }
     }
 
-    /// An id from which [`Self::worker_of`] finds this worker.
+    /// Allocates a client ID that [`Self::worker_of`] maps back to this worker.
     pub fn next_client_id(&mut self) -> u64 {
         self.last_client += 1;
         self.last_client * self.crew.size() as u64 + self.index as u64
     }
 
-    /// The worker that would have the client with this id.
+    /// The index of the worker that owns a client ID.
     pub fn worker_of(&self, client: u64) -> usize {
         (client % self.crew.size() as u64) as usize
     }

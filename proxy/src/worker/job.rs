@@ -1,4 +1,5 @@
-//! A request on its way to one node. A client's request is one job, or several whose replies are joined.
+//! A job is a request to a single node. A client request maps to one job, or to several whose replies are
+//! merged.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use smallvec::SmallVec;
 use super::blocking::{Blocking, Read};
 use super::flush::Flushed;
 use super::login::{Greeting, Profile};
+use super::resending::Resend;
 use super::split_transaction::Part;
 use crate::freshness::Micros;
 use crate::plan::{Merge, Pops};
@@ -19,80 +21,81 @@ use crate::view::Node;
 /// Where a job goes.
 #[derive(Clone, Debug)]
 pub(super) enum Route {
-    /// To the shard of this slot.
+    /// To the shard that owns this slot.
     Slot(Slot),
     /// To any master.
     Any,
-    /// To any master, on a link that only checks logins.
+    /// To any master, on a link used only for checking credentials.
     Login,
-    /// To this node. A node that does not answer is left out.
+    /// To a specific node, which is skipped if unresponsive.
     Node(Arc<Node>),
 }
 
-/// What the reply to a job is for.
+/// What to do with a job's reply.
 #[derive(Debug)]
 pub(super) enum Then {
-    /// The client gets it.
+    /// Send it to the client.
     Reply,
-    /// The client gets it, but has not asked: a message or an invalidation.
+    /// Send it to the client as an unsolicited message or invalidation.
     Push,
-    /// A later job needs it.
+    /// Store it for a later job.
     Gather,
-    /// It completes the gathered replies.
+    /// Finish the request using this reply and the stored ones.
     Finish(Box<Finish>),
 }
 
-/// What the proxy does with the replies to the jobs of a request.
+/// How to finish a request once all of its jobs have replied.
 #[derive(Debug)]
 pub(super) enum Finish {
     Merge {
         merge: Merge,
         writes: bool,
     },
-    /// The reply is that to the last of `count` jobs that have replaced a part of a request. Joined, they are the part's reply.
+    /// This is the last of `count` jobs that replaced one part of a request. Their merged replies become that
+    /// part's reply.
     Rejoin {
         count: usize,
         merge: Merge,
         writes: bool,
         then: Then,
     },
-    /// The reply tells whether the nodes let clients in without a password.
+    /// The reply shows whether the nodes accept clients without a password.
     Implicit,
-    /// If the reply is no error, the client gets this profile.
+    /// On success, switch the client to this profile.
     Become {
         profile: Rc<Profile>,
         greeting: Greeting,
     },
-    /// The reply tells whether the nodes have databases other than 0.
+    /// The reply shows whether the nodes have databases other than 0.
     Databases,
-    /// The reply completes those to a flush of these shards.
+    /// The last reply of a flush round.
     Flush(Flushed),
-    /// The reply is that to a part of a transaction.
+    /// The reply to one part of a split transaction.
     Part,
-    /// The replies show where the streams of this read end.
+    /// The replies give the last IDs of this read's streams.
     Read(Box<Read>),
-    /// Unless the reply has an element, the next part of a blocking pop follows.
+    /// If the reply is empty, continue with the next part of a blocking pop.
     Pops(Box<Pops>),
     Multi,
     Watch,
-    /// If the reply is no error, the client may run this command at the proxy.
+    /// On success, the client may run this command on the proxy.
     Permit(Vec<Vec<u8>>),
-    /// The reply tells whether the user has the right to this request.
+    /// The reply shows whether the user has permission for this request.
     Right(&'static str),
 }
 
-/// The properties of a job that are either so or not.
+/// A job's boolean properties.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Traits {
     /// A replica may answer.
     pub for_replicas: bool,
-    /// The job needs a link of the client's own.
+    /// The job needs a link dedicated to its client.
     pub on_own_link: bool,
-    /// The node may let the job wait for any time.
+    /// The job may block on the node indefinitely.
     pub blocks: bool,
     /// The job runs a script.
     pub runs_script: bool,
-    /// The job has several keys, and can be taken apart if the node refuses them together.
+    /// The job has several keys, and can be split if the node rejects it as cross-slot.
     pub can_split: bool,
     /// The client wants no reply.
     pub is_muted: bool,
@@ -106,47 +109,49 @@ pub(super) struct Job {
     pub traits: Traits,
     /// The id of the client's command.
     pub command: u16,
-    /// When the proxy took the request.
+    /// When the proxy received the request.
     pub since: Micros,
-    /// Who is to blame if the reply is an error.
+    /// The failure category to count if the reply is an error.
     pub failure: Failure,
     pub more: Option<Box<More>>,
 }
 
-/// What only few jobs have.
+/// Rarely used job fields.
 #[derive(Debug, Default)]
 pub(super) struct More {
     /// For a transaction, the number of commands between `MULTI` and `EXEC`.
     pub queued: Option<u32>,
-    /// For a part of a transaction that is split, which one.
+    /// Which part of a split transaction this job is.
     pub part: Option<Part>,
-    /// For a transaction after `WATCH`, the serial number of the link that watches.
+    /// For a transaction after `WATCH`, the serial number of the link that holds the watch.
     pub watched_on: Option<u64>,
-    /// For a blocking command, how it is sent again.
+    /// Retry state for a blocking command.
     pub blocking: Option<Blocking>,
-    /// The scripts that the job names.
+    /// The SHAs of the scripts that the job calls.
     pub scripts: Vec<Sha>,
-    /// A request to send before, whose reply does not count.
+    /// A request to send first. Its reply is ignored.
     pub preface: Option<Vec<u8>>,
-    /// A request to send afterwards, whose reply does not count.
+    /// A request to send afterwards. Its reply is ignored.
     pub postscript: Option<Vec<u8>>,
-    /// The error of a script, while the node is asked whether it is a refusal.
+    /// A script's error, held while the proxy checks whether it is really a refusal by the node.
     pub unchecked: Option<Vec<u8>>,
-    /// The id of the first node that has got this read and has given no answer.
+    /// The ID of the first node that received this read and failed to answer.
     pub lost_at: Option<u64>,
-    /// The profile of the link, if it is not the client's present one.
+    /// Where this read may be retried after a node failed to answer it.
+    pub resend: Resend,
+    /// The link profile to use instead of the client's current one.
     pub profile: Option<Rc<Profile>>,
-    /// How often the job has come back without running.
+    /// Number of times that the job was returned without running.
     pub returns: u32,
-    /// When the job was last sent again.
+    /// When the job was last retried.
     pub resent: Micros,
-    /// The job is sent again at this time, or as soon as the map is another than this one.
+    /// Retry at this time, or as soon as the slot map differs from this one.
     pub paused: (Micros, u64),
-    /// The node that a redirection has named, and whether it needs `ASKING`.
+    /// The redirect target, and whether it requires `ASKING`.
     pub redirect: Option<(Arc<Node>, bool)>,
-    /// Whether the node has refused keys of several slots.
+    /// Whether the node rejected the job as cross-slot.
     pub must_split: bool,
-    /// Why the job last came back.
+    /// Why the job was last returned.
     pub cause: String,
 }
 
@@ -155,22 +160,29 @@ impl Job {
         self.more.get_or_insert_default()
     }
 
-    /// The bytes of the request that are not inside the job.
+    /// Heap memory used by the request, if it does not fit inline.
     #[inline]
     pub fn spilled(&self) -> usize {
         if self.request.spilled() { self.request.capacity() } else { 0 }
     }
 
-    /// Whether the client's request goes on without the reply if no link is to be had.
+    /// Whether the client's request can proceed without this job if no link is available.
     pub fn is_optional(&self) -> bool {
         matches!(&self.then, Then::Finish(finish) if matches!(**finish, Finish::Right(_)))
+    }
+
+    /// Whether the job only waits for data, or is a check by the proxy itself. Neither puts load on a node.
+    pub fn is_probe_or_wait(&self) -> bool {
+        self.traits.blocks
+            || matches!(self.route, Route::Login)
+            || self.more.as_ref().is_some_and(|more| more.profile.is_some())
     }
 
     pub fn is_transaction(&self) -> bool {
         self.more.as_ref().is_some_and(|more| more.queued.is_some())
     }
 
-    /// The words of the request, or of the first one of a transaction.
+    /// Parses the request's arguments. For a transaction, parses only the first request.
     pub fn words(&self) -> Vec<&[u8]> {
         let mut request = kv_data::resp::Request::default();
         let limits = kv_data::resp::Limits::trusted(usize::MAX);

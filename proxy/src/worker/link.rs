@@ -1,4 +1,4 @@
-//! One connection to a node, and which request each of its replies belongs to.
+//! A link: one connection to a node, which matches replies to requests.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use foldhash::HashSet;
 
 use super::client::{ClientRef, consume};
+use super::memory::Discarding;
 use crate::freshness::Micros;
 use crate::net::Socket;
 use crate::pipeline::Ticket;
@@ -15,24 +16,26 @@ use crate::scripts::Sha;
 use crate::view::Node;
 use crate::wire::{self, Scanner, Value};
 
-/// With this many unsent bytes, or this many open requests, a link takes no more.
+/// A link stops accepting requests at this many unsent bytes or in-flight requests.
 const MOST_UNSENT: usize = 4 << 20;
 const MOST_OPEN: usize = 1 << 17;
 
 /// What a link is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Lane {
-    /// Requests to a master, of all clients with one profile.
+    /// Requests to a master, shared by all clients with the same profile.
     Master,
-    /// As `Master`, for the clients whose open requests publish: a KV node holds their replies until the other masters have the message.
+    /// Like `Master`, for clients with in-flight publishes. A KV node holds their replies until the other
+    /// masters have the message.
     Publisher,
-    /// Reads at a replica, of all clients with one profile.
+    /// Reads from a replica, shared by all clients with the same profile.
     Replica,
-    /// Checks whether a profile may do something. Any master can answer, so a slow one is left at no risk.
+    /// Permission checks for a profile. Any master can answer them, so a slow one can safely be abandoned.
     Check,
-    /// Checks of logins, for all clients. Nothing else runs here, since each check changes the user.
+    /// Credential checks for all clients. Nothing else runs on this link, because each check changes its
+    /// user.
     Login,
-    /// Requests of one client that would hold up others, or that need state at the node.
+    /// One client's requests that would block others, or that need connection state on the node.
     Own,
     /// Messages for one client, always in RESP3.
     Listener,
@@ -41,28 +44,28 @@ pub(super) enum Lane {
 /// A worker has at most one link for each key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct LinkKey {
-    /// The id of the profile, or of the client.
+    /// The profile ID or client ID.
     pub owner: u64,
     pub node: u64,
     pub lane: Lane,
 }
 
-/// What an open request is.
+/// The kind of in-flight request that a reply is expected for.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Expect {
-    /// A part of the link's setup. An error ends the link, unless the part is optional.
+    /// A link setup step. An error closes the link, unless the step is optional.
     Setup { is_optional: bool },
-    /// The part of the setup that tells one of our nodes that this is a proxy.
+    /// The setup step that identifies the proxy to a KV node.
     Greeting { is_cluster: bool },
-    /// A request that runs nothing, and that the node refuses if it refuses the next job.
+    /// A no-op probe that the node rejects whenever it would reject the next job.
     Check,
-    /// A request whose reply does not count.
+    /// A request whose reply is ignored.
     Ignored,
-    /// The `MULTI` of a transaction, and then this many commands.
+    /// A transaction's `MULTI`, followed by `commands` queued commands.
     Queuing { multi: bool, commands: u32 },
     /// A job.
     Job { client: ClientRef, ticket: Ticket, blocks: bool },
-    /// A change of subscriptions, which this many pushes of this name confirm.
+    /// A subscription change, confirmed by `count` push messages of type `name`.
     Confirmations { name: &'static str, count: usize },
     /// `MONITOR`.
     Monitor,
@@ -73,63 +76,66 @@ pub(super) enum Heard {
     Nothing,
     /// The setup is complete.
     Ready,
-    /// The node has refused the setup.
+    /// The node rejected the setup.
     Denied(Vec<u8>),
-    /// The link has added a request of its own.
+    /// The link queued a request of its own, which needs flushing.
     Unsent,
-    /// A request that the proxy has sent of its own accord has failed.
+    /// A request initiated by the proxy failed.
     Failed,
-    /// The reply of a job. If there are bytes, they replace the reply.
+    /// The reply to a job. If `instead` is set, it replaces the reply.
     Reply {
         client: ClientRef,
         ticket: Ticket,
         instead: Option<Vec<u8>>,
     },
-    /// The node has sent this on its own.
+    /// An unsolicited message from the node.
     Push,
-    /// A change of subscriptions has ended, perhaps with an error.
+    /// A subscription change completed, possibly with an error.
     Confirmed,
 }
 
 pub(super) struct Link {
     pub key: LinkKey,
-    /// A number that no other link of this worker has had.
+    /// A serial number that is unique within this worker.
     pub serial: u64,
     pub node: Arc<Node>,
-    /// The client, if the link belongs to one.
+    /// The owning client, if the link is dedicated.
     pub client: Option<ClientRef>,
     pub socket: Socket,
     pub is_ready: bool,
-    /// The id that the node has given this connection.
+    /// This connection's client ID on the node.
     pub id_at_node: i64,
     /// The database that the link has selected.
     pub db: i64,
     pub input: Vec<u8>,
     pub scanner: Scanner,
+    /// The bytes charged to the memory budget for the incomplete reply in `input`.
+    pub charged: usize,
+    pub discarding: Option<Box<Discarding>>,
     /// The scripts that were loaded on this link.
     pub scripts: HashSet<Sha>,
-    /// Whether the node marks the errors of scripts.
+    /// Whether the node marks errors that come from scripts.
     pub marks_scripts: bool,
-    /// Until then the node is expected to refuse requests.
+    /// Until this time, the node is expected to reject requests.
     pub refuses_until: Micros,
-    /// The error of the check that went ahead of the present job, unless the job has got another reply.
+    /// The error from the probe that preceded the current job. Cleared if the job gets a different reply.
     pub checked: Option<Vec<u8>>,
-    /// When the node last sent or took something, or got a request while none was open.
+    /// When the node last sent or accepted data, or was given a request while idle.
     pub heard: Micros,
-    /// When the node last got an empty request.
+    /// When the last keepalive was sent.
     pub kept_open: Micros,
-    /// Whether the link is in the list of those to write to.
+    /// Whether the link is queued for flushing.
     pub is_dirty: bool,
     /// Requests and reads since the last write to the socket.
     pub counts: (u64, u64),
-    /// Each open request, and the number of bytes up to its end.
+    /// The in-flight requests, each with its end offset in the output stream.
     open: VecDeque<(Expect, u64)>,
     output: Vec<u8>,
-    /// The offset of the first byte in `output` that the system has not taken yet.
+    /// The offset of the first unwritten byte in `output`.
     sent: usize,
-    /// How many bytes the system has taken in all.
+    /// Total bytes written to the socket.
     written: u64,
-    /// The first error between `MULTI` and `EXEC`, and whether it was that of `MULTI`.
+    /// The first error between `MULTI` and `EXEC`, and whether `MULTI` itself failed.
     queuing_error: Option<(Vec<u8>, bool)>,
 }
 
@@ -152,6 +158,8 @@ impl Link {
             db: 0,
             input: Vec::new(),
             scanner: Scanner::default(),
+            charged: 0,
+            discarding: None,
             scripts: HashSet::default(),
             marks_scripts: false,
             refuses_until: 0,
@@ -177,9 +185,17 @@ impl Link {
         self.open.is_empty()
     }
 
-    /// Whether the node may take any time for the first open request.
+    /// Whether the oldest in-flight request may block indefinitely.
     pub fn is_blocked(&self) -> bool {
         matches!(self.open.front(), Some((Expect::Job { blocks: true, .. }, _)))
+    }
+
+    /// The job that the next reply belongs to, if any.
+    pub fn awaited_job(&self) -> Option<(ClientRef, Ticket)> {
+        match self.open.front()? {
+            (Expect::Job { client, ticket, .. }, _) => Some((*client, *ticket)),
+            _ => None,
+        }
     }
 
     pub fn has_unsent(&self) -> bool {
@@ -196,20 +212,21 @@ impl Link {
         self.open.push_back((expect, self.written + (self.output.len() - self.sent) as u64));
     }
 
-    /// Adds an empty request. It needs no right and gets no reply, but the node does not take the link for idle.
+    /// Queues an empty request as a keepalive. It needs no permission and gets no reply, but resets the
+    /// node's idle timer.
     pub fn keep_open(&mut self, now: Micros) {
         self.output.extend_from_slice(b"\r\n");
         self.kept_open = now;
     }
 
-    /// Writes as much as the system takes.
+    /// Writes until the socket would block.
     pub fn flush(&mut self, now: Micros) -> io::Result<()> {
         let (requests, reads) = std::mem::take(&mut self.counts);
         self.node.requests.fetch_add(requests, Relaxed);
         self.node.reads.fetch_add(reads, Relaxed);
         let unsent = self.output.get(self.sent..).unwrap_or_default();
         let outcome = self.socket.write(unsent);
-        // After an error of TLS, any of the bytes may have left.
+        // After a TLS error, any of the bytes may have been sent.
         let count = *outcome.as_ref().unwrap_or(&if self.socket.is_plain() { 0 } else { unsent.len() });
         if count > 0 && self.sent > 0 {
             self.heard = now;
@@ -222,7 +239,7 @@ impl Link {
         outcome.map(drop)
     }
 
-    /// The open jobs, and for each whether the node may have got all of it.
+    /// The in-flight jobs, each with whether the node may have received it in full.
     pub fn jobs(&self) -> impl Iterator<Item = (ClientRef, Ticket, bool)> {
         self.open.iter().filter_map(|(expect, end)| match expect {
             Expect::Job { client, ticket, .. } => Some((*client, *ticket, *end <= self.written)),
@@ -230,7 +247,7 @@ impl Link {
         })
     }
 
-    /// Takes in the next complete reply.
+    /// Processes the next complete reply.
     #[inline]
     pub fn hear(&mut self, reply: &[u8]) -> Heard {
         let is_push = reply.first() == Some(&b'>');
@@ -278,7 +295,8 @@ impl Link {
                 self.id_at_node = Value::parse(reply).get("id").integer().unwrap_or(self.id_at_node);
                 self.advance_setup()
             }
-            // A node of an earlier release. Without this, the master of a single shard closes the link when it switches over.
+            // Fallback for nodes from older releases. Without it, a single-shard master closes the link on
+            // switchover.
             Expect::Greeting { is_cluster: true } if error.is_some() => {
                 let request = wire::request(&[b"CLIENT", b"CAPA", b"redirect"]);
                 self.send(&request, Expect::Setup { is_optional: true }, self.heard);
@@ -299,18 +317,19 @@ impl Link {
         heard
     }
 
-    /// Takes note that the first open request, a part of the setup, has its reply.
+    /// Records that a setup step has completed.
     fn advance_setup(&mut self) -> Heard {
         self.is_ready = self.open.len() == 1;
         if self.is_ready { Heard::Ready } else { Heard::Nothing }
     }
 }
 
-/// The reply to a transaction of which the node has refused a part. The client was told `QUEUED`, so it learns the reason here.
+/// The `EXEC` reply when the node rejected a command while queuing. The proxy already told the client
+/// `QUEUED`, so the cause is reported here.
 fn failed_transaction((error, was_multi): (Vec<u8>, bool), reply: &[u8]) -> Option<Vec<u8>> {
     let start: &[u8] = match was_multi {
         true => b"UNCERTAIN the node has refused MULTI, and may have run the commands one by one: ",
-        // After a `DISCARD`, the reply is that to an empty transaction.
+        // After a `DISCARD`, the node replies as for an empty transaction.
         false if wire::error_text(reply).is_some() || reply == b"*0\r\n" => {
             b"EXECABORT Transaction discarded because of: "
         }

@@ -1,4 +1,4 @@
-//! The links of a worker: finding one, opening one, and remembering for a moment that one has failed.
+//! A worker's pool of links to nodes: lookup, connecting, and backoff after failures.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,11 +17,11 @@ use crate::shared::lock;
 use crate::view::Node;
 use crate::wire;
 
-/// How long no new link is opened after one has failed, and after a node has refused the setup of one.
+/// Reconnect backoff after a connection failure, and after a node rejects the setup.
 const AFTER_FAILURE: Micros = 20_000;
 const AFTER_DENIAL: Micros = 200_000;
 
-/// The most missing rights that a worker logs.
+/// Maximum number of distinct permission errors that a worker logs.
 const MOST_LOGGED: usize = 100;
 
 /// The socket that an event is for.
@@ -44,14 +44,14 @@ impl Source {
     }
 }
 
-/// Why a link takes no request at the moment.
+/// Why a link cannot accept a request right now.
 #[derive(Clone, Debug)]
 pub(super) enum Unready {
-    /// The link is being set up, or has too much to do.
+    /// The link is still being set up, or is saturated.
     Soon,
     /// The node cannot be reached, for this reason.
     Failed(String),
-    /// The node has refused the setup with this error.
+    /// The node rejected the setup with this error.
     Denied(Vec<u8>),
 }
 
@@ -60,13 +60,15 @@ pub(super) struct Links {
     pub all: Slab<Link>,
     /// The links that have something to write.
     pub dirty: Vec<usize>,
-    /// The links that have more to read than one turn takes.
+    /// The links that still have data to read after this iteration.
     pub unread: Vec<usize>,
+    /// The sum of [`Link::charged`].
+    pub arriving: usize,
     by_key: HashMap<LinkKey, usize>,
-    /// Why the last link of a key has failed, and until when that holds.
+    /// The last failure for each link key, and when its backoff ends.
     failures: HashMap<LinkKey, (Unready, Micros)>,
     last_serial: u64,
-    /// The missing rights that were logged.
+    /// The permission errors already logged.
     logged: HashSet<Vec<u8>>,
 }
 
@@ -78,6 +80,7 @@ impl Links {
             all: Slab::new(),
             dirty: Vec::new(),
             unread: Vec::new(),
+            arriving: 0,
             by_key,
             failures,
             last_serial: 0,
@@ -89,7 +92,7 @@ impl Links {
         self.all.len()
     }
 
-    /// Takes note of an event of a link's socket.
+    /// Handles a poll event for a link's socket.
     pub fn note(&mut self, index: usize, event: &mio::event::Event) {
         let Some(link) = self.all.get_mut(index) else { return };
         link.socket.note(event);
@@ -106,7 +109,7 @@ impl Links {
         self.all.get(self.find(key)?)
     }
 
-    /// A link to add requests to. They are written at the end of the turn.
+    /// Returns a link for queuing requests, and schedules a flush at the end of the iteration.
     #[inline]
     pub fn writable(&mut self, index: usize) -> Option<&mut Link> {
         let link = self.all.get_mut(index)?;
@@ -116,31 +119,33 @@ impl Links {
         Some(link)
     }
 
-    /// Takes a link out. Its socket closes when the caller drops it.
+    /// Removes a link. Its socket closes when the caller drops it.
     pub fn close(&mut self, key: &LinkKey) -> Option<Link> {
         self.failures.remove(key);
-        self.all.try_remove(self.by_key.remove(key)?)
+        self.all.try_remove(self.by_key.remove(key)?).inspect(|link| self.arriving -= link.charged)
     }
 
-    /// Keeps further links of this key from being opened for a moment.
+    /// Records a failure and starts the reconnect backoff for `key`.
     pub fn remember(&mut self, key: LinkKey, why: Unready, now: Micros) {
         let pause = if matches!(why, Unready::Denied(_)) { AFTER_DENIAL } else { AFTER_FAILURE };
         self.failures.insert(key, (why, now + pause));
     }
 
-    /// Records that a link of this key was set up.
+    /// Clears the failure for `key` after a successful setup.
     pub fn succeeded(&mut self, key: &LinkKey) {
         self.failures.remove(key);
     }
 
-    /// Logs the reply of a node if it names a right that a user lacks for a request of the proxy. Each is logged once.
+    /// Logs a NOPERM error for a request that the proxy sent on a client's behalf. Each distinct error is
+    /// logged once.
     pub fn log_missing_right(&mut self, reply: &[u8]) {
         let Some(error) = wire::error_text(reply).filter(|error| error.starts_with(b"NOPERM ")) else {
             return;
         };
         if self.logged.len() < MOST_LOGGED && self.logged.insert(error.to_vec()) {
             tracing::warn!(
-                "A client's user lacks the right to a command that the proxy sends for it; docs/proxy.md lists these: {}",
+                "A client's user lacks permission for a command that the proxy sends on its behalf (see \
+                 docs/reference/proxy.md): {}",
                 wire::shown(error).escape_debug()
             );
         }
@@ -152,7 +157,7 @@ impl Links {
 }
 
 impl Hub {
-    /// The index of the link that takes a client's request for a node. A missing link is opened.
+    /// The index of the link for a client's request to `node`. Opens the link if there is none.
     #[inline]
     pub fn link(
         &mut self,
@@ -190,7 +195,7 @@ impl Hub {
         if let Some((why, _)) = last.clone().filter(|(_, until)| *until > self.now) {
             return why;
         }
-        // Thousands of subscribers would each try again and again.
+        // Otherwise thousands of subscribers would each keep reconnecting.
         if key.lane == Lane::Listener && !node.answers.load(Relaxed) {
             node.hurry.notify_one();
             return Unready::Failed(format!("{} does not answer", node.address));
@@ -235,7 +240,7 @@ impl Hub {
         last.map_or(Unready::Soon, |(why, _)| why)
     }
 
-    /// The first requests of a link.
+    /// The setup requests for a new link.
     fn setup(&self, profile: &Profile, lane: Lane) -> Vec<(Vec<u8>, Expect)> {
         if lane == Lane::Login {
             return vec![(wire::request(&[b"HELLO", b"2"]), Expect::Setup { is_optional: true })];

@@ -1,10 +1,12 @@
-//! Subscriptions and `MONITOR`. The proxy keeps what a client listens to, and asks again wherever a node or a link has changed.
+//! Subscriptions and `MONITOR`. The proxy tracks each client's subscriptions, and resubscribes when a node or
+//! link changes.
 //!
-//! Each node of a cluster gets all published messages, so one node, the client's *home*, provides these. All masters have the
-//! subscriptions, too: each counts only its own subscribers, and tells only of its own keys.
+//! Every node in a cluster receives all published messages, so a single node, the client's *home*, delivers
+//! them. The client is also subscribed on every master, because each master counts only its own subscribers
+//! and sends notifications only for its own keys.
 //!
-//! A client that loses its home is closed, because that is how libraries learn of lost messages. Only the death of a master is hidden:
-//! the client moves to another node while the election runs.
+//! A client that loses its home is disconnected, because that is how libraries detect lost messages. The
+//! exception is a master failure, where the client moves to another node during the election.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,10 +30,10 @@ use crate::table::Command;
 use crate::view::{Node, View};
 use crate::wire::{self, Value};
 
-/// About the bytes that a subscription takes beside its name.
+/// Approximate memory overhead per subscription, excluding its name.
 const OVERHEAD: usize = 64;
 
-/// What a client listens to.
+/// The type of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Kind {
     Channel,
@@ -43,7 +45,7 @@ pub(super) enum Kind {
 impl Kind {
     const ALL: [Self; 4] = [Self::Channel, Self::Pattern, Self::ShardChannel, Self::Monitor];
 
-    /// The commands that begin and end a subscription.
+    /// The subscribe and unsubscribe commands for this type.
     fn commands(self) -> (&'static str, &'static str) {
         match self {
             Self::Channel => ("subscribe", "unsubscribe"),
@@ -59,7 +61,7 @@ impl Kind {
     }
 }
 
-/// Names of each kind.
+/// Channel names and patterns, by subscription type.
 #[derive(Debug, Default)]
 struct Names(HashMap<Kind, HashSet<Vec<u8>>>);
 
@@ -88,20 +90,21 @@ impl Names {
 /// The subscriptions of a client.
 #[derive(Debug, Default)]
 pub(super) struct Listening {
-    /// What the proxy has confirmed to the client.
+    /// The subscriptions confirmed to the client.
     confirmed: Names,
     bytes: usize,
-    /// What each node, by its id, was asked for on the client's link.
+    /// The subscriptions requested from each node, by node ID.
     asked: HashMap<u64, Names>,
     home: Option<Arc<Node>>,
     /// The ids of the KV nodes that were told to send no published messages.
     muted: HashSet<u64>,
-    /// Whether a master that would only count the client could not be asked. It is tried again with a new view or link, and each second.
+    /// Whether subscribing failed on a master that is needed only for subscriber counts. Retried on a new
+    /// view or link, and every second.
     pub is_uncounted: bool,
     copies: Copies,
-    /// The map under which the client has moved away from a master that ended.
+    /// The slot map in effect when the client moved off a failed master.
     moved_under: Option<u64>,
-    /// The error with which a node has refused a subscription.
+    /// The error from a node that rejected a subscription.
     error: Option<Vec<u8>>,
 }
 
@@ -122,7 +125,7 @@ impl Listening {
         self.bytes * (1 + self.asked.len()) + self.copies.memory()
     }
 
-    /// Forgets what a node was asked for, since its link has ended.
+    /// Clears the subscriptions requested from a node whose link has closed.
     pub fn forget(&mut self, node: u64, view: &View) {
         self.asked.remove(&node);
         self.muted.remove(&node);
@@ -161,7 +164,7 @@ impl Listening {
         self.home.as_ref().is_some_and(|home| home.id == node.id)
     }
 
-    /// Whether a node may send messages for a subscription. Otherwise it only counts it.
+    /// Whether a node may deliver messages for a subscription, rather than only count it.
     fn is_source(&self, node: &Node, kind: Kind, name: &[u8]) -> bool {
         let literal =
             name.split(|byte| kind == Kind::Pattern && b"*?[\\".contains(byte)).next().unwrap_or_default();
@@ -170,7 +173,8 @@ impl Listening {
         may_notify || self.is_home(node) || matches!(kind, Kind::ShardChannel | Kind::Monitor)
     }
 
-    /// The request that has a KV node send published messages only while it is the home, if the node needs one.
+    /// The request, if one is needed, that mutes or unmutes a KV node so that only the home sends published
+    /// messages.
     fn mute(&mut self, node: &Node) -> Option<Vec<u8>> {
         let is_home = self.is_home(node);
         let has_changed = if is_home { self.muted.remove(&node.id) } else { self.muted.insert(node.id) };
@@ -178,7 +182,7 @@ impl Listening {
             .then(|| wire::request(&[b"HELLO", b"3", b"MESSAGES", if is_home { b"YES" } else { b"NO" }]))
     }
 
-    /// The count in a confirmation.
+    /// The subscription count reported in a confirmation.
     fn shown_count(&self, kind: Kind) -> usize {
         if kind == Kind::ShardChannel {
             self.count(kind)
@@ -194,7 +198,7 @@ fn is_notification(channel: &[u8]) -> bool {
     NOTIFICATIONS.iter().any(|start| channel.starts_with(start))
 }
 
-/// The key of which a notification tells.
+/// The key that a keyspace notification refers to.
 fn notified_key<'a>(channel: &'a [u8], message: &'a [u8]) -> &'a [u8] {
     let rest =
         channel.strip_prefix(b"__keyspace@").and_then(|rest| rest.splitn(2, |byte| *byte == b':').nth(1));
@@ -206,13 +210,13 @@ impl Serve<'_> {
         &mut self.client.extras().listening
     }
 
-    /// Whether the client may send only the commands of a subscriber.
+    /// Whether the client is in RESP2 subscriber mode, which restricts its commands.
     fn is_confined(&self) -> bool {
         self.client.protocol() == Protocol::Resp2
             && self.client.has(|extras| extras.listening.is_subscriber())
     }
 
-    /// Refuses a command that a subscriber cannot send. Returns whether it has.
+    /// Rejects a command that is not allowed in subscriber mode. Returns whether it was rejected.
     pub fn refuses_subscriber(&mut self, command: &Command) -> bool {
         use Local::{Ping, Quit, Reset, Subscribe, Unsubscribe};
         let refuses = self.is_confined()
@@ -251,7 +255,8 @@ impl Serve<'_> {
         Ok(())
     }
 
-    /// Answers a request to subscribe, once all nodes have confirmed it or one has refused. Returns whether it has.
+    /// Replies to a subscribe request once all nodes have confirmed it or one has rejected it. Returns
+    /// whether it replied.
     pub fn join(&mut self, kind: Kind, names: &[Vec<u8>], since: Micros) -> bool {
         let error = match self
             .listening()
@@ -296,8 +301,8 @@ impl Serve<'_> {
         }));
     }
 
-    /// Asks each node for those of these subscriptions that it must have and lacks. Succeeds when all are confirmed,
-    /// but for those at a master that cannot be reached and would only count them.
+    /// Sends each node the subscriptions that it is missing. Succeeds once all are confirmed, ignoring
+    /// unreachable masters that would only count them.
     fn ask_nodes(&mut self, kind: Kind, names: &[Vec<u8>]) -> Result<(), Unready> {
         let view = Rc::clone(&self.hub.view);
         let listening = self.listening();
@@ -348,7 +353,7 @@ impl Serve<'_> {
             }
             let asked = listening.asked.entry(node.id).or_default();
             names.retain(|name| asked.add(kind, name));
-            // A node takes only shard channels of one slot together.
+            // A node accepts shard channels from only one slot per command.
             for names in names.chunks(if kind == Kind::ShardChannel { 1 } else { usize::MAX }) {
                 let name = kind.commands().0;
                 match kind {
@@ -388,7 +393,7 @@ impl Serve<'_> {
         Ok(())
     }
 
-    /// Ends a subscription at the nodes whose ids `at` accepts.
+    /// Unsubscribes on the nodes whose IDs satisfy `at`.
     fn leave(&mut self, kind: Kind, name: &[u8], at: impl Fn(u64) -> bool) {
         let (owner, command) = (self.client.me.id, kind.commands().1);
         for (&node, asked) in &mut self.client.extras().listening.asked {
@@ -402,10 +407,11 @@ impl Serve<'_> {
         }
     }
 
-    /// Brings subscriptions and tracking to the nodes that must have them now.
+    /// Re-establishes subscriptions and tracking on the nodes that now need them.
     pub fn restore(&mut self) {
         let view = Rc::clone(&self.hub.view);
-        // Any node of a cluster gets all messages. Outside a cluster, a replica does so only until another one is promoted.
+        // Every cluster node receives all messages. In non-cluster mode, a replica does so only until another
+        // replica is promoted.
         let has_messages = view.kind.is_cluster || self.listening().moved_under == Some(view.map);
         let is_member =
             |home: &Node| home.answers.load(Relaxed) && view.nodes().any(|node| node.id == home.id);
@@ -436,7 +442,7 @@ impl Serve<'_> {
             matches!(self.busy.wait.as_deref(), Some(Wait::Subscriptions { .. } | Wait::Tracking { .. }));
         let is_refused = !is_joining && self.listening().error.take().is_some();
         match outcome {
-            // Redis closes a subscriber whose user has lost the right, too.
+            // Like Redis, disconnect a subscriber whose user has lost permission.
             Err(Unready::Denied(_)) if !is_joining => self.client.reach(Phase::Closing),
             _ if is_refused => self.client.reach(Phase::Closing),
             Ok(()) => self.client.extras().needs_restoring = false,
@@ -444,7 +450,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Has the next turn ask the masters that do not count the client yet.
+    /// Schedules a retry on the masters that do not count this subscriber yet.
     pub fn recount(&mut self) {
         if let Some(extras) = &mut self.client.extras {
             extras.needs_restoring |= extras.listening.is_uncounted;
@@ -459,7 +465,7 @@ impl Serve<'_> {
         self.lose_tracking(key);
     }
 
-    /// Takes the last reply to a change of subscriptions.
+    /// Handles the final reply to a subscription change.
     pub fn on_confirmed(&mut self, reply: &[u8], key: LinkKey) {
         match wire::error_text(reply) {
             Some(error) if Refusal::of(error).is_some() => {
@@ -470,12 +476,12 @@ impl Serve<'_> {
             Some(_) => self.listening().error = Some(reply.to_vec()),
             None => {}
         }
-        // A message may follow in the same read, and must find its subscription confirmed.
+        // Confirm the subscription now, because a message for it may follow in the same read.
         self.resume();
     }
 
-    /// Passes on what a node has sent on its own. A node that `knows_proxy` sends published messages only as the home, and notifications
-    /// only as a master.
+    /// Forwards a push message from a node. If `knows_proxy` is set, the node sends published messages only
+    /// as the home, and notifications only as a master.
     pub fn on_push(&mut self, bytes: &[u8], node: &Node, knows_proxy: bool) {
         let push = Value::parse(bytes);
         let (name, view) = (push.at(1).bytes(), Rc::clone(&self.hub.view));
@@ -500,7 +506,7 @@ impl Serve<'_> {
             _ => return,
         };
         let listening = &mut self.client.extras().listening;
-        // The last notifications of a master may be read after the view in which it is none.
+        // A master's last notifications may arrive after the view that demotes it.
         let is_wanted =
             knows_proxy && matches!(kind, Kind::Channel | Kind::Pattern) && is_notification(channel);
         let is_source = match kind {
@@ -520,7 +526,7 @@ impl Serve<'_> {
         let was_asked = listening.asked.get(&node.id).is_some_and(|asked| asked.has(kind, name));
         if is_source && (is_wanted || was_asked) && listening.confirmed.has(kind, name) {
             match (self.client.protocol(), bytes.strip_prefix(b">")) {
-                // A client that publishes to itself gets the reply first, as from a server.
+                // As on a real server, a client that publishes to itself gets the reply before the message.
                 (Protocol::Resp3, _) if self.busy.pipeline.front().is_some_and(|job| !job.traits.blocks) => {
                     self.push_behind(bytes, true)
                 }

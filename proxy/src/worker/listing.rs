@@ -1,4 +1,4 @@
-//! The lines of `CLIENT LIST`, and the filters by which that command and `CLIENT KILL` choose clients.
+//! `CLIENT LIST` output, and the filters for `CLIENT LIST` and `CLIENT KILL`.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use super::listening::Kind;
 use super::serve::Serve;
 use crate::wire;
 
-/// A condition on the line of a client.
+/// A predicate on a client's `CLIENT LIST` line.
 #[derive(Clone, Debug)]
 enum Condition {
     Ids(Vec<u64>),
     /// A field has this value.
     Equal(String, String),
-    /// A field has at least this number.
+    /// A numeric field is at least this value.
     AtLeast(&'static str, u64),
     /// The client has all of these flags.
     Flags(String),
@@ -42,14 +42,14 @@ impl Condition {
     }
 }
 
-/// The clients that a request concerns.
+/// Selects the clients that a request applies to.
 #[derive(Clone, Debug)]
 pub(super) struct Filter(Vec<Condition>);
 
 impl Filter {
-    /// The filter of a request of the client `me`. `skips_me` is the default of the option `SKIPME`.
+    /// Parses the filter in a request from client `me`. `skips_me` is the default for `SKIPME`.
     pub fn parse(args: Args<'_>, me: u64, mut skips_me: bool) -> Result<Self, String> {
-        // A later option replaces an earlier one of its name, but ids add up.
+        // A repeated option overrides the earlier one, except that IDs accumulate.
         let (mut conditions, mut at) = (BTreeMap::<String, Condition>::new(), 2);
         let number = |at| args.integer(at).ok().and_then(|number| u64::try_from(number).ok());
         while at < args.len() {
@@ -96,7 +96,7 @@ impl Filter {
         Ok(Self(conditions.into_values().chain(not_me).collect()))
     }
 
-    /// The clients of a worker that fit, each with its line.
+    /// The worker's matching clients, each with its `CLIENT LIST` line.
     pub fn apply(&self, worker: &Worker) -> Vec<(ClientRef, String)> {
         let is_blocked = |client: &Client| {
             client.busy.as_ref().and_then(|busy| busy.pipeline.front()).is_some_and(|job| job.traits.blocks)
@@ -108,7 +108,7 @@ impl Filter {
     }
 }
 
-/// The line of a client in `CLIENT LIST`.
+/// Formats a client's `CLIENT LIST` line.
 pub(super) fn describe(client: &Client, is_blocked: bool, hub: &super::hub::Hub) -> String {
     let address =
         |address: std::io::Result<std::net::SocketAddr>| address.map(|it| it.to_string()).unwrap_or_default();

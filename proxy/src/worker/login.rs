@@ -1,6 +1,7 @@
-//! Who a client is: `AUTH`, `HELLO`, `SELECT` and `RESET`.
+//! Client identity: `AUTH`, `HELLO`, `SELECT` and `RESET`.
 //!
-//! The proxy knows no users. A node checks each login, and each request runs on a link that is logged in as its client.
+//! The proxy has no user database. A node verifies all credentials, and each request runs on a link that is
+//! authenticated as its client.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -20,29 +21,29 @@ use crate::plan::{Handling, Local};
 use crate::table::Command;
 use crate::wire;
 
-/// After a node has asked for a password, clients that send one are not checked for protected mode for this long.
+/// After a node has required a password, authenticating clients skip the protected mode check for this long.
 const CLOSED: Micros = 10_000_000;
 
-const PROTECTED: &str = "DENIED the nodes need no password, so the proxy serves only clients on its own machine. \
-    Set a password, or set protectedMode: false where nobody else can reach the proxy";
+const PROTECTED: &str = "DENIED the nodes need no password, so the proxy accepts only loopback connections. Set a password, \
+     or set protectedMode: false if only trusted clients can reach the proxy";
 
 const HELLO_WITHOUT_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
     HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time";
 
 pub(super) const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
 
-/// Whether a client may run commands.
+/// A client's authentication state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Login {
-    /// No node was asked yet whether clients need a password.
+    /// It is not yet known whether the nodes require a password.
     Unknown,
     Needed,
     Done,
-    /// The client has the proxy's own login, as the operator does.
+    /// Authenticated with the proxy's own credentials, as the operator is.
     Own,
 }
 
-/// The state of a connection that a link must share with its clients.
+/// Connection state that must match between a link and the clients that use it.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct Identity {
     /// User and password.
@@ -63,11 +64,11 @@ impl Identity {
     }
 }
 
-/// An identity in use. Clients with the same profile share links.
+/// An interned identity. Clients with the same profile share links.
 pub(super) struct Profile {
     pub id: u64,
     pub identity: Identity,
-    /// Until then the user is taken to have the right to `MULTI`.
+    /// Until this time, the user is assumed to have permission for `MULTI`.
     pub may_multi_until: Cell<Micros>,
     pub rights: RefCell<Rights>,
 }
@@ -98,12 +99,12 @@ impl Profiles {
         }))
     }
 
-    /// Forgets the profiles that have neither a client nor a link.
+    /// Drops the profiles that have neither a client nor a link.
     pub fn forget_unused(&mut self, has_link: impl Fn(u64) -> bool) {
         self.all.retain(|_, profile| Rc::strong_count(profile) > 1 || has_link(profile.id));
     }
 
-    /// Has the rights of all users checked again at their next use.
+    /// Invalidates all cached permission checks.
     pub fn expire_rights(&self) {
         for profile in self.all.values() {
             profile.may_multi_until.set(0);
@@ -117,11 +118,11 @@ impl Profiles {
     }
 }
 
-/// How the proxy confirms a change of profile.
+/// The reply that confirms a profile change.
 #[derive(Debug)]
 pub(super) enum Greeting {
     Ok,
-    /// The reply to `HELLO`, after which the client has this name.
+    /// The `HELLO` reply, with the client name to set, if any.
     Hello(Option<Box<str>>),
 }
 
@@ -159,28 +160,29 @@ impl<'a> Hello<'a> {
     }
 }
 
-/// The longest name of a client or of its library, and the longest user or password.
+/// Maximum length of a client name, library name, user name or password.
 const LONGEST_WORD: usize = 16 * 1024;
 
-/// A word that can stand in `CLIENT LIST`.
+/// Validates a name for use in `CLIENT LIST`.
 pub(super) fn name(word: &[u8]) -> Option<Box<str>> {
     let is_fit = word.len() <= LONGEST_WORD && word.iter().all(u8::is_ascii_graphic);
     is_fit.then(|| String::from_utf8_lossy(word).into())
 }
 
-/// Whether an error says that a node does not accept a login.
+/// Whether an error is an authentication failure.
 pub(super) fn is_login_refused(error: &[u8]) -> bool {
     error.starts_with(b"-WRONGPASS") || error.starts_with(b"-NOAUTH")
 }
 
-/// Closes a client whose login has ended, and returns its last reply. Its library then logs in with the password that it has by now.
+/// Closes a client whose credentials are no longer valid, and returns its final reply. Its library then
+/// reconnects with its current password.
 pub(super) fn log_out(client: &mut Client) -> Vec<u8> {
     client.reach(Phase::Closing);
-    wire::error("NOAUTH the nodes do not accept the login of this connection any more")
+    wire::error("NOAUTH the nodes no longer accept this connection's credentials")
 }
 
 impl Serve<'_> {
-    /// Whether the client may go on with a request. If not, the request has its reply.
+    /// Whether the client may run a request. If not, the error has already been sent.
     #[inline]
     pub fn admits(&mut self, command: Option<&Command>, args: Args<'_>) -> Result<bool, Later> {
         match self.client.login {
@@ -219,14 +221,15 @@ impl Serve<'_> {
         self.hub.shared.config.protected_mode && !is_local
     }
 
-    /// Asks a node whether it lets clients in without a password. A link that got in earlier does not prove that.
+    /// Checks whether a node accepts clients without a password. An existing link does not prove that it
+    /// still does.
     pub fn check_openness(&mut self) {
         let mut job = self.job(&wire::request(&[b"HELLO", b"2"]), Route::Login);
         job.more().preface = Some(wire::request(&[b"RESET"]));
         self.submit_finishing(job, Finish::Implicit);
     }
 
-    /// Submits the only job of the present request, which changes nothing at its node.
+    /// Submits a job without side effects as the current request's only job.
     pub fn submit_finishing(&mut self, job: Job, finish: Finish) {
         self.submit(Job { then: Then::Finish(Box::new(finish)), ..job }, Access::default());
         self.busy.awaits_empty = true;
@@ -240,14 +243,14 @@ impl Serve<'_> {
                 self.client.login = Login::Needed;
                 self.hub.closed_until = self.hub.now + CLOSED;
             }
-            // The request may be a MULTI or a SELECT, without which the next ones must not run.
+            // Close, because the request may be a MULTI or SELECT that later requests depend on.
             Some(error) => self.refuse_and_close(error),
         }
     }
 
     fn is_own_login(&self, user: &[u8], password: &[u8]) -> bool {
         let login = &self.hub.shared.config.login;
-        // Hashes are compared, so the time does not tell how much of the password was right.
+        // Compare hashes so that timing does not reveal how much of the password matched.
         let is_password =
             |own: String| crate::scripts::sha_of(own.as_bytes()) == crate::scripts::sha_of(password);
         login.user.as_ref().is_some_and(|own| own != "default" && own.as_bytes() == user)
@@ -272,7 +275,8 @@ impl Serve<'_> {
         identity: Identity,
         greeting: Greeting,
     ) {
-        // A node closes a connection that sends more before its login, and the link serves other clients, too.
+        // A node closes an unauthenticated connection that sends longer arguments, and this link is shared
+        // with other clients.
         if user.len().max(password.len()) > LONGEST_WORD {
             return self.refuse("WRONGPASS invalid username-password pair or user is disabled.");
         }
@@ -324,8 +328,9 @@ impl Serve<'_> {
         Ok(())
     }
 
-    /// Called when a node has refused the database that a client has asked for. Libraries overlook that, and their next requests would
-    /// run in the wrong database. So the client is served on only if the servers have databases at all, like a single server.
+    /// Called when a node rejects a client's SELECT. Some libraries ignore that error, and would continue in
+    /// the wrong database. The client therefore stays connected only if the servers support multiple
+    /// databases, as a standalone server does.
     pub fn check_databases(&mut self) {
         let identity = Identity { db: 1, ..self.client.profile.identity.clone() };
         let mut job = self.job(&wire::request(&[b"SELECT", b"1"]), Route::Any);
@@ -333,7 +338,7 @@ impl Serve<'_> {
         self.submit_finishing(job, Finish::Databases);
     }
 
-    /// Takes the reply to the request of [`Self::check_databases`].
+    /// Handles the reply to [`Self::check_databases`].
     pub fn learn_databases(&mut self, reply: &[u8]) {
         let kind = &self.hub.view.kind;
         let lacks_right = reply.starts_with(b"-NOPERM ") && (kind.is_kv || !kind.is_cluster);
@@ -342,7 +347,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Gives the client another identity, if a link with that identity runs `request` without an error.
+    /// Switches the client to `identity` if `request` succeeds on a link with that identity.
     pub fn change(&mut self, request: &[u8], identity: Identity) {
         let profile = self.hub.profiles.get(identity);
         let mut job = self.job(request, Route::Any);
@@ -350,7 +355,7 @@ impl Serve<'_> {
         self.submit_finishing(job, Finish::Become { profile, greeting: Greeting::Ok });
     }
 
-    /// Gives the client a profile that a node has accepted, and tells it so.
+    /// Switches the client to a profile that a node has accepted, and sends the confirmation.
     pub fn assume(&mut self, profile: Rc<Profile>, greeting: Greeting) {
         let was_untouched = self.client.profile.identity.no_touch;
         let is_other_user = profile.identity.login != self.client.profile.identity.login;
@@ -387,7 +392,8 @@ impl Serve<'_> {
         });
     }
 
-    /// Gives the client's own links its new database and protocol. They keep the keys that they watch and track.
+    /// Updates the database and protocol of the client's dedicated links, preserving their watched and
+    /// tracked keys.
     fn adapt_links(&mut self) {
         let Identity { db, resp3, .. } = self.client.profile.identity;
         for key in
@@ -412,7 +418,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Closes the client's own links of a lane. Returns whether there were any.
+    /// Closes the client's dedicated links in `lane`. Returns whether there were any.
     pub fn close_links(&mut self, lane: Lane) -> bool {
         let Some(extras) = &mut self.client.extras else { return false };
         let closed =

@@ -1,7 +1,8 @@
-//! A thread that serves clients. Each worker has its own clients and its own connections to nodes (*links*).
+//! Worker threads. Each worker has its own clients and its own connections to nodes (*links*).
 //!
-//! A request passes these files: `serve` reads it, `requests` makes jobs of it, `dispatch` sends them, `replies` takes the answers, and
-//! `finish` writes the reply. The other files hold the commands that concern a connection.
+//! A request flows through these modules: `serve` reads it, `requests` turns it into jobs, `dispatch` sends
+//! them, `replies` handles the nodes' replies, and `finish` writes the client's reply. The other modules
+//! implement connection-level commands.
 
 mod admin;
 mod blocking;
@@ -19,12 +20,14 @@ mod links;
 mod listening;
 mod listing;
 mod login;
+mod memory;
 mod outage;
 mod popping;
 mod publishing;
 mod replies;
 mod reports;
 mod requests;
+mod resending;
 mod rights;
 mod script_errors;
 mod scripting;
@@ -55,10 +58,10 @@ use crate::shared::{Shared, lock};
 use crate::stats::Stats;
 use crate::view::View;
 
-/// How often waiting requests are tried again.
+/// Retry interval for waiting requests.
 const RETRY: Duration = Duration::from_millis(4);
 
-/// How often silent links are looked for.
+/// How often to check for unresponsive links.
 const CHECK: Duration = Duration::from_millis(100);
 
 /// The state of one thread.
@@ -69,7 +72,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Serves clients until the process ends.
+    /// Serves clients until the process exits.
     fn run(&mut self, mut poll: Poll, mail: &mpsc::Receiver<Mail>) -> io::Result<()> {
         let mut events = Events::with_capacity(1024);
         loop {
@@ -119,7 +122,7 @@ impl Worker {
         }
     }
 
-    /// Works on a client, if it still exists.
+    /// Runs `work` on a client, if it still exists.
     #[inline]
     fn with_client<T>(&mut self, which: ClientRef, work: impl FnOnce(&mut Serve<'_>) -> T) -> Option<T> {
         let client = self.clients.get_mut(which.key).filter(|client| client.me == which)?;
@@ -134,7 +137,7 @@ impl Worker {
         Some(result)
     }
 
-    /// Works on a client, which then gets a turn to send and receive.
+    /// Runs `work` on a client, and schedules the client for I/O.
     #[inline]
     fn wake(&mut self, which: ClientRef, work: impl FnOnce(&mut Serve<'_>)) {
         self.with_client(which, |serve| {
@@ -181,7 +184,7 @@ impl Worker {
         self.hub.shared.clients.fetch_sub(1, Relaxed);
     }
 
-    /// Routes by a new view from now on.
+    /// Switches routing to a new view.
     pub fn show(&mut self, view: View) {
         let has_moved = view.map != self.hub.view.map;
         self.hub.publishing.follow(&self.hub.view, &view, self.hub.now);
@@ -198,7 +201,7 @@ impl Worker {
         }
     }
 
-    /// Closes each client as soon as it has no open request.
+    /// Starts closing each client as soon as it has no request in flight.
     pub fn end(&mut self, ending: Ending) {
         self.hub.ending = Some(ending);
         for client in self.everybody() {
@@ -206,18 +209,18 @@ impl Worker {
         }
     }
 
-    /// The counts of this worker.
+    /// This worker's statistics.
     pub fn stats(&self) -> Stats {
         let Hub { stats, memory, links, parked, .. } = &self.hub;
         Stats { memory: *memory, links: links.len(), waiting_clients: parked.len(), ..stats.clone() }
     }
 }
 
-/// Starts the threads. `failed` is called if one of them cannot go on.
+/// Starts the worker threads. `failed` is called if one of them hits a fatal error.
 pub fn start(shared: &Arc<Shared>, view: &View, failed: fn(io::Error)) -> io::Result<Crew> {
     let polls = (0..shared.config.threads).map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
     let (crew, mailboxes) = Crew::new(&polls)?;
-    // The proxies behind one address hardly ever give two clients the same id.
+    // A random base makes client ID collisions unlikely between proxies behind the same address.
     let first_id = fastrand::u64(1..1 << 20) << 32;
     for (index, (poll, mail)) in polls.into_iter().zip(mailboxes).enumerate() {
         let (shared, view, crew) = (Arc::clone(shared), view.clone(), crew.clone());

@@ -1,5 +1,6 @@
-//! Requests for a shard that has had no master for `maxWait` fail at once, while other shards serve. Replies keep their order, so a
-//! request that waited would hold up all later ones of its client, and a pool of connections would soon consist of such clients.
+//! Fails requests fast when their shard has had no master for `maxWait` and other shards are serving. Replies
+//! are ordered, so a waiting request would block all of its client's later requests, and soon every
+//! connection in a pool would be stuck.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -15,7 +16,7 @@ use crate::stats::Failure;
 use crate::wire;
 
 impl Worker {
-    /// Takes the slots for which requests no longer wait.
+    /// Sets the slots for which requests fail fast.
     pub fn give_up(&mut self, slots: SlotSet) {
         self.hub.given_up = slots;
         self.hub.wake_parked(&mut self.clients);
@@ -23,7 +24,7 @@ impl Worker {
 }
 
 impl Hub {
-    /// The error for a job that its master has not taken, if it is not to wait.
+    /// The error for a job whose master is unavailable, if its slot is failing fast.
     pub fn refuse_in_outage(&self, job: &mut Job) -> Option<Vec<u8>> {
         let Route::Slot(slot) = job.route else { return None };
         self.given_up.contains(slot).then(|| {
@@ -32,7 +33,8 @@ impl Hub {
         })
     }
 
-    /// Whether a link waits for requests to a silent master that is given up. The next request would be lost on it.
+    /// Whether this is an idle link to an unresponsive master whose slots are failing fast. A request sent on
+    /// it would be lost.
     pub fn leads_into_outage(&self, link: &Link) -> bool {
         let is_given_up = || {
             let mut shards = self.view.shards.iter();
@@ -41,12 +43,12 @@ impl Hub {
         !link.node.answers.load(Relaxed) && link.is_idle() && link.key.lane != Lane::Listener && is_given_up()
     }
 
-    /// The first slot that the map lacks. A map without shards lacks all.
+    /// The first slot missing from the map. An empty map is missing all slots.
     fn lacking_slot(&self) -> Option<Slot> {
         if self.view.shards.is_empty() { Some(0) } else { self.view.unowned.iter().next() }
     }
 
-    /// The first slot that the map lacks, and that is given up.
+    /// The first slot that is missing from the map and failing fast.
     fn lost_slot(&self) -> Option<Slot> {
         self.given_up.clone().intersection(&self.view.unowned).iter().next()
     }
@@ -58,14 +60,16 @@ impl Hub {
 
     fn outage(&self, slot: Slot) -> String {
         format!(
-            "CLUSTERDOWN this request has changed nothing: the shard of slot {slot} has had no master that takes writes for more than {:?}",
+            "CLUSTERDOWN this request has changed nothing: the shard of slot {slot} has had no master \
+             that accepts writes for more than {:?}",
             self.shared.config.max_wait
         )
     }
 }
 
 impl Serve<'_> {
-    /// Holds a request for all shards back while the map lacks one, and refuses it if that lasts. Returns whether it is refused.
+    /// Delays an all-shard request while the map is incomplete, and rejects it if that persists. Returns
+    /// whether it was rejected.
     pub fn refuses_partial_answer(&mut self) -> Result<bool, Later> {
         let has_waited = std::mem::take(&mut self.busy.has_awaited_shards);
         let Some(slot) = self.hub.lacking_slot() else { return Ok(false) };

@@ -1,4 +1,4 @@
-//! Blocking pops with keys of several slots, under `transactionsAcrossShards: Split`.
+//! Cross-slot blocking pops, enabled by `transactionsAcrossShards: Split`.
 
 use kv_data::command::Args;
 
@@ -12,14 +12,14 @@ use crate::view::View;
 use crate::wire::Value;
 
 impl Serve<'_> {
-    /// Whether a blocking command with keys of several slots is taken apart.
+    /// Whether a cross-slot blocking command should be split.
     pub fn splits_pop(&self, view: &View, command: &Command) -> bool {
-        // A single shard runs it whole, until that would keep its slots from moving.
+        // A single shard runs it unsplit, unless that would block slot migration.
         let is_whole = view.is_one_server() && !view.kind.is_spread;
         self.hub.shared.splits_transactions && !is_whole && Pops::suit(&command.name)
     }
 
-    /// Begins such a command. The pipeline is empty.
+    /// Starts a split blocking pop. The pipeline must be empty.
     pub fn begin_pops(&mut self, view: &View, command: &Command, args: Args<'_>) {
         self.take_caching();
         let places = command.keys(args);
@@ -34,13 +34,14 @@ impl Serve<'_> {
         }
     }
 
-    /// Uses the reply to one part. Returns whether the client gets it; otherwise the next part is on its way.
+    /// Handles the reply to one part. Returns true if it should go to the client; otherwise the next part is
+    /// submitted.
     pub fn ends_pops(&mut self, pops: Box<Pops>, reply: &[u8]) -> bool {
         self.busy.request_bytes -= pops.memory();
         if Value::parse(reply) != Value::Nil || self.client.has(|extras| extras.is_unblocked) {
             return true;
         }
-        // A node must not give an element to a client that is gone.
+        // Do not pop an element for a client that has disconnected.
         if self.client.phase != Phase::Open || self.hub.ending.is_some() || self.client.socket.has_hung_up() {
             self.client.reach(Phase::Broken);
             return false;
@@ -48,7 +49,7 @@ impl Serve<'_> {
         !self.submit_pop(pops)
     }
 
-    /// Returns whether there was a further part.
+    /// Submits the next part. Returns false if there is none.
     fn submit_pop(&mut self, mut pops: Box<Pops>) -> bool {
         let Some((slot, request)) = pops.next(self.hub.now) else { return false };
         self.busy.request_bytes += pops.memory();

@@ -1,7 +1,7 @@
-//! When a request that publishes, or counts subscribers, may leave.
+//! Decides when a request that publishes or counts subscribers may be sent.
 //!
-//! Requests for different shards run at the same time, but the messages of one client must keep their order. And a new master counts
-//! the subscribers only after they have come to it.
+//! Requests to different shards run concurrently, but one client's messages must stay in order. Also, a new
+//! master's subscriber counts are correct only after subscribers have resubscribed.
 
 use kv_core::slot::{Slot, key_slot};
 use kv_data::command::Args;
@@ -14,18 +14,18 @@ use crate::plan::Handling;
 use crate::table::Command;
 use crate::view::View;
 
-/// How long the subscribers of all proxies get to come to a new master.
+/// Time allowed for the subscribers of all proxies to resubscribe on a new master.
 const RESUBSCRIBING: Micros = 250_000;
 
-/// What a worker knows about messages.
+/// A worker's publishing state.
 #[derive(Debug, Default)]
 pub(super) struct Publishing {
-    /// Until then a master may lack subscribers.
+    /// Until this time, a new master may be missing subscribers.
     settles_at: Micros,
 }
 
 impl Publishing {
-    /// Takes note of a new view.
+    /// Called when the view changes.
     pub fn follow(&mut self, old: &View, new: &View, now: Micros) {
         if new.kind.is_cluster && !old.shards.is_empty() && new.masters().any(|master| !old.is_master(master))
         {
@@ -40,7 +40,7 @@ fn holds_publishers(view: &View) -> bool {
 }
 
 impl Serve<'_> {
-    /// Holds the present request back if it publishes or counts subscribers, and must wait.
+    /// Delays the current request if necessary, when it publishes or counts subscribers.
     pub fn order_messages(&mut self, view: &View, command: &Command, args: Args<'_>) -> Result<(), Later> {
         if command.name.starts_with("pubsub|") {
             return self.await_subscribers();
@@ -53,7 +53,7 @@ impl Serve<'_> {
         self.order_publisher(view, keys.find(|key| command.is_routed_by(key, view.kind.is_kv)).map(slot))
     }
 
-    /// Whether a request publishes, as far as the proxy can tell and needs to know.
+    /// Whether a request is known to publish. Scripts are inspected only when ordering matters.
     pub fn publishes(&self, view: &View, command: &Command, args: Args<'_>) -> bool {
         let matters = view.shards.len() > 1 || self.hub.publishing.settles_at > self.hub.now;
         command.handling == Handling::Publish
@@ -62,7 +62,8 @@ impl Serve<'_> {
                 && self.calls(command, args).is_some_and(|calls| calls.publishes))
     }
 
-    /// The lane of the client's requests that need no link of their own. It changes only while none is in flight, so they keep their order.
+    /// The lane for the client's requests on shared links. It changes only when nothing is in flight, which
+    /// preserves ordering.
     #[inline]
     pub fn shared_lane(&self, view: &View) -> Lane {
         if self.busy.published_at.is_some() && holds_publishers(view) {
@@ -72,8 +73,8 @@ impl Serve<'_> {
         }
     }
 
-    /// Holds a request that publishes at the shard of this slot back, while an earlier one may be on its way to another shard,
-    /// or any request on another lane.
+    /// Delays a publish to the shard of `slot` while an earlier publish may be in flight to another shard, or
+    /// any request is in flight on another lane.
     pub fn order_publisher(&mut self, view: &View, slot: Option<Slot>) -> Result<(), Later> {
         self.await_subscribers()?;
         let master = slot.map_or_else(|| view.any_master(), |slot| Some(&view.shard(slot)?.1.master));

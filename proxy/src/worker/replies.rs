@@ -1,4 +1,4 @@
-//! Reads from links, and deals with the refusals of nodes and with links that break.
+//! Reads replies from links, and handles node refusals and broken links.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -8,9 +8,11 @@ use kv_data::command::Args;
 
 use super::Worker;
 use super::client::{Phase, consume};
-use super::job::{Job, Route};
+use super::job::Job;
 use super::link::{Heard, Lane, LinkKey};
 use super::links::Unready;
+use super::memory::LARGE_REPLY;
+use super::resending::Resend;
 use super::script_errors::{Author, marked};
 use super::serve::Serve;
 use crate::freshness::Micros;
@@ -22,23 +24,23 @@ use crate::stats::Failure;
 use crate::view::{Node, View};
 use crate::wire::{self, Value};
 
-/// The most reads from one link in a turn.
+/// Maximum reads from one link per iteration.
 const MOST_READS: usize = 16;
 
-/// How many redirections in a row are followed without a pause.
+/// Number of consecutive redirects followed without backoff.
 const AT_ONCE: u32 = 3;
 
-/// The longest pause before a job is sent again.
+/// Maximum retry backoff.
 const LONGEST_PAUSE: Micros = 50_000;
 
-/// How long commands are taken apart after a single shard has refused keys of several slots.
+/// How long commands are split after a single shard rejects a cross-slot request.
 const SPLITTING: Micros = 5_000_000;
 
-/// A blocking job that a node has kept for this long begins its time to wait anew.
+/// If a job was blocked on a node for this long, its `maxWait` timer restarts on retry.
 const SERVED: Micros = 100_000;
 
 impl Worker {
-    /// Takes in what a node has sent.
+    /// Reads and processes data from a node.
     pub(super) fn read_link(&mut self, index: usize) {
         for _ in 0..MOST_READS {
             let Some(link) = self.hub.links.all.get_mut(index).filter(|link| link.socket.is_readable())
@@ -51,11 +53,14 @@ impl Worker {
                 Ok(Got::End) => return self.fail_link(index, "the node has closed the connection"),
                 Err(error) => return self.fail_link(index, &error.to_string()),
             };
-            // A write counts as done at this time, so the time must be taken after its reply has come.
+            // This is recorded as the completion time of writes, so it must be read after their replies
+            // arrive.
             self.hub.now = self.hub.shared.now();
             link.heard = self.hub.now;
             link.input.extend_from_slice(self.hub.scratch.get(..count).unwrap_or_default());
-            self.take_replies(index);
+            if link.discarding.is_none() || self.discard_reply(index) {
+                self.take_replies(index);
+            }
         }
         self.hub.links.unread.push(index);
     }
@@ -74,6 +79,9 @@ impl Worker {
                 Ok(None) => {
                     consume(&mut input, taken);
                     link.input = input;
+                    if link.input.len() > LARGE_REPLY || link.charged > 0 {
+                        self.admit_reply(index);
+                    }
                     return;
                 }
                 Err(error) => return self.fail_link(index, &error.to_string()),
@@ -90,6 +98,9 @@ impl Worker {
                         let reply = instead.as_deref().unwrap_or(reply);
                         if marks_scripts || !serve.on_checked(ticket, reply, &node, index) {
                             serve.on_reply(ticket, reply, &node, index);
+                        }
+                        if reply.len() > LARGE_REPLY {
+                            serve.charge();
                         }
                     });
                 }
@@ -113,13 +124,13 @@ impl Worker {
         }
     }
 
-    /// Writes to all links that have got requests in this turn.
+    /// Flushes all links that had requests queued in this iteration.
     pub(super) fn flush_links(&mut self) {
         while let Some(index) = self.hub.links.dirty.pop() {
             let Some(link) = self.hub.links.all.get_mut(index) else { continue };
             link.is_dirty = false;
             if let Err(error) = link.flush(self.hub.now) {
-                // The replies that came before the end still count.
+                // Process any replies that arrived before the failure.
                 let serial = link.serial;
                 link.socket.expect_end();
                 self.read_link(index);
@@ -141,7 +152,7 @@ impl Worker {
         }
     }
 
-    /// Ends a link. Its jobs are sent again, unless they are writes that may have run.
+    /// Closes a failed link. Its jobs are retried, except for writes that may have run.
     pub(super) fn fail_link(&mut self, index: usize, cause: &str) {
         self.drop_link(index, cause, None);
     }
@@ -191,7 +202,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Takes the reply to the check that followed a script's error. Returns whether it is one.
+    /// Handles the reply to the check that follows a script error. Returns false for any other reply.
     #[inline]
     fn on_checked(&mut self, ticket: Ticket, reply: &[u8], node: &Node, link: usize) -> bool {
         let Some((error, is_confirmed)) = self.take_checked(ticket, reply) else { return false };
@@ -201,16 +212,16 @@ impl Serve<'_> {
         true
     }
 
-    /// Ends a job with this reply.
+    /// Completes a job with `reply`.
     #[inline]
-    fn pass_on(&mut self, ticket: Ticket, reply: &[u8]) {
+    pub fn pass_on(&mut self, ticket: Ticket, reply: &[u8]) {
         self.note_write(ticket);
         if let Some(job) = self.busy.pipeline.answered(ticket, reply) {
             self.complete(job, reply);
         }
     }
 
-    /// Has the master answer a read once more.
+    /// Retries a read on the master.
     fn ask_master(&mut self, ticket: Ticket) {
         if let Some((job, _)) = self.busy.pipeline.get(ticket) {
             (job.traits.for_replicas, job.more().unchecked) = (false, None);
@@ -232,12 +243,13 @@ impl Serve<'_> {
         }
     }
 
-    /// Has a job sent again if the error says that it has not run. Returns whether it does.
+    /// Schedules a retry if the error shows that the job did not run. Returns whether the error was handled.
     #[cold]
     fn is_refused(&mut self, ticket: Ticket, error: &[u8], node: &Node, link: usize) -> bool {
         let Some((job, access)) = self.busy.pipeline.get(ticket) else { return false };
         let is_across_slots = job.traits.can_split && error.starts_with(b"CROSSSLOT ");
-        // If only the node finds several slots, it has other key groups. The job is repeated until the two agree.
+        // If the node sees several slots but the proxy does not, their key groups differ. Retry until they
+        // agree.
         let must_split = is_across_slots && (job.is_transaction() || has_several_slots(job, &self.hub.view));
         let is_unconfirmed_read = !access.writes && error.starts_with(b"UNCERTAIN ");
         let leads_since = node.leads_since.load(Relaxed);
@@ -245,7 +257,8 @@ impl Serve<'_> {
         let redirect = match Refusal::of(error) {
             Some(Refusal::Moved { host, port }) => Some((host, port, false)),
             Some(Refusal::Ask { host, port }) => Some((host, port, true)),
-            // With `min-replicas-to-write`, that passes only when the replicas of a new master have found it.
+            // With `min-replicas-to-write`, this error is only transient while replicas are reconnecting to a
+            // new master.
             Some(Refusal::NotNow)
                 if error.starts_with(b"NOREPLICAS ") && !self.hub.view.kind.is_kv && !is_new =>
             {
@@ -277,11 +290,14 @@ impl Serve<'_> {
         if job.traits.blocks && (self.hub.ending.is_some() || self.client.socket.has_hung_up()) {
             return self.client.reach(Phase::Broken);
         }
-        // Only the check of a script's error may have stayed here.
+        // If only the follow-up check was unsent, the script itself still reached the node.
         let has_left = has_left || job.more().unchecked.is_some();
         job.more().unchecked = None;
         if has_left && !access.writes && is_lost_twice(job, node) {
             return self.end_lost_twice(ticket, cause);
+        }
+        if has_left && !access.writes {
+            job.more().resend = Resend::after_loss(job, node, &self.hub.view);
         }
         if has_left && access.writes {
             job.more().cause = cause.into();
@@ -296,7 +312,8 @@ impl Serve<'_> {
         let Some((job, _)) = self.busy.pipeline.get(ticket) else { return };
         job.failure = Failure::Unavailable;
         let error = format!(
-            "CLUSTERDOWN this request has changed nothing. Two nodes have failed while they had it, so no third one gets it: {cause}"
+            "CLUSTERDOWN this request has changed nothing. Two nodes have failed while processing it, so \
+             it was not retried on a third: {cause}"
         );
         self.pass_on(ticket, &wire::error(error));
     }
@@ -314,7 +331,7 @@ impl Serve<'_> {
     }
 }
 
-/// Whether the keys of a job's command are in several slots.
+/// Whether a job's keys span several slots.
 fn has_several_slots(job: &Job, view: &View) -> bool {
     let words = job.words();
     let args = Args::new(&words);
@@ -323,15 +340,14 @@ fn has_several_slots(job: &Job, view: &View) -> bool {
     slots.next().is_some_and(|first| slots.any(|slot| slot != first))
 }
 
-/// Records that a node has got a read and has given no answer. Returns whether another node has done so before: the read may be the cause.
-/// Reads that wait, and the proxy's own questions, take no time.
+/// Records that a node received a read and did not answer. Returns whether another node already did the same,
+/// which suggests that the read is the cause.
 fn is_lost_twice(job: &mut Job, node: &Node) -> bool {
-    let is_quick = job.traits.blocks || matches!(job.route, Route::Login) || job.more().profile.is_some();
-    !is_quick && *job.more().lost_at.get_or_insert(node.id) != node.id
+    !job.is_probe_or_wait() && *job.more().lost_at.get_or_insert(node.id) != node.id
 }
 
 impl super::hub::Hub {
-    /// Says when and where a job that has not run is sent again.
+    /// Schedules when and where to retry a job that did not run.
     pub fn prepare_retry(&mut self, job: &mut Job, cause: String, redirect: Option<(Arc<Node>, bool)>) {
         if job.traits.blocks && self.now.saturating_sub(job.since.max(job.more().resent)) > SERVED {
             (job.since, job.more().returns) = (self.now, 0);
@@ -345,7 +361,8 @@ impl super::hub::Hub {
         self.alarm();
     }
 
-    /// The node that a redirection of `from` names, if the cluster's map has it. Otherwise the watcher asks for a newer map.
+    /// Resolves the target of a redirect from `from`. If the target is not in the cluster map, the watcher
+    /// fetches a newer one.
     fn follow(&self, (host, port): (&str, u16), asks: bool, from: &Node) -> Option<(Arc<Node>, bool)> {
         let host = if host.is_empty() { &from.address.ip().to_string() } else { host };
         let ip = host.parse::<IpAddr>().ok();
@@ -357,7 +374,7 @@ impl super::hub::Hub {
             *lock(&self.shared.hint) = Some(known.as_deref().unwrap_or(from).address);
             return Some((known?, false));
         }
-        // A master that gets its first slot is in no map of slots yet.
+        // A master that is importing its first slot is not in the slot map yet.
         let member = || {
             let mut members = lock(&self.shared.members);
             let address =

@@ -1,4 +1,5 @@
-//! The commands that report on the server, and those whose effect the proxy must know. `plan/report.rs` joins the replies.
+//! Commands that report server state, and commands whose effect the proxy must track. `plan/report.rs` merges
+//! the replies.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,11 +13,11 @@ use crate::plan::{Front, Merge, Report};
 use crate::table::Command;
 use crate::view::View;
 
-/// The subcommands of `DEBUG` that work on all keys of a node, whatever slots it has.
+/// `DEBUG` subcommands that operate on a node's whole keyspace, regardless of its slots.
 const DEBUG_OF_NODE: [&str; 3] = ["digest", "populate", "htstats"];
 
 impl Serve<'_> {
-    /// Asks the nodes for a report on the server.
+    /// Sends a report command to the relevant nodes.
     pub fn ask_for_report(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
         self.alone()?;
         let report = Report::of(&command.name, asked.args, self.front());
@@ -26,7 +27,7 @@ impl Serve<'_> {
         }
         let mut routes: Vec<_> = view.shards.iter().map(|shard| Route::Slot(shard.slot())).collect();
         match report {
-            // Applications send these when they start, which they can while a shard has no master.
+            // Applications send these at startup, so they must work while a shard has no master.
             Report::Role => routes = vec![Route::Any],
             Report::Info(_) => {
                 routes
@@ -42,7 +43,7 @@ impl Serve<'_> {
             }
             _ => {}
         }
-        // A function that runs holds up the shared link.
+        // A running function blocks the shared link.
         let on_own_link =
             matches!(report, Report::FunctionStats) || asked.bytes.len() > super::requests::LARGE;
         let last = routes.pop().unwrap_or(Route::Slot(0));
@@ -67,18 +68,21 @@ impl Serve<'_> {
         }
     }
 
-    /// Refuses a `DEBUG` for which the replies of several shards cannot stand. Returns whether it has.
+    /// Rejects a `DEBUG` whose replies cannot be merged across shards. Returns whether it was rejected.
     pub fn refuses_debug(&mut self, view: &View, args: Args<'_>) -> bool {
         let has_several_keys = args.is(1, "digest-value") && args.len() > 3;
         let refuses =
             view.shards.len() > 1 && (has_several_keys || DEBUG_OF_NODE.iter().any(|it| args.is(1, it)));
         if refuses {
-            self.refuse("ERR this form of DEBUG concerns the keys of one node, and the proxy stands for several shards: connect to the node itself");
+            self.refuse(
+                "ERR this form of DEBUG applies to a single node and is not available through the proxy \
+                 with several shards: connect to the node itself",
+            );
         }
         refuses
     }
 
-    /// Takes over the `timeout` of a `CONFIG SET` that the nodes have run.
+    /// Records a `timeout` change from a successful `CONFIG SET`.
     pub fn note_directives(&mut self, job: &Job) {
         let words = job.words();
         let args = Args::new(&words);

@@ -1,4 +1,4 @@
-//! Makes jobs of a client's request.
+//! Turns client requests into jobs.
 
 use std::rc::Rc;
 
@@ -20,11 +20,11 @@ use crate::table::{Command, unknown_command};
 use crate::view::View;
 use crate::wire;
 
-/// Larger requests go on a link of the client's own. They would hold up others, and a node closes the connection of a request above
-/// its `proto-max-bulk-len`, which is at least this.
+/// Larger requests use a dedicated link. They would delay other clients, and a node closes the connection if
+/// a request exceeds its `proto-max-bulk-len`, whose minimum is this value.
 pub(super) const LARGE: usize = 1 << 20;
 
-/// The subcommands of `DEBUG` whose next word is a key.
+/// `DEBUG` subcommands whose first argument is a key.
 const DEBUG_OF_KEY: [&str; 6] = ["object", "digest-value", "listpack", "quicklist", "sdslen", "htstats-key"];
 
 /// The keys of a request.
@@ -37,7 +37,7 @@ pub(super) struct Keys {
 }
 
 impl Serve<'_> {
-    /// Takes one request.
+    /// Processes one request.
     #[inline]
     pub fn take(&mut self, asked: Asked<'_>) -> Result<(), Later> {
         let view = Rc::clone(&self.hub.view);
@@ -79,7 +79,7 @@ impl Serve<'_> {
             return Ok(());
         }
         if command.handling != Handling::Forward && !view.kind.is_kv && may_split_error(command, args) {
-            self.refuse("ERR the proxy takes no script with a backslash in its #! line");
+            self.refuse("ERR the proxy does not accept a script with a backslash in its #! line");
             return Ok(());
         }
         if command.is_special
@@ -189,14 +189,14 @@ impl Serve<'_> {
         Keys { slot, are_together, access }
     }
 
-    /// Sends a request to the shard of its keys.
+    /// Sends a request to the shard that owns its keys.
     #[inline]
     fn forward(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
         let args = asked.args;
         let keys = self.keys(command, args);
         let blocks = command.blocks && may_block(command, args);
         let on_own_link = blocks || asked.bytes.len() > LARGE;
-        // Such a script may be sent on to another shard, and later requests must not overtake it.
+        // A keyless script may be redirected to another shard, and later requests must not overtake it.
         if on_own_link || (keys.slot.is_none() && command.runs_script && !view.is_one_server()) {
             self.alone()?;
         }
@@ -210,10 +210,11 @@ impl Serve<'_> {
                 self.begin_pops(view, command, args);
                 return Ok(());
             }
-            // The operator moves no slot away from a single shard that gets keys of several slots together.
+            // The operator does not migrate slots away from a single shard while it receives cross-slot
+            // requests.
             let may_split = view.kind.is_spread || self.hub.splits_until > self.hub.now;
             let is_whole = view.is_one_server() && !(split.is_some() && may_split);
-            // A replica of a cluster takes only keys of one slot together.
+            // Cluster replicas reject cross-slot requests.
             let suits_replicas =
                 for_replicas && view.kind.is_cluster && matches!(split, Some(Split::Values | Split::Count));
             if !is_whole || suits_replicas {
@@ -233,7 +234,7 @@ impl Serve<'_> {
             on_own_link,
             blocks,
             runs_script: command.handling == Handling::Script,
-            // Keys of one slot may be in several after a change of key groups.
+            // Keys that share a slot now may not after the key groups change.
             can_split: keys.access.keys.len() > 1
                 && !blocks
                 && matches!(command.handling, Handling::Split(_)),
@@ -249,7 +250,7 @@ impl Serve<'_> {
         Ok(())
     }
 
-    /// Submits the job of a command that needs more than its route.
+    /// Submits a command that needs more than routing.
     fn submit_special(&mut self, command: &Command, args: Args<'_>, mut job: Job, access: Access) {
         if job.traits.blocks {
             return self.submit_blocking(command, args, job, access);
@@ -277,7 +278,7 @@ impl Serve<'_> {
             && !self.client.is_in_transaction()
     }
 
-    /// The jobs for a request with keys of several slots.
+    /// Splits a cross-slot request into jobs.
     pub fn parts(
         &self,
         how: Split,
@@ -313,9 +314,10 @@ impl Serve<'_> {
         combine: Combine,
     ) -> Result<(), Later> {
         self.alone()?;
-        // Applications load their scripts when they start. The proxy loads them again where they are missing.
+        // Applications load their scripts at startup. Shards that are down can be skipped, because the proxy
+        // loads missing scripts on demand.
         let may_skip = command.name == "script|load";
-        // A script that runs is killed at once, also while another shard is missing.
+        // Kill a running script immediately, even if another shard is missing.
         let kills = matches!(command.handling, Handling::Urgent(Combine::AnySuccess));
         if !may_skip && !kills && self.refuses_partial_answer()? {
             return Ok(());
@@ -377,7 +379,7 @@ impl Serve<'_> {
         Ok(())
     }
 
-    /// Forgets all scripts, after the nodes have.
+    /// Clears the proxy's script cache after `SCRIPT FLUSH`.
     pub fn forget_scripts(&mut self) {
         *lock(&self.hub.shared.scripts) = Scripts::default();
         self.hub
@@ -385,9 +387,10 @@ impl Serve<'_> {
             .tell_all(|worker| worker.hub.links.all.iter_mut().for_each(|(_, link)| link.scripts.clear()));
     }
 
-    /// Keeps the text of a script that a request brings. Returns the name of the script that a request asks for, if it is kept.
+    /// Caches the script source in a request. If the request refers to a cached script by SHA, returns that
+    /// SHA.
     pub fn note_script(&mut self, command: &Command, args: Args<'_>) -> Option<Sha> {
-        // A text that a later request of the pipeline brings must not count.
+        // Check now, so that a script loaded later in the pipeline is not visible to this request.
         let known = |name| scripts::sha(name).filter(|sha| lock(&self.hub.shared.scripts).has(sha));
         let text = match command.name.as_str() {
             "evalsha" | "evalsha_ro" => return known(args.at(1)),
@@ -404,7 +407,7 @@ impl Serve<'_> {
     }
 }
 
-/// Whether a request of a blocking command may wait. Reads of streams do so only with the option `BLOCK`.
+/// Whether this request may block. Stream reads block only with the `BLOCK` option.
 fn may_block(command: &Command, args: Args<'_>) -> bool {
     !command.name.starts_with("xread") || plan::blocking::block_option(args).is_some()
 }

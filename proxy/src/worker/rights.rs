@@ -1,7 +1,8 @@
-//! The user's right to the commands that the proxy answers itself, such as `PING`.
+//! ACL checks for commands that the proxy answers itself, such as `PING`.
 //!
-//! The proxy knows no rules. It sends a node a harmless form of the command, and remembers the answer for a second. While no node
-//! answers, the last answer holds: these commands show no data, and clients use them to see whether their connection lives.
+//! The proxy has no ACL rules. It sends a node a harmless form of the command, and caches the result for one
+//! second. While no node responds, the last result stays in effect, because these commands reveal no data and
+//! clients use them as health checks.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -15,10 +16,10 @@ use crate::freshness::Micros;
 use crate::plan::Local;
 use crate::wire;
 
-/// How long a node's answer holds.
+/// How long a permission check is cached.
 const REMEMBERED: Micros = 1_000_000;
 
-/// For each command, and for each subcommand of `CLIENT`, a form that leaves a link for checks as it was.
+/// A harmless form of each command and `CLIENT` subcommand, safe to run on the shared check link.
 const COMMANDS: [&str; 7] = ["PING", "ECHO x", "WAIT 0 1", "UNWATCH", "DISCARD", "READONLY", "READWRITE"];
 const OF_CLIENT: [&str; 12] = [
     "CLIENT SETINFO LIB-NAME kv-proxy",
@@ -35,7 +36,7 @@ const OF_CLIENT: [&str; 12] = [
     "CLIENT GETREDIR",
 ];
 
-/// What nodes have answered for one user, by the harmless form.
+/// One user's cached permission checks, keyed by the harmless form.
 #[derive(Default)]
 pub(super) struct Rights(HashMap<&'static str, Answer>);
 
@@ -46,7 +47,7 @@ struct Answer {
 }
 
 impl Rights {
-    /// Has each command checked again at its next use.
+    /// Invalidates all cached results.
     pub fn expire(&mut self) {
         self.0.values_mut().for_each(|answer| answer.until = 0);
     }
@@ -60,7 +61,7 @@ fn harmless_form(local: Local, args: Args<'_>) -> Option<&'static str> {
 }
 
 impl Serve<'_> {
-    /// Whether the client's user may run a command that the proxy answers. If not, the request has its reply.
+    /// Whether the client's user may run a locally answered command. If not, the error has already been sent.
     pub fn has_right(&mut self, local: Local, args: Args<'_>) -> Result<bool, Later> {
         let Some(form) = harmless_form(local, args).filter(|_| self.client.login == Login::Done) else {
             return Ok(true);
@@ -83,7 +84,8 @@ impl Serve<'_> {
         Ok(false)
     }
 
-    /// Takes a node's reply to the harmless form of a command. An error of the command itself says that the user has the right.
+    /// Records the result of a permission check. An ordinary command error means that the user has
+    /// permission.
     pub fn learn_right(&mut self, form: &'static str, reply: &[u8]) {
         let mut rights = self.client.profile.rights.borrow_mut();
         let answer = rights.0.entry(form).or_default();
@@ -95,7 +97,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Has all rights checked again, after a client has changed users.
+    /// Invalidates the permission caches of all workers after an ACL change.
     pub fn expire_rights(&mut self) {
         self.hub.profiles.expire_rights();
         self.hub.crew.tell_all(|worker| worker.hub.profiles.expire_rights());

@@ -1,8 +1,10 @@
-//! Tells a script's own error from the refusal of its node. A script can return any text, also after it has written.
+//! Distinguishes a script's own error from a refusal by the node. A script can return any text, even after it
+//! has written.
 //!
-//! Our nodes mark the errors of scripts (`HELLO ... PROXY`). With other servers, an error that reads like a refusal counts only if
-//! the node also refuses a *check*: a request for the same keys, on the same link, that runs nothing. The check follows the error. A
-//! refusal may end between the two, so while a node refuses requests, a check goes ahead of each script as well.
+//! KV nodes mark script errors (`HELLO ... PROXY`). With other servers, an error that looks like a refusal is
+//! trusted only if the node also refuses a *check*: a no-op request for the same keys on the same link, sent
+//! after the error. The condition may clear between the two, so while a node is refusing requests, a check is
+//! also sent before each script.
 
 use kv_data::command::Args;
 
@@ -16,13 +18,13 @@ use crate::refusal::Refusal;
 use crate::table::{Command, Table};
 use crate::wire::{self, Value};
 
-/// The attribute that precedes the error of a script.
+/// The RESP3 attribute that precedes a script error.
 const MARK: &[u8] = b"|1\r\n+script\r\n#t\r\n";
 
-/// For this long after a refusal, a check goes ahead of each script on the link.
+/// For this long after a refusal, each script on the link is preceded by a check.
 const REFUSING: Micros = 1_000_000;
 
-/// The error in a reply that a node has marked as a script's.
+/// Returns the error if the node marked it as coming from a script.
 #[inline]
 pub(super) fn marked(reply: &[u8]) -> Option<&[u8]> {
     reply.strip_prefix(MARK)
@@ -32,7 +34,7 @@ fn is_script(table: &Table, job: &Job) -> bool {
     table.get(job.command).is_some_and(|command| command.runs_script)
 }
 
-/// The job's command with its keys, but with an empty script, or the name of none.
+/// The job's request with the same keys, but with an empty script or script name.
 fn without_script(job: &Job) -> Vec<u8> {
     let words = job.words();
     let args = Args::new(&words);
@@ -41,24 +43,24 @@ fn without_script(job: &Job) -> Vec<u8> {
     wire::request(&[args.at(0), b""].into_iter().chain(keys).collect::<Vec<_>>())
 }
 
-/// Whether only a replica refuses with this error.
+/// Whether only a replica returns this error.
 fn is_of_replica(error: &[u8]) -> bool {
     error.starts_with(b"READONLY ") || error.starts_with(b"MASTERDOWN ")
 }
 
-/// Whether the reply to a check confirms the refusal that a script's job has got.
+/// Whether the reply to a check confirms that `error` was a real refusal.
 fn confirms(reply: &[u8], error: &[u8]) -> bool {
     if is_of_replica(error) {
         return Value::parse(reply).get("role").text() == "replica";
     }
-    // While a slot moves, one refusal follows another, but the address stays.
+    // During slot migration the kind of refusal can change, but the target address does not.
     match (Refusal::of(error), wire::error_text(reply).and_then(Refusal::of)) {
         (Some(said), Some(checked)) => said.address().is_none_or(|it| checked.address() == Some(it)),
         _ => false,
     }
 }
 
-/// Adds a request that goes where the job has gone.
+/// Queues a request with the same `ASKING` state as the job.
 fn send_like(link: &mut Link, job: &Job, request: &[u8], expect: Expect, now: Micros) {
     if job.more.as_ref().is_some_and(|more| matches!(more.redirect, Some((_, true)))) {
         link.send(&wire::request(&[b"ASKING"]), Expect::Ignored, now);
@@ -66,7 +68,7 @@ fn send_like(link: &mut Link, job: &Job, request: &[u8], expect: Expect, now: Mi
     link.send(request, expect, now);
 }
 
-/// Sends a check ahead of a job, if that is a script which the node may well refuse.
+/// Sends a check before a script that the node is likely to refuse.
 #[inline]
 pub(super) fn check_ahead(link: &mut Link, table: &Table, job: &Job, now: Micros) {
     let is_likely = link.refuses_until > now || job.more.as_ref().is_some_and(|more| more.returns > 0);
@@ -75,17 +77,17 @@ pub(super) fn check_ahead(link: &mut Link, table: &Table, job: &Job, now: Micros
     }
 }
 
-/// Whose word an error is.
+/// The source of an error.
 pub(super) enum Author {
     Node,
     /// A client may have chosen the text.
     Client,
-    /// A check is on its way. Its reply comes as that of the job.
+    /// A check is in flight, and its reply will arrive as the job's reply.
     Unknown,
 }
 
 impl Hub {
-    /// Records that the node of a link refuses requests.
+    /// Records that a link's node is refusing requests.
     pub fn note_refusal(&mut self, link: usize) {
         if let Some(link) = self.links.all.get_mut(link) {
             link.refuses_until = self.now + REFUSING;
@@ -94,7 +96,7 @@ impl Hub {
 }
 
 impl Serve<'_> {
-    /// Whose word the error of a job is, which has come on this link.
+    /// Determines the source of an error that a job received on the link `index`.
     #[cold]
     pub fn author(&mut self, ticket: Ticket, error: &[u8], index: usize) -> Author {
         let table = &self.hub.view.table;
@@ -131,7 +133,8 @@ impl Serve<'_> {
         Author::Unknown
     }
 
-    /// If this is the reply to the check that followed a script's error: that error, and whether it is the node's word.
+    /// If `reply` answers the check that followed a script error, returns that error and whether it was a
+    /// real refusal.
     #[inline]
     pub fn take_checked(&mut self, ticket: Ticket, reply: &[u8]) -> Option<(Vec<u8>, bool)> {
         let error = self.busy.pipeline.get(ticket)?.0.more.as_mut()?.unchecked.take()?;
@@ -140,8 +143,8 @@ impl Serve<'_> {
     }
 }
 
-/// Whether Redis and Valkey may put a line break of this script's first line into an error. A link would take the rest for the reply to
-/// the next request.
+/// Whether Redis or Valkey could echo an escaped newline from this script's shebang line in an error. The
+/// link would mistake the rest of the error for the next reply.
 pub(super) fn may_split_error(command: &Command, args: Args<'_>) -> bool {
     let text = match command.name.as_str() {
         "eval" | "eval_ro" => args.at(1),
@@ -151,7 +154,8 @@ pub(super) fn may_split_error(command: &Command, args: Args<'_>) -> bool {
     text.starts_with(b"#!") && text.iter().take_while(|byte| **byte != b'\n').any(|byte| *byte == b'\\')
 }
 
-/// Whether any error of this command may have a client's line break, so that it must not run on a link that others share.
+/// Whether this command's errors may contain client-supplied newlines, which makes it unsafe on a shared
+/// link.
 pub(super) fn needs_own_link(command: &Command) -> bool {
     ["function|load", "function|restore", "debug"].contains(&command.name.as_str())
 }

@@ -1,7 +1,7 @@
-//! Scripts in front of several shards: where one without keys runs, and which are refused.
+//! Scripts on a multi-shard cluster: where keyless scripts run, and which scripts are rejected.
 //!
-//! A KV node watches the commands of a script itself, and names the slot that a script without keys needs. For other servers the
-//! proxy reads the script's text.
+//! A KV node checks a script's commands itself, and reports the slot that a keyless script needs. For other
+//! servers, the proxy inspects the script's source.
 
 use kv_core::slot::{SLOT_COUNT, Slot};
 use kv_data::command::Args;
@@ -17,7 +17,7 @@ use crate::view::View;
 use crate::wire::Value;
 
 impl Serve<'_> {
-    /// The calls of the script that a request brings or names, if the proxy has its text.
+    /// The commands called by a request's script, if the proxy has its source.
     pub fn calls(&self, command: &Command, args: Args<'_>) -> Option<Calls> {
         match command.name.as_str() {
             "eval" | "eval_ro" => Some(Calls::of(args.at(1))),
@@ -27,10 +27,10 @@ impl Serve<'_> {
         }
     }
 
-    /// Where a script without keys is tried first: its first argument is often a key.
+    /// Guesses the route for a keyless script from its first argument, which is often a key.
     pub fn route_script(&self, command: &Command, args: Args<'_>) -> Route {
         let first = keys_and_others(args).and_then(|(_, others)| others.first());
-        // Messages are counted where the subscribers are.
+        // A script that publishes must run where its subscribers are counted.
         let may_guess = || match self.calls(command, args) {
             Some(calls) => !calls.publishes,
             None => !self.hub.view.kind.is_kv,
@@ -40,14 +40,14 @@ impl Serve<'_> {
             .map_or(Route::Any, |first| Route::Slot(self.hub.view.kind.groups.slot(first)))
     }
 
-    /// The error for a script or a library that would take one shard of Redis or Valkey for the whole cluster.
+    /// The error for a script or library that would mistake one Redis or Valkey shard for the whole cluster.
     pub fn objection_to_script(&self, view: &View, command: &Command, args: Args<'_>) -> Option<String> {
         if view.kind.is_kv || view.shards.len() < 2 {
             return None;
         }
         let (keys, others) = if command.runs_script { keys_and_others(args)? } else { Default::default() };
         let Some(calls) = self.calls(command, args) else {
-            // Clients answer this error with the text.
+            // Clients respond to NOSCRIPT by sending the source.
             let needs_text = command.name.starts_with("evalsha")
                 && keys.is_empty()
                 && !self.client.is_in_transaction()
@@ -60,7 +60,8 @@ impl Serve<'_> {
         ))
     }
 
-    /// Has a job sent to another slot, if this blob error asks for that. Returns whether it does. No script can return a blob error.
+    /// Reroutes a job if `reply` is a blob error that redirects it to another slot. Returns whether it did.
+    /// Scripts cannot forge a blob error.
     #[cold]
     pub fn moves_script(&mut self, ticket: Ticket, reply: &[u8]) -> bool {
         let slot = needed_slot(reply).filter(|_| self.hub.view.kind.is_kv);
@@ -71,7 +72,7 @@ impl Serve<'_> {
         if was_there || job.more().returns > 0 {
             self.hub.prepare_retry(job, cause, None);
         } else {
-            // The map is not to blame, so the watcher is left alone.
+            // The slot map is not stale, so there is no need to wake the watcher.
             let more = job.more();
             (more.returns, more.cause) = (1, cause);
         }
@@ -82,7 +83,7 @@ impl Serve<'_> {
 
 type Words<'a> = &'a [&'a [u8]];
 
-/// The keys of a request that runs a script, and its other arguments.
+/// Splits a script request into its keys and other arguments.
 fn keys_and_others(args: Args<'_>) -> Option<(Words<'_>, Words<'_>)> {
     args.from(3).split_at_checked(usize::try_from(args.integer(2).ok()?).ok()?)
 }

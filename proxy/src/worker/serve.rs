@@ -1,4 +1,4 @@
-//! The turn of a client: read, take requests, send jobs, write replies.
+//! Serves one client: reads input, parses requests, sends jobs and writes replies.
 
 use kv_data::command::Args;
 use kv_data::resp::{Limits, ParseError, Parsed, Reply};
@@ -14,39 +14,40 @@ use crate::pipeline::Access;
 use crate::stats::Failure;
 use crate::wire;
 
-/// The longest argument, as in Redis.
+/// Maximum argument size, as in Redis.
 const LONGEST_ARGUMENT: usize = 512 << 20;
 
-/// The most unread replies of a client that has not logged in, in bytes.
+/// Output buffer limit for unauthenticated clients, in bytes.
 const MOST_BEFORE_LOGIN: usize = 1 << 20;
 
-/// The most bytes that wait for a client when a message comes, as for a subscriber of Redis.
+/// Output buffer limit checked when a push message arrives, as for Redis subscribers.
 const MOST_BEFORE_PUSH: usize = 32 << 20;
 
-/// A blocking command that is answered within this time has not waited for an element.
+/// A blocking command that is answered within this time is assumed not to have blocked.
 const AT_ONCE: Micros = 100_000;
 
-/// The most open requests of a client. Further ones stay in its socket.
+/// Maximum number of in-flight requests per client. Further requests stay in the socket buffer.
 const MOST_OPEN: usize = 1024;
 
-/// While the open requests of a worker take more than this, each may have only [`FEW_OPEN`] requests of [`FEW_BYTES`] open. So a shard that
-/// stands still fills the sockets of its clients, and not the proxy.
+/// When a worker's in-flight requests exceed this size, each client is limited to [`FEW_OPEN`] requests
+/// totalling [`FEW_BYTES`]. A stalled shard then pushes back on clients instead of filling the proxy's
+/// memory.
 const TIGHT: usize = 32 << 20;
 const FEW_OPEN: usize = 8;
 const FEW_BYTES: usize = 4096;
 
-/// A client, and all that is needed to serve it.
+/// A client and the context needed to serve it.
 pub(super) struct Serve<'a> {
     pub client: &'a mut Client,
     pub busy: &'a mut Busy,
     pub hub: &'a mut Hub,
 }
 
-/// A request of the client.
+/// A client request.
 #[derive(Clone, Copy)]
 pub(super) struct Asked<'a> {
     pub args: Args<'a>,
-    /// The request as a node takes it.
+    /// The RESP-encoded request, ready to forward.
     pub bytes: &'a [u8],
 }
 
@@ -54,7 +55,7 @@ pub(super) struct Asked<'a> {
 pub(super) struct Later;
 
 impl Serve<'_> {
-    /// Does all that can be done for the client now. Returns whether its connection stays.
+    /// Makes as much progress as possible for the client. Returns whether the connection stays open.
     pub fn turn(&mut self) -> bool {
         self.client.is_queued = false;
         if self.client.phase < Phase::Leaving {
@@ -64,13 +65,19 @@ impl Serve<'_> {
         if self.client.phase != Phase::Open || self.hub.ending.is_some() || self.client.socket.has_hung_up() {
             self.approach_end();
         }
+        self.charge();
+        self.client.phase != Phase::Broken
+    }
+
+    /// Updates the worker's memory totals with what this client holds now.
+    #[inline]
+    pub fn charge(&mut self) {
         let memory = self.busy.memory() + self.client.extras.as_ref().map_or(0, |extras| extras.memory());
         let memory = if self.busy.is_idle() && self.client.extras.is_none() { 0 } else { memory };
         self.hub.memory = self.hub.memory + memory - std::mem::replace(&mut self.client.charged, memory);
         let open = self.busy.open_memory();
         self.hub.open_memory =
             self.hub.open_memory + open - std::mem::replace(&mut self.client.charged_open, open);
-        self.client.phase != Phase::Broken
     }
 
     fn advance(&mut self) {
@@ -88,7 +95,7 @@ impl Serve<'_> {
             if !wants_input || !self.client.socket.is_readable() || self.client.phase != Phase::Open {
                 return;
             }
-            // One read in a turn, so that no client keeps the others waiting.
+            // Read only once per iteration, so that no client starves the others.
             if std::mem::replace(&mut has_read, true) {
                 return self.hub.enqueue(self.client);
             }
@@ -107,7 +114,7 @@ impl Serve<'_> {
             Err(_) => self.client.reach(Phase::Broken),
         }
         if self.client.socket.is_plain() && self.client.login == Login::Unknown && self.hub.requires_tls() {
-            self.refuse_and_close("ERR this port takes only TLS");
+            self.refuse_and_close("ERR this port accepts only TLS");
         }
     }
 
@@ -129,7 +136,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Whether the next request may be taken.
+    /// Whether the next request may be processed.
     #[inline]
     fn has_room(&self) -> bool {
         let Busy { pipeline, awaits_empty, wait, request_bytes, .. } = &*self.busy;
@@ -142,7 +149,7 @@ impl Serve<'_> {
         pipeline.is_empty() || (!awaits_empty && (is_few || (pipeline.len() < MOST_OPEN && !is_tight)))
     }
 
-    /// Takes the complete requests that there is room for. Returns whether more bytes are needed.
+    /// Processes complete requests while the pipeline has capacity. Returns whether more input is needed.
     fn take_requests(&mut self) -> bool {
         if self.busy.input.is_empty() {
             self.busy.awaits_empty &= !self.busy.pipeline.is_empty();
@@ -202,12 +209,13 @@ impl Serve<'_> {
         self.refuse_and_close(error.to_string());
     }
 
-    /// Ends the connection if nothing holds it up any more.
+    /// Closes the connection once nothing is outstanding.
     #[cold]
     fn approach_end(&mut self) {
         let blocked_since = self.busy.pipeline.front().filter(|job| job.traits.blocks).map(|job| job.since);
         if self.client.socket.has_hung_up() {
-            // A node must not give an element to a client that is gone. A client that has closed only its half gets what is there now.
+            // Do not pop an element for a client that has disconnected. A half-closed client still gets what
+            // is immediately available.
             if self.waits_for_replicas()
                 || blocked_since.is_some_and(|since| self.hub.now.saturating_sub(since) > AT_ONCE)
             {
@@ -241,13 +249,13 @@ impl Serve<'_> {
         }
     }
 
-    /// Holds the present request back unless the pipeline is empty. Later requests wait for this one, too.
+    /// Delays the current request until the pipeline is empty, and makes later requests wait for it.
     pub fn alone(&mut self) -> Result<(), Later> {
         self.busy.awaits_empty = true;
         if self.busy.pipeline.is_empty() { Ok(()) } else { Err(Later) }
     }
 
-    /// A job of the present request.
+    /// Creates a job for the current request.
     #[inline]
     pub fn job(&self, request: &[u8], route: Route) -> Job {
         Job {
@@ -268,13 +276,13 @@ impl Serve<'_> {
         self.busy.pipeline.push(job, access);
     }
 
-    /// Submits one of the jobs of a request that runs alone, and on several nodes in any order.
+    /// Submits one job of a request that runs alone and fans out to several nodes in any order.
     pub fn submit_part(&mut self, job: Job, access: Access) {
         self.submit(job, access);
         self.busy.pipeline.free_last();
     }
 
-    /// Answers the present request without a node.
+    /// Answers the current request locally.
     #[inline]
     pub fn answer(&mut self, write: impl FnOnce(&mut Reply<'_>)) {
         if self.busy.is_muted {
@@ -293,7 +301,7 @@ impl Serve<'_> {
         self.answer(|reply| reply.raw(bytes));
     }
 
-    /// Answers the present request with an error. An open transaction then fails as a whole.
+    /// Rejects the current request, which also fails any open transaction.
     pub fn refuse(&mut self, error: impl AsRef<[u8]>) {
         self.fail_transaction(b"EXECABORT Transaction discarded because of previous errors.");
         self.answer_with(&wire::error(error));
@@ -304,13 +312,14 @@ impl Serve<'_> {
         self.client.reach(Phase::Closing);
     }
 
-    /// Sends bytes that the client has not asked for. They overtake no reply that has arrived: an invalidation must not come before
-    /// the value that it concerns.
+    /// Sends a push message. It never overtakes a reply that has already arrived, because an invalidation
+    /// must not precede the value that it invalidates.
     pub fn push(&mut self, bytes: &[u8]) {
         self.push_behind(bytes, self.busy.pipeline.holds_replies() || !self.busy.gathered.0.is_empty());
     }
 
-    /// Sends bytes that the client has not asked for: at once, or after the replies to its open requests.
+    /// Sends a push message, either immediately or, if `is_behind`, after the replies to all in-flight
+    /// requests.
     pub fn push_behind(&mut self, bytes: &[u8], is_behind: bool) {
         if self.client.phase >= Phase::Closing {
             return;

@@ -1,8 +1,8 @@
-//! A transaction of which each shard runs its part (`transactionsAcrossShards: Split`).
+//! Transactions that are split across shards (`transactionsAcrossShards: Split`).
 //!
-//! First each shard only queues its part, and discards it. So a command that a node refuses, or a shard without a master, ends the
-//! transaction before anything has run. Then each part is a job like any transaction. A part that comes back is divided again if its
-//! slots are no longer together.
+//! In a dry run, each shard first queues its part and discards it, so a rejected command or a shard without a
+//! master aborts the transaction before anything has run. Each part then runs as an ordinary transaction job.
+//! A part that must be retried is split again if its slots are no longer on one shard.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -19,23 +19,23 @@ use crate::table::Command;
 use crate::view::View;
 use crate::wire;
 
-/// A transaction whose parts are on their way.
+/// A split transaction in progress.
 #[derive(Debug)]
 struct Run {
     pieces: Pieces,
     on_own_link: bool,
-    /// `CLIENT CACHING`, which each part needs.
+    /// The `CLIENT CACHING` request that must precede each part.
     preface: Option<Vec<u8>>,
-    /// Whether the parts are only queued.
+    /// Whether this is the dry run, in which parts are only queued.
     is_check: Cell<bool>,
-    /// The parts whose replies were gathered, and how many pieces they have.
+    /// The parts that have replied, and their total number of pieces.
     answered: RefCell<(Vec<Vec<usize>>, usize)>,
 }
 
-/// The pieces of a queued command, and how their replies become one.
+/// The pieces of a queued command, and how to merge their replies.
 type Divided = (Vec<Piece>, Option<Merge>);
 
-/// What a job runs of a transaction.
+/// The part of a transaction that one job runs.
 #[derive(Clone, Debug)]
 pub(super) struct Part {
     run: Rc<Run>,
@@ -43,7 +43,7 @@ pub(super) struct Part {
 }
 
 impl Part {
-    /// The parts that nodes can take. Only our own nodes take several slots in one transaction.
+    /// Splits into parts that nodes will accept. Only KV nodes accept several slots in one transaction.
     fn divide(&self, view: &View, by_slot: bool) -> Vec<Vec<usize>> {
         let shard = |slot: Slot| view.shard(slot).map(|(index, _)| index);
         match by_slot || !view.kind.is_kv {
@@ -54,7 +54,7 @@ impl Part {
 }
 
 impl More {
-    /// The smaller parts that replace a part which has come back; `None` if the job stays as it is.
+    /// The smaller parts that replace a returned part, or `None` if it needs no further splitting.
     pub fn smaller_parts(&self, view: &View) -> Option<Vec<Vec<usize>>> {
         let part = self.part.as_ref()?;
         let by_slot = self.must_split || matches!(self.redirect, Some((_, true)));
@@ -62,7 +62,7 @@ impl More {
     }
 }
 
-/// The job for a part, with the command, the age and the reply mode of `model`.
+/// Builds the job for a part, inheriting the command, start time and reply mode from `model`.
 fn job_of(part: Part, model: &Job) -> (Job, Access) {
     let Run { pieces, on_own_link, preface, is_check, .. } = &*part.run;
     let (mut request, mut access, mut more) =
@@ -80,7 +80,8 @@ fn job_of(part: Part, model: &Job) -> (Job, Access) {
     }
     let mut queued = part.pieces.len();
     if is_check.get() {
-        // If the user may not discard, the transaction has failed, and `EXEC` ends it. Otherwise an empty one runs.
+        // If the user may not run DISCARD, that error aborts the transaction and `EXEC` clears it. Otherwise
+        // `EXEC` runs an empty transaction.
         request.extend([wire::request(&[b"DISCARD"]), wire::request(&[b"MULTI"])].concat());
         queued += 2;
     } else {
@@ -101,7 +102,7 @@ fn job_of(part: Part, model: &Job) -> (Job, Access) {
     (job, access)
 }
 
-/// The jobs that replace the job of a part; `None` for any other job.
+/// Splits a transaction part's job further. Returns `None` for other jobs.
 pub(super) fn smaller_jobs(job: &Job, view: &View) -> Option<Vec<(Job, Access)>> {
     let more = job.more.as_deref()?;
     let run = &more.part.as_ref()?.run;
@@ -109,7 +110,7 @@ pub(super) fn smaller_jobs(job: &Job, view: &View) -> Option<Vec<(Job, Access)>>
     Some(parts.map(|pieces| job_of(Part { run: Rc::clone(run), pieces }, job)).collect())
 }
 
-/// Whether the reply to the check of a part shows that a node has refused one of its commands.
+/// Whether a part's dry run shows that the node rejected one of its commands.
 fn is_objection(reply: &[u8]) -> bool {
     wire::error_text(reply).is_some_and(|error| {
         let is_right = error.starts_with(b"EXECABORT Transaction discarded because of: NOPERM ");
@@ -118,7 +119,8 @@ fn is_objection(reply: &[u8]) -> bool {
 }
 
 impl Serve<'_> {
-    /// Divides a queued command. `None` if it needs keys of several slots together. Fails if it is malformed.
+    /// Splits a queued command into pieces. Returns `None` for a cross-slot command that cannot be split.
+    /// Fails if it is malformed.
     pub fn pieces_of(
         &self,
         command: &Command,
@@ -143,7 +145,8 @@ impl Serve<'_> {
                 merge = Some(of_all);
             }
         }
-        // The first piece only shows the right to the command. With keys of several slots it would fail the whole transaction.
+        // The first piece is only a permission check. Give it a single key, because cross-slot keys would
+        // fail the whole transaction.
         if let (Some(Merge::Compute { .. }), Some(whole)) = (&merge, pieces.first_mut()) {
             let (args, places) = (asked.args, command.keys(asked.args));
             let first = places.first().copied().unwrap_or_default();
@@ -153,7 +156,7 @@ impl Serve<'_> {
         Ok(Some((pieces, merge)))
     }
 
-    /// Begins to run a transaction in parts. The pipeline must be empty.
+    /// Starts a split transaction. The pipeline must be empty.
     pub fn submit_pieces(&mut self, pieces: Pieces, on_own_link: bool) {
         let (preface, is_check) = (self.take_caching(), Cell::new(pieces.writes()));
         let run = Run { pieces, on_own_link, preface, is_check, answered: RefCell::default() };
@@ -170,7 +173,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Takes note of a part whose reply was gathered. Returns the reply to `EXEC` once there is one.
+    /// Records a completed part. Returns the `EXEC` reply once the transaction has finished.
     pub fn end_part(&mut self, job: &Job) -> Option<Vec<u8>> {
         let Part { run, pieces } = job.more.as_ref()?.part.clone()?;
         let (mut parts, count) = run.answered.take();

@@ -1,6 +1,7 @@
-//! Client-side caching. A client that tracks keys uses links of its own, so each node knows what that client has read.
+//! Client-side caching. A tracking client uses dedicated links, so each node knows what that client has read.
 //!
-//! When such a link ends, or masters or slots change, the nodes have forgotten that. The client is then told to drop its whole cache.
+//! That state is lost when such a link closes or when masters or slots change. The client is then told to
+//! flush its whole cache.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,13 +19,13 @@ use crate::freshness::Micros;
 use crate::view::Node;
 use crate::wire::{self, Value};
 
-/// The most bytes of all prefixes of a client.
+/// Maximum total size of a client's prefixes.
 const MOST_PREFIX_BYTES: usize = 1 << 20;
 
 /// The options of `CLIENT TRACKING ON`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tracking {
-    /// The id of the client of this proxy that gets the invalidations.
+    /// The ID of the proxy client that receives the invalidations.
     pub redirect: Option<u64>,
     prefixes: Vec<Vec<u8>>,
     bcast: bool,
@@ -36,7 +37,7 @@ pub(super) struct Tracking {
 }
 
 impl Tracking {
-    /// The options of a request, added to the earlier ones.
+    /// Parses a request's options, adding its prefixes to the earlier ones.
     fn parse(args: Args<'_>, earlier: Option<&Self>) -> Result<Self, String> {
         let mut new = Self {
             prefixes: earlier.map(|earlier| earlier.prefixes.clone()).unwrap_or_default(),
@@ -72,7 +73,8 @@ impl Tracking {
             ));
         }
         let fits = new.prefixes.iter().map(|prefix| prefix.len() + 16).sum::<usize>() <= MOST_PREFIX_BYTES;
-        fits.then_some(new).ok_or_else(|| "ERR the prefixes of one client may take 1 MB".into())
+        fits.then_some(new)
+            .ok_or_else(|| "ERR a client's tracking prefixes are limited to 1 MB in total".into())
     }
 
     fn flags(&self) -> impl Iterator<Item = &'static str> + Clone {
@@ -83,7 +85,7 @@ impl Tracking {
 }
 
 impl Hub {
-    /// The request that switches tracking on for a new link of the client's own; `None` if the client does not track.
+    /// The request that enables tracking on a new dedicated link, or `None` if the client is not tracking.
     pub fn tracking_setup(
         &mut self,
         client: &mut Client,
@@ -94,7 +96,7 @@ impl Hub {
         words.extend(tracking.flags().map(|flag| flag.as_bytes()));
         words.extend(tracking.prefixes.iter().flat_map(|prefix| [b"PREFIX", prefix.as_slice()]));
         let listener;
-        // The client may speak RESP2, in which its own link gets no pushes.
+        // The client may use RESP2, in which case its request link cannot receive pushes.
         if tracking.redirect.is_some() {
             let index = self.link(client, None, node, Lane::Listener)?;
             listener = self.links.all.get(index).map_or(0, |link| link.id_at_node).to_string();
@@ -130,7 +132,7 @@ impl Serve<'_> {
 
     fn track(&mut self, new: Tracking) {
         let earlier = self.client.extras().tracking.replace(new.clone());
-        // The nodes do not know which client gets the invalidations from here.
+        // The redirect target is local to the proxy, so changing it does not affect the nodes.
         let is_same = earlier.clone().is_some_and(|earlier| {
             Tracking { redirect: earlier.redirect.and(new.redirect).or(earlier.redirect), ..earlier } == new
         });
@@ -140,7 +142,8 @@ impl Serve<'_> {
         self.wait(Wait::Tracking { earlier, since: self.hub.now });
     }
 
-    /// Answers `CLIENT TRACKING ON` once the nodes have accepted or refused it. Returns whether it has.
+    /// Replies to `CLIENT TRACKING ON` once the nodes have accepted or rejected it. Returns whether it
+    /// replied.
     pub fn start_tracking(&mut self, earlier: &mut Option<Tracking>, since: Micros) -> bool {
         let view = Rc::clone(&self.hub.view);
         let first = view
@@ -167,7 +170,7 @@ impl Serve<'_> {
         true
     }
 
-    /// Opens the links that a client needs to hear of all keys with its prefixes. Succeeds when all are ready.
+    /// In broadcast mode, opens a link to every master. Succeeds once all are ready.
     pub fn restore_tracking(&mut self) -> Result<(), Unready> {
         if !self.client.has(|extras| extras.tracking.as_ref().is_some_and(|tracking| tracking.bcast)) {
             return Ok(());
@@ -178,14 +181,14 @@ impl Serve<'_> {
         outcomes.into_iter().collect()
     }
 
-    /// Deals with the end of a link on which invalidations came.
+    /// Handles the loss of a link that carried invalidations.
     pub fn lose_tracking(&mut self, key: LinkKey) {
         let Some(is_redirected) =
             self.client.extras().tracking.as_ref().map(|tracking| tracking.redirect.is_some())
         else {
             return;
         };
-        // The link with the requests still redirects to the listener that has ended.
+        // The request link still redirects to the closed listener.
         let own = LinkKey { lane: Lane::Own, ..key };
         if let Some(link) = self.hub.links.find(&own).and_then(|index| self.hub.links.all.get_mut(index))
             && is_redirected
@@ -195,7 +198,7 @@ impl Serve<'_> {
         self.invalidate_all();
     }
 
-    /// Has a client that tracks keys drop its whole cache.
+    /// Tells a tracking client to flush its whole cache.
     pub fn invalidate_all(&mut self) {
         self.on_invalidation(&Value::Nil);
     }
@@ -264,7 +267,7 @@ impl Serve<'_> {
         self.refuse(error);
     }
 
-    /// The `CLIENT CACHING` that must precede the jobs of the present request.
+    /// The `CLIENT CACHING` request that must precede the current request's jobs.
     #[inline]
     pub fn caching(&self) -> Option<Vec<u8>> {
         let tracking =
@@ -272,7 +275,7 @@ impl Serve<'_> {
         Some(wire::request(&[b"CLIENT", b"CACHING", if tracking.optin { b"YES" } else { b"NO" }]))
     }
 
-    /// As [`Self::caching`]. The next request has none.
+    /// Like [`Self::caching`], but also clears the flag.
     #[inline]
     pub fn take_caching(&mut self) -> Option<Vec<u8>> {
         let request = self.caching()?;

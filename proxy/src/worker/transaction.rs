@@ -1,8 +1,8 @@
 //! `MULTI` and `WATCH`.
 //!
-//! The proxy collects the commands of a transaction, and sends them as one job at `EXEC`. So a transaction needs no link of its own,
-//! and can be sent again if a node refuses it. Only `WATCH` ties a client to a link. `split_transaction` runs those with keys of several
-//! slots, if the settings allow that.
+//! The proxy buffers a transaction's commands and sends them as one job at `EXEC`. A transaction therefore
+//! needs no dedicated link, and can be retried if a node refuses it. Only `WATCH` pins a client to a link.
+//! `split_transaction` handles cross-slot transactions, if enabled.
 
 use std::sync::Arc;
 
@@ -22,22 +22,22 @@ use crate::table::Command;
 use crate::view::{Node, View};
 use crate::wire;
 
-/// How long a user is taken to have the right to `MULTI` after a node has confirmed it.
+/// How long a successful `MULTI` permission check is cached.
 const TRUSTED: Micros = 1_000_000;
 
-/// The commands since `MULTI`.
+/// The commands queued since `MULTI`.
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     /// The error for `EXEC`, once the transaction has failed.
     failure: Option<Vec<u8>>,
-    /// `MULTI` and the commands.
+    /// The encoded `MULTI` and queued commands.
     requests: Vec<u8>,
     count: u32,
     slot: Option<Slot>,
     /// The key groups at `MULTI`, or at the `WATCH` before it.
     groups: KeyGroups,
     access: Access,
-    /// Whether a command may write keys that it does not name.
+    /// Whether a command may write undeclared keys.
     writes_any: bool,
     runs_script: bool,
     needs_own_link: bool,
@@ -45,9 +45,9 @@ pub(super) struct Transaction {
     scripts: Vec<Sha>,
     /// The commands by slot, as long as the transaction may be split.
     pieces: Option<Pieces>,
-    /// Whether it has keys of several slots.
+    /// Whether the transaction's keys span slots.
     is_across_slots: bool,
-    /// Whether it has failed at a `SELECT`.
+    /// Whether a `SELECT` made the transaction fail.
     selects: bool,
 }
 
@@ -59,7 +59,7 @@ impl Transaction {
             + self.scripts.len() * size_of::<Sha>()
     }
 
-    /// `MULTI` and the commands, as a node takes them.
+    /// The encoded `MULTI` and queued commands.
     pub fn requests(&self) -> &[u8] {
         &self.requests
     }
@@ -75,11 +75,11 @@ pub(super) struct Watch {
     /// The node that `WATCH` was redirected to, and whether it needs `ASKING`.
     redirect: Option<(Arc<Node>, bool)>,
     slot: Slot,
-    /// The key groups that gave this slot.
+    /// The key groups used to compute `slot`.
     groups: KeyGroups,
-    /// The serial number of the link that watches them; 0 if they are on several links.
+    /// The serial number of the link that holds the watch, or 0 if the keys were watched on different links.
     link: u64,
-    /// The beginning of the first key.
+    /// A prefix of the first watched key.
     key: Box<[u8]>,
 }
 
@@ -88,7 +88,7 @@ impl Watch {
         &self.key
     }
 
-    /// Whether the keys may be in other slots by now, and so on a shard that does not watch them.
+    /// Whether a key group change may have moved the keys to a shard that is not watching them.
     fn is_outdated(&self, view: &View) -> bool {
         self.groups != view.kind.groups && !view.is_one_server()
     }
@@ -101,7 +101,8 @@ impl Serve<'_> {
         } else if self.client.profile.may_multi_until.get() > self.hub.now {
             self.open_transaction();
         } else {
-            // If a node refused the MULTI of a whole transaction, it would run the commands one by one.
+            // Check the permission first: if a node rejected the MULTI, it would run the following commands
+            // individually.
             self.alone()?;
             let mut job =
                 self.job(&[wire::request(&[b"MULTI"]), wire::request(&[b"EXEC"])].concat(), Route::Any);
@@ -112,12 +113,13 @@ impl Serve<'_> {
         Ok(())
     }
 
-    /// Takes the reply to an empty transaction, which shows whether the user may run one.
+    /// Handles the reply to the empty transaction that checks the user's `MULTI` permission.
     pub fn begin_transaction(&mut self, reply: &[u8]) {
         let denial = reply.windows(7).position(|word| word == b"NOPERM ").and_then(|at| reply.get(at..));
         match (denial, wire::error_text(reply)) {
             (Some(denial), _) => self.refuse(denial.trim_ascii_end()),
-            // After an error here, the commands that the client has already sent would run one by one.
+            // Defer the error to EXEC. If MULTI failed, the client's pipelined commands would run
+            // individually.
             (None, Some(error)) if error.starts_with(b"CLUSTERDOWN ") => {
                 self.open_transaction();
                 self.fail_transaction(&[b"EXECABORT Transaction discarded because of: ", error].concat());
@@ -133,7 +135,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Has the open transaction, if there is one, end with this error unless it has failed before.
+    /// Marks the open transaction, if any, as failed. The first error wins.
     pub fn fail_transaction(&mut self, error: &[u8]) {
         if let Some(transaction) = self.client.extras.as_mut().and_then(|extras| extras.transaction.as_mut())
         {
@@ -144,7 +146,7 @@ impl Serve<'_> {
     fn open_transaction(&mut self) {
         let may_split = self.hub.shared.splits_transactions && self.hub.view.kind.is_cluster;
         let extras = self.client.extras();
-        // A client that watches keys relies on one moment for all its commands.
+        // Never split after WATCH, because the client relies on atomicity.
         let pieces = (may_split && extras.watch.is_none()).then(Pieces::default);
         let slot = extras.watch.as_ref().map(|watch| watch.slot);
         let groups = extras.watch.as_ref().map_or(&self.hub.view.kind.groups, |watch| &watch.groups).clone();
@@ -158,7 +160,7 @@ impl Serve<'_> {
         self.answer(|reply| reply.ok());
     }
 
-    /// Adds a request to the open transaction. Returns whether the request is dealt with.
+    /// Queues a request in the open transaction. Returns whether the request was handled.
     pub fn queues(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> bool {
         if !self.client.has(|extras| extras.transaction.is_some()) {
             return false;
@@ -176,7 +178,7 @@ impl Serve<'_> {
             }
             Handling::Local(Local::Ping | Local::Echo | Local::Unwatch | Local::Wait) => None,
             Handling::Local(_) | Handling::Urgent(_) => {
-                Some("changes or reads the connection, which other clients of the proxy share")
+                Some("uses the state of a node connection that is shared with other clients of the proxy")
             }
             Handling::Masters(_) if command.name == "config|get" => None,
             Handling::Masters(_) | Handling::Nodes | Handling::Scan if !is_one_shard => {
@@ -242,11 +244,11 @@ impl Serve<'_> {
         let extras = self.client.extras();
         let is_unshared = |it: &Transaction| it.needs_own_link || it.requests.len() > LARGE;
         let on_own_link = extras.transaction.as_ref().is_some_and(is_unshared) || extras.watch.is_some();
-        // A single shard runs it whole, until that would keep its slots from moving.
+        // A single shard runs it unsplit, unless that would block slot migration.
         let is_whole = self.hub.view.is_one_server() && !self.hub.view.kind.is_spread;
         let splits = !is_whole
             && extras.transaction.as_ref().is_some_and(|it| it.is_across_slots && it.pieces.is_some());
-        // A script without keys may be sent on to another shard, and later requests must not overtake it.
+        // A keyless script may be redirected to another shard, and later requests must not overtake it.
         let may_move = extras.transaction.as_ref().is_some_and(|it| it.slot.is_none() && it.runs_script);
         let is_outdated = extras.watch.as_ref().is_some_and(|watch| watch.is_outdated(&self.hub.view));
         if on_own_link || splits || may_move {

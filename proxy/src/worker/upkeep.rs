@@ -1,4 +1,4 @@
-//! The periodic work of a worker: trying again, giving up on silent nodes, and freeing what nobody uses.
+//! Periodic worker tasks: retries, timeouts for unresponsive nodes, and cleanup of unused resources.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,26 +14,27 @@ use crate::view::Node;
 
 const SECOND: Micros = 1_000_000;
 
-/// After this silence with open requests, the watcher looks for a new master.
+/// If in-flight requests get no response for this long, the watcher looks for a new master.
 const SUSPECT: Micros = 200_000;
 
-/// After this silence a link is given up, if its node does not answer the watcher either and is not the master any more.
+/// A link is dropped after this long without a response, if its node also fails probes and is no longer the
+/// master.
 const ABANDON: Micros = 300_000;
 
-/// The time between two tries grows by this with each waiting client.
+/// Each waiting client adds this much to the retry interval.
 const PER_WAITING_CLIENT: Micros = 200;
 
-/// How long a link stays that no client needs.
+/// Idle timeout for links that no client needs.
 const UNUSED: Micros = 30 * SECOND;
 
-/// How long a client may take for its handshake, and for closing its end of the connection.
+/// Timeouts for a client's TLS handshake, and for the client to close its side of the connection.
 const HANDSHAKE: Micros = 10 * SECOND;
 const LEAVING: Micros = 2 * SECOND;
 
-/// Each second the counts of hot keys lose one part in this many. So a count is this many times the requests per second.
+/// Hot key counts decay by 1/N every second, so a count converges to N times the request rate.
 pub(super) const KEYS_REMEMBERED_SECONDS: u64 = 10;
 
-/// How many spare buffers are kept beyond a second.
+/// Number of spare buffers kept by the once-per-second sweep.
 const SPARE: usize = 64;
 
 /// When each kind of work is due.
@@ -52,12 +53,13 @@ fn is_due(timer: &mut Micros, now: Micros, period: Micros) -> bool {
     is_due
 }
 
-/// After how long a node closes an idle client, if it does.
+/// The node's idle client timeout, if enabled.
 fn timeout(node: &Node) -> Option<Micros> {
     Some(node.timeout.load(Relaxed).saturating_mul(SECOND)).filter(|timeout| *timeout > 0)
 }
 
-/// Whether `timeout` concerns a client. As in Redis, it does not while the client waits for a reply, or listens.
+/// Whether `timeout` applies to a client. As in Redis, subscribers and clients waiting for a reply are
+/// exempt.
 fn may_time_out(client: &Client) -> bool {
     let waits = client.busy.as_ref().is_some_and(|busy| !busy.pipeline.is_empty() || busy.wait.is_some());
     !waits && client.login != Login::Own && !client.has(|extras| extras.listening.is_active())
@@ -67,7 +69,7 @@ impl Worker {
     #[inline]
     pub(super) fn keep_up(&mut self) {
         let now = self.hub.now;
-        // A new view or a new link wakes the clients at once, so many of them can be tried less often.
+        // A new view or link wakes waiting clients immediately, so polling can slow down when there are many.
         let period = (self.hub.parked.len() as u64 * PER_WAITING_CLIENT).clamp(micros(RETRY), micros(CHECK));
         if !self.hub.parked.is_empty() && is_due(&mut self.timers.retry, now, period) {
             self.hub.wake_parked(&mut self.clients);
@@ -79,6 +81,8 @@ impl Worker {
         if is_due(&mut self.timers.sweep, now, SECOND) {
             self.sweep_clients();
             self.sweep_links();
+            self.refresh_budget();
+            self.evict_stalled_client();
             self.recount_subscribers();
             self.hub.spare.truncate(SPARE);
             self.hub.found.clear();
@@ -86,7 +90,7 @@ impl Worker {
         }
     }
 
-    /// Gives up the links whose nodes are silent.
+    /// Drops links to unresponsive nodes.
     fn check_links(&mut self) {
         let (hub, mut silent) = (&self.hub, Vec::new());
         for (index, link) in &hub.links.all {
@@ -96,7 +100,7 @@ impl Worker {
                 continue;
             }
             let is_replaced = !link.node.answers.load(Relaxed) && !hub.view.is_master(&link.node);
-            // A replica's reads can go to the master at no risk.
+            // Replica reads can safely be retried on the master.
             let is_slow_replica = link.key.lane == Lane::Replica
                 && is_expected
                 && silence > SECOND
@@ -129,8 +133,8 @@ impl Worker {
         }
     }
 
-    /// Keeps nodes from closing idle links for their `timeout`. A write that met the end of its link would be `UNCERTAIN`, and a client
-    /// that tracks keys would lose its cache.
+    /// Sends keepalives so that nodes do not close idle links after `timeout`. A write that raced with the
+    /// close would be `UNCERTAIN`, and a tracking client would lose its cache.
     fn keep_links_open(&mut self) {
         let now = self.hub.now;
         let is_due = |link: &Link| {
@@ -169,7 +173,7 @@ impl Worker {
         }
     }
 
-    /// Tries again to bring subscriptions to the masters that could not be asked.
+    /// Retries subscriptions on masters that were unreachable.
     fn recount_subscribers(&mut self) {
         let all = self.clients.iter().map(|(_, client)| client);
         let uncounted = all.filter(|client| client.has(|extras| extras.listening.is_uncounted));
@@ -178,7 +182,7 @@ impl Worker {
         }
     }
 
-    /// Closes the clients that a node would close for its `timeout`.
+    /// Applies the nodes' `timeout` setting to idle clients.
     fn close_idle_clients(&mut self) {
         let Some(most) = self.hub.view.any_master().and_then(|node| timeout(node)) else { return };
         let is_over =
@@ -219,22 +223,5 @@ impl Worker {
         let linked: HashSet<u64> = self.hub.links.all.iter().map(|(_, link)| link.key.owner).collect();
         self.hub.profiles.forget_unused(|id| linked.contains(&id));
         self.hub.links.forget_failures(self.hub.now.saturating_sub(SECOND));
-    }
-
-    /// Closes the clients that hold most, until all fit into `maxMemory`.
-    #[inline]
-    pub(super) fn limit_memory(&mut self) {
-        while self.hub.memory > self.hub.most_memory {
-            let Some((_, largest)) = self.clients.iter().max_by_key(|(_, client)| client.charged) else {
-                return;
-            };
-            let peer = largest.socket.tcp.peer_addr().map(|peer| peer.to_string()).unwrap_or_default();
-            tracing::warn!(
-                "Closing client {peer}: it holds {} bytes, and all clients together more than maxMemory",
-                largest.charged
-            );
-            self.hub.stats.evicted_clients += 1;
-            self.close(largest.me);
-        }
     }
 }

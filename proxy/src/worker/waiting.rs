@@ -1,4 +1,4 @@
-//! Requests that wait for something other than the reply to a job. The pipeline is empty meanwhile.
+//! Requests that wait for something other than a job's reply. The pipeline is empty during the wait.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -13,23 +13,23 @@ use super::serve::{Later, Serve};
 use super::tracking::Tracking;
 use crate::freshness::Micros;
 
-/// For this long `WAIT` has the nodes asked for their offsets at each try.
+/// For this long, `WAIT` polls the nodes' offsets on every attempt.
 const EAGER: Micros = 50_000;
 
 /// What a request waits for.
 #[derive(Debug)]
 pub(super) enum Wait {
-    /// `WAIT`: this many replicas of each shard have all that their master had at `since`.
+    /// `WAIT`: until `count` replicas of each shard have everything that their master had at `since`.
     Replicas { count: i64, since: Micros, until: Option<Micros> },
-    /// Nodes have confirmed these subscriptions.
+    /// Until the nodes confirm these subscriptions.
     Subscriptions { kind: Kind, names: Vec<Vec<u8>>, since: Micros },
-    /// Nodes have accepted the client's new options of tracking. Otherwise the client gets back those it had.
+    /// Until the nodes accept the new tracking options. On failure, `earlier` is restored.
     Tracking { earlier: Option<Tracking>, since: Micros },
-    /// The subscribers have had their time to come to a new master. Then the request is taken again.
+    /// Until subscribers have had time to resubscribe on a new master. The request is then retried.
     Subscribers { until: Micros },
-    /// The map has all shards. Then the request is taken again.
+    /// Until the slot map is complete. The request is then retried.
     Shards { until: Micros },
-    /// All workers have answered a question.
+    /// Until all workers have answered a query.
     Workers,
 }
 
@@ -42,7 +42,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Answers the present request now, or has it wait.
+    /// Answers the current request if `wait` is already satisfied, and otherwise parks the client.
     pub fn wait(&mut self, wait: Wait) {
         let unfinished = match wait {
             Wait::Workers => {
@@ -67,7 +67,7 @@ impl Serve<'_> {
         }
     }
 
-    /// The error for a request that has needed a link since `since`; `None` if it can wait longer.
+    /// The error for a request that started waiting for a link at `since`, or `None` if it can keep waiting.
     pub fn hopeless(&mut self, why: Unready, since: Micros) -> Option<Vec<u8>> {
         let is_over = self.hub.now.saturating_sub(since) >= self.hub.max_wait;
         match why {
@@ -78,7 +78,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Asks all workers, and goes on with their answers.
+    /// Runs `question` on all workers, and then calls `then` with the results.
     pub fn ask_workers<T: Send + 'static>(
         &mut self,
         question: impl Fn(&mut Worker) -> T + Clone + Send + 'static,
@@ -96,7 +96,8 @@ impl Serve<'_> {
         });
     }
 
-    /// `WAIT`. A node would count only the writes of the link that asks, so the proxy compares the offsets itself.
+    /// `WAIT`. A node would consider only the writes made on the calling link, so the proxy compares offsets
+    /// itself.
     pub fn wait_for_replicas(&mut self, args: Args<'_>) -> Result<(), Later> {
         self.alone()?;
         match (args.integer(1), args.integer(2).map(u64::try_from)) {
@@ -121,13 +122,13 @@ impl Serve<'_> {
         let counts = shards()
             .map(|(_, shard)| shard.replicas.iter().filter(|node| node.as_of.load(Relaxed) > since).count());
         let mut count = counts.min().unwrap_or(0);
-        // The replicas of a new master have all that it has, but it may lack the client's writes.
+        // A new master may be missing the client's writes, even if its replicas have caught up with it.
         let may_be_lost = shards().any(|(_, shard)| shard.master.leads_since.load(Relaxed) > first_write);
         let is_over =
             may_be_lost || until.is_some_and(|until| self.hub.now >= until) || self.hub.ending.is_some();
         let is_reached = i64::try_from(count).is_ok_and(|count| count >= wanted);
         if !is_reached && !is_over {
-            // The longer the wait, the less often the nodes are asked out of turn.
+            // Back off the extra probes as the wait gets longer.
             if self.hub.random.u64(..=self.hub.now.saturating_sub(since)) < EAGER {
                 shards().flat_map(|(_, shard)| shard.nodes()).for_each(|node| node.hurry.notify_one());
             }
@@ -145,7 +146,8 @@ impl Serve<'_> {
         matches!(self.busy.wait.as_deref(), Some(Wait::Replicas { .. }))
     }
 
-    /// Has the node end the client's blocking command. An element that is already on its way still reaches the client.
+    /// Makes the node cancel the client's blocking command. An element that is already in flight still
+    /// reaches the client.
     pub fn release_blocked(&mut self) {
         for key in
             self.client.extras.iter().flat_map(|extras| &extras.links).filter(|key| key.lane == Lane::Own)

@@ -1,10 +1,10 @@
-//! Three shards behind the proxy answer as one server does.
+//! Three shards behind the proxy must behave like a single server.
 
 use std::collections::BTreeSet;
 
 use crate::support::{Proxy, Server, key_of};
 
-/// Replies whose order the servers choose are compared as sets of words.
+/// Replies with an unspecified order are compared as sets of words.
 const COMMANDS: &str = r##"SET a 1
 MSET a 1 b 2 c 3 {a}x 4 a 5
 MGET a nothing b {a}x c a
@@ -106,7 +106,7 @@ fn three_shards_answer_as_one_server() {
     proxy.client().expect("SELECT 1\nPING", "-ERR SELECT is not allowed in cluster mode, closed");
     client.expect_part("SHUTDOWN", "connect to the node itself");
 
-    // A script that was sent for one shard is known for the others.
+    // A script sent to one shard is available on the others.
     client.expect(&format!("EVAL \"return 1\" 1 {}", key_of(0, 3)), "1");
     client.expect(&format!("EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 {}", key_of(2, 3)), "1");
 
@@ -145,7 +145,7 @@ fn requests_may_be_inline_large_many_or_malformed() {
     let (mut client, value) = (proxy.client(), "x".repeat(3 << 20));
     client.expect(&format!("SET large {value}"), "OK");
     assert!(client.ask("GET large") == value);
-    // The client writes all before it reads, as most libraries do.
+    // Like most libraries, the client writes the whole pipeline before reading.
     client.send_bytes("INCR n\r\n\r\n".repeat(50_000).as_bytes());
     assert!((1..=50_000).all(|n| client.next() == n.to_string()));
     client.send_bytes(b"INCR n\r\n*1\r\n:1\r\nINCR n\r\n");

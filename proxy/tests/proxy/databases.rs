@@ -1,5 +1,5 @@
-//! A request never runs in another database than its client has asked for. `e2e/tests/clusters/databases.rs` has several shards with
-//! databases.
+//! A request must never run in a database other than the one its client selected. See
+//! `e2e/tests/clusters/databases.rs` for multi-shard tests.
 
 use kv_core::slot::key_slot;
 

@@ -1,4 +1,4 @@
-//! Masters that die, freeze and give slots away while requests are on their way.
+//! Master crashes, freezes and slot migrations with requests in flight.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -33,7 +33,7 @@ fn a_write_in_flight_is_never_sent_twice_and_a_read_is() {
     assert_eq!(client.next(), "1");
     assert!(client.next().starts_with("-UNCERTAIN "));
     assert_eq!([client.next(), client.next(), client.next(), client.next()], ["1", "2", "1", "1-1"]);
-    client.expect("WAIT 1 0", "0"); // a write of this client may be lost
+    client.expect("WAIT 1 0", "0"); // one of this client's writes may have been lost
     assert_eq!(reader.next(), "[[events [[1-1 [f v]]]]]");
     assert_eq!(worker.next(), "closed", "as when a single server dies");
     until("the subscriber is back", || client.ask("PUBLISH news hi") == "1");
@@ -98,7 +98,7 @@ fn a_shard_that_stands_still_fills_sockets_and_not_the_proxy() {
     healthy.expect(&format!("MSET {stuck} 1 {other} 1"), "OK");
     cluster[0].process.signal(Signal::STOP);
     proxy.client().expect(&format!("MULTI\nGET {other}\nEXEC"), "OK, QUEUED, [1]");
-    // The clients offer more than ten times what the proxy may hold.
+    // The clients try to send more than ten times the proxy's memory budget.
     let pipeline = format!("SET {stuck} {}\r\n", "x".repeat(1000)).repeat(2000);
     let flood = |_| {
         let mut socket = Client::socket(proxy.port);

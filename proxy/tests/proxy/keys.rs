@@ -1,5 +1,5 @@
-//! Commands on keys in front of Redis, which does not help: scripts on several shards, blocking commands that are sent again, and
-//! eviction while replicas answer the reads.
+//! Key commands against Redis backends, which have no proxy support: multi-shard scripts, retried blocking
+//! commands, and eviction with replica reads.
 
 use crate::support::{Client, Proxy, Server, key_of, until};
 
@@ -60,7 +60,7 @@ fn a_blocked_read_that_is_sent_again_keeps_its_place_and_its_end() {
     client.send("XREAD BLOCK 0 STREAMS old $");
     let id = blocked(&mut direct);
     direct.expect(&format!("CLIENT KILL ID {id}"), "1");
-    assert!(client.next().starts_with("-UNBLOCKED the node of this stream has changed"));
+    assert!(client.next().starts_with("-UNBLOCKED the node serving this stream has changed"));
 }
 
 #[test]

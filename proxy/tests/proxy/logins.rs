@@ -1,4 +1,4 @@
-//! Each client has the rights of its own login, and no others.
+//! Each client has exactly the permissions of its own user.
 
 use crate::support::{Proxy, Server};
 
@@ -42,7 +42,7 @@ fn requests_run_as_the_user_of_their_client() {
     stranger.expect_part("AUTH kv-proxy wrong\nPROXY INFO", "disabled., -NOAUTH");
     stranger.expect_part("AUTH kv-proxy own\nPROXY INFO", "ready:1");
 
-    // The link that has logged in with the old password lets no new client in.
+    // An existing link that authenticated with the old password must not admit new clients.
     root.expect("ACL SETUSER app resetpass >new", "OK");
     proxy.client().expect_part("HELLO 3 AUTH app pw", "-WRONGPASS");
     app.expect("GET app:1", "1");
@@ -70,5 +70,5 @@ fn a_proxy_without_a_good_login_says_so() {
     proxy.until_readiness(&format!("127.0.0.1:{}: it needs a password", server.port));
     proxy.client().expect_part("GET a", "it needs a password");
     Proxy::launch(&[server.port], "login: {password: wrong}")
-        .until_readiness(&format!("127.0.0.1:{}: it refuses", server.port));
+        .until_readiness(&format!("127.0.0.1:{}: it rejects", server.port));
 }

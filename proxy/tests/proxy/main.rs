@@ -1,5 +1,5 @@
-//! The program `kv-proxy` in front of real servers: Debian's Redis as a cluster, and as a master with replicas.
-//! `e2e/tests/clusters/proxy.rs` has it in front of a KvCluster.
+//! Tests `kv-proxy` against Debian's Redis, both as a cluster and as a master with replicas.
+//! `e2e/tests/clusters/proxy.rs` tests it against a KvCluster.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod caching;
@@ -7,6 +7,7 @@ mod commands;
 mod databases;
 mod faults;
 mod keys;
+mod large_replies;
 mod logins;
 mod messages;
 mod outages;

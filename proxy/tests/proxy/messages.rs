@@ -1,4 +1,4 @@
-//! Subscriptions and `MONITOR`, over all shards and through lost links.
+//! Subscriptions and `MONITOR` across shards and link failures.
 
 use crate::support::{Proxy, Server, key_of, until};
 

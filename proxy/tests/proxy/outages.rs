@@ -1,4 +1,4 @@
-//! A shard that stays without a master, while another one serves.
+//! One shard has a prolonged outage while another keeps serving.
 
 use rustix::process::Signal;
 
@@ -7,7 +7,7 @@ use crate::support::{Proxy, Server, key_of, until};
 #[test]
 fn a_shard_without_a_master_holds_up_nothing_of_the_others() {
     let cluster = Server::cluster(2);
-    // A master that misses the other one would stop serving.
+    // Otherwise the remaining master would stop serving once it noticed the failure.
     cluster.iter().for_each(|server| server.client().expect("CONFIG SET cluster-node-timeout 3600000", "OK"));
     let proxy = Proxy::start(&cluster[1], "maxWait: 2s");
     let [lost, kept] = [0, 1].map(|shard| key_of(shard, 2));
@@ -15,7 +15,7 @@ fn a_shard_without_a_master_holds_up_nothing_of_the_others() {
     let fails_at_once = || proxy.client().ask(&format!("GET {lost}")).contains("has had no master");
     until("requests for the shard no longer wait", fails_at_once);
 
-    // On a busy machine the other shard may seem silent for a moment, too.
+    // On a loaded host, the healthy shard may also appear unresponsive briefly.
     until("the other shard is served beside it", || {
         let replies = proxy.client().ask(&format!("SET {lost} 1\nSET {kept} 1\nDBSIZE"));
         replies.matches("has had no master").count() == 2 && replies.contains(", OK, ")

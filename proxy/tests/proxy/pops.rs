@@ -1,4 +1,4 @@
-//! Blocking pops with keys of several shards.
+//! Blocking pops whose keys span shards.
 
 use crate::support::{Proxy, Server, key_of, until};
 
@@ -9,7 +9,7 @@ fn with_split_a_pop_waits_for_keys_of_several_shards() {
     let (mut worker, mut other) = (proxy.client(), proxy.client());
     let [a, b, c] = [0, 1, 2].map(|shard| key_of(shard, 3));
 
-    // The first key that has an element gives it, also if the time is over before that key is reached.
+    // The first non-empty key is popped, even if the timeout expires before that key is polled.
     other.expect(&format!("RPUSH {b} b1 b2\nRPUSH {c} c1 c2 c3"), "2, 3");
     worker.expect(&format!("BRPOP {a} {c} {b} 0.001\nBLPOP {a} {b} {c} 0"), &format!("[{c} c3], [{b} b1]"));
     worker.expect(&format!("BLMPOP 0 3 {a} {{{a}}}2 {c} LEFT COUNT 5"), &format!("[{c} [c1 c2]]"));
@@ -20,7 +20,7 @@ fn with_split_a_pop_waits_for_keys_of_several_shards() {
     worker.expect(&format!("BLMPOP 0 2 {a} {b} UP\nLPOP {b}"), "-ERR syntax error, b2");
     worker.expect_part(&format!("BLMOVE {a} {b} LEFT LEFT 0"), "-CROSSSLOT");
 
-    // Later requests wait, and only one element is taken.
+    // Later requests wait, and only one element is popped.
     let id = worker.ask("CLIENT ID");
     let is_blocked = || proxy.client().ask(&format!("CLIENT LIST ID {id}")).contains("flags=b");
     worker.send(&format!("BLPOP {a} {b} {c} 0\nLLEN {c}"));

@@ -1,4 +1,4 @@
-//! The proxy as a process: its end, its limits, its certificates, and what it tells of itself.
+//! Process-level tests: shutdown, limits, certificates and metrics.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ fn sigterm_lets_open_requests_and_transactions_finish() {
 
     proxy.process.signal(Signal::TERM);
     assert_eq!([idle.next(), blocked.next()], ["closed", "closed"]);
-    assert_eq!(proxy.http("/readyz"), "the proxy was asked to end\n");
+    assert_eq!(proxy.http("/readyz"), "the proxy is shutting down\n");
     assert!(std::net::TcpStream::connect(("127.0.0.1", proxy.port)).is_err());
     server.client().expect("CLIENT UNPAUSE", "OK");
     assert_eq!([slow.next(), slow.next()], ["1", "closed"]);
@@ -45,7 +45,8 @@ fn clients_beyond_the_limit_are_told_so_and_hot_keys_are_shown() {
     assert!(proxy.metric("request_duration_seconds_bucket", &["+Inf"]).unwrap() >= 5000.0);
 }
 
-/// A new certificate for 127.0.0.1 in `NAME.crt` and `NAME.key`, and the trust in it.
+/// Writes a new certificate for 127.0.0.1 to `NAME.crt` and `NAME.key`, and returns a client configuration
+/// that trusts it.
 fn certificate(path: &str) -> Arc<ClientConfig> {
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".into()]).unwrap();
     std::fs::write(format!("{path}.key"), made.signing_key.serialize_pem()).unwrap();
@@ -120,7 +121,7 @@ fn both_sides_speak_tls_and_a_new_certificate_needs_no_restart() {
     let (mut client, value) = (connect(&trust), "x".repeat(5 << 20));
     client.expect(&format!("SET large {value}"), "OK");
     assert!(client.ask("GET large") == value);
-    proxy.client().expect("PING", "-ERR this port takes only TLS");
+    proxy.client().expect("PING", "-ERR this port accepts only TLS");
 
     let renewed = certificate(&own);
     until("the new certificate is served", || connect(&renewed).ask("PING") == "PONG");

@@ -1,10 +1,10 @@
-//! Reads at replicas: by weight, never too old, and with the writes of the client.
+//! Replica reads: weighting, bounded staleness and read-your-writes.
 
 use std::time::{Duration, Instant};
 
 use crate::support::{Client, Proxy, Relay, Server, until};
 
-/// Waits until a replica has this reason for its weight, and returns the weight.
+/// Waits until a replica's weight metric is labelled with `reason`, and returns the weight.
 fn weight(proxy: &Proxy, replica: &Server, reason: &str) -> f64 {
     let mut weight = None;
     until(reason, || {
@@ -96,7 +96,8 @@ fn the_nearest_replica_answers() {
     let mut client = proxy.client();
     weight(&proxy, &far, "InSync");
     until_it_answers(&proxy, &mut client, &near);
-    // A replica that is late for a probe loses its reads for a moment. No replica gets 50 in a row by chance.
+    // A replica that answers a probe late is briefly excluded, so retry. 50 consecutive reads cannot hit one
+    // replica by chance.
     until("only the near replica answers", || {
         let before = [&master, &far].map(|server| reads(&proxy, server));
         client.ask(&["GET calm"; 50].join("\n"));
@@ -118,7 +119,7 @@ fn a_key_that_has_left_its_shard_is_not_read_as_missing() {
     weight(&proxy, &replica, "InSync");
     until("the replica is asked", || {
         client.expect("GET a\nEXISTS a", "1, 1");
-        // The replica is missing while the map is that of a node which has not heard of it yet.
+        // The metric is missing while the map comes from a node that does not know the replica yet.
         proxy.metric("node_reads_total", &[&format!(":{}\"", replica.port)]).is_some_and(|reads| reads > 0.0)
     });
 }

@@ -1,4 +1,4 @@
-//! The commands that report on the server, and `timeout`. The proxy is one server without replicas.
+//! Server report commands and `timeout`. The proxy must look like a single server without replicas.
 
 use crate::support::{Proxy, Server, key_of, until};
 

@@ -1,10 +1,11 @@
-//! `transactionsAcrossShards: Split` in front of a Redis Cluster. `e2e/tests/clusters/split_transactions.rs` has a KvCluster.
+//! `transactionsAcrossShards: Split` against a Redis Cluster. See `e2e/tests/clusters/split_transactions.rs`
+//! for a KvCluster.
 
 use crate::support::{Proxy, Server, key_of};
 
 const SPLIT: &str = "transactionsAcrossShards: Split";
 
-/// The reply to the `EXEC` of a transaction.
+/// Runs `commands` in a transaction and returns the `EXEC` reply.
 fn exec(client: &mut crate::support::Client, commands: &str) -> String {
     client.send(&format!("MULTI\n{commands}\nEXEC"));
     (0..commands.lines().count() + 2).map(|_| client.next()).last().unwrap()

@@ -35,7 +35,7 @@ fn a_message_on_the_channel_of_a_notification_arrives_once() {
     client.expect("PUBLISH __keyspace@0__:x hi", "2");
     witnesses.iter_mut().for_each(|it| assert_eq!(it.next(), "[message __keyspace@0__:x hi]"));
     assert_eq!(subscriber.next(), "[pmessage __keyspace@0__:* __keyspace@0__:x hi]");
-    // A copy would come before the next notification of its master.
+    // A duplicate would arrive before that master's next notification.
     for key in (0..3).map(|shard| key_of(shard, 3)) {
         client.expect(&format!("SET {key} 1"), "OK");
         assert_eq!(subscriber.next(), format!("[pmessage __keyspace@0__:* __keyspace@0__:{key} set]"));

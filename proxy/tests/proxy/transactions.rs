@@ -1,4 +1,4 @@
-//! `MULTI` and `WATCH` run whole or not at all.
+//! Atomicity of `MULTI` and `WATCH` transactions.
 
 use crate::support::{Proxy, Server};
 

@@ -1,4 +1,4 @@
-//! What a client says is never the word of a node, changes no link of others, and gets it nothing that the nodes refuse.
+//! A client must not be able to forge a node's errors, affect shared links, or bypass the nodes' ACLs.
 
 use std::net::TcpListener;
 
@@ -99,7 +99,7 @@ fn a_read_under_which_two_masters_have_died_goes_to_no_third() {
     let proxy = Proxy::launch(&[first.port, second.port, third.port], "maxWait: 1m");
     proxy.until_readiness("ok");
     let mut client = proxy.client();
-    // A pause of writes holds this read, and leaves the proxy's own questions alone.
+    // Pausing writes blocks this read without affecting the proxy's probes.
     first.client().expect("CLIENT PAUSE 600000 WRITE", "OK");
     client.send("PFCOUNT a");
     for (master, next) in [(&first, &second), (&second, &third)] {

@@ -1,4 +1,5 @@
-//! The slots whose merge has failed. They are tried again after the others, and ever less often. Pure.
+//! Tracks slots that failed to merge. They are retried after all other slots, with exponential backoff. Does
+//! no I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,10 +7,10 @@ use std::time::{Duration, Instant};
 use kv_core::backup::orders::Problem;
 use kv_core::slot::{Slot, SlotSet};
 
-/// The pause after the first failure. It doubles up to the second.
+/// Initial and maximum retry delay. The delay doubles after each failure.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// A pause is at least so many times as long as the attempt, during which the stream has waited.
+/// The delay is at least this multiple of the attempt's duration, because an attempt blocks the stream.
 const REST: u32 = 10;
 
 #[derive(Debug, Default)]
@@ -27,18 +28,18 @@ impl Aside {
         self.0.len()
     }
 
-    /// Takes note of an attempt that has failed now, after so much time.
+    /// Records an attempt that ran for `took` and failed at `now`.
     pub(super) fn put(&mut self, slot: Slot, problem: Problem, took: Duration, now: Instant) {
         let pause = self.0.get(&slot).map_or(PAUSES.0, |last| (2 * last.pause).min(PAUSES.1));
         self.0.insert(slot, Failure { problem, pause, until: now + pause.max(REST * took) });
     }
 
-    /// Forgets the slots that are not behind any more.
+    /// Forgets slots that have caught up.
     pub(super) fn keep(&mut self, behind: &[SlotSet]) {
         self.0.retain(|slot, _| behind.iter().any(|slots| slots.contains(*slot)));
     }
 
-    /// At most so many slots to merge next, and the index of the set that they are from.
+    /// Picks up to `most` slots to merge next. Also returns the index of their set in `behind`.
     pub(super) fn choose(&self, behind: &[SlotSet], most: usize, now: Instant) -> Option<(usize, Vec<Slot>)> {
         let first = |is_wanted: &dyn Fn(Option<&Failure>) -> bool| {
             behind.iter().enumerate().filter(|(_, slots)| !slots.is_empty()).find_map(|(index, slots)| {
@@ -51,7 +52,7 @@ impl Aside {
             .or_else(|| first(&|failure| failure.is_some_and(|it| it.until <= now)))
     }
 
-    /// What to tell the user about the slots of this site.
+    /// The problem to report for slots that cannot be merged from `site`.
     pub(super) fn problem(&self, site: &str) -> Option<Problem> {
         let (slot, Failure { problem, .. }) = self.0.first_key_value()?;
         if problem.reason == "NoRoomForData" {

@@ -1,7 +1,9 @@
-//! Follows one shard of another site. Each run starts from what the masters of both sites say, so any change or failure just begins another.
+//! Replicates one shard of a peer site. Each run starts from the state reported by the masters of both sites,
+//! so any change or failure is handled by starting a new run.
 //!
-//! Masters skip what they have, and name the slots in which they lack something. So a run may begin anywhere: too early costs a second
-//! reading, and too late a merge. The contexts of the source reveal the gaps that no later write does.
+//! Masters skip updates that they already have, and report slots with missing updates. A run can therefore
+//! start at any offset: starting too early rereads part of the stream, and starting too late requires a
+//! merge. Comparing the source's causal contexts detects gaps that no later write would reveal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,17 +28,18 @@ use crate::sites::samples::Samples;
 use crate::sites::units::Units;
 use crate::state::lock;
 
-/// The least and the most of the pause after a failure.
+/// Minimum and maximum retry delay.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-/// A new run reads at least so much of the stream again, by time or else by bytes. A failover here may have lost it.
+/// How much of the stream a new run rereads, in time or bytes (whichever is reached first). A local failover
+/// may have lost those updates.
 const TRAIL: Duration = Duration::from_secs(2);
 const TRAIL_BYTES: u64 = 4 << 20;
 
 /// How often the contexts are compared within a run.
 const COMPARING: Duration = Duration::from_secs(60);
 
-/// For how long a stream that is not caught up with may keep merges waiting.
+/// How long merges may be deferred while catching up with the stream.
 const TURN: Duration = Duration::from_secs(1);
 
 pub(super) struct Follower {
@@ -45,34 +48,36 @@ pub(super) struct Follower {
     pub master: PeerMaster,
     pub own: OwnMasters,
     pub aside: Aside,
-    /// Since when slots are behind. It outlasts a run, which may be shorter than the wait for other sites.
+    /// When slots first fell behind. Kept across runs, because a run may be shorter than the wait for other
+    /// sites.
     pub behind_since: Option<Instant>,
-    /// The history of the stream, the offset from which it is to be kept, and that up to which it was applied.
+    /// The replication ID, the offset from which the source must retain the stream, and the applied offset.
     position: Option<(String, u64, u64)>,
-    /// The next offsets to keep, and when each was applied. Small steps let the source reuse the memory of its backlog. They outlast a run,
-    /// since runs are short while slots move.
+    /// Upcoming values of the retained offset, with the time at which each was applied. Advancing in small
+    /// steps lets the source reuse its backlog memory. Kept across runs, which are short during slot
+    /// migration.
     trail: Samples<(Instant, u64)>,
     rest: Duration,
 }
 
-/// What holds while no master changes.
+/// State that stays valid until a master changes.
 pub(super) struct Run {
     source: State,
     /// The name of this site.
     pub site: String,
-    /// The own masters that share slots with the source. The next two have an entry for each.
+    /// The local masters that share slots with the source. `targets` and `behind` have one entry per master.
     pub own: Vec<State>,
     targets: Vec<Target>,
     pub behind: Vec<SlotSet>,
-    /// How many slots one request for copies names.
+    /// Number of slots per copy request.
     pub width: usize,
-    /// How many such requests are on their way at a time.
+    /// Number of copy requests in flight.
     pub depth: usize,
-    /// How many slots were merged since none was behind.
+    /// Number of slots merged since all slots were last up to date.
     pub merged: usize,
 }
 
-/// Follows a shard for ever.
+/// Replicates a shard forever.
 pub(super) async fn keep(source: Arc<Source>, shard: u16) {
     let link = Arc::clone(&source.link);
     let (master, own) = (PeerMaster::new(Arc::clone(&link), shard), OwnMasters::new(Arc::clone(&link.nodes)));
@@ -90,7 +95,7 @@ pub(super) async fn keep(source: Arc<Source>, shard: u16) {
     loop {
         let outcome = match follower.begin().await {
             Ok(Some(run)) => follower.follow(run).await,
-            // The other tasks say why, if a user has to know.
+            // The other tasks report the cause if it is relevant to users.
             outcome => outcome.map(drop),
         };
         link.problems.note(Part::Copy(shard), None);
@@ -101,7 +106,9 @@ pub(super) async fn keep(source: Arc<Source>, shard: u16) {
 }
 
 impl Follower {
-    /// `None` if the shard cannot be followed now. If an own master fails, all wait: the source would drop what that one lacks.
+    /// Starts a run, or returns `None` if the shard cannot be replicated right now. If one local master
+    /// fails, all of them wait, because the source would otherwise discard data that the failed master still
+    /// needs.
     async fn begin(&mut self) -> Result<Option<Run>> {
         let source: State = self.master.status().await?;
         self.source.may_evict.fetch_or(source.may_evict, Relaxed);
@@ -121,7 +128,7 @@ impl Follower {
             return Ok(None);
         };
 
-        // Only these offsets are known to lie between two commands.
+        // Only these offsets are known to be command boundaries.
         let head = &source.status.head;
         let known =
             self.position.iter().flat_map(|(replid, kept, applied)| [(replid, *kept), (replid, *applied)]);
@@ -148,14 +155,15 @@ impl Follower {
         }))
     }
 
-    /// Applies the stream and merges what is behind, until a master changes.
+    /// Applies the stream and merges lagging slots until a master changes.
     async fn follow(&mut self, mut run: Run) -> Result<()> {
         let Some((replid, mut kept, mut applied)) = self.position.clone() else { return Ok(()) };
         let terms = judge::terms(&run.own);
         let (mut units, mut samples, mut confirmed) =
             (Units::default(), Samples::default(), run.source.status.head.confirmed);
         let mut last_turn = Instant::now();
-        // The slot whose context is asked for next, and the contexts that wait for the stream to reach their offset.
+        // The next slot whose context to request, and fetched contexts waiting for the stream to reach their
+        // offset.
         let (mut next_context, mut contexts) = (Some(0), None);
         let mut compared = None::<Instant>;
         while judge::has_terms(&self.source.own(), &terms) {
@@ -168,7 +176,7 @@ impl Follower {
                 }
                 if !self.deliver(&mut run, &mut units, &bytes).await? {
                     tracing::info!(
-                        "sites: a long transaction of {} is skipped, and its slots are merged",
+                        "sites: skipping a long transaction from {} and merging its slots instead",
                         self.source.name()
                     );
                     self.position = Some((replid, state.status.head.end, state.status.head.end));
@@ -202,7 +210,7 @@ impl Follower {
             }
             if let Some((_, bytes)) = contexts.take_if(|(end, _)| *end <= applied) {
                 let mut units = Units::default();
-                // Each batch holds up the clients of its master.
+                // Keep batches small, because each one blocks the master's clients.
                 for piece in bytes.chunks(PIECE / 4) {
                     self.deliver(&mut run, &mut units, piece).await?;
                 }
@@ -248,9 +256,10 @@ impl Follower {
         }
     }
 
-    /// Gives the own masters their updates among these next bytes. Returns false if the stream cannot be read any further.
+    /// Sends the updates in `bytes` to the local masters. Returns false if the stream cannot be read any
+    /// further.
     async fn deliver(&mut self, run: &mut Run, units: &mut Units, bytes: &[u8]) -> Result<bool> {
-        // A master gets its origin with its first write.
+        // A master has no origin until its first write.
         for (state, target) in run.own.iter().zip(&mut run.targets) {
             let is_it = |now: &&State| (now.status.shard, &now.term) == (state.status.shard, &state.term);
             target.origin = self.source.own().iter().find(is_it).and_then(|now| now.origin);
@@ -289,7 +298,8 @@ impl Follower {
 }
 
 impl Run {
-    /// Whether this is the master that the run began with, and it has the same slots and history.
+    /// Whether `state` comes from the master that the run started with, with the same slots and replication
+    /// ID.
     fn is_source(&self, state: &State) -> bool {
         (&state.status.uid, &state.term, &state.status.head.replid)
             == (&self.source.status.uid, &self.source.term, &self.source.status.head.replid)

@@ -1,4 +1,5 @@
-//! Whether two active-active sites fit, and up to when one has the writes of the other. Pure.
+//! Checks whether two active-active sites are compatible, and computes how far one has caught up with the
+//! other. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -10,40 +11,40 @@ use kv_crdt::protocol::State;
 
 use crate::sites::masters::is_whole;
 
-/// A state of another site, or of one of its shards.
+/// The point in time at which a peer site, or one of its shards, was sampled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Reached {
-    /// When it was asked for.
+    /// When the sample was requested, by the local clock.
     pub asked: Instant,
-    /// Its clock.
+    /// The time according to the peer's clock.
     pub now_ms: u64,
 }
 
-/// How far the follower of a shard is.
+/// Replication progress for one peer shard.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The number of slots that are behind.
     pub behind: usize,
-    /// The newest state of that shard of which this site has all writes.
+    /// The newest sample of the peer shard that this site has fully caught up with.
     pub reached: Option<Reached>,
-    /// The slots of that state, and the terms of the own masters that have got them.
+    /// The slots in that sample, and the terms of the local masters that received them.
     pub slots: SlotSet,
     pub terms: BTreeMap<u16, String>,
 }
 
-/// The term of each master, by its shard.
+/// Returns each master's term, keyed by shard.
 pub(super) fn terms(own: &[State]) -> BTreeMap<u16, String> {
     own.iter().map(|master| (master.status.shard, master.term.clone())).collect()
 }
 
-/// Whether these masters still have these terms, and so all that they were given.
+/// Whether the masters' terms are unchanged, which means that they still have everything sent to them.
 pub(super) fn has_terms(own: &[State], terms: &BTreeMap<u16, String>) -> bool {
     terms
         .iter()
         .all(|(shard, term)| own.iter().any(|master| master.status.shard == *shard && master.term == *term))
 }
 
-/// The state of a site of which these masters have all writes, by the followers of its shards.
+/// Combines per-shard progress into the point up to which the local masters have all of a peer site's writes.
 pub(super) fn reached<'a>(own: &[State], followers: impl Iterator<Item = &'a Progress>) -> Option<Reached> {
     let (mut slots, mut least) = (SlotSet::default(), None::<Reached>);
     for progress in followers.filter(|one| !one.slots.is_empty() && has_terms(own, &one.terms)) {
@@ -55,7 +56,7 @@ pub(super) fn reached<'a>(own: &[State], followers: impl Iterator<Item = &'a Pro
     least.filter(|_| slots == SlotSet::all())
 }
 
-/// What was seen of the libraries of a master.
+/// The last observed state of a master's function libraries.
 #[derive(Debug, Default)]
 pub(super) struct Libraries {
     replid: String,
@@ -64,7 +65,8 @@ pub(super) struct Libraries {
 }
 
 impl Libraries {
-    /// Takes in its status. Returns whether they were seen to change within its history, and so by a client's command.
+    /// Records the master's status. Returns whether the libraries have changed under the current replication
+    /// ID, which means that a client changed them.
     pub(super) fn have_changed(&mut self, status: &Status) -> bool {
         self.have_changed = self.replid == status.head.replid
             && (self.have_changed || self.digest != status.libraries_digest);
@@ -73,8 +75,9 @@ impl Libraries {
     }
 }
 
-/// The master of another site that gives a primary its libraries back, and the own masters that have lost them. These have taken no
-/// client's `FUNCTION` command since they started empty.
+/// If this site is the primary and has lost its libraries, returns a peer master to recover them from and the
+/// local masters that need them. Those masters have not accepted a client's `FUNCTION` command since they
+/// started empty.
 pub(super) fn lost_libraries<'a>(own: &'a [State], peer: &'a [State]) -> Option<(&'a State, Vec<&'a State>)> {
     let has_any = |master: &State| master.status.libraries_digest != digest(b"");
     let has_lost = |master: &&State| {
@@ -84,29 +87,30 @@ pub(super) fn lost_libraries<'a>(own: &'a [State], peer: &'a [State]) -> Option<
     Some((source, own.iter().filter(has_lost).collect::<Vec<_>>())).filter(|(_, targets)| !targets.is_empty())
 }
 
-/// Whether all masters that have started empty were offered the libraries of a site, which happened under these terms.
+/// Whether every master that started empty has been offered a peer's libraries. `terms` are the masters'
+/// terms at the time of the offer.
 pub(super) fn were_offered(own: &[State], terms: &BTreeMap<u16, String>) -> bool {
     own.iter().all(|master| !master.awaits_peers || terms.get(&master.status.shard) == Some(&master.term))
 }
 
-/// Whether the other site has this one among its peers.
+/// Whether the other site lists this site as a peer.
 pub(super) fn is_named(own: &[State], peer: &[State]) -> bool {
     own.first().is_some_and(|own| peer.iter().all(|master| master.peers.contains(&own.status.wish.site)))
 }
 
-/// Fails if a master takes no part.
+/// Fails if a master with slots is not in active-active mode.
 pub(super) fn check_active(masters: &[State]) -> Result<(), Hindrance> {
     let passive = masters.iter().find(|master| !master.is_active && !master.status.slots.is_empty());
     passive.map_or(Ok(()), |master| Err(Hindrance::NotActive(master.status.wish.site.clone())))
 }
 
-/// Checks that writes may come from these masters of the site that the spec calls `name`.
+/// Checks that writes can be replicated from `peer`, the masters of the site called `name` in the spec.
 pub(super) fn check(own: &[State], peer: &[State], name: &str) -> Result<(), Hindrance> {
     let [ours, theirs] = [own, peer].map(|site| Vec::from_iter(site.iter().map(|one| one.status.clone())));
     check_peer(&ours, &theirs, name).and(check_active(own)).and(check_active(peer))
 }
 
-/// Checks that two sites have the same sites, and the same primary. Writes go on if they have not.
+/// Checks that two sites agree on the list of sites and on the primary. A mismatch does not stop writes.
 pub(super) fn check_specs(own: &[State], peer: &[State]) -> Result<(), Hindrance> {
     let Some((own, peer)) = own.first().zip(peer.first()).filter(|_| is_whole(own) && is_whole(peer)) else {
         return Ok(());

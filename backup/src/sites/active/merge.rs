@@ -1,4 +1,5 @@
-//! Merges slots that are behind with copies from the other site. A copy has only what the own master lacks.
+//! Repairs lagging slots by merging copies from the peer site. A copy contains only what the local master is
+//! missing.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,17 +15,18 @@ use crate::sites::own::json;
 use crate::sites::peer::{IN_FLIGHT, unpacked_length};
 use crate::state::lock;
 
-/// The least and the most slots in one request. The answer covers as many of them as are quickly copied.
+/// Minimum and maximum number of slots per request. The reply covers only as many as can be copied quickly.
 pub(super) const WIDTHS: (usize, usize) = (16, 1024);
 
-/// After an answer of more bytes only one request is on its way, since all answers are in memory together. Of all such answers only one
-/// is unpacked at a time.
+/// After a reply larger than this, only one request is kept in flight, because all replies are held in memory
+/// together. Only one such reply is decompressed at a time.
 const LONG: usize = 4 << 20;
 
 impl Follower {
-    /// Merges some slots. Returns false if none is to be merged now, other shards or sites have the turn, or that has failed.
+    /// Merges a batch of slots. Returns false if no slot is due, other shards or sites go first, or the merge
+    /// failed.
     ///
-    /// After a failure one slot is asked for at a time. If that fails, too, it is put aside.
+    /// After a failure, slots are requested one at a time. A slot that still fails is set aside for later.
     pub(super) async fn merge(&mut self, run: &mut Run) -> bool {
         let (link, began) = (Arc::clone(&self.source.link), Instant::now());
         if run.behind.iter().all(SlotSet::is_empty) {
@@ -46,9 +48,10 @@ impl Follower {
         false
     }
 
-    /// Merges the first of these slots, which belong to the own master with this index.
+    /// Merges as many of `slots` as the peer's replies cover into the local master at `index`.
     ///
-    /// No update of the stream comes between a copy and its merge: the master would pass over it, and the copy would lack it.
+    /// No stream update may be delivered between taking a copy and merging it: the master would skip the
+    /// update, and the copy would not contain it.
     async fn merge_slots(&mut self, run: &mut Run, index: usize, slots: &[Slot]) -> Result<()> {
         let Some((state, behind)) = run.own.get(index).zip(run.behind.get_mut(index)) else { return Ok(()) };
         let (master, mut wanted) = (self.own.of(state.status.shard), Vec::new());
@@ -74,7 +77,7 @@ impl Follower {
         run.width = (2 * widest).clamp(WIDTHS.0, WIDTHS.1);
         if run.behind.iter().all(SlotSet::is_empty) {
             tracing::info!(
-                "sites: {} slots of {} were merged",
+                "sites: {} slots from {} were merged",
                 std::mem::take(&mut run.merged),
                 self.source.name()
             );

@@ -1,14 +1,15 @@
-//! The link of an active-active site. It brings the writes of all other sites here; their links bring ours there. The requests are
-//! those of [`kv_crdt::protocol`].
+//! The cross-site replicator in active-active mode. It pulls writes from all peer sites, whose own
+//! replicators pull from this site. The requests are defined in [`kv_crdt::protocol`].
 //!
-//! One task asks the own masters, and tells them how far the site has heard the others. For each other site a task checks that it fits, takes
-//! over its users and libraries, and runs a follower for each of its shards. So a site that is away delays no other.
+//! One task polls the local masters and tells them how far this site has caught up with its peers. Each peer
+//! has its own task, so an unreachable site does not delay the others. That task checks compatibility,
+//! imports users and function libraries, and runs one follower per peer shard.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `follow`, `sort` | a shard's stream becomes batches of updates for the own shards |
-//! | `merge`, `order`, `aside` | slots that are behind are merged with copies, last with those of sites that evict; those that fail wait |
-//! | `judge` | whether two sites fit, and up to when one has the writes of the other |
+//! | `follow`, `sort` | turning a shard's stream into batches of updates for the local shards |
+//! | `merge`, `order`, `aside` | repairing lagging slots from copies, preferring sites that do not evict; retrying failed slots |
+//! | `judge` | compatibility checks and replication progress |
 
 mod aside;
 mod follow;
@@ -40,26 +41,26 @@ use crate::error::{Error, Result};
 use crate::nodes::Nodes;
 use crate::state::{self, lock};
 
-/// The pause between two questions to the own masters, and to those of another site.
+/// Poll intervals for the local masters and for a peer's masters.
 const PERIODS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(500));
 
-/// How often the own masters are told what was heard.
+/// How often to send replication progress to the local masters.
 const TELLING: Duration = Duration::from_secs(1);
 
-/// Another site, and what its tasks share with that of this site.
+/// A peer site, and the state that its tasks share with the local site's task.
 struct Source {
     link: Arc<Link>,
-    /// What the own masters have last said. Those that fail are missing.
+    /// The latest state of each local master that replied.
     own: watch::Receiver<Arc<[State]>>,
-    /// By the shard of that site.
+    /// Progress per peer shard.
     progress: Mutex<BTreeMap<u16, Progress>>,
-    /// The terms under which the own masters have last got the libraries that they need of that site.
+    /// The local masters' terms when they last received the libraries that they need from this peer.
     offered: Mutex<BTreeMap<u16, String>>,
-    /// Whether any of its masters has last said that it may evict.
+    /// Whether any of the peer's masters last reported that it may evict keys.
     may_evict: AtomicBool,
-    /// The other sites whose copies come first in that case.
+    /// The sites whose copies are preferred if this peer may evict.
     preferred: Mutex<Vec<Preferred>>,
-    /// Held while a long copy of any site is unpacked and merged.
+    /// Held while a large copy from any site is decompressed and merged.
     unpacking: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -73,14 +74,14 @@ impl Source {
     }
 }
 
-/// A command that a master refuses unless it still has the term of this state.
+/// Builds a command that the master rejects if its term differs from the one in `state`.
 fn command(master: &OwnMaster, word: &str, state: &State) -> Command {
     let mut command = master.command(word);
     command.arg(&state.term);
     command
 }
 
-/// Runs the link for ever.
+/// Runs the replicator forever.
 pub(super) async fn keep(state: Arc<state::State>, nodes: Arc<Nodes>, links: Vec<Arc<Link>>) {
     let (publish, unpacking) = (watch::Sender::default(), Arc::default());
     let source = |link| {
@@ -101,7 +102,7 @@ pub(super) async fn keep(state: Arc<state::State>, nodes: Arc<Nodes>, links: Vec
     tokio::join!(tend(&state, OwnMasters::new(nodes), &publish, &sources), join_all(reading));
 }
 
-/// Looks after this site.
+/// Polls the local masters, sends them the replication progress, and updates the report.
 async fn tend(
     state: &state::State,
     mut masters: OwnMasters,
@@ -109,7 +110,7 @@ async fn tend(
     sources: &[Arc<Source>],
 ) {
     let (problems, mut told) = (Problems::default(), Instant::now());
-    // The lag of a site grows from here while nothing newer is known.
+    // The newest point reached for each peer. Lag is measured from there.
     let mut newest = BTreeMap::new();
     loop {
         let own: Arc<[State]> = masters.ask(&problems).await.into();
@@ -139,7 +140,7 @@ async fn tend(
             };
             *lock(&source.preferred) = others.map(describe).collect();
         }
-        // So a site that is reported as in sync takes all writes.
+        // Notify waiting masters immediately, so that a site reported as in sync accepts all writes.
         let is_awaited = heard.sites.len() == sources.len() && own.iter().any(|master| master.awaits_peers);
         if is_awaited || told.elapsed() >= TELLING {
             told = Instant::now();
@@ -163,7 +164,7 @@ async fn tell(masters: &mut OwnMasters, own: &[State], heard: &Heard) -> Result<
     join_all(telling).await.into_iter().collect()
 }
 
-/// Looks after another site.
+/// Polls a peer site, manages its followers, and imports its users and libraries.
 async fn read(source: &Arc<Source>) {
     let (link, mut followers, mut libraries) = (&source.link, Followers::default(), Libraries::default());
     let (mut masters, mut theirs) =
@@ -194,8 +195,8 @@ async fn read(source: &Arc<Source>) {
     }
 }
 
-/// Gives all own shards the libraries of the first shard of this site, if it is the primary. If it is not, it may have those that the own
-/// primary has lost.
+/// If the peer is the primary, copies its first shard's libraries to all local shards. If the local site is
+/// the primary and has lost its libraries, recovers them from the peer.
 async fn take_libraries(
     masters: &mut OwnMasters,
     theirs: &mut PeerMasters,
@@ -221,7 +222,7 @@ async fn take_libraries(
         return Ok(());
     };
     let payload = source.libraries().await?;
-    // A primary that has started empty must not take the last copies away.
+    // A primary that started empty must not wipe out the last remaining copies.
     if payload == dump_libraries(&[]) && !have_changed {
         return Ok(());
     }

@@ -1,20 +1,21 @@
-//! Which site's copies are merged first. Pure.
+//! Decides which site's copies to merge first. Does no I/O.
 //!
-//! A copy brings the dots of what its sender has evicted, and no values for them. No other site is asked for those afterwards. So sites
-//! that may evict come last.
+//! A copy includes the dots of keys that its sender has evicted, but not their values, and those dots are
+//! never requested from another site afterwards. Sites that may evict therefore go last.
 
 use std::time::{Duration, Instant};
 
-/// For how long a site that fails is waited for. After a partition, not all are reached again at the same moment.
+/// How long to wait for a failing site. After a network partition, sites do not all become reachable at the
+/// same time.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// For how long any site is waited for. Its new writes may need the very ones that are missing.
+/// Maximum wait for any site. Its new writes may depend on the very writes that are missing.
 const LONGEST: Duration = Duration::from_secs(300);
 
-/// Another site, which is not known to evict.
+/// A peer site that is not known to evict.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Preferred {
-    /// Up to when this site has all that it had.
+    /// The time up to which the local site has all of this peer's writes.
     pub reached: Option<Instant>,
     pub fails: bool,
 }

@@ -1,4 +1,4 @@
-//! Divides the updates in a stream of another site among the own masters. Pure.
+//! Routes the updates in a peer's stream to the local masters. Does no I/O.
 
 use kv_core::slot::SlotSet;
 use kv_crdt::protocol::COMMAND;
@@ -6,16 +6,16 @@ use kv_crdt::{Origin, Route, Update};
 
 use crate::sites::units::Units;
 
-/// An own master that shares slots with the stream's shard.
+/// A local master that shares slots with the stream's shard.
 pub(super) struct Target {
-    /// Those slots.
+    /// The shared slots.
     pub slots: SlotSet,
-    /// Its own writes come back in the stream, and are left out.
+    /// The master's origin, used to filter out its own writes when the peer's stream echoes them.
     pub origin: Option<Origin>,
 }
 
-/// Hands on key and update of each command that ends within these next bytes, with the index of its target. A transaction comes whole or
-/// not yet. Returns false if the stream cannot be read any further.
+/// Calls `each` with the target index, key and update of every command completed by `bytes`. Transactions are
+/// delivered only when complete. Returns false if the stream cannot be read any further.
 pub(super) fn sort(
     units: &mut Units,
     bytes: &[u8],
@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn writes_of_others_reach_their_shards_in_order_and_transactions_stay_whole() {
         let mut stream = Vec::new();
-        // Keys name the target, or why there is none.
+        // Each key's name indicates its expected target, or why it has none.
         for (key, slot, origin) in [
             ("a0", 1, Some(9)),
             ("PING", 0, None),

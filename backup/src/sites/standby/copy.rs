@@ -1,7 +1,8 @@
-//! Copies slots from a snapshot of their shard at the primary.
+//! Copies slots to the standby site from a snapshot of their shard at the primary site.
 //!
-//! The snapshot goes to the scratch folder first. Only when it is whole and confirmed does it replace the old keys, a few slots in each
-//! transaction. So the standby serves its old data meanwhile, and a primary that is lost leaves each slot either old or new.
+//! The snapshot is first downloaded to the scratch directory. Once it is complete and confirmed, it replaces
+//! the old keys, a few slots per transaction. The standby thus keeps serving its old data in the meantime,
+//! and if the primary is lost, each slot has either its old or its new contents.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,13 +26,14 @@ use super::follow::Follower;
 use crate::error::{Error, Result};
 use crate::sites::own::OwnMaster;
 
-/// About how many old keys one transaction deletes, unless a slot has more. They may be many more than the new ones.
+/// Approximate number of old keys deleted per transaction, unless a single slot has more. Old keys may far
+/// outnumber the new ones.
 const OLD_KEYS: u64 = 2000;
 
-/// A slot with more bytes comes in several transactions, and lacks keys in between.
+/// A slot larger than this is written in several transactions, and is incomplete until the last one.
 const LARGE: u64 = 4 << 20;
 
-/// For how long the replicas of the source may take to confirm the offset of its snapshot.
+/// Timeout for the source's replicas to confirm the snapshot's offset.
 const CONFIRMING: Duration = Duration::from_secs(15);
 
 /// Commands in the spool for one slot and database.
@@ -41,7 +43,7 @@ struct Run {
     length: u64,
 }
 
-/// A `RESTORE` for each key of a snapshot, to be found by slot.
+/// One `RESTORE` command per key in a snapshot, indexed by slot.
 struct Spool {
     file: File,
     runs: BTreeMap<Slot, Vec<Run>>,
@@ -89,15 +91,15 @@ impl Spool {
 /// Writes slots to one shard of the standby.
 struct Writer<'a> {
     master: &'a mut OwnMaster,
-    /// What all batches have in common.
+    /// Template with the fields common to all batches.
     model: &'a Batch,
-    /// The positions that the shard has.
+    /// The shard's current replication positions.
     places: Places,
-    /// The most slots in one batch.
+    /// Maximum number of slots per batch.
     most_slots: u64,
     slots: SlotSet,
     commands: Vec<u8>,
-    /// How many parts of the present slot were sent.
+    /// Number of parts of the current slot sent so far.
     parts: u32,
 }
 
@@ -152,7 +154,7 @@ impl Follower {
             if is_last {
                 break;
             }
-            // A node that is asked too soon answers with small pieces, each of which costs it a turn.
+            // Polling too fast yields small pieces, each of which costs the node an event loop iteration.
             if bytes.len() < PIECE / 8 {
                 sleep(Duration::from_millis(1)).await;
             }
@@ -198,7 +200,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Waits until a failover keeps all that the snapshot has. Returns the state of the source then.
+    /// Waits until everything in the snapshot would survive a failover, then returns the source's state.
     async fn confirm(&mut self, before: &Status, start: &SnapshotStart, kept: Option<u64>) -> Result<Status> {
         let position = Position { replid: start.replid.clone(), ..before.position(start.offset, start.db) };
         let began = Instant::now();
@@ -214,7 +216,8 @@ impl Follower {
             }
         }
         Err(self.link.peer.unreachable(format_args!(
-            "shard {} does not continue its snapshot; if this stays, raise repl-backlog-size there",
+            "shard {} cannot resume replication from its snapshot; if this persists, raise \
+             repl-backlog-size at that site",
             before.shard
         )))
     }

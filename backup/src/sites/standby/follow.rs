@@ -1,4 +1,5 @@
-//! Follows one shard of the primary. Each run starts from what the masters of both sites say, so any failure just begins another.
+//! Replicates one shard of the primary site. Each run starts from the state reported by the masters of both
+//! sites, so any failure is handled by starting a new run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,16 +17,17 @@ use crate::sites::own::OwnMaster;
 use crate::sites::peer::{PAUSES, PeerMaster};
 use crate::sites::problems::Part;
 
-/// The pause after a failure.
+/// Retry delay after a failure.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// How long a run lasts. Only a new one notices that an idle standby has moved slots, or has lost positions in a failover.
+/// Duration of a run. When idle, only a new run notices that the standby has migrated slots or lost positions
+/// in a failover.
 const RUN: Duration = Duration::from_secs(1);
 
-/// How long it lasts if the stream is not caught up with.
+/// Duration of a run that has not caught up with the stream.
 const LONGEST_RUN: Duration = Duration::from_secs(10);
 
-/// The longest pause between copies that fail. Each costs the primary a snapshot.
+/// Maximum delay between failed copy attempts. Each attempt costs the primary a snapshot.
 const LONGEST_REST: Duration = Duration::from_secs(30);
 
 pub(super) struct Follower {
@@ -33,13 +35,13 @@ pub(super) struct Follower {
     pub stage: Stage,
     pub source: PeerMaster,
     pub targets: BTreeMap<u16, OwnMaster>,
-    /// The state of the source with its last bytes. It saves the next run a round trip.
+    /// The source's state as of the last read. Saves the next run a round trip.
     last: Option<Status>,
-    /// When the next copy may begin, and the pause if that fails, too.
+    /// The earliest time for the next copy, and the current retry delay.
     next_copy: (Instant, Duration),
 }
 
-/// Follows a shard for ever.
+/// Replicates a shard forever.
 pub(super) async fn keep(link: Arc<Link>, stage: Stage, shard: u16) {
     let source = PeerMaster::new(Arc::clone(&link), shard);
     let next_copy = (Instant::now(), RETRY);
@@ -54,7 +56,7 @@ pub(super) async fn keep(link: Arc<Link>, stage: Stage, shard: u16) {
 }
 
 impl Follower {
-    /// Whether this is a master of the primary that is followed.
+    /// Whether `status` comes from a master of the primary site being replicated.
     pub(super) fn is_source(&self, status: &Status) -> bool {
         status.stage().is_some_and(|stage| {
             (&stage.pair, stage.epoch) == (&self.stage.pair, self.stage.epoch)
@@ -69,7 +71,7 @@ impl Follower {
         };
         let standby =
             if self.is_source(&source) { self.ask_targets(&source.slots).await? } else { Vec::new() };
-        // The rounds say why, if a user has to know.
+        // `Rounds` reports the cause if it is relevant to users.
         if standby.is_empty()
             || standby
                 .iter()
@@ -94,7 +96,8 @@ impl Follower {
         Ok(())
     }
 
-    /// The masters of the standby that have some of these slots. If one fails, all wait: the source would drop what that one lacks.
+    /// Queries the standby masters that own any of `slots`. If one fails, all of them wait, because the
+    /// source would otherwise discard data that the failed master still needs.
     pub(super) async fn ask_targets(&mut self, slots: &SlotSet) -> Result<Vec<Status>> {
         let (nodes, map) = (&self.link.nodes, self.link.nodes.map());
         let configs =
@@ -112,7 +115,7 @@ impl Follower {
         Ok(all)
     }
 
-    /// Applies the stream for a while. Returns false if the source has changed, so that the router is of no more use.
+    /// Applies the stream for one run. Returns false if the source has changed, which invalidates the router.
     async fn stream(&mut self, router: &mut Router, source: &Status) -> Result<bool> {
         let (began, mut confirmed) = (Instant::now(), source.head.confirmed);
         while let Some(offset) = router.next_offset() {
@@ -135,7 +138,7 @@ impl Follower {
             if is_at_end {
                 sleep(if length > 0 { PAUSES.0 } else { PAUSES.1 }).await;
             }
-            // A new router would read a long command from its beginning again.
+            // Do not stop inside a long command, which a new router would have to reread from the start.
             let is_between = router.next_offset() < Some(router.routed() + PIECE as u64);
             let may_copy = !router.stale().is_empty() && self.next_copy.0 <= Instant::now();
             if is_between

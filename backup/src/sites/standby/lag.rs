@@ -1,6 +1,7 @@
-//! How old the data of a standby is: the age of the newest state of the primary that it has whole.
+//! Measures a standby site's lag: the age of the newest state of the primary that it has fully applied.
 //!
-//! The standby's link notes where the primary's streams end, and later finds its own shards there. So it needs no common clock.
+//! The standby's replicator samples the end offsets of the primary's streams, and then watches for the local
+//! shards to reach them. This needs no synchronized clocks.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +9,10 @@ use kv_core::sites::{Reach, Status, has_all, is_whole};
 
 use crate::sites::samples::Samples;
 
-/// A state of the primary.
+/// A sample of the primary's state.
 struct Sample {
     ends: Vec<Reach>,
-    /// Its time by the primary's clock.
+    /// The sample time according to the primary's clock.
     time_ms: u64,
     asked: Instant,
 }
@@ -19,14 +20,14 @@ struct Sample {
 #[derive(Default)]
 pub(super) struct Lag {
     samples: Samples<Sample>,
-    /// When the newest state was, that the standby is known to have.
+    /// The time of the newest sample that the standby is known to have reached.
     reached: Option<Instant>,
-    /// Its time by the primary's clock, until the shards are told.
+    /// That sample's time according to the primary's clock. Cleared once sent to the shards.
     news: Option<u64>,
 }
 
 impl Lag {
-    /// Notes the state of the primary, whose masters were asked at this time.
+    /// Records a sample of the primary, whose masters were queried at `asked`.
     pub(super) fn sample(&mut self, primary: &[Status], asked: Instant) {
         let Some(time_ms) = primary.iter().map(|master| master.now_ms).min().filter(|_| is_whole(primary))
         else {
@@ -36,20 +37,21 @@ impl Lag {
         self.samples.push(Sample { ends, time_ms, asked });
     }
 
-    /// Looks which of those states the standby has.
+    /// Advances to the newest sample that the standby has reached.
     pub(super) fn compare(&mut self, standby: &[Status]) {
         if let Some(sample) = self.samples.take(|sample| has_all(standby, &sample.ends)) {
             (self.reached, self.news) = (Some(sample.asked), Some(sample.time_ms));
         }
     }
 
-    /// The time that the shards are yet to note, if that is due.
+    /// If `is_due`, takes the sync time that has not yet been sent to the shards.
     pub(super) fn take_news(&mut self, is_due: bool) -> Option<u64> {
         self.news.take_if(|_| is_due)
     }
 
-    /// Takes in the time that the standby's shards have noted, and the primary's clock. The primary's link has only these, and the
-    /// standby's after its start. The own clock stands in for the primary's only while nothing better is known.
+    /// Estimates the lag from the sync time recorded by the standby's shards and from the primary's clock.
+    /// This is all that the primary's replicator, or a freshly started standby replicator, has to go on. The
+    /// local clock substitutes for the primary's only if nothing better is known.
     pub(super) fn hear(&mut self, synced_ms: Option<u64>, primary_ms: Option<u64>) {
         let now_ms = primary_ms.or_else(|| self.reached.is_none().then(crate::time::now_ms));
         let age = synced_ms

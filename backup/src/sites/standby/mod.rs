@@ -1,11 +1,12 @@
-//! The link of a primary or a standby. Several times a second it asks the masters of both sites, and tells its own what
-//! [`kv_core::sites`] decides. At a standby it also runs a follower for each shard of the primary.
+//! The cross-site replicator of a primary or standby site. Several times per second, it polls the masters of
+//! both sites and passes the decisions of [`kv_core::sites`] to the local masters. At a standby site, it also
+//! runs one follower per shard of the primary.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `follow`, `route` | a shard's stream becomes batches for the own shards |
-//! | `copy` | slots that no stream continues are copied from a snapshot |
-//! | `lag` | how old the standby's data is |
+//! | `follow`, `route` | turning a shard's stream into batches for the local shards |
+//! | `copy` | copying slots from a snapshot when they cannot resume from a stream |
+//! | `lag` | measuring the standby's lag |
 
 mod copy;
 mod follow;
@@ -30,19 +31,19 @@ use super::masters::{Followers, OwnMasters, PeerMasters};
 use super::problems::Part;
 use crate::error::{Error, Result};
 
-/// The pause between two rounds.
+/// Interval between polling rounds.
 const PERIOD: Duration = Duration::from_millis(150);
 
-/// The same during a switchover, for which clients wait.
+/// Shorter interval used during a switchover, when clients are waiting.
 const SOON: Duration = Duration::from_millis(10);
 
-/// For how long a switchover is hurried. One that takes longer waits for a site that is away.
+/// How long to use the shorter interval. A switchover that takes longer is waiting for an unreachable site.
 const HURRY: Duration = Duration::from_secs(10);
 
-/// How often the shards of a standby note how recent their data is.
+/// How often the standby's shards record their sync time.
 const NOTE: Duration = Duration::from_secs(1);
 
-/// What the rounds remember.
+/// State kept across polling rounds.
 struct Rounds {
     link: Arc<Link>,
     own: OwnMasters,
@@ -50,13 +51,13 @@ struct Rounds {
     followers: Followers,
     lag: Lag,
     noted: Instant,
-    /// Since when a switchover is under way.
+    /// When the current switchover started.
     switching: Option<Instant>,
-    /// Since when [`is_peer_away`] holds.
+    /// When [`is_peer_away`] became true.
     away: Option<Instant>,
 }
 
-/// Runs the link for ever.
+/// Runs the replicator forever.
 pub(super) async fn keep(link: Arc<Link>) {
     let mut rounds = Rounds {
         link: Arc::clone(&link),
@@ -81,7 +82,7 @@ pub(super) async fn keep(link: Arc<Link>) {
 impl Rounds {
     async fn round(&mut self) {
         let (link, asked) = (Arc::clone(&self.link), Instant::now());
-        // The own masters come second, so that they are judged by all that has arrived meanwhile.
+        // Query the local masters last, so that their state includes everything replicated in the meantime.
         let peer: Vec<Status> = self.peer.ask().await;
         let own: Vec<Status> = self.own.ask(&link.problems).await;
         let name = &link.peer.settings.name;
@@ -98,7 +99,7 @@ impl Rounds {
         self.switching = is_switching.then(|| self.switching.unwrap_or(asked));
         link.problems.note(Part::Orders, entered.into_iter().find_map(Result::err).as_ref());
 
-        // While a promotion spreads, the shards that it has not reached may still need their copies.
+        // During a promotion, shards that have not been promoted yet may still need to copy slots.
         let followed = own.iter().filter_map(Status::stage).filter(|stage| stage.role == SiteRole::Standby);
         let followed = followed.max_by_key(|stage| stage.epoch);
         let follow = |stage: &Stage| {
@@ -123,14 +124,15 @@ impl Rounds {
         let is_pair =
             stage_of(&own).zip(stage_of(&peer)).is_some_and(|(own, theirs)| own.pair == theirs.pair);
         if is_pair && is_whole(&own) {
-            // In either role: a change just before a switchover must arrive, too.
+            // Import users in either role, so that a change made just before a switchover is not lost.
             outcome = outcome.and(self.peer.take_users(&mut self.own, &own, &peer).await);
         }
         link.problems.note(Part::Extras, outcome.err().as_ref());
         self.report(&own, &peer);
     }
 
-    /// Has the masters of a standby note a loss, if the primary still shows it. Its answers so far are older than theirs.
+    /// Records the primary's data loss on the standby's masters. Confirms the loss first, because the
+    /// primary's earlier replies predate the standby's.
     async fn note_loss(&mut self, stage: &Stage, own: &[Status]) -> Result<()> {
         let mut peer: Vec<Status> = self.peer.ask().await;
         peer.retain(|master| master.stage().is_none_or(|theirs| theirs.pair == stage.pair));
@@ -140,7 +142,7 @@ impl Rounds {
         noted.into_iter().collect()
     }
 
-    /// Brings the shards of a standby what no stream brings: the libraries, and how recent their data is.
+    /// Sends the standby's shards what the streams do not deliver: function libraries and the sync time.
     async fn take_extras(&mut self, epoch: u64, own: &[Status], peer: &[Status]) -> Result<()> {
         let Some(first) = peer.iter().find(|master| !master.slots.is_empty()) else { return Ok(()) };
         let Some(source) = self.peer.all.get_mut(&first.shard) else { return Ok(()) };
@@ -157,7 +159,7 @@ impl Rounds {
         let is_due = self.noted.elapsed() >= NOTE || synced_ms(own).is_none();
         if let Some(time_ms) = self.lag.take_news(is_due) {
             self.noted = Instant::now();
-            // One that fails gets the next.
+            // Ignore failures; the master will get the next update.
             join_all(masters.iter_mut().map(|(_, master)| master.note_synced(epoch, time_ms))).await;
         }
         // A shard that has lost its data has lost its libraries, too.
@@ -210,7 +212,8 @@ impl Rounds {
     }
 }
 
-/// What all shards have given up, when the site last did. Nothing while some are yet to.
+/// Totals the writes that the shards discarded the last time the site did so. Returns `None` until all shards
+/// have reached that epoch.
 fn discarded(own: &[Status]) -> Option<Discarded> {
     let records = || own.iter().filter_map(|master| master.record.as_ref());
     let last = records().filter_map(|record| record.discarded).max_by_key(|one| (one.epoch, one.time_ms))?;

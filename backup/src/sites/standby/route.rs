@@ -1,7 +1,8 @@
-//! Divides the stream of one shard of the primary among the shards of the standby. Pure.
+//! Routes the stream of one primary shard to the standby's shards. Does no I/O.
 //!
-//! Slots with one position at one shard are a lane. A lane gets a command if it has not had it, so lanes may begin at different offsets.
-//! A command that cannot be applied slot by slot, such as a flush, ends the lanes of its slots before it. Those slots are then copied anew.
+//! A "lane" is a set of slots on one standby shard that share a replication position. A lane receives only
+//! commands past its position, so lanes may start at different offsets. If a command cannot be applied per
+//! slot (a flush, for example), the affected slots stop replicating just before it and are copied again.
 
 use std::collections::BTreeMap;
 
@@ -37,9 +38,9 @@ struct Outbox {
 enum Way {
     Nowhere,
     To(u16),
-    /// Each key goes to its shard, with the so many words that begin with it.
+    /// The command is split by key. The value is the number of arguments per key, including the key itself.
     Split(usize),
-    /// These slots cannot follow any further.
+    /// These slots cannot replicate past the command.
     Ends(SlotSet),
 }
 
@@ -49,19 +50,21 @@ pub(super) struct Router {
     lanes: Vec<Lane>,
     /// The point up to which the stream was routed.
     at: Position,
-    /// The bytes behind it: the beginning of a command or a transaction.
+    /// Unrouted bytes after `at`: an incomplete command or transaction.
     units: Units,
     /// The slots that must be copied.
     stale: SlotSet,
 }
 
-/// The slots that have moved to a source since an offset. If they were there before, its stream deletes their keys and writes them anew.
+/// The slots migrated to `source` since `offset`. If it owned them earlier, its stream deletes their keys and
+/// then recreates them.
 fn imported(source: &Status, offset: u64) -> SlotSet {
     source.record.as_ref().map(|record| record.imported_since(offset)).unwrap_or_default()
 }
 
 impl Router {
-    /// A router for the slots of `source`, from where these masters of the standby are. Fails if the source has lost its data.
+    /// Creates a router for the slots of `source`, starting at the standby masters' positions. Fails if the
+    /// source has lost its data.
     pub(super) fn new(epoch: u64, source: &Status, standby: &[Status]) -> Result<Self, Hindrance> {
         let (mut lanes, mut stale) = (Vec::new(), SlotSet::default());
         for master in standby {
@@ -103,8 +106,8 @@ impl Router {
         &self.stale
     }
 
-    /// Whether bytes that came with this state of the source may be routed. They may not once a slot has left it: the deletion of its
-    /// keys may be among them.
+    /// Whether bytes received along with the source state `now` may be routed. This is unsafe once a slot has
+    /// left the source, because they may include the deletion of its keys.
     pub(super) fn fits(&self, now: &Status) -> bool {
         let next = Position { offset: self.next_offset().unwrap_or(self.at.offset), ..self.at.clone() };
         let is_back = |lane: &Lane| !lane.place.slots.is_disjoint(&imported(now, lane.place.position.offset));
@@ -114,7 +117,8 @@ impl Router {
             && now.continues(&next)
     }
 
-    /// Routes the next bytes of the stream. The parcels of a shard must be applied in order, and a failure ends this router.
+    /// Routes the next bytes of the stream. Each shard's parcels must be applied in order. If one fails,
+    /// discard the router.
     pub(super) fn take(&mut self, bytes: &[u8]) -> Vec<Parcel> {
         let (mut parcels, mut boxes, mut units) =
             (Vec::new(), BTreeMap::new(), std::mem::take(&mut self.units));
@@ -176,7 +180,7 @@ impl Router {
         &mut outbox.commands
     }
 
-    /// The lanes that have not had the next command.
+    /// The lanes that still need the next command.
     fn due(&self) -> impl Iterator<Item = &Lane> {
         self.lanes.iter().filter(|lane| lane.place.position.offset <= self.at.offset)
     }
@@ -190,15 +194,16 @@ impl Router {
         let ends = |slots: SlotSet| if slots.is_empty() { Way::Nowhere } else { Way::Ends(slots) };
         let Row { spec, details, .. } = match Change::of(args) {
             Change::Keys(row) => row,
-            // Libraries are compared, and not replayed.
+            // Libraries are synchronized by comparing digests, not by replaying commands.
             Change::Nothing | Change::Libraries => return Way::Nowhere,
             Change::Unknown => return ends(all()),
         };
         let slots = || spec.keys.indices(args).map(|index| self.source.groups.slot(args.at(index)));
         let mut shards = slots().map(|slot| self.shard_of(slot));
-        // Flushes and SWAPDB name no keys.
+        // Flushes and SWAPDB have no key arguments.
         let Some(first) = shards.next() else { return ends(all()) };
-        // With one shard, the patterns of SORT can read any key. With several, only those of its slot.
+        // With a single shard, SORT patterns can read any key. With several, they can read only keys in the
+        // same slot.
         let reads_any = details.reads_by_pattern(args)
             && self.source.slots == SlotSet::all()
             && !(all() == SlotSet::all() && self.due().all(|lane| Some(lane.shard) == first));
@@ -218,7 +223,8 @@ impl Router {
         self.lanes.retain(|lane| !lane.place.slots.is_empty());
     }
 
-    /// Makes the parcels that bring all lanes to the present point, unless they are beyond it. Those of one shard become one lane.
+    /// Builds the parcels that advance all lanes to the current position, skipping lanes that are already
+    /// past it. The advanced lanes of each shard are merged.
     fn seal(&mut self, boxes: &mut BTreeMap<u16, Outbox>, parcels: &mut Vec<Parcel>) {
         let at = &self.at;
         let mut behind: BTreeMap<u16, Vec<Place>> = BTreeMap::new();

@@ -17,7 +17,7 @@ fn source(end: u64) -> Status {
     }
 }
 
-/// A shard of the standby that lists the commands that it gets, with their databases.
+/// A fake standby shard that records the commands it receives and their databases.
 struct Shard {
     status: Status,
     got: Vec<String>,
@@ -58,7 +58,7 @@ fn router(source: &Status, shards: &[Shard]) -> Router {
     Router::new(0, source, &shards.iter().map(|shard| shard.status.clone()).collect::<Vec<_>>()).unwrap()
 }
 
-/// Routes commands to two shards. Returns what each has got, and the slots to copy.
+/// Routes commands to two shards. Returns what each shard received, and the slots to copy.
 fn routed(commands: &[&str]) -> (Vec<Vec<String>>, SlotSet) {
     let bytes = stream(commands);
     let source = source(bytes.len() as u64);
@@ -116,7 +116,7 @@ fn a_source_that_has_changed_is_not_followed_blindly() {
     assert!(router(&Status { head: forked(50), ..before.clone() }, &shards).stale().is_empty());
     let trimmed = Head { start: 51, ..before.head.clone() };
     assert_eq!(*router(&Status { head: trimmed, ..before.clone() }, &shards).stale(), SlotSet::all());
-    // The source has started from older files.
+    // The source restarted from older files.
     for head in [forked(49), Head { replid: "c".to_owned(), end: 49, ..Head::default() }] {
         let refusal = Router::new(0, &Status { head, ..before.clone() }, &[shards[0].status.clone()]).err();
         assert_eq!(refusal, Some(Hindrance::PrimaryLostData(0)));
@@ -190,7 +190,7 @@ fn each_command_arrives_once_whatever_is_cut_lost_or_taken_back() {
                 let index = usize::from(parcel.shard);
                 match random.u8(..20) {
                     0 => has_failed = true,
-                    // A failover loses what the replica had not got.
+                    // A failover loses whatever the replica had not received.
                     1 => {
                         shards[index].status = kept[index].0.clone();
                         shards[index].got.truncate(kept[index].1);

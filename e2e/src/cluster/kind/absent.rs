@@ -1,5 +1,5 @@
-//! What a cluster is made to do without for a while: the operators, or the API server. Either comes back when it is told
-//! to, or when the value is dropped, since the next test needs it.
+//! Temporary outages of the operators or the API server. Each guard also restores its component on drop,
+//! because the next test needs it.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,22 +16,22 @@ use crate::cluster::{Error, Result};
 
 const OPERATORS: &str = "app.kubernetes.io/component=operator";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// How long it may take to go, or to come back.
+/// Timeout for a component to stop or come back.
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// The operators' Deployment, scaled to none.
+/// A guard that keeps the operator Deployment scaled to zero.
 pub struct NoOperator {
     deployments: Api<Deployment>,
     name: String,
-    /// What it was scaled to before; `None` once that is restored.
+    /// The original replica count, or `None` once restored.
     replicas: Option<i32>,
 }
 
 impl NoOperator {
-    /// Returns when there is no operator any more.
+    /// Scales the operator to zero and waits for its pods to disappear.
     ///
     /// # Errors
-    /// If there is no such Deployment, or its pods stay.
+    /// If the Deployment does not exist or its pods do not terminate.
     pub async fn begin(kind: &Kind) -> Result<Self> {
         let deployments: Api<Deployment> = Api::namespaced(kind.client(), OPERATOR_NAMESPACE);
         let operators = ListParams::default().labels(OPERATORS);
@@ -51,10 +51,10 @@ impl NoOperator {
         Ok(absent)
     }
 
-    /// Has as many operators started as there were.
+    /// Restores the original number of operator replicas.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// If the API request fails.
     pub async fn end(mut self) -> Result<()> {
         if let Some(replicas) = self.replicas {
             self.scale(replicas).await?;
@@ -74,7 +74,7 @@ impl Drop for NoOperator {
     fn drop(&mut self) {
         if let Some(replicas) = self.replicas {
             let scale = ["scale", "deployment", &self.name, "--namespace", OPERATOR_NAMESPACE];
-            // A test failed, and nothing better can be done about an error here.
+            // Best-effort cleanup after a failed test.
             let _tried = Command::new("kubectl").args(scale).arg(format!("--replicas={replicas}")).status();
         }
     }
@@ -85,12 +85,13 @@ async fn control_plane(kind: &Kind) -> Result<String> {
     let nodes: Api<Node> = Api::all(kind.client());
     let nodes = nodes.list(&ListParams::default().labels(CONTROL_PLANE)).await?.items;
     let [node] = nodes.as_slice() else {
-        return Err(Error::Unexpected(format!("{} control planes, where one is needed", nodes.len())));
+        return Err(Error::Unexpected(format!("expected one control plane, found {}", nodes.len())));
     };
     Ok(node.name_any())
 }
 
-/// Freezes the API server for a while. Its machine thaws it, even if the caller has ended by then.
+/// Freezes the API server for `length`. A script on the control plane resumes it, even if the caller has
+/// exited.
 ///
 /// # Errors
 /// If there is more than one control plane, or docker fails.
@@ -100,13 +101,13 @@ pub async fn stall_api_server(kind: &Kind, length: Duration) -> Result<()> {
     docker(&["exec", &control_plane(kind).await?, "sh", "-ec", &script]).await.map(drop)
 }
 
-/// The API server, stopped by the kubelet of the control plane.
+/// A guard that keeps the API server stopped.
 pub struct NoApiServer {
     /// The control plane; `None` once the API server is back.
     node: Option<String>,
 }
 
-/// Takes the manifest away that the kubelet runs the API server from, or puts it back.
+/// The shell command that removes or restores the API server's static pod manifest.
 fn manifest(there: bool) -> &'static str {
     match there {
         false => "mv /etc/kubernetes/manifests/kube-apiserver.yaml /etc/kubernetes/",
@@ -115,10 +116,10 @@ fn manifest(there: bool) -> &'static str {
 }
 
 impl NoApiServer {
-    /// Returns when there is no API server any more.
+    /// Stops the API server and waits for it to exit.
     ///
     /// # Errors
-    /// If there is more than one control plane, docker fails, or the API server stays.
+    /// If there is more than one control plane, docker fails, or the API server keeps running.
     pub async fn begin(kind: &Kind) -> Result<Self> {
         let node = control_plane(kind).await?;
         docker(&["exec", &node, "sh", "-ec", manifest(false)]).await?;
@@ -131,10 +132,10 @@ impl NoApiServer {
         Ok(absent)
     }
 
-    /// Returns when the API server answers again.
+    /// Restarts the API server and waits until it responds.
     ///
     /// # Errors
-    /// If docker fails, or it does not come back.
+    /// If docker fails or the API server does not come back.
     pub async fn end(mut self, kind: &Kind) -> Result<()> {
         if let Some(node) = &self.node {
             docker(&["exec", node, "sh", "-ec", manifest(true)]).await?;
@@ -151,9 +152,9 @@ impl NoApiServer {
 impl Drop for NoApiServer {
     fn drop(&mut self) {
         let Some(node) = self.node.take() else { return };
-        // A test failed, and nothing better can be done about an error here.
+        // Best-effort cleanup after a failed test.
         let _tried = Command::new("docker").args(["exec", &node, "sh", "-ec", manifest(true)]).status();
-        // What is dropped next wants to delete what it made.
+        // Wait for the API server, which later destructors need for their cleanup.
         let began = Instant::now();
         let answers = || {
             let mut kubectl = Command::new("kubectl");

@@ -1,4 +1,5 @@
-//! The pod that clients run in. They are started by way of docker, and so go on whatever becomes of the API server.
+//! The pod in which test clients run. Clients are started through docker, so API server outages do not affect
+//! them.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -33,7 +34,7 @@ pub async fn ledger(kind: &Kind, cluster: &str, patient: bool) -> Result<Remote>
     Ok(Remote::start(input, output, process).await?)
 }
 
-/// A program of the client pod, with this command's standard input and output.
+/// Builds a command that runs in the client pod, with standard input and output forwarded.
 pub async fn command(kind: &Kind, cluster: &str, line: &[&str]) -> Result<tokio::process::Command> {
     Ok(ensure(kind, cluster).await?.command(line))
 }
@@ -46,7 +47,7 @@ pub async fn ask(kind: &Kind, cluster: &str, address: &str, command: &[&str]) ->
     output(client.command(&line)).await
 }
 
-/// Looks at keys of every type, which are put there before if that is to be; returns their digest.
+/// Verifies the sample keys of every type and returns their digest. Writes them first if `fill` is set.
 pub async fn stock(kind: &Kind, cluster: &str, fill: bool) -> Result<String> {
     let seed = format!("{cluster}:6379");
     let mut line = vec!["/kv-e2e", "stock", "--seed", &seed, "--password-file", PASSWORD_FILE];
@@ -54,7 +55,7 @@ pub async fn stock(kind: &Kind, cluster: &str, fill: bool) -> Result<String> {
     output(ensure(kind, cluster).await?.command(&line)).await
 }
 
-/// Makes the pod if it is not there, on the Kubernetes node of the active operator: that one is never cut off.
+/// Creates the pod if needed. It runs on the active operator's Kubernetes node, which tests never partition.
 async fn ensure(kind: &Kind, cluster: &str) -> Result<Container> {
     let pods = kind.api::<Pod>();
     if pods.get_opt(NAME).await?.is_none() {

@@ -1,4 +1,5 @@
-//! Faults that only docker can inject: it reaches a Kubernetes node whatever else is cut. See e2e/kind/README.md.
+//! Faults injected through docker, which can reach a Kubernetes node even during a network partition. See
+//! e2e/kind/README.md.
 
 use k8s_openapi::api::core::v1::Pod;
 use tokio::process::Command;
@@ -36,7 +37,8 @@ impl Container {
         Ok(Self { node, id: id.rsplit('/').next().unwrap_or_default().to_owned() })
     }
 
-    /// Runs a program in it, with this command's standard input and output. The API server has no part in that.
+    /// Builds a command that runs in the container, with standard input and output forwarded. Does not use
+    /// the API server.
     pub fn command(&self, line: &[&str]) -> Command {
         let mut docker = Command::new("docker");
         docker.args(["exec", "-i", &self.node, "ctr", "-n", "k8s.io", "tasks", "exec", "--exec-id"]);
@@ -55,7 +57,7 @@ impl Process {
     /// The process of the pod's first container.
     ///
     /// # Errors
-    /// If it does not run.
+    /// If the container is not running.
     pub async fn of(pod: &Pod) -> Result<Self> {
         let Container { node, id } = Container::of(pod)?;
         let tasks = docker(&["exec", &node, "ctr", "-n", "k8s.io", "tasks", "list"]).await?;
@@ -63,11 +65,11 @@ impl Process {
         let pid = pid.unwrap_or_default().to_owned();
         match pid.parse::<u32>() {
             Ok(2..) => Ok(Self { node, pid }),
-            _ => Err(Error::Unexpected(format!("container {id} has no process, but {pid:?}"))),
+            _ => Err(Error::Unexpected(format!("container {id} has no valid process ID: {pid:?}"))),
         }
     }
 
-    /// Whether it has not ended.
+    /// Whether the process is still running.
     ///
     /// # Errors
     /// If docker fails.
@@ -76,18 +78,18 @@ impl Process {
         Ok(docker(&["exec", &self.node, "sh", "-c", &look]).await?.trim() == "yes")
     }
 
-    /// Runs a program of the Kubernetes node, such as `mkdir`, on a path of the container.
+    /// Runs a host command, such as `mkdir`, on a path inside the container.
     ///
     /// # Errors
-    /// If the program fails.
+    /// If the command fails.
     pub async fn on_file(&self, program: &str, path: &str) -> Result<()> {
         docker(&["exec", &self.node, program, &format!("/proc/{}/root{path}", self.pid)]).await.map(drop)
     }
 
-    /// Empties all files in a folder of its container.
+    /// Truncates all files under a directory in the container.
     ///
     /// # Errors
-    /// If there is no such folder.
+    /// If the directory does not exist.
     pub async fn empty_files(&self, folder: &str) -> Result<()> {
         let folder = format!("/proc/{}/root{folder}", self.pid);
         docker(&[
@@ -97,10 +99,10 @@ impl Process {
         .map(drop)
     }
 
-    /// The page that it serves at this port and path of its pod.
+    /// Sends an HTTP GET request to this port and path inside the pod, and returns the response.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// If the request fails.
     pub async fn page(&self, port: u16, path: &str) -> Result<String> {
         let get = format!(
             "exec 3<>/dev/tcp/127.0.0.1/{port}; printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3"
@@ -108,16 +110,16 @@ impl Process {
         docker(&["exec", &self.node, "nsenter", "--net", "--target", &self.pid, "bash", "-ec", &get]).await
     }
 
-    /// Sends it a signal, by name, as `kill` does.
+    /// Sends the named signal to the process.
     ///
     /// # Errors
-    /// If it is gone.
+    /// If the process has exited.
     pub async fn signal(&self, name: &str) -> Result<()> {
         docker(&["exec", &self.node, "kill", &format!("-{name}"), &self.pid]).await.map(drop)
     }
 }
 
-/// A Kubernetes node that is cut off from all others, with its pods, until this is healed or dropped.
+/// A guard that partitions a Kubernetes node and its pods from the network until healed or dropped.
 pub struct CutOff {
     node: Option<String>,
 }
@@ -129,7 +131,7 @@ fn rules(action: &str) -> String {
 }
 
 impl CutOff {
-    /// Cuts a node off.
+    /// Partitions a Kubernetes node.
     ///
     /// # Errors
     /// If docker or iptables fails.
@@ -138,7 +140,7 @@ impl CutOff {
         Ok(Self { node: Some(node.to_owned()) })
     }
 
-    /// Connects it again.
+    /// Heals the partition.
     ///
     /// # Errors
     /// If docker or iptables fails.
@@ -151,20 +153,20 @@ impl CutOff {
 impl Drop for CutOff {
     fn drop(&mut self) {
         if let Some(node) = self.node.take() {
-            // A test failed: the next one needs the node, and nothing better can be done about an error here.
+            // Best-effort cleanup after a failed test, since the next test needs the Kubernetes node.
             let _tried =
                 std::process::Command::new("docker").args(["exec", &node, "sh", "-c", &rules("-D")]).status();
         }
     }
 }
 
-/// A Kubernetes node that takes no new pods, until it is drained of some, and this is ended or dropped.
+/// A guard that keeps a Kubernetes node cordoned until ended or dropped.
 pub struct Cordoned {
     node: Option<String>,
 }
 
 impl Cordoned {
-    /// Has a node take no new pods.
+    /// Cordons a Kubernetes node.
     ///
     /// # Errors
     /// If kubectl fails.
@@ -173,10 +175,10 @@ impl Cordoned {
         Ok(Self { node: Some(node.to_owned()) })
     }
 
-    /// Evicts the nodes and proxies of a KvCluster from it, as `kubectl drain` does, and waits until they are gone.
+    /// Evicts a KvCluster's node and proxy pods with `kubectl drain`, and waits until they are gone.
     ///
     /// # Errors
-    /// If they are not within two minutes.
+    /// If the drain does not finish within two minutes.
     pub async fn drain(&self, cluster: &str) -> Result<()> {
         let pods =
             format!("--pod-selector=app.kubernetes.io/name=kvcluster,app.kubernetes.io/instance={cluster}");
@@ -184,7 +186,7 @@ impl Cordoned {
         kubectl(&["drain", node, &pods, "--delete-emptydir-data", "--timeout=120s"]).await.map(drop)
     }
 
-    /// Has it take pods again.
+    /// Uncordons the Kubernetes node.
     ///
     /// # Errors
     /// If kubectl fails.
@@ -197,7 +199,7 @@ impl Cordoned {
 impl Drop for Cordoned {
     fn drop(&mut self) {
         if let Some(node) = self.node.take() {
-            // A test failed: the next one needs the node, and nothing better can be done about an error here.
+            // Best-effort cleanup after a failed test, since the next test needs the Kubernetes node.
             let _tried = std::process::Command::new("kubectl").args(["uncordon", &node]).status();
         }
     }
@@ -209,9 +211,9 @@ async fn kubectl(arguments: &[&str]) -> Result<String> {
     output(command).await
 }
 
-/// A fault that docker has begun. It ends when this is dropped.
+/// A fault injected through docker, and reverted on drop.
 pub struct Fault {
-    /// The arguments by which docker ends it.
+    /// The docker arguments that revert the fault.
     end: Vec<String>,
 }
 
@@ -225,7 +227,7 @@ impl Fault {
         Ok(Self { end: ["unpause", node].map(str::to_owned).into() })
     }
 
-    /// Cuts a pod off from all other pods. The probes of its kubelet still reach it.
+    /// Partitions a pod from all other pods. Kubelet probes still reach it.
     ///
     /// # Errors
     /// If the pod has no address, or docker or iptables fails.
@@ -242,7 +244,7 @@ impl Fault {
         Self::drop_packets(from, &[format!("-s {} -d {}", address(from)?, address(to)?)]).await
     }
 
-    /// Has the machine of a pod drop the packets that match any of these filters of iptables.
+    /// Drops packets that match any of these iptables filters on the pod's Kubernetes node.
     async fn drop_packets(pod: &Pod, filters: &[String]) -> Result<Self> {
         let Container { node, .. } = Container::of(pod)?;
         let rules = |action: &str| {
@@ -261,7 +263,7 @@ fn address(pod: &Pod) -> Result<&str> {
 
 impl Drop for Fault {
     fn drop(&mut self) {
-        // If that fails, the test does not see the cluster recover.
+        // A failure here shows up in the test, because the cluster will not recover.
         let _tried = std::process::Command::new("docker").args(&self.end).output();
     }
 }

@@ -1,7 +1,8 @@
-//! A cluster on Kubernetes, in a namespace of its own that admits only pods of the *restricted* Pod Security level.
+//! A test cluster on Kubernetes, in its own namespace with the *restricted* Pod Security level enforced.
 //!
-//! The pod network cannot be reached from outside, so that clients run in a pod too ([`client`]). Faults are injected
-//! from outside, by the API server or by docker ([`faults`], [`absent`]); [`owned`] knows which objects there may be.
+//! The pod network is not reachable from outside, so clients run in a pod too ([`client`]). Faults are
+//! injected through the API server or docker ([`faults`], [`absent`]). [`owned`] lists the objects that
+//! should exist.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -30,11 +31,11 @@ pub mod owned;
 
 /// The namespace that the operator is installed into.
 pub const OPERATOR_NAMESPACE: &str = "kvcluster-system";
-/// How long it may take until another operator is active.
+/// Timeout for another operator to become the leader.
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(60);
 const FIELD_MANAGER: &str = "kv-e2e";
 
-/// A KvCluster on Kubernetes; its namespace goes with its value.
+/// A KvCluster on Kubernetes. Its namespace is deleted on drop.
 pub struct Kind {
     client: Client,
     namespace: String,
@@ -45,10 +46,10 @@ pub struct Kind {
 }
 
 impl Kind {
-    /// Makes a namespace, whose name starts with `purpose`.
+    /// Creates a namespace whose name starts with `purpose`.
     ///
     /// # Errors
-    /// If there is no Kubernetes in reach.
+    /// If Kubernetes is unreachable.
     pub async fn new(purpose: &str) -> Result<Self> {
         let client = Client::try_default().await.map_err(|error| Error::Kubeconfig(error.to_string()))?;
         let namespace = format!("{purpose}-{:06x}", fastrand::u32(..0x0100_0000));
@@ -61,7 +62,7 @@ impl Kind {
         Ok(Self { client, namespace, name: String::new(), clock: Clock::start(), said, watcher: None })
     }
 
-    /// A client of the API server.
+    /// A Kubernetes API client.
     #[must_use]
     pub fn client(&self) -> Client {
         self.client.clone()
@@ -73,13 +74,13 @@ impl Kind {
         &self.namespace
     }
 
-    /// Now, in microseconds of Unix time.
+    /// The current Unix time in microseconds.
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.clock.now_us()
     }
 
-    /// The KvClusters of the namespace.
+    /// The API for KvClusters in the namespace.
     #[must_use]
     pub fn kvclusters(&self) -> Api<DynamicObject> {
         Api::namespaced_with(self.client(), &self.namespace, &resource())
@@ -95,10 +96,10 @@ impl Kind {
         Api::namespaced(self.client(), &self.namespace)
     }
 
-    /// A pod.
+    /// Fetches a pod by name.
     ///
     /// # Errors
-    /// If it is not there.
+    /// If the pod does not exist.
     pub async fn pod(&self, name: &str) -> Result<Pod> {
         Ok(self.api::<Pod>().get(name).await?)
     }
@@ -106,25 +107,25 @@ impl Kind {
     /// The Kubernetes node that a pod runs on.
     ///
     /// # Errors
-    /// If there is no such pod, or it has no place yet.
+    /// If the pod does not exist or is not scheduled yet.
     pub async fn worker_of(&self, pod: &str) -> Result<String> {
         let node = self.pod(pod).await?.spec.and_then(|spec| spec.node_name);
         node.ok_or_else(|| Error::Unexpected(format!("pod {pod} has no node yet")))
     }
 
-    /// The pods of the cluster's nodes.
+    /// Lists the cluster's node pods.
     ///
     /// # Errors
-    /// If the API server cannot be asked.
+    /// If the API request fails.
     pub async fn pods(&self) -> Result<Vec<Pod>> {
         let selector = format!("kvcluster.io/cluster={}", self.name);
         Ok(self.api::<Pod>().list(&ListParams::default().labels(&selector)).await?.items)
     }
 
-    /// Deletes a pod; `grace` in seconds, or what the pod itself asks for. 0 is a forced deletion.
+    /// Deletes a pod. `grace` overrides its grace period in seconds; 0 forces deletion.
     ///
     /// # Errors
-    /// If it is not there.
+    /// If the pod does not exist.
     pub async fn delete_pod(&self, name: &str, grace: Option<u32>) -> Result<()> {
         let parameters = DeleteParams { grace_period_seconds: grace, ..DeleteParams::default() };
         self.api::<Pod>().delete(name, &parameters).await?;
@@ -146,7 +147,7 @@ impl Kind {
         .await
     }
 
-    /// Name of the pod of the operator that is active now, and the Kubernetes node that it runs on.
+    /// Returns the active operator's pod name and Kubernetes node.
     ///
     /// # Errors
     /// If no operator holds the lease.
@@ -168,10 +169,10 @@ impl Kind {
         Err(Error::Unexpected(format!("no operator pod of {OPERATOR_NAMESPACE} holds a lease")))
     }
 
-    /// Kills the operator that is active now, without grace.
+    /// Force-deletes the active operator's pod.
     ///
     /// # Errors
-    /// If there is none for longer than it takes to get one.
+    /// If no operator becomes active in time.
     pub async fn kill_operator(&self) -> Result<()> {
         let active = async || Ok(self.active_operator().await.map_err(|error| error.to_string()));
         let (pod, _) = eventually("an operator is active", TAKE_OVER_WITHIN, active).await?;
@@ -181,7 +182,7 @@ impl Kind {
         Ok(())
     }
 
-    /// The process of the operator that is active now.
+    /// The active operator's process.
     ///
     /// # Errors
     /// If no operator holds the lease.
@@ -191,10 +192,10 @@ impl Kind {
         faults::Process::of(&pods.get(&pod).await?).await
     }
 
-    /// Has a node lead its shard, or the best replica if none is named, by `kubectl kv`; returns what that printed.
+    /// Runs `kubectl kv switchover` to promote `to`, or the best replica by default. Returns the output.
     ///
     /// # Errors
-    /// What it said, if it failed.
+    /// If the command fails.
     pub async fn switchover(&self, shard: usize, to: Option<&str>) -> Result<String> {
         let mut command = tokio::process::Command::new(Programs::find()?.path("kubectl-kv"));
         command.args(["switchover", &self.name, "--namespace", &self.namespace]);
@@ -205,20 +206,21 @@ impl Kind {
         output(command).await
     }
 
-    /// Holds a game day by the command line; returns the outcomes as it printed them, in JSON.
+    /// Runs `kubectl kv gameday` and returns its JSON output.
     ///
     /// # Errors
-    /// What it said, if a fault did not pass or none was inflicted.
+    /// If a fault scenario fails, or no fault was injected.
     pub async fn gameday(&self) -> Result<String> {
         let mut command = tokio::process::Command::new(Programs::find()?.path("kubectl-kv"));
         command.args(["gameday", &self.name, "--namespace", &self.namespace, "--output", "json"]);
         output(command).await
     }
 
-    /// A program of the client pod (`/kv-e2e`), which can log in to the cluster by the file `/auth/password`.
+    /// Builds a command that runs in the client pod, which provides `/kv-e2e` and the cluster password in
+    /// `/auth/password`.
     ///
     /// # Errors
-    /// If the pod does not come up.
+    /// If the pod does not start.
     pub async fn client_command(&self, line: &[&str]) -> Result<tokio::process::Command> {
         client::command(self, &self.name, line).await
     }
@@ -309,24 +311,24 @@ impl Drop for Kind {
         if std::thread::panicking() {
             eprintln!("{}", history(&self.namespace));
             if std::env::var_os("KV_E2E_KEEP").is_some() {
-                eprintln!("KV_E2E_KEEP is set: the namespace {} stays", self.namespace);
+                eprintln!("KV_E2E_KEEP is set: keeping namespace {}", self.namespace);
                 return;
             }
         }
-        // The operator first, while it can: it finishes what it owns.
+        // Delete the KvClusters first, so that the operator can clean up while the namespace still exists.
         for arguments in [&["delete", "kvclusters", "--all", "--timeout=30s"][..], &["delete", "namespace"]] {
             let mut command = std::process::Command::new("kubectl");
             match arguments {
                 ["delete", "namespace"] => command.args(arguments).arg(&self.namespace).arg("--wait=false"),
                 _ => command.args(arguments).args(["-n", &self.namespace]),
             };
-            // What cannot be deleted here goes with the Kubernetes cluster.
+            // Any leftovers are removed with the kind cluster.
             let _tried = command.stdout(std::process::Stdio::null()).status();
         }
     }
 }
 
-/// What helps to understand a failure.
+/// Collects diagnostics for a failed test.
 fn history(namespace: &str) -> String {
     let operator_log =
         ["logs", "-n", OPERATOR_NAMESPACE, "--selector=app.kubernetes.io/component=operator", "--tail=60"];
@@ -342,10 +344,10 @@ fn history(namespace: &str) -> String {
     text
 }
 
-/// Waits until `done` says Ok; on the way it says what is seen.
+/// Polls `done` until it returns `Ok(Ok(_))`. Its last error is included in the timeout message.
 ///
 /// # Errors
-/// If that takes longer than `within`, or something fails that will not pass.
+/// If the condition is not met within `within`.
 pub async fn eventually<T>(
     what: &str,
     within: Duration,

@@ -1,4 +1,4 @@
-//! Invariant G: which objects there are in the namespace, and which there must be.
+//! Invariant G: the namespace contains exactly the expected objects.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::Kind;
 use crate::cluster::Result;
 use crate::scenario::Size;
 
-/// Kinds of objects that an operator could make, or touch, in a namespace: group, version, kind, plural.
+/// The namespaced resources that an operator might create or modify, as (group, version, kind, plural).
 const KINDS: [(&str, &str, &str, &str); 14] = [
     ("", "v1", "ConfigMap", "configmaps"),
     ("", "v1", "PersistentVolumeClaim", "persistentvolumeclaims"),
@@ -27,13 +27,13 @@ const KINDS: [(&str, &str, &str, &str); 14] = [
     ("rbac.authorization.k8s.io", "v1", "RoleBinding", "rolebindings"),
 ];
 
-/// What Kubernetes puts into every namespace, and the pod that clients run in.
+/// Objects to ignore: the Kubernetes defaults in every namespace, and the client pod.
 const OTHERS: [&str; 3] = ["ConfigMap/kube-root-ca.crt", "ServiceAccount/default", "Pod/kv-e2e-client"];
 
-/// All objects of the namespace as `Kind/name`, but for those of Kubernetes itself and of the tests.
+/// Lists the objects in the namespace as `Kind/name`, except those that belong to Kubernetes or the tests.
 ///
 /// # Errors
-/// If the API server cannot be asked.
+/// If an API request fails.
 pub async fn objects(kind: &Kind) -> Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
     for (group, version, name, plural) in KINDS {
@@ -49,7 +49,7 @@ pub async fn objects(kind: &Kind) -> Result<BTreeSet<String>> {
     Ok(found)
 }
 
-/// The objects that a KvCluster of this name and size, with volumes, is to own.
+/// The objects that a KvCluster of this name and size should own when it has volumes.
 #[must_use]
 pub fn expected(name: &str, size: Size) -> BTreeSet<String> {
     let mut objects: BTreeSet<String> = [

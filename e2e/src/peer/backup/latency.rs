@@ -1,5 +1,6 @@
-//! Clients' p99 during a backup where the masters have processor time of their own, as in their pods: they and the client get one core.
-//! Replicas, `kv-backup`, the operator and the store get the other one.
+//! Measures client p99 latency during a backup when the masters have dedicated CPU, as they would in pods.
+//! The masters and the client share one core. The replicas, `kv-backup`, the operator and the object store
+//! share the other.
 
 use std::process::Command;
 
@@ -13,13 +14,13 @@ use crate::peer::{ALL_CORES, CLIENT_CORE, SERVER_CORE};
 use crate::scenario::{Size, settled};
 use crate::store::output;
 
-/// The size decides only for how long a backup runs.
+/// The dataset size only affects how long a backup takes.
 const KEYS: usize = 300_000_000 / VALUE;
 
 pub(super) async fn table(rounds: usize) -> Result<String> {
     let mut lines =
         vec!["| clients' p99 | during a backup | before it | ratio |\n|---|---|---|---|".to_owned()];
-    // All that this process starts inherits the core.
+    // Child processes inherit the CPU affinity.
     pin(std::process::id(), &[CLIENT_CORE])?;
     for (name, nodes) in [("with a replica in each shard", 2), ("without replicas", 1)] {
         let runs = backups(Size { nodes, ..SIZE }, rounds).await?;
@@ -45,7 +46,7 @@ async fn backups(size: Size, rounds: usize) -> Result<Runs> {
     Ok(runs)
 }
 
-/// Keeps all threads of a process on these cores.
+/// Pins all threads of a process to these cores.
 fn pin(pid: u32, cores: &[usize]) -> Result<()> {
     let cores: Vec<_> = cores.iter().map(ToString::to_string).collect();
     output(Command::new("taskset").args(["-a", "-p", "-c", &cores.join(","), &pid.to_string()])).map(drop)

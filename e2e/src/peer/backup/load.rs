@@ -1,4 +1,4 @@
-//! The data of the measurement, and a client that notes how long its requests take.
+//! The benchmark dataset, and a client that records request latencies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,10 +15,10 @@ use crate::peer::stats::percentile;
 use crate::peer::{client, fill, pin_to};
 use crate::scenario::SETTLE_WITHIN;
 
-/// Bytes of a value.
+/// Value size in bytes.
 pub(super) const VALUE: usize = 1000;
 
-/// Between two requests of the prober.
+/// Interval between probe requests.
 const PACE: Duration = Duration::from_micros(200);
 
 /// The slots and the address of each master.
@@ -53,7 +53,7 @@ impl Masters {
         filled.map(drop)
     }
 
-    /// Fails unless they have so many keys.
+    /// Fails unless the masters have exactly `keys` keys in total.
     pub(super) fn have(&self, keys: usize) -> Result<()> {
         let mut found = 0;
         for (_, mut connection) in self.connect()? {
@@ -67,7 +67,7 @@ impl Masters {
     }
 }
 
-/// A client that reads and writes random keys in turns.
+/// A client that alternates between reading and writing random keys.
 pub(super) struct Prober {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Result<Vec<(Instant, Duration)>>>,
@@ -78,7 +78,8 @@ impl Prober {
         let (mut connections, stop) = (masters.connect()?, Arc::new(AtomicBool::new(false)));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::Builder::new().name("prober".into()).spawn(move || {
-            // It shares the cores with the servers, and is to see their pauses, not its own. Only root may do that.
+            // Raise the priority, so that the prober measures server pauses rather than its own scheduling
+            // delays. Requires root.
             let _ = rustix::process::setpriority_process(None, -20);
             pin_to(cores)?;
             let mut requests = Vec::new();
@@ -103,7 +104,7 @@ impl Prober {
         Ok(Self { stop, thread })
     }
 
-    /// Stops, and returns the 99th percentile before a time, and that since then.
+    /// Stops the prober, and returns the p99 latency before and after `time`.
     pub(super) fn p99_ms_around(self, time: Instant) -> Result<(f64, f64)> {
         self.stop.store(true, Ordering::Relaxed);
         let requests = self.thread.join().map_err(|_| Error::Unexpected("the prober panicked".into()))??;

@@ -1,7 +1,8 @@
-//! What the stream and the marks cost a master: its processor time for the same writes with `spec.backup`, and without.
+//! Measures the overhead of continuous archiving and its marks: the master's CPU time for the same writes
+//! with and without `spec.backup`.
 //!
-//! The difference is far smaller than that between two runs on a virtual machine. So two clusters get the writes at the same time, and take
-//! turns at having backups.
+//! The difference is far smaller than the run-to-run noise on a virtual machine. So two clusters receive the
+//! writes simultaneously, and take turns having backups enabled.
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +18,10 @@ use crate::peer::{client, process};
 use crate::scenario::{SETTLE_WITHIN, Size, settled};
 use crate::store::Store;
 
-/// With a second shard marks hold writes, and with a replica the stream must be confirmed.
+/// A second shard makes marks pause writes, and a replica makes the stream require confirmation.
 const SIZE: Size = Size { shards: 2, nodes: 2 };
 
-/// The load: so many pipelines of SETs, one in each period.
+/// Number of SET pipelines to send, one per `PERIOD`.
 const PIPELINES: u32 = 5000;
 const PIPELINE: usize = 16;
 const PERIOD: Duration = Duration::from_millis(1);
@@ -67,7 +68,7 @@ impl Master {
     }
 }
 
-/// Microseconds for a SET in each of the clusters.
+/// Master CPU time per SET in each cluster, in microseconds.
 async fn microseconds([one, other]: [&Local; 2]) -> Result<[f64; 2]> {
     let (mut one, mut other) = (Master::of(one).await?, Master::of(other).await?);
     let (mut keys, value) = (one.keys.iter().cycle(), client::value(VALUE));
@@ -77,7 +78,7 @@ async fn microseconds([one, other]: [&Local; 2]) -> Result<[f64; 2]> {
         std::thread::sleep((PERIOD * number).saturating_sub(began.elapsed()));
         let mut pipe = redis::pipe();
         keys.by_ref().take(PIPELINE).for_each(|key| _ = pipe.set(key, &value));
-        // The second finds the processor's caches warmer.
+        // Alternate the order, because the second cluster benefits from warmer CPU caches.
         connections.reverse();
         connections.iter_mut().try_for_each(|connection| pipe.exec(&mut **connection))?;
     }

@@ -1,4 +1,4 @@
-//! Shards of the peers, set up like ours, and with our proxy.
+//! Peer shards that are configured like ours, with our proxy in front.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::peer::servers::{Process, Program, Server, free_port, loopback, move_t
 use crate::peer::throughput::Target;
 use crate::peer::tls::Tls;
 
-/// Nodes and proxies that end with this value.
+/// Node and proxy processes, which are killed on drop.
 #[derive(Default)]
 pub(super) struct Alike(Vec<Server>);
 

@@ -1,5 +1,5 @@
-//! Clients that each send a pipeline, and the next when all its replies are there. Unlike the peers' load generator they log in
-//! before the measurement, and can end a pipeline with `WAIT`.
+//! Closed-loop clients that send the next pipeline once all replies have arrived. Unlike the peers' load
+//! generator, they authenticate before the measurement, and can end a pipeline with `WAIT`.
 
 use std::io::{self, ErrorKind, Read};
 use std::time::Instant;
@@ -14,7 +14,7 @@ use crate::peer::{client, fill};
 
 const ANSWER_WITHIN_MS: u16 = 30_000;
 
-/// The pipelines of a turn, made ahead: the clients share their core with the replicas.
+/// The pipelines for one run. They are built in advance, because the clients share a core with the replicas.
 pub(super) struct Script {
     pipelines: Vec<Vec<u8>>,
     replies: Replies,
@@ -47,7 +47,7 @@ impl Script {
         Self { requests: pipelines.len() * load.pipeline, pipelines, replies: Replies(replies.into()) }
     }
 
-    /// Returns the requests in a second.
+    /// Sends all pipelines, and returns the requests per second.
     pub(super) fn run(&self, links: &mut [Link]) -> io::Result<f64> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let (mut unsent, mut open) = (self.pipelines.iter(), self.pipelines.len());
@@ -79,11 +79,11 @@ impl Script {
     }
 }
 
-/// What a pipeline is answered with; `?` stands for any byte.
+/// The expected replies to a pipeline. `?` matches any byte.
 struct Replies(Vec<u8>);
 
 impl Replies {
-    /// The place after `bytes`, which came at the place `from`; 0 at the end.
+    /// Matches `bytes` at position `from`. Returns the new position, or 0 if the replies are complete.
     fn advance(&self, from: usize, bytes: &[u8]) -> io::Result<usize> {
         if bytes.is_empty() {
             return Err(ErrorKind::UnexpectedEof.into());

@@ -15,10 +15,10 @@ use crate::peer::throughput::Target;
 use crate::peer::tls::Tls;
 use crate::scenario::{Size, settled};
 
-/// Clusters that end with this value.
+/// Local clusters, which are stopped on drop.
 pub(super) struct Operated {
     clusters: Vec<Local>,
-    /// It has no thread, so nothing watches the clusters during a measurement.
+    /// A current-thread runtime, so that no status polling runs during a measurement.
     runtime: Runtime,
 }
 
@@ -27,7 +27,7 @@ impl Operated {
         Ok(Self { clusters: Vec::new(), runtime: Builder::new_current_thread().enable_all().build()? })
     }
 
-    /// Starts a cluster of one shard. All but its master stays on the core of this thread.
+    /// Starts a single-shard cluster. All processes except the master stay on this thread's core.
     pub(super) fn start(&mut self, mode: Mode, replicas: usize, tls: Option<&Tls>) -> Result<Shard> {
         let manifest = manifest(mode, replicas, tls)?;
         self.runtime.block_on(async {

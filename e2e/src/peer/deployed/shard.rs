@@ -1,4 +1,4 @@
-//! A running shard, whoever has started it.
+//! A running shard of either our nodes or peer servers.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::peer::throughput::{CONNECTIONS, Load, Target};
 use crate::peer::tls::Tls;
 
 pub(super) const PASSWORD: &str = "password-of-the-benchmark";
-/// Within so long a server notices that a rewrite is due.
+/// Maximum time for a server to notice that an AOF rewrite is due.
 const TICK: Duration = Duration::from_millis(110);
 
 #[derive(Clone)]
@@ -23,7 +23,7 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    /// The connections of the clients.
+    /// Opens the client connections.
     pub(super) fn clients(&self, through_proxy: bool) -> Result<Vec<Link>> {
         let address = if through_proxy { self.proxy } else { self.master.address };
         (0..CONNECTIONS).map(|_| self.log_in(address)).collect()
@@ -35,7 +35,7 @@ impl Shard {
         Ok(link)
     }
 
-    /// Gives it all keys of a load, and returns connections to its nodes.
+    /// Writes all keys that the load uses, and returns connections to the nodes.
     pub(super) fn fill(&self, load: &Load) -> Result<Nodes> {
         let replicas = self.replicas.iter().map(|address| self.log_in(*address)).collect::<Result<_>>()?;
         let mut nodes = Nodes { master: self.log_in(self.master.address)?, replicas };
@@ -51,7 +51,7 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Waits until the replicas have all writes, and no node rewrites its append-only file.
+    /// Waits until the replicas have caught up and no AOF rewrite is running.
     pub(super) fn rest(&mut self) -> Result<()> {
         let info: String = self.master.ask("INFO replication")?;
         let written = info_number(&info, "master_repl_offset")
@@ -62,7 +62,7 @@ impl Nodes {
             })?;
         }
         std::thread::sleep(TICK);
-        // The master is the last, as each question costs it time.
+        // Poll the master last, because each request adds to its measured CPU time.
         for node in self.replicas.iter_mut().chain([&mut self.master]) {
             until(node, "INFO persistence", |info| info.contains("aof_rewrite_in_progress:0"))?;
         }

@@ -1,4 +1,4 @@
-//! Finds the ends of requests, and answers each by its name alone.
+//! Splits the input into requests, and replies based only on the command name.
 
 use crate::peer::client;
 
@@ -7,7 +7,7 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    /// `GET` is answered with so many bytes.
+    /// `bytes` is the size of the value that `GET` returns.
     pub(super) fn new(bytes: usize) -> Self {
         Self { value: format!("${bytes}\r\n{}\r\n", client::value(bytes)).into() }
     }

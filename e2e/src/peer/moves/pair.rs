@@ -1,4 +1,4 @@
-//! Two masters of a cluster, and how the slots of the first one go to the second.
+//! A two-master cluster, and the ways to migrate slots from the first master to the second.
 
 use std::time::{Duration, Instant};
 
@@ -10,29 +10,29 @@ use crate::cluster::local::Local;
 use crate::cluster::{Cluster, Error, Result, manifest};
 use crate::scenario::SETTLE_WITHIN;
 
-/// How long a connection and an answer may take.
+/// Connection and reply timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
-/// Keys that go together where they go by themselves.
+/// Keys per `MIGRATE` in a key-by-key migration.
 const TOGETHER: usize = 100;
 
 /// Two masters. The first one serves the slots before [`SECOND`].
 pub(super) trait Pair {
-    /// The ports of both.
+    /// The ports of both masters.
     fn ports(&self) -> [u16; 2];
 
-    /// The process of the first one.
+    /// The PID of the source master.
     fn source_pid(&self) -> u32;
 
-    /// Begins to move the first one's slots.
+    /// Starts migrating the source's slots.
     fn begin(&mut self) -> Result<()>;
 
-    /// How many of them it keeps.
+    /// Number of slots that the source keeps.
     fn kept(&self) -> usize {
         0
     }
 
-    /// A connection to the first (0) or the second (1).
+    /// Connects to the source (0) or the target (1).
     fn connect(&self, which: usize) -> Result<redis::Connection> {
         let port = self.ports().get(which).copied().unwrap_or_default();
         let connection =
@@ -43,7 +43,7 @@ pub(super) trait Pair {
     }
 }
 
-/// A pair of this program, with or without append-only files.
+/// Starts two masters from this binary, with or without AOF.
 pub(super) fn start(program: &Program, files: bool) -> Result<Box<dyn Pair>> {
     if program.version.starts_with("kv-node") {
         return Ok(Box::new(Operated::start(files)?));
@@ -51,7 +51,7 @@ pub(super) fn start(program: &Program, files: bool) -> Result<Box<dyn Pair>> {
     Ok(Box::new(Plain::start(program, files)?))
 }
 
-/// Ours, moved by the operator.
+/// Our nodes, with migration driven by the operator.
 struct Operated {
     files: bool,
     runtime: tokio::runtime::Runtime,
@@ -111,7 +111,7 @@ impl Pair for Operated {
 
 impl Drop for Operated {
     fn drop(&mut self) {
-        // It stops its tasks.
+        // Dropping the cluster stops its tasks, which needs the runtime context.
         let _inside = self.runtime.enter();
         self.local = None;
     }
@@ -129,7 +129,8 @@ impl Plain {
         let appendonly = if files { "yes" } else { "no" };
         let start = || {
             let bus = free_port()?.to_string();
-            // Else who has lost its last slot may follow the other before it is told the same itself.
+            // Otherwise a master that loses its last slot may become a replica before it receives its own
+            // SETSLOT.
             let stays = ["--cluster-allow-replica-migration", "no"];
             let args = [
                 &["--cluster-enabled", "yes", "--cluster-port", &bus][..],
@@ -168,7 +169,7 @@ impl Plain {
         Ok(Self { servers: [first, second], ids })
     }
 
-    /// As `redis-cli --cluster reshard` does it: clients are sent on key by key.
+    /// Migrates key by key with client redirects, like `redis-cli --cluster reshard`.
     fn by_key(&self) -> Result<()> {
         let (mut source, mut target) = (self.connect(0)?, self.connect(1)?);
         let ([from, to], [_, port]) = (&self.ids, self.ports());

@@ -1,4 +1,4 @@
-//! A client that reads and writes keys while they move, and goes where it is sent.
+//! A client that reads and writes keys during migration, following redirects.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use super::super::steal::Steal;
 use crate::cluster::{Error, Result};
 
-/// Between two requests.
+/// Interval between requests.
 const PACE: Duration = Duration::from_micros(200);
-/// Before somebody who is to ask again does so.
+/// Delay before retrying a request.
 const AGAIN: Duration = Duration::from_micros(500);
 
-/// A request: when it was sent, and what it took until it was done, wherever that was.
+/// A request's send time and its total latency, including redirects.
 type Request = (Instant, Duration);
 
 /// The client.
@@ -22,20 +22,21 @@ pub(super) struct Prober {
     thread: JoinHandle<Result<Requests>>,
 }
 
-/// What it did.
+/// The recorded requests.
 pub(super) struct Requests {
     all: Vec<Request>,
     steal: Steal,
 }
 
 impl Prober {
-    /// Starts to read and write these keys, which are all at the first of two masters.
+    /// Starts reading and writing these keys, which are initially all on the first master.
     pub(super) fn start(masters: [redis::Connection; 2], keys: Vec<String>, value: String) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let client = Client { masters, at: vec![0; keys.len()], keys, value };
         let stopped = Arc::clone(&stop);
         let thread = std::thread::Builder::new().name("prober".into()).spawn(move || {
-            // It shares the cores with the servers, and is to see their pauses, not its own. Only root may do that.
+            // Raise the priority, so that the prober measures server pauses rather than its own scheduling
+            // delays. Requires root.
             let _ = rustix::process::setpriority_process(None, -20);
             client.run(&stopped)
         })?;
@@ -49,7 +50,8 @@ impl Prober {
 }
 
 impl Requests {
-    /// What requests took in milliseconds, sorted: those from before a time, and those under way between it and another one.
+    /// Sorted latencies in milliseconds, for requests completed before `from` and for those in flight between
+    /// `from` and `to`.
     pub(super) fn split(&self, from: Instant, to: Instant) -> (Vec<f64>, Vec<f64>) {
         let some = |wanted: &dyn Fn(&Request) -> bool| {
             let requests: Vec<_> = self.all.iter().filter(|one| wanted(one)).copied().collect();
@@ -66,7 +68,7 @@ impl Requests {
 struct Client {
     masters: [redis::Connection; 2],
     keys: Vec<String>,
-    /// At which master each key is.
+    /// The index of the master that has each key.
     at: Vec<usize>,
     value: String,
 }
@@ -79,7 +81,7 @@ impl Client {
                 break;
             }
             let sent = Instant::now();
-            // Any order will do that is not the one in which they were written.
+            // Scatter the keys so that they are not accessed in insertion order.
             self.request(number.wrapping_mul(7919) % self.keys.len(), number.is_multiple_of(2))?;
             all.push((sent, sent.elapsed()));
             steal.look(Instant::now());

@@ -1,4 +1,4 @@
-//! What happens to a node with values on disk in its life: how long each step takes, and how much memory and volume.
+//! Measures the duration, memory and disk usage of each stage in a tiered node's lifecycle.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,10 +11,10 @@ use crate::peer::program;
 use crate::peer::servers::{Program, Server};
 use crate::scenario::Size;
 
-/// Between two looks at the volume.
+/// Disk usage sampling interval.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// Fills the node, and returns the row of that.
+/// Fills the node, and returns the table row for this step.
 pub(super) async fn load(ours: &Tiered, data: Dataset) -> Result<String> {
     let (seconds, volume) = write(ours, data, 0..1).await?;
     row(ours, "loading", seconds, &volume).await
@@ -53,7 +53,7 @@ async fn folder(ours: &Tiered) -> Result<PathBuf> {
     Ok(Path::new(&ours.local.process(FIRST).await?.dir).join("data"))
 }
 
-/// The bytes of all files below a folder. Files may go meanwhile.
+/// Total size of the files under a directory. Tolerates concurrent deletion.
 fn bytes_in(folder: &Path) -> u64 {
     let of = |entry: std::fs::DirEntry| {
         entry.metadata().map_or(0, |file| if file.is_dir() { bytes_in(&entry.path()) } else { file.len() })
@@ -61,7 +61,7 @@ fn bytes_in(folder: &Path) -> u64 {
     std::fs::read_dir(folder).into_iter().flatten().flatten().map(of).sum()
 }
 
-/// Writes all keys once in each round. Returns the seconds, and what the volume held.
+/// Writes all keys once per round. Returns the elapsed seconds and a summary of disk usage.
 async fn write(ours: &Tiered, data: Dataset, rounds: std::ops::Range<usize>) -> Result<(f64, String)> {
     let (target, folder) = (ours.target().await?, folder(ours).await?);
     let writer =
@@ -82,7 +82,8 @@ async fn write(ours: &Tiered, data: Dataset, rounds: std::ops::Range<usize>) -> 
     ))
 }
 
-/// Waits until compaction and rewrites have ended, and returns the seconds. A node that waits for its disk only seems calm.
+/// Waits for compaction and rewrites to finish, and returns the elapsed seconds. Also checks disk usage,
+/// because a node blocked on I/O looks idle.
 async fn rest(target: Target, folder: &Path) -> Result<f64> {
     const UNCHANGED: Duration = Duration::from_secs(3);
     let began = Instant::now();
@@ -110,7 +111,8 @@ async fn snapshot(ours: &Tiered) -> Result<f64> {
     }
 }
 
-/// The peer's name, and the seconds until it serves the data of this file, which is deleted. The peer has no limit of memory.
+/// Returns the peer's name and the seconds it takes to load this snapshot, without a memory limit. Deletes
+/// the snapshot.
 fn peer_loads(snapshot: &Path) -> Result<(String, f64)> {
     let (peer, folder) = (Program::new(program()?)?.everywhere(), tempfile::tempdir()?);
     std::fs::rename(snapshot, folder.path().join("dump.rdb"))?;
@@ -119,7 +121,7 @@ fn peer_loads(snapshot: &Path) -> Result<(String, f64)> {
     Ok((peer.version, began.elapsed().as_secs_f64()))
 }
 
-/// The seconds from the end of the process until a value is read again.
+/// Kills the node, and returns the seconds until a value can be read again.
 async fn restart(ours: &mut Tiered, data: Dataset) -> Result<f64> {
     let (Target { pid: old, .. }, began) = (ours.target().await?, Instant::now());
     ours.local.kill(FIRST).await?;

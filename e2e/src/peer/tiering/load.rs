@@ -1,4 +1,4 @@
-//! The data of the measurement, and the clients that write and read it.
+//! The benchmark datasets and clients.
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
@@ -13,10 +13,10 @@ use crate::peer::stats::percentile;
 use crate::peer::{client, process};
 
 const CLIENTS: usize = 50;
-/// Each server gets so many turns, after one that warms its caches.
+/// Measured runs per server, after one warm-up run.
 const TURNS: usize = 3;
 const TURN: Duration = Duration::from_secs(3);
-/// The exponent of YCSB.
+/// The Zipf exponent used by YCSB.
 const SKEW: f64 = 0.99;
 /// Primes above any count, so that a multiplication by one of them shuffles the keys.
 const SHUFFLES: [usize; 4] = [1_000_000_007, 2_654_435_761, 1_500_450_271, 3_267_000_013];
@@ -55,7 +55,7 @@ pub(super) enum Data {
 }
 
 impl Data {
-    /// The bytes of a value, or of a member.
+    /// Size of a value or member in bytes.
     fn size(self) -> usize {
         match self {
             Self::Strings | Self::Hash => 1000,
@@ -68,7 +68,7 @@ impl Data {
     }
 }
 
-/// So many strings, or one collection of so many elements.
+/// `count` strings, or one collection with `count` elements.
 #[derive(Clone, Copy)]
 pub(super) struct Dataset {
     pub kind: Data,
@@ -100,7 +100,7 @@ impl Dataset {
         }
     }
 
-    /// A read, and its reply.
+    /// A read command and its expected reply.
     fn read(self, number: usize) -> (Cmd, Vec<u8>) {
         match self.kind {
             Data::Strings => (Cmd::get(client::key(number)), self.value(number)),
@@ -114,7 +114,7 @@ impl Dataset {
     }
 }
 
-/// Which keys are asked for.
+/// The key distribution.
 #[derive(Clone, Copy)]
 pub(super) enum Choice {
     Uniform,
@@ -127,7 +127,8 @@ impl Choice {
             Self::Uniform => random.usize(..data.count),
             Self::Zipf => {
                 let span = (data.count as f64).powf(1.0 - SKEW) - 1.0;
-                // Not the order of any round, so the favourites are not those that were written together.
+                // Use a different shuffle than the write rounds, so that the hot keys were not written
+                // together.
                 (random.f64() * span + 1.0).powf(1.0 / (1.0 - SKEW)) as usize * 4_093_082_899 % data.count
             }
         }
@@ -137,7 +138,7 @@ impl Choice {
 /// Clients that send at the same time, and then all wait for their replies.
 struct Clients(Vec<Connection>);
 
-/// A request, and the reply of a read.
+/// A request and, for reads, the expected reply.
 type Request = (Cmd, Option<Vec<u8>>);
 
 impl Clients {
@@ -186,7 +187,7 @@ pub(super) fn read_one(target: Target, data: Dataset) -> Result<()> {
     Clients::connect(target, 1)?.exchange(&[reading(data, data.count / 2)])
 }
 
-/// What a server did in its turns.
+/// A server's totals over its measured runs.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Rate {
     requests: usize,
@@ -204,7 +205,8 @@ impl Rate {
     }
 }
 
-/// Loads two servers in turns. `writes` is in percent. The processor time includes what each does during the turns of the other.
+/// Alternates the load between two servers. `writes` is a percentage. Each server's CPU time includes its
+/// background work during the other's runs.
 pub(super) fn in_turns(
     targets: [Target; 2],
     data: Dataset,
@@ -239,7 +241,8 @@ pub(super) fn in_turns(
     Ok(rates)
 }
 
-/// For two servers in turns: the p99 of a client that reads the same 100 keys, while four others read any key each millisecond.
+/// Measures, alternating between two servers, the p99 latency of a client that reads 100 hot keys while four
+/// other clients each read a random key every millisecond.
 pub(super) fn hot_p99_ms(servers: [(Target, Dataset); 2]) -> Result<[f64; 2]> {
     let mut times = [Vec::new(), Vec::new()];
     servers.iter().try_for_each(|(target, _)| target.calm().map(drop))?;

@@ -1,4 +1,4 @@
-//! A local cluster with tiering. Each of its nodes is put into a control group as soon as the operator names its process.
+//! A local cluster with tiering. Each node is moved into a cgroup as soon as the operator reports its PID.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -42,7 +42,7 @@ impl Tiered {
         Ok(tiered)
     }
 
-    /// Returns when the cluster has this size, and all data is where it belongs.
+    /// Resizes the cluster and waits for it to converge.
     pub(super) async fn resize(&mut self, size: Size) -> Result<()> {
         self.local.apply(&spec(self.memory, size)).await?;
         self.settle(size).await
@@ -91,7 +91,7 @@ impl Tiered {
         Ok(Target { address, pid: found.pid.unsigned_abs() })
     }
 
-    /// The highest resident memory of each node since the last call, in parts of `maxmemory`.
+    /// Each node's peak RSS since the last call, relative to `maxmemory`.
     pub(super) async fn take_peaks(&self) -> Result<Vec<f64>> {
         let peak = |pid: i32| Ok(process::take_peak_rss(pid.unsigned_abs())? / self.memory as f64);
         self.local.processes().await?.iter().map(|found| peak(found.pid)).collect()

@@ -1,4 +1,4 @@
-//! What becomes of an archive: it is damaged, shared, cut by retention, written by a wrong clock, and loaded by Redis.
+//! Archive handling: corruption, sharing, retention, clock jumps, and loading into Redis.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,7 +14,7 @@ use super::ledger::Writers;
 use super::restored::{self, export, export_to, shown, times_in};
 use super::{NAME, PAUSE, SMALL, archiving, check, fails, finish, kill_backup, now_ms, under_writes, until};
 
-/// The files below a folder whose paths have this part, sorted.
+/// The sorted paths under a directory that contain `part`.
 fn files(folder: &Path, part: &str) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut all: Vec<_> =
@@ -113,7 +113,7 @@ async fn retention_deletes_objects_and_keeps_the_promised_span() -> Result<()> {
     let ledger = finish(&local, writers).await?;
     drop(local);
     let error = export(&store, &["--time", &shown(old_ms)]).err().expect("an error").to_string();
-    assert!(error.contains("its first moment is"), "{error}");
+    assert!(error.contains("its first recovery point is"), "{error}");
     let from_ms = times_in(&store.kv_backup(&["list"])?)[0];
     assert!(from_ms <= now_ms() - RETENTION_MS, "the span begins only at {}", shown(from_ms));
     check(&ledger, &export(&store, &["--time", &shown(from_ms)])?);
@@ -121,7 +121,7 @@ async fn retention_deletes_objects_and_keeps_the_promised_span() -> Result<()> {
     Ok(())
 }
 
-/// The library of Debian's package faketime.
+/// The library from Debian's faketime package.
 fn faketime() -> PathBuf {
     let tools = std::env::var("KV_TOOLS").unwrap_or_default();
     let folders = ["/usr/lib".to_owned(), format!("{tools}/usr/lib")].into_iter().flat_map(std::fs::read_dir);
@@ -139,7 +139,7 @@ async fn a_clock_that_jumps_ahead_and_back_deletes_nothing_and_stops_nothing() -
     let old_ms = local.archived().await?;
     let backups = files(&store.objects(), ".json");
 
-    // Only kv-backup gets the other clock, so the test starts it in the operator's place.
+    // Only kv-backup should see the fake clock, so the test starts it instead of the operator.
     local.kill_operator().await?;
     let words = kill_backup(&local).await;
     let (clock, next) = (store.objects().with_file_name("clock"), store.objects().with_file_name("next"));

@@ -29,7 +29,7 @@ async fn three_shards_are_destroyed_under_load_and_restored_into_five() -> Resul
     local.json("backup").await?;
     writers.write(2000).await;
     let promised_ms = local.archived().await?;
-    tokio::time::sleep(Duration::from_millis(fastrand::u64(..2000))).await; // the time of the fault
+    tokio::time::sleep(Duration::from_millis(fastrand::u64(..2000))).await; // randomizes the fault's timing
     local.destroy();
     let ledger = writers.stop().await;
 

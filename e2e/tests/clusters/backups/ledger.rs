@@ -1,7 +1,8 @@
-//! When each write was sent and acknowledged, and which restores that allows.
+//! Records when each write was sent and acknowledged, to check that a restore is a consistent point in time.
 //!
-//! Each writer sends a write only after the answer to the one before, and most often to another shard. So shards that are restored to
-//! different instants have a write, and lack one that was acknowledged before it was sent.
+//! Each writer waits for a reply before its next write, which usually goes to another shard. If shards were
+//! restored to different instants, the data would contain some write but lack another that was acknowledged
+//! before it was sent.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -20,21 +21,22 @@ use super::model::{Data, Write, writes_in};
 
 const WRITERS: usize = 3;
 
-/// After so long a writer leaves a silent master.
+/// Reply timeout, after which a writer abandons the master.
 const ANSWER: Duration = Duration::from_millis(500);
 
 fn now_us() -> u64 {
     Timestamp::now().as_microsecond().unsigned_abs()
 }
 
-/// The times of a write, in microseconds since 1970. One without acknowledgement may have been applied at any later time.
+/// A write's timestamps in Unix microseconds. An unacknowledged write may have been applied at any time after
+/// it was sent.
 #[derive(Clone, Copy, Debug)]
 struct Times {
     sent: u64,
     acked: Option<u64>,
 }
 
-/// The writes, by their numbers.
+/// All writes, indexed by sequence number.
 #[derive(Clone, Default)]
 pub struct Ledger(Vec<Times>);
 
@@ -44,13 +46,15 @@ impl Ledger {
         self.0.iter().enumerate().filter_map(|(number, times)| Some((number, times.acked?)))
     }
 
-    /// Forgets the acknowledgements of writes that a failover has discarded, since they are not among those `kept`. Returns their number.
+    /// Marks writes that are not in `kept` as unacknowledged, because a failover discarded them. Returns
+    /// their count.
     pub fn discard_all_but(&mut self, kept: &BTreeSet<usize>) -> usize {
         let lost = self.0.iter_mut().enumerate().filter(|(number, _)| !kept.contains(number));
         lost.filter_map(|(_, times)| times.acked.take()).count()
     }
 
-    /// The writes that restored data has. Fails unless the cluster can have had this data at an instant of this millisecond.
+    /// Returns the writes in the restored data. Fails unless the cluster could have had exactly this data at
+    /// some instant during `time_ms`.
     pub fn allows(&self, data: &Data, time_ms: u64) -> std::result::Result<BTreeSet<usize>, String> {
         let present = writes_in(data)?;
         let last = present.iter().map(|number| (self.0[*number].sent, *number)).max();
@@ -66,14 +70,14 @@ impl Ledger {
     }
 }
 
-/// Writers at work. They end with this value.
+/// Running writers, stopped on drop.
 pub struct Writers {
     ledger: Arc<Mutex<Ledger>>,
     tasks: JoinSet<()>,
 }
 
 impl Writers {
-    /// Each writer pauses for so long between two writes.
+    /// Starts the writers, with `pause` between writes.
     pub async fn start(local: &Local, pause: Duration) -> Result<Self> {
         let (access, ledger) = (local.access().await?, Arc::<Mutex<Ledger>>::default());
         let routes = access.routes(&[], SETTLE_WITHIN).await?;
@@ -83,7 +87,7 @@ impl Writers {
         Ok(Self { ledger, tasks })
     }
 
-    /// Returns when so many further writes are acknowledged.
+    /// Waits for `count` further acknowledged writes.
     pub async fn write(&self, count: usize) {
         let from = self.ledger.lock().unwrap().0.len();
         let acked =
@@ -123,7 +127,7 @@ impl Writer {
         }
     }
 
-    /// Sends a write, and never again.
+    /// Sends a write once, without retrying.
     async fn send(&mut self, write: Write) -> Option<()> {
         let place = (self.routes.shard_of(key_slot(write.log().as_bytes()))?.master.clone(), write.db());
         let mut connection = match self.connections.remove(&place) {

@@ -1,4 +1,5 @@
-//! Backups of local clusters: each restore must be a state that the cluster had, whatever happened to it and to its store.
+//! Backup tests on local clusters. Every restore must match a state that the cluster actually had, despite
+//! cluster and object store failures.
 
 mod archive;
 mod disaster;
@@ -26,17 +27,18 @@ use self::restored::Restored;
 /// The cluster that is archived.
 const NAME: &str = "shop";
 
-/// The least that has marks in several shards.
+/// The smallest cluster whose marks span several shards.
 const SMALL: Size = Size { shards: 2, nodes: 1 };
 
-/// Between two writes of a writer.
+/// Interval between a writer's writes.
 const PAUSE: Duration = Duration::from_millis(10);
 
 fn now_ms() -> u64 {
     Timestamp::now().as_millisecond().unsigned_abs()
 }
 
-/// A KvCluster that is archived in a store, with these further fields of `spec.backup`. No backup is due during a test.
+/// A KvCluster that backs up to `store`, with extra `spec.backup` fields. No scheduled backup runs during a
+/// test.
 fn archiving(store: &Store, size: Size, fields: Value) -> Value {
     store.with_secrets(patient_manifest(
         NAME,
@@ -51,7 +53,7 @@ fn backup(store: &Store, mut fields: Value) -> Value {
     store.spec(fields)
 }
 
-/// A small cluster that has its first backup, and writers at it.
+/// Starts a small cluster with writers, and waits for its first backup.
 async fn under_writes(store: &Store, fields: Value) -> Result<(Local, Writers)> {
     let local = Local::up(&archiving(store, SMALL, fields)).await?;
     settled(&local, SMALL).await?;
@@ -68,13 +70,13 @@ async fn finish(local: &Local, writers: Writers) -> Result<Ledger> {
     Ok(ledger)
 }
 
-/// Panics unless the ledger allows the restore, and it has writes.
+/// Asserts that the restore is non-empty and consistent with the ledger.
 #[track_caller]
 fn check(ledger: &Ledger, restored: &Restored) {
     assert!(!ledger.allows(&restored.data, restored.time_ms).unwrap().is_empty());
 }
 
-/// Waits for something to be there.
+/// Polls until `look` returns a value.
 async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {

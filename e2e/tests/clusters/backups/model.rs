@@ -1,7 +1,8 @@
-//! The writes of the tests, and the data that they must lead to.
+//! A model of the test writes and the data that they should produce.
 //!
-//! Each write has a number, from which all else follows. It changes one key of a hash tag, and appends its number to the tag's log, both in
-//! one transaction or script. So the logs say which writes some data has, and the other keys must agree with them.
+//! Each write is derived from its sequence number. In one transaction or script, it modifies a key under a
+//! hash tag and appends its number to that tag's log. The logs therefore identify the writes in a dataset,
+//! and the other keys must match them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ pub const DATABASES: usize = 3;
 
 const TAGS: usize = 48;
 
-/// How many elements a collection has at most.
+/// Maximum number of elements in a collection.
 const ELEMENTS: usize = 12;
 
 /// A time long after the test, in milliseconds since 1970.
@@ -28,7 +29,7 @@ pub struct Entry {
 /// Keys, by database and name.
 pub type Data = BTreeMap<(usize, String), Entry>;
 
-/// Most of these give another result if they are applied twice, or in another order.
+/// The kinds of write. Most are neither idempotent nor commutative.
 #[derive(Clone, Copy)]
 enum Effect {
     Count,
@@ -39,7 +40,7 @@ enum Effect {
     Score,
     Event,
     Expiring,
-    /// Its first expiry has passed when the write is replayed.
+    /// The key's original TTL has already passed when the write is replayed.
     Persisted,
     Delete,
 }
@@ -71,7 +72,7 @@ impl Write {
         format!("log:{{{}}}", self.tag)
     }
 
-    /// The key that it changes, and its type.
+    /// The name and type of the modified key.
     fn key(&self) -> (String, &'static str) {
         let (name, kind) = match self.effect {
             Effect::Count => ("count", "string"),
@@ -159,7 +160,8 @@ pub fn after(numbers: impl IntoIterator<Item = usize>) -> Data {
     data
 }
 
-/// The numbers of the writes that the data has. Fails unless it has each of them once and whole, and nothing else.
+/// The sequence numbers of the writes in `data`. Fails unless each was applied exactly once and completely,
+/// and there is no other data.
 pub fn writes_in(data: &Data) -> Result<BTreeSet<usize>, String> {
     let logs = data.iter().filter(|((_, key), _)| key.starts_with("log:")).flat_map(|(_, log)| &log.elements);
     let numbers: Vec<usize> =

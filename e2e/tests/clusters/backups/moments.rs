@@ -1,4 +1,5 @@
-//! Restores to random moments of a cluster that loses masters, moves slots, and loses its `kv-backup`. `SEED` draws faults and moments.
+//! Point-in-time recovery to random times across failovers, slot migrations and `kv-backup` crashes. `SEED`
+//! determines the faults and times.
 
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use super::model::writes_in;
 use super::restored::{self, Restored, shown};
 use super::{NAME, PAUSE, backup, finish, kill_backup, now_ms};
 
-/// Every so many restores one is a new cluster. The others are exports, which a node loads.
+/// One in this many restores creates a new cluster. The rest are exports loaded by a single node.
 const NEW_CLUSTER_EVERY: usize = 10;
 
-/// For how long a node is cut off: longer than a master may be silent.
+/// Duration of a partition, which exceeds the failure detection timeout.
 const CUT_OFF: Duration = Duration::from_millis(3500);
 
 #[derive(Clone, Copy, Debug)]
@@ -26,19 +27,21 @@ enum Fault {
     KillMaster,
     /// Only clients reach the master.
     CutOffMaster,
-    /// The master takes writes and marks that its replicas miss, and falls silent before they are back.
+    /// The master accepts writes and marks while its replicas are partitioned, then freezes before they
+    /// reconnect.
     DiscardTail,
     /// A shard is added, or removed again, while the next fault strikes.
     Reshard,
     KillBackup,
-    /// No fault, but later moments begin with snapshots that were made under writes.
+    /// Not a fault. Makes later recovery points start from snapshots taken under write load.
     Backup,
 }
 
 struct Trial {
     store: Store,
     mode: &'static str,
-    /// Whether no master is to fall silent. Then one that is slow on a busy machine is not taken for lost.
+    /// Whether to use a long failure timeout, so that a slow master on a busy host is not replaced. Set if no
+    /// fault relies on that timeout.
     is_patient: bool,
     first: Size,
     size: Size,
@@ -63,7 +66,7 @@ impl Trial {
         let master = before.master(shard).unwrap();
         println!("{}: {fault:?}, shard {shard}", shown(now_ms()));
         let cut_off = ["KVFAULT", "ISOLATE", &CUT_OFF.as_millis().to_string()];
-        // A master that is back before it is replaced rightly stays.
+        // A master that recovers before the election legitimately keeps its role.
         let is_replaced = |view: &View| view.master(shard).is_some_and(|other| other != master);
         match fault {
             Fault::KillMaster => local.kill(master).await?,
@@ -75,7 +78,7 @@ impl Trial {
                 for replica in before.status.shards[shard].nodes.iter().filter(|node| node.name != master) {
                     local.run(&replica.name, &cut_off).await?;
                 }
-                tokio::time::sleep(CUT_OFF / 2).await; // the length of the tail
+                tokio::time::sleep(CUT_OFF / 2).await; // accumulates unreplicated writes
                 local.freeze(master).await?;
                 drop(local.wait("another master", 3 * CUT_OFF, is_replaced).await);
                 local.thaw(master).await?;
@@ -83,7 +86,7 @@ impl Trial {
             Fault::Reshard => {
                 self.size.shards = self.first.shards + usize::from(self.size == self.first);
                 local.apply(&self.manifest()).await?;
-                tokio::time::sleep(Duration::from_millis(self.random.u64(..3000))).await; // the time of the next fault
+                tokio::time::sleep(Duration::from_millis(self.random.u64(..3000))).await; // randomizes the next fault's timing
                 return Ok(());
             }
             Fault::KillBackup => drop(kill_backup(local).await),
@@ -97,7 +100,7 @@ impl Trial {
     async fn restore(&mut self, number: usize, time_ms: u64) -> Result<Option<Restored>> {
         let time = shown(time_ms);
         let exported = match restored::export(&self.store, &["--time", &time]) {
-            Err(error) if error.to_string().contains("it has no moment between") => return Ok(None),
+            Err(error) if error.to_string().contains("it has no recovery point between") => return Ok(None),
             exported => exported?,
         };
         if number % NEW_CLUSTER_EVERY != NEW_CLUSTER_EVERY - 1 {
@@ -166,7 +169,7 @@ async fn restores_are_allowed(
     Ok(discarded)
 }
 
-/// Each fault thrice, and slots move before every third.
+/// Each fault three times, with a reshard before every third.
 fn many_faults() -> Result<Vec<Fault>> {
     use Fault::{Backup, CutOffMaster, DiscardTail, KillBackup, KillMaster, Reshard};
     let mut faults = [KillMaster, CutOffMaster, DiscardTail, KillBackup, Backup].repeat(3);

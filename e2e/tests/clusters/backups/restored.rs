@@ -1,4 +1,4 @@
-//! Restores, and reads what they hold.
+//! Performs restores and reads back their data.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::NAME;
 use super::model::{DATABASES, Data, Entry};
 
-/// The data of a restore, and the time that it is said to be of, in milliseconds since 1970.
+/// Restored data and its reported recovery point, in Unix milliseconds.
 pub struct Restored {
     pub data: Data,
     pub time_ms: u64,
@@ -25,7 +25,7 @@ pub fn shown(time_ms: u64) -> String {
     Timestamp::from_millisecond(time_ms.cast_signed()).unwrap().to_string()
 }
 
-/// The times in RFC 3339 that a text has, in milliseconds since 1970.
+/// Extracts the RFC 3339 timestamps from `text`, as Unix milliseconds.
 pub fn times_in(text: &str) -> Vec<u64> {
     let times = text
         .split_whitespace()
@@ -33,7 +33,7 @@ pub fn times_in(text: &str) -> Vec<u64> {
     times.map(|time| time.as_millisecond().unsigned_abs()).collect()
 }
 
-/// Has a node load what `kv-backup export` writes for these arguments.
+/// Runs `kv-backup export` with these arguments, and loads the result into a node.
 pub fn export(store: &Store, arguments: &[&str]) -> Result<Restored> {
     export_to(Programs::find()?.path("kv-node"), store, NAME, arguments)
 }
@@ -49,7 +49,7 @@ pub fn export_to(server: PathBuf, store: &Store, cluster: &str, arguments: &[&st
     Ok(Restored { data, time_ms })
 }
 
-/// A KvCluster that restores from a store, with these further fields of `spec.restore`.
+/// A KvCluster that restores from `store`, with extra `spec.restore` fields.
 pub fn restoring(store: &Store, size: Size, mut fields: Value) -> Value {
     fields["cluster"] = NAME.into();
     store.with_secrets(patient_manifest(
@@ -60,7 +60,7 @@ pub fn restoring(store: &Store, size: Size, mut fields: Value) -> Value {
     ))
 }
 
-/// What a cluster holds once its restore is finished, and the time that its status names.
+/// Waits for a restore to finish, and returns the data and the recovery point in the status.
 pub async fn of_cluster(local: &Local, size: Size) -> Result<Restored> {
     local.wait("Restored", SETTLE_WITHIN, |view| view.holds("Restored")).await?;
     let view = settled(local, size).await?;

@@ -32,7 +32,7 @@ async fn round_trip(mut store: Store) -> Result<()> {
     let local = Local::up(&restored::restoring(&store, size, json!({}))).await?;
     check(&ledger, &restored::of_cluster(&local, size).await?);
     for (key, why) in
-        [(None, "there is no key"), (Some("another key of thirty-two characters"), "another key")]
+        [(None, "no key is configured"), (Some("another key of thirty-two characters"), "another key")]
     {
         store.key = key;
         let error = export(&store, &[]).err().expect("an error").to_string();
@@ -80,7 +80,7 @@ async fn a_store_that_ignores_conditions_gets_no_backup() -> Result<()> {
     Ok(())
 }
 
-/// Gives the credentials of the store to whoever has the token, as the agent of EKS Pod Identity does. Returns its URL.
+/// Starts a mock EKS Pod Identity agent that exchanges `token` for the store's credentials. Returns its URL.
 fn identity_agent(token: &'static str) -> Result<String> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let url = format!("http://{}/v1/credentials", listener.local_addr()?);
@@ -114,7 +114,7 @@ async fn workload_identity_gets_its_credentials_from_the_agent() -> Result<()> {
     let variables = vec![
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI".into(), identity_agent("renewed")?),
         ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE".into(), token.path().display().to_string()),
-        // With this one, the machine's own identity would come first.
+        // Clear this, or the host's own identity would take precedence.
         ("AWS_WEB_IDENTITY_TOKEN_FILE".into(), String::new()),
     ];
     let credentials = std::mem::take(&mut store.credentials);
@@ -130,8 +130,8 @@ async fn workload_identity_gets_its_credentials_from_the_agent() -> Result<()> {
     Ok(())
 }
 
-/// Overwrites one key of shard 0 with so many megabytes in all, and deletes it. Returns by how many megabytes its master and `kv-backup`
-/// have grown at most.
+/// Repeatedly overwrites one key in shard 0 with `megabytes` in total, then deletes it. Returns the peak
+/// memory growth of the master and `kv-backup`, in megabytes.
 async fn flood(local: &Local, megabytes: usize) -> Result<[f64; 2]> {
     const KEY_OF_SHARD_0: &str = "b";
     let master = local.process(local.view().await?.master(0).unwrap()).await?;
@@ -147,12 +147,13 @@ async fn flood(local: &Local, megabytes: usize) -> Result<[f64; 2]> {
         for ((grown, pid), before) in grown.iter_mut().zip(pids).zip(before) {
             *grown = grown.max((rss(pid)? - before) / 1e6);
         }
-        tokio::time::sleep(PAUSE).await; // the pace of the writes
+        tokio::time::sleep(PAUSE).await; // paces the writes
     }
     Ok(grown)
 }
 
-/// While the store fails, the cluster takes far more writes than it may keep for it. Old and new moments can be restored afterwards.
+/// While the store is failing, the cluster accepts far more writes than it can buffer. Afterwards, recovery
+/// points from both before and after the outage can be restored.
 async fn serves_on(
     store: &Store,
     fail: impl FnOnce() -> Result<()>,
@@ -183,7 +184,7 @@ async fn the_cluster_serves_within_its_memory_while_the_store_hangs() -> Result<
     serves_on(&store, || send(Signal::SIGSTOP), || send(Signal::SIGCONT)).await
 }
 
-/// A file system in memory. It is unmounted with this value.
+/// A tmpfs mount, unmounted on drop.
 struct Disk(PathBuf);
 
 impl Disk {

@@ -1,7 +1,8 @@
-//! Random requests through the proxy of three shards and at a single node: the replies and the data must be the same. A request that
-//! the proxy may refuse is not sent to the node, so the data also show that it has changed nothing.
+//! Differential testing: random requests must produce the same replies and data through a three-shard proxy
+//! as on a single node. Requests that the proxy legitimately rejects are not sent to the node, so matching
+//! data also proves that they had no effect.
 //!
-//! `SEED` replays a failure, and `KV_PROXY_COMMANDS` says how many requests are compared.
+//! `SEED` replays a failure, and `KV_PROXY_COMMANDS` sets the number of requests.
 
 #[allow(dead_code, reason = "the node's tests use the rest")]
 #[path = "../../../../node-image/tests/commands/generate.rs"]
@@ -33,7 +34,8 @@ const DATABASES: usize = 6;
 /// The comparison ends at this number of differences.
 const DIFFERENCES: usize = 20;
 
-/// How the commands of `@read` and `@write` begin that are not sent: they are meant for other servers, or concern no keys.
+/// Name prefixes of the `@read` and `@write` commands that are skipped, because they are server-to-server
+/// commands or use no keys.
 const LEFT_OUT: [&str; 6] = ["crdt", "migrate", "restore-asking", "cluster", "function|", "lolwut"];
 
 fn number(variable: &str, default: u64) -> u64 {
@@ -96,7 +98,7 @@ struct Twins {
     single: Connection,
 }
 
-/// A request, the proxy's reply, and what the single node gets instead if the proxy has refused it.
+/// A request, the proxy's reply, and the substitute to send to the single node if the proxy rejected it.
 struct Exchange {
     request: Request,
     reply: Reply,
@@ -104,14 +106,14 @@ struct Exchange {
 }
 
 struct Comparison {
-    /// Tells the keys of commands.
+    /// Used to look up the keys of commands.
     oracle: Connection,
     refused: BTreeMap<&'static str, usize>,
     differences: Vec<String>,
 }
 
 impl Comparison {
-    /// Runs requests at both, and returns the replies of the proxy. After a difference both begin without data.
+    /// Runs requests on both sides, and returns the proxy's replies. Flushes both after a difference.
     fn run(&mut self, twins: &mut Twins, requests: &[Request]) -> Vec<Reply> {
         let (before, replies) =
             (self.differences.len(), twins.proxy.pipeline(requests.iter().map(|it| &it.sent)));
@@ -144,7 +146,7 @@ impl Comparison {
         replies
     }
 
-    /// Decides what the single node gets of one request or transaction.
+    /// Removes the rejected parts of a request or transaction before it is sent to the single node.
     fn leave_out_refused(&mut self, step: &mut [Exchange]) {
         let together: Vec<_> = step.iter().map(|it| it.request.clone()).filter(|_| step.len() > 1).collect();
         let last = step.len() - 1;
@@ -199,7 +201,7 @@ impl Comparison {
         }
     }
 
-    /// Compares all keys of all databases, with their values and times.
+    /// Compares the keys, values and expiration times in all databases.
     fn compare_data(&mut self, twins: &mut Twins) {
         for db in (0..DATABASES).rev() {
             self.run(twins, &[Request::of(&["SELECT", &db.to_string()]), Request::of(&["KEYS", "*"])]);
@@ -238,7 +240,8 @@ fn results(step: &[Exchange], exec: &Reply) -> BTreeMap<usize, Reply> {
     }
 }
 
-/// Whether two replies mean the same. Two single servers would differ in order, cursors, chance, times and sizes, too.
+/// Whether two replies are equivalent. Ignores order, cursors, randomness, times and sizes where two
+/// standalone servers would also differ.
 fn agree(request: &Request, ours: &Reply, theirs: &Reply) -> bool {
     let (command, name) = (&request.inner, name(&request.inner));
     if ours == theirs || ours.is_error() || theirs.is_error() {
@@ -257,7 +260,7 @@ fn agree(request: &Request, ours: &Reply, theirs: &Reply) -> bool {
         {
             true
         }
-        // Its elements have an order, unless they come from a set as they are.
+        // SORT results are ordered, unless they come unsorted from a set.
         "SORT" if !command.contains(&b"BY".to_vec()) => false,
         _ => ours.clone().comparable(name, command, true) == theirs.clone().comparable(name, command, true),
     }

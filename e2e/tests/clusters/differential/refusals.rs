@@ -1,4 +1,5 @@
-//! The requests that the proxy may refuse although one server runs them. docs/proxy.md lists their errors.
+//! Requests that the proxy may reject even though a standalone server accepts them. docs/reference/proxy.md lists their
+//! errors.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ const SWAP: &str = "SWAPDB is not allowed";
 
 const ALL: [&str; 6] = [CROSS_SLOT, OTHER_SHARD, ONE_SHARD, IN_TRANSACTION, SORT, SWAP];
 
-/// The commands that take keys of any slots, outside of transactions and scripts.
+/// Commands that accept cross-slot keys outside transactions and scripts.
 const SPLIT: [&str; 17] = [
     "MGET",
     "EXISTS",
@@ -42,7 +43,7 @@ const ON_ALL_KEYS: [&str; 7] = ["KEYS", "SCAN", "DBSIZE", "RANDOMKEY", "FLUSHDB"
 
 /// Panics unless the table in the docs has exactly these errors.
 pub fn check_docs() {
-    let docs = include_str!("../../../../docs/proxy.md");
+    let docs = include_str!("../../../../docs/reference/proxy.md");
     let (_, table) =
         docs.split_once("| refused on several shards | the error contains |").expect("the table");
     let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));
@@ -50,7 +51,7 @@ pub fn check_docs() {
     assert_eq!(listed, BTreeSet::from(ALL));
 }
 
-/// The kind of refusal that a reply is.
+/// Classifies a reply as one of the known rejections, if it is one.
 pub fn kind(reply: &Reply) -> Option<&'static str> {
     let Reply::Line(line) = reply else { return None };
     ALL.into_iter().find(|text| reply.is_error() && line.contains(text))

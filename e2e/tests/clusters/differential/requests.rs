@@ -7,7 +7,8 @@ use super::generate::{Generator, Source, expires_soon};
 
 pub type Words = Vec<Vec<u8>>;
 
-/// What all keys of a step begin with. Without a prefix each key has a slot of its own; the tags lead to the three shards.
+/// Key prefixes, one of which is chosen per step. Unprefixed keys hash independently, and the hash tags map
+/// to the three shards.
 pub const PREFIXES: [&str; 6] = ["", "", "{a}", "{b}", "{c}", GROUP];
 
 /// The prefix of a key group.
@@ -16,7 +17,7 @@ pub const GROUP: &str = "group:";
 /// Runs its arguments as a command.
 pub const CALL: &str = "return redis.call(unpack(ARGV))";
 
-/// Writes to its first key before that.
+/// Like [`CALL`], but increments its first key beforehand.
 pub const COUNT_AND_CALL: &str = "redis.call('INCR', KEYS[1]) return redis.call(unpack(ARGV))";
 
 /// The same as [`CALL`], as a function that may write and as one that may not.
@@ -70,7 +71,7 @@ pub struct Requests {
     /// The SHA-1 of [`CALL`].
     sha: String,
     payload: Vec<u8>,
-    /// The commands and subcommands that were drawn, in lower case.
+    /// The lowercase names of the commands and subcommands generated so far.
     pub drawn: BTreeSet<String>,
 }
 
@@ -84,7 +85,7 @@ impl Requests {
         self.generator.source.below(end)
     }
 
-    /// Requests that are sent at once. No transaction is open after them.
+    /// Generates a pipeline that leaves no transaction open.
     pub fn pipeline(&mut self) -> Vec<Request> {
         let steps = if self.below(4) == 0 { 1 } else { 1 + self.below(40) };
         (0..steps).flat_map(|_| self.step()).collect()
@@ -103,7 +104,7 @@ impl Requests {
         self.generator.prefix.to_owned() + &self.generator.value("k")
     }
 
-    /// Sends a script for one key, and then asks for it by its name elsewhere.
+    /// Runs a script on one key, then refers to it by SHA in a request that may go to another shard.
     fn script_by_name(&mut self) -> Vec<Request> {
         let (text, sha) = ("return 1", "e0e1f9fabfc9d4800c877a703b823ac0578ff8db");
         let (one, other) = (self.key(), self.generator.value("k"));
@@ -194,7 +195,7 @@ fn claims_soon(name: &str, command: &Words) -> bool {
     least.is_some_and(|least| (1..100_000_000).contains(&least))
 }
 
-/// Lets a blocking command wait for a millisecond, unless its timeout is wrong.
+/// Shortens a blocking command's timeout to 1 ms, unless the timeout is invalid.
 fn shorten_wait(name: &str, command: &mut Words) {
     let (place, timeout) = match name {
         "BLMPOP" | "BZMPOP" => (Some(1), "0.001"),

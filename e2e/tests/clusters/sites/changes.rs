@@ -1,4 +1,4 @@
-//! A standby follows through changes and faults of both sites.
+//! A standby keeps replicating through spec changes and faults at both sites.
 
 use super::ledger::Writers;
 use super::*;
@@ -46,7 +46,7 @@ async fn outages_and_restarts_need_no_copy() -> Result<()> {
     sites[EU].line.cut(false);
     in_sync(&sites, EU, 1).await?;
 
-    // The positions come from the base of the append-only file, and from its commands.
+    // Rewrite on half of the nodes, so that positions are restored from both AOF bases and AOF commands.
     for node in sites[US].local.view().await?.nodes().step_by(2) {
         sites[US].local.run(&node.name, &["BGREWRITEAOF"]).await?;
     }
@@ -58,7 +58,7 @@ async fn outages_and_restarts_need_no_copy() -> Result<()> {
     until("the standby", async || sites[US].refuses_writes().await).await;
     settled(&sites[US].local, size).await?;
 
-    // A directive that needs a restart brings a rolling update.
+    // Changing a directive that needs a restart triggers a rolling update.
     for site in &mut sites {
         let before = site.local.processes().await?;
         site.change(|spec| spec["config"] = json!({"tcp-backlog": 512})).await?;
@@ -101,7 +101,7 @@ async fn flushes_commands_across_slots_and_large_values_arrive_and_only_the_prim
     eu.run(&["FLUSHALL"]).await;
     until("the flush", async || us.ask(1, &["DBSIZE"]).await == Ok(0)).await;
 
-    // The key's time passes at the standby, while the primary has taken it away.
+    // The key's TTL passes on the standby, although the primary has removed the TTL.
     eu.run(&["SET", "kept", "1"]).await;
     has(us, 0, "kept", Some("1")).await;
     eu.run(&["EXPIRE", "kept", "5"]).await;
@@ -120,7 +120,7 @@ async fn flushes_commands_across_slots_and_large_values_arrive_and_only_the_prim
     for part in 0..12 {
         eu.run(&["SET", &format!("{{kept}}{part}"), &large]).await;
     }
-    us.says("NoRoomForData", "evicts nothing").await?;
+    us.says("NoRoomForData", "does not evict keys").await?;
     us.change(|spec| spec["config"] = json!({})).await?;
     until("all keys", async || us.ask(0, &["DBSIZE"]).await == Ok(13)).await;
     Ok(())

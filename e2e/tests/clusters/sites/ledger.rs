@@ -1,5 +1,5 @@
-//! Writers that offer each write to both sites in turn, and note which one has acknowledged it. A write appends its number to a list, so one
-//! that is lost, doubled or out of order shows.
+//! Writers that alternate between the two sites, and record which site acknowledged each write. Each write
+//! appends its number to a list, which exposes lost, duplicated and reordered writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -45,7 +45,7 @@ impl Writers {
         Self(shared, tasks)
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits for `count` further acknowledged writes.
     pub async fn write(&self, count: u64) {
         let wanted = self.0.count.load(Ordering::Relaxed) + count;
         until("acknowledged writes", async || self.0.count.load(Ordering::Relaxed) >= wanted).await;
@@ -94,8 +94,8 @@ pub async fn read(proxy: &str) -> BTreeSet<u64> {
     lists.into_iter().flatten().collect()
 }
 
-/// For each change of the site that acknowledges, the time without any. A writer offers each write to the other site, so while both took
-/// writes, each would be a change.
+/// The write outage at each change of the acknowledging site. Writers alternate between sites, so a
+/// split-brain would show up as a change on every write.
 pub fn changes(writes: &[Write]) -> Vec<Duration> {
     let of = |writer| {
         let own: Vec<_> = writes.iter().filter(|write| write.number % WRITERS == writer).collect();

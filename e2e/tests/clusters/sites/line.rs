@@ -1,4 +1,5 @@
-//! The network to a site: relays on loopback that delay all bytes, and can be cut. Addresses that the site names are replaced by relays, too.
+//! A simulated network link (a "line") to a site: loopback relays that add latency and can be cut. Addresses
+//! that the site advertises are also rewritten to go through relays.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,12 +14,12 @@ use tokio::time::{Instant, sleep_until};
 const HOST: &str = "\"127.0.0.1\",";
 
 pub struct Line {
-    /// In each direction.
+    /// One-way latency.
     delay: Duration,
     is_cut: watch::Sender<bool>,
-    /// The port of the node behind the address of the site.
+    /// The node port that the site's address forwards to.
     entry: watch::Sender<u16>,
-    /// The relay for each port. That of the address is for 0.
+    /// The relay port for each node port. Key 0 is the relay for the site's address.
     relays: Mutex<BTreeMap<u16, u16>>,
 }
 
@@ -95,7 +96,8 @@ impl Line {
         tokio::join!(read, write);
     }
 
-    /// Replaces the ports in an answer to `SITESYNC MASTERS`. All have five digits, so its length stays.
+    /// Rewrites the ports in a `SITESYNC MASTERS` reply. All ports have five digits, so the length is
+    /// unchanged.
     fn translate(self: &Arc<Self>, bytes: &[u8]) -> Vec<u8> {
         let Some(text) = str::from_utf8(bytes).ok().filter(|text| text.contains("\"masters\":")) else {
             return bytes.to_vec();

@@ -45,9 +45,9 @@ async fn connect(address: &str) -> RedisResult<MultiplexedConnection> {
 
 struct Site {
     local: Local,
-    /// The KvCluster that is in force.
+    /// The currently applied KvCluster.
     cluster: Value,
-    /// The way from the other site to this one.
+    /// The network link from the other site to this one.
     line: Arc<Line>,
     proxy: String,
 }
@@ -109,7 +109,7 @@ impl Site {
         std::fs::read_to_string(self.local.dir().join("kv-backup/backup.log")).unwrap_or_default()
     }
 
-    /// How many copies its links have made.
+    /// Number of full copies made by this site's replicator.
     fn copies(&self) -> usize {
         self.link_log().matches("were copied").count()
     }
@@ -119,7 +119,7 @@ impl Site {
         until("a link", async || self.local.backup_process().is_some_and(is_killed)).await;
     }
 
-    /// Kills the master of a shard, and waits until the shard is whole again.
+    /// Kills a shard's master, and waits for the shard to recover.
     async fn fail_over(&self, shard: usize, size: Size) -> Result<()> {
         let before = settled(&self.local, size).await?;
         self.local.kill(before.master(shard).unwrap()).await?;
@@ -137,7 +137,7 @@ impl Drop for Site {
     }
 }
 
-/// Starts eu, lets it get data, and starts us. Returns when both say that they are in sync.
+/// Starts and fills site `eu`, then starts site `us`. Waits until both report that they are in sync.
 async fn pair(
     sizes: [Size; 2],
     delay: Duration,
@@ -160,7 +160,7 @@ async fn in_sync(sites: &[Site; 2], primary: usize, epoch: u64) -> Result<()> {
     sites[primary].says("InSync", &format!("is the primary in site epoch {epoch};")).await.map(drop)
 }
 
-/// Names the primary at both sites, at `first` first.
+/// Sets the primary in both sites' specs, starting with site `first`.
 async fn switch(sites: &mut [Site; 2], to: usize, first: usize) -> Result<()> {
     for site in [first, 1 - first] {
         sites[site].change(|spec| spec["sites"]["primary"] = json!(NAMES[to])).await?;

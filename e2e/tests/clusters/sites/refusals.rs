@@ -1,8 +1,9 @@
-//! Mistakes in `spec.sites`: the primary serves on, no data is lost, and the condition names the cause.
+//! With a misconfigured `spec.sites`, the primary keeps serving, no data is lost, and the condition reports
+//! the cause.
 
 use super::*;
 
-/// The address of a server without SITESYNC, as one of an older release is.
+/// Starts a mock of an older release without SITESYNC, and returns its address.
 pub(super) async fn older_release() -> Result<String> {
     let old = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let old_address = old.local_addr()?.to_string();
@@ -64,7 +65,7 @@ async fn each_mistake_is_named_and_nothing_is_lost() -> Result<()> {
     eu.run(&["ACL", "SETUSER", "link", ">any"]).await;
     us.says("InSync", "").await?;
 
-    // Without the field a site is on its own, and with keys it does not become a standby again.
+    // Removing the field makes the site independent. It cannot become a standby again while it has keys.
     us.change(|spec| _ = spec.as_object_mut().unwrap().remove("sites")).await?;
     eu.says("PeerHasNoSites", "").await?;
     until("writes", async || us.ask::<()>(0, &["SET", "own", "1"]).await.is_ok()).await;
@@ -92,7 +93,7 @@ async fn a_standby_keeps_what_a_shard_of_the_primary_has_lost() -> Result<()> {
     eu.change(|spec| (spec["shards"], spec["rebalance"]) = (json!(1), json!({"stabilizationWindow": "0s"})))
         .await?;
     settled(&eu.local, ONE).await?;
-    // Each step of the lag from 10 s on ends like this, so it does not matter how long the move took.
+    // Every reported lag of 10 s or more ends in "0 s", so the migration's duration does not matter.
     us.says("PrimaryLostData", "0 s; if eu is lost").await?;
     assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
     us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))

@@ -1,4 +1,4 @@
-//! Switchovers, and promotions by force.
+//! Site switchovers and forced promotions.
 
 use k8s_openapi::jiff::Timestamp;
 use kv_core::slot::{even_share, key_slot};
@@ -82,7 +82,7 @@ async fn a_forced_promotion_and_the_return_of_the_primary_are_as_the_receipts_sa
     let stopped = time_after(&discards, "took writes until ") + Duration::from_millis(1);
     assert!(!lost.is_empty() && lost.iter().all(|write| write.sent <= stopped));
 
-    // The spec of us still has the force.
+    // The spec of `us` still has `forceEpoch` set.
     switch(&mut sites, EU, US).await?;
     in_sync(&sites, EU, 3).await
 }
@@ -118,7 +118,7 @@ async fn a_destroyed_primary_is_replaced_and_made_anew() -> Result<()> {
     Ok(())
 }
 
-/// Writes strings of 100 bytes at a shard's master, at this rate or as fast as it goes. Returns how many.
+/// Writes 100-byte strings to a shard's master at up to `per_second`. Returns the number of writes.
 async fn load(address: String, shard: u16, per_second: u64, time: Duration) -> u64 {
     let slots = even_share(shard, 3);
     let keys =
@@ -137,7 +137,7 @@ async fn load(address: String, shard: u16, per_second: u64, time: Duration) -> u
     count
 }
 
-/// Also prints the figures of docs/sites.md.
+/// Also prints the figures of docs/reference/performance.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_shards_to_five_over_a_slow_line_with_failovers_and_many_switchovers() -> Result<()> {
     let sizes = [Size { shards: 3, nodes: 2 }, Size { shards: 5, nodes: 2 }];

@@ -1,4 +1,4 @@
-//! Backups in a real S3 server, and the way back from a deleted namespace.
+//! Backups to a real S3 server, and recovery from a deleted namespace.
 
 mod s3;
 
@@ -29,7 +29,7 @@ fn ask(kind: &Kind, line: &str) -> Result<String> {
     Ok(plugin(kind, "cli", &words)?.trim().to_owned())
 }
 
-/// Waits until `kubectl kv backups` says what is wanted.
+/// Waits until the output of `kubectl kv backups` satisfies `is_wanted`.
 async fn listed(kind: &Kind, what: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<()> {
     eventually(what, SETTLE_WITHIN, async || {
         let said = plugin(kind, "backups", &["--output=json"])?;

@@ -1,4 +1,5 @@
-//! SeaweedFS in a container beside the machines of kind: an S3 server that outlives namespaces. It publishes no port.
+//! An S3 server that outlives namespaces: SeaweedFS in a container alongside the kind nodes. It publishes no
+//! ports.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -86,8 +87,8 @@ impl S3 {
         self.shell("list")
     }
 
-    /// Makes the Secrets in a namespace. Returns the fields that `spec.backup` and `spec.restore` share, and the `spec.podTemplate` by
-    /// which pods find the server.
+    /// Creates the Secrets in a namespace. Returns the fields shared by `spec.backup` and `spec.restore`, and
+    /// a `spec.podTemplate` that lets pods resolve the server.
     pub async fn introduce(&self, kind: &Kind) -> Result<(Value, Value)> {
         let secrets = [
             ("s3", json!({"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": self.password})),

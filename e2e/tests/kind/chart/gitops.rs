@@ -1,4 +1,4 @@
-//! When tools take a KvCluster for healthy. Flux decides as Helm 4 does, by kstatus; Argo CD runs the chart's script.
+//! KvCluster health checks in GitOps tools. Flux and Helm 4 use kstatus, and Argo CD runs the chart's script.
 
 use std::process::Command;
 
@@ -22,7 +22,7 @@ fn in_lua(value: &Value) -> String {
     }
 }
 
-/// The health that Argo CD shows. Its scripts have no library for strings.
+/// The health that Argo CD would show. Its Lua sandbox has no `string` library.
 fn health(object: &Value) -> Result<String> {
     let script = format!(
         "obj = {}; string = nil; local health = dofile({:?}); io.write(health.status, ': ', health.message)",
@@ -94,7 +94,7 @@ async fn helm_waits_for_a_new_cluster_and_for_each_change() -> Result<()> {
         assert!(view.settled(1, 2) && view.holds("UpToDate"), "{fields}: {}", view.summary());
         assert!(health(&object)?.starts_with("Healthy"), "{object}");
     }
-    // The old proxy goes on, so the cluster stays Ready.
+    // The old proxy keeps running, so the cluster stays Ready.
     let proxy = json!({"replicas": 1, "image": "kvcluster/node:that-nobody-has"});
     let failed = release(&kind, &json!({"config": {"tcp-backlog": 256}, "proxy": proxy}), "15s").await;
     assert!(failed.is_err(), "{failed:?}");

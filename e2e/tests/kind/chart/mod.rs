@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 pub const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/kvcluster");
 
-/// The output of a command, or an error with what it said.
+/// Runs a command and returns its standard output, or an error with its standard error.
 pub fn run(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output()?;
     if !output.status.success() {
@@ -28,7 +28,8 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Puts images of an earlier release on the machines, with the commit as their tag. Returns the folder of its chart.
+/// Loads an earlier release's images into the kind nodes, tagged with the commit. Returns its chart
+/// directory.
 fn earlier(commit: &str, images: &[&str]) -> Result<PathBuf> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/kind/earlier");
     Ok(run(Command::new(script).arg(commit).args(images))?.trim().into())

@@ -1,4 +1,4 @@
-//! A cluster whose `spec.image` keeps the nodes of the first release.
+//! A cluster whose `spec.image` pins the nodes to the first release.
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams};

@@ -60,7 +60,8 @@ impl Drop for Release {
     }
 }
 
-/// A cluster with all that 764e4932 has. The ledger speaks no TLS.
+/// A cluster that uses every feature of 764e4932. Plaintext is allowed because the ledger does not support
+/// TLS.
 fn everything() -> Value {
     let user =
         json!({"name": "app", "rules": "~app:* +@all", "passwordsFrom": [{"secretRef": {"name": "app"}}]});
@@ -78,7 +79,7 @@ fn everything() -> Value {
     patient_manifest("shop", SIZE.shards, SIZE.nodes - 1, &fields)
 }
 
-/// Makes the cluster of [`everything`], and begins to write to it.
+/// Creates the [`everything`] cluster and starts writing to it.
 async fn start(purpose: &str) -> Result<(Kind, Ledger)> {
     let mut kind = Kind::new(purpose).await?;
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "app"}, "stringData": {"password": "app"}});
@@ -94,7 +95,7 @@ async fn spec(kind: &Kind) -> Result<Value> {
     Ok(kind.kvclusters().get("shop").await?.data["spec"].take())
 }
 
-/// Waits until all nodes and proxies have the image with this tag, and writes go on.
+/// Waits until all nodes and proxies run the image with this tag, and writes succeed.
 async fn runs(kind: &Kind, ledger: &mut Ledger, tag: &str) -> Result<()> {
     let began = Instant::now();
     eventually(&format!("all pods run {tag}"), SETTLE_WITHIN * 3, async || {
@@ -172,7 +173,7 @@ fn with_later_fields(template: &str) -> String {
     format!("{definition:#}")
 }
 
-/// Waits until the API server knows the later fields, or no longer does.
+/// Waits until the API server accepts or rejects the `later` fields, according to `knows`.
 async fn knows_later_fields(kind: &Kind, knows: bool) -> Result<()> {
     eventually("the policy of the chart", SETTLE_WITHIN, async || {
         let refusal = refusal(kind, &json!({"later": {}})).await;

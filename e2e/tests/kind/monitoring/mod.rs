@@ -33,11 +33,11 @@ struct Watched {
 }
 
 impl Watched {
-    /// Applies the healthy spec, with these fields in place of its own.
+    /// Applies the healthy spec with these fields overridden.
     async fn apply(&mut self, fields: Value) -> Result<()> {
         let mut spec = json!({
             "storage": {},
-            // As the common labels of a chart do.
+            // Override the standard labels, as a chart's common labels would.
             "podTemplate": {"metadata": {"labels": {"app.kubernetes.io/name": "shop", "app.kubernetes.io/component": "cache"}}},
             "config": {"maxmemory": "30mb"},
             "replication": {"acknowledge": {"mode": "SemiSync", "replicas": 1, "timeout": "500ms"}},
@@ -96,7 +96,7 @@ impl Watched {
 
         self.kind.ask(&master, &["SETRANGE", "ballast", "28500000", "x"]).await?;
         self.firing(&["KvMemoryNearlyFull"]).await?;
-        // A full cache is no fault.
+        // A full cache must not trigger an alert.
         self.apply(json!({"config": {"maxmemory": "30mb", "maxmemory-policy": "allkeys-lru"}})).await?;
         let (master, _) = self.healthy().await?;
         self.kind.ask(&master, &["FLUSHALL"]).await.map(drop)
@@ -127,7 +127,7 @@ impl Watched {
     async fn the_master_is_killed(&mut self) -> Result<()> {
         let (master, _) = self.healthy().await?;
         self.kind.kill(&master).await?;
-        // This alert ends by itself, on a slow machine before the others do.
+        // This alert resolves automatically, on a slow host even before the others do.
         self.has_values("max_over_time(ALERTS{alertname=\"KvMasterLost\"}[10s])").await?;
         self.fired.insert("KvMasterLost");
         Ok(())
@@ -193,12 +193,12 @@ impl Watched {
         self.kind.api::<Secret>().create(&PostParams::default(), &secret).await?;
         self.apply(json!({"tls": {"secretRef": {"name": "old"}}})).await?;
         self.firing(&["KvCertificateExpiring"]).await?;
-        // A short lifetime is no fault.
+        // A short certificate lifetime must not trigger an alert.
         self.apply(json!({"tls": {"certificateLifetime": "2h", "caGracePeriod": "0s"}})).await?;
         self.has_values("min(kv_tls_certificate_expiry_timestamp_seconds) > time() + 3600").await
     }
 
-    /// Replaces the cluster by one with tiering, whose full memory is no fault.
+    /// Replaces the cluster with a tiered one, where full memory must not trigger an alert.
     async fn tiering_begins(&mut self) -> Result<()> {
         self.kind.delete(SETTLE_WITHIN).await?;
         // This pod has the password of the old cluster.
@@ -220,7 +220,7 @@ impl Watched {
         let keys: Vec<_> = (0..20).map(|key| format!("cold:{key}")).collect();
         let read: Vec<_> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
         assert!(self.kind.ask(&master, &read).await.is_err());
-        // The master switches over and gets a new copy, with the alerts of that.
+        // The master switches over and does a full resync, which triggers other alerts too.
         self.has_values("max_over_time(ALERTS{alertname=\"KvValuesUnreadable\"}[10s])").await?;
         self.fired.insert("KvValuesUnreadable");
         self.firing(&["KvTieringNearlyFull"]).await?;
@@ -228,7 +228,7 @@ impl Watched {
         self.kind.ask(view.master(0).unwrap(), &["FLUSHALL"]).await.map(drop)
     }
 
-    /// Waits until an expression gives a number. Variables of dashboards select this cluster.
+    /// Waits until an expression returns a number. Dashboard variables are set to this cluster.
     async fn has_values(&self, expression: &str) -> Result<()> {
         let variables = [
             ("$namespace", self.kind.namespace()),
@@ -269,7 +269,7 @@ async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Res
     let prometheus = Prometheus::start(&kind.client(), &objects).await?;
     let mut watched = Watched { prometheus, kind, fired: BTreeSet::new(), began: Instant::now() };
 
-    // Each fault is fixed at its end, and the next one begins when no alert fires.
+    // Each step clears its fault, and the next starts once no alerts are firing.
     watched.nodes_share_a_machine().await?;
     watched.a_directive_is_misspelt().await?;
     watched.limits_are_reached().await?;

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::chart::{self, items};
 use super::targets;
 
-/// The server; it ends with its value.
+/// The Prometheus server, stopped on drop.
 pub struct Prometheus {
     client: kube::Client,
     _discovery: JoinSet<()>,
@@ -70,7 +70,7 @@ impl Prometheus {
         Ok(self.client.request::<Value>(request).await?["data"].take())
     }
 
-    /// The present values of an expression.
+    /// The current values of an expression.
     pub async fn values(&self, expression: &str) -> Result<Vec<f64>> {
         let query: String = form_urlencoded::byte_serialize(expression.as_bytes()).collect();
         let data = self.get(&format!("query?query={query}")).await?;

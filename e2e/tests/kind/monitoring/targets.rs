@@ -9,7 +9,7 @@ use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
-/// Keeps the targets of a PodMonitor's spec in a file, forever. `proxy` is the address of a `kubectl proxy`.
+/// Continuously writes a PodMonitor's targets to a file. `proxy` is the address of a `kubectl proxy`.
 pub async fn follow(client: Client, spec: Value, proxy: String, file: PathBuf) {
     let api: Api<Pod> = Api::namespaced(client, spec["namespaceSelector"]["matchNames"][0].as_str().unwrap());
     let selector: LabelSelector = serde_json::from_value(spec["selector"].clone()).unwrap();

@@ -1,4 +1,4 @@
-//! What the values of the chart change.
+//! Tests the effect of chart values on the rendered objects.
 
 use serde_json::{Value, json};
 
@@ -47,7 +47,7 @@ fn a_wrong_override_is_refused_by_name() {
 
 #[test]
 fn every_alert_is_in_the_manual() {
-    let manual = include_str!("../../../../docs/monitoring.md");
+    let manual = include_str!("../../../../docs/operating/monitoring.md");
     for rule in rules(&overriding(&json!({})).unwrap()) {
         let [name, severity, delay] =
             [&rule["alert"], &rule["labels"]["severity"], &rule["for"]].map(|text| text.as_str().unwrap());

@@ -1,4 +1,4 @@
-//! LOLWUT: a picture, and the version.
+//! LOLWUT: prints a picture and the version.
 
 use crate::command::{Args, CommandResult};
 use crate::server::{ClientKey, Server};
@@ -6,7 +6,8 @@ use crate::server::{ClientKey, Server};
 const COLUMNS: usize = 60;
 const ROWS: usize = 12;
 
-/// `LOLWUT [VERSION version] [argument ...]`: a random maze. All versions and arguments give one of the same size.
+/// `LOLWUT [VERSION version] [argument ...]`: draws a random maze. Its size is the same for all versions and
+/// arguments.
 pub(super) fn lolwut(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     if args.len() > 2 && args.is(1, "version") {
         args.integer(2)?;

@@ -7,7 +7,7 @@ use crate::command::{Args, CommandError, CommandResult, help};
 use crate::persist::pace;
 use crate::server::{ClientKey, Server, Tally};
 
-/// Directives with which a client could have the node overwrite other files (`enable-protected-configs`).
+/// Directives that would let a client make the node overwrite arbitrary files (`enable-protected-configs`).
 pub(super) const PROTECTED: [&str; 2] = ["dir", "dbfilename"];
 
 pub(super) fn config(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -43,14 +43,14 @@ pub(super) fn config(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
     }
 }
 
-/// Writes the present directives into the configuration file.
+/// Writes the current directives to the configuration file.
 pub(in crate::command) fn rewrite(server: &Server) -> CommandResult {
     if server.routing.is_managed() {
         return Err(CommandError::text(
-            "ERR CONFIG REWRITE not allowed: this node has its directives from its KvCluster (spec.config)",
+            "ERR CONFIG REWRITE not allowed: this node gets its directives from its KvCluster (spec.config)",
         ));
     }
-    // With cluster support, the parent is in the file of nodes instead.
+    // In cluster mode, the upstream is stored in the nodes file instead.
     let link = server.replication.link().filter(|_| !server.tunables.cluster_enabled);
     let parent = link.map(|link| link.address.clone());
     let users = server
@@ -75,9 +75,9 @@ fn get(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
                 is_named || (!pace::DIRECTIVES.contains(name) && is_found())
             };
             if args.from(2).iter().any(wanted) {
-                // The operator gives a managed node credentials for other servers. Clients may not see them.
+                // The operator gives a managed node credentials for other servers. Clients must not see them.
                 let logs_in = directive.name == "masterauth" || directive.name.starts_with("kv-source-");
-                // The password of the cluster would give all rights to a user that has only some.
+                // The cluster password would give a restricted user full permissions.
                 let is_above = is_limited && directive.kind == Kind::Secret;
                 let hidden = (logs_in || is_above) && server.routing.is_managed();
                 let is_derived = directive.name == "cluster-databases" && server.routing.is_managed();
@@ -110,7 +110,7 @@ fn set_by_user(server: &mut Server, key: ClientKey, pairs: &[(&str, &str)]) -> C
         if is_for_cluster && server.given.contains_key(directive.name) && differs() {
             return Err(failed(
                 name,
-                "the KvCluster sets it, and would set it back: change spec.config instead",
+                "the KvCluster sets it and would revert the change: change spec.config instead",
             ));
         }
         let is_protected = PROTECTED.contains(&directive.name) && server.config.settings.text(name) != *text;
@@ -124,7 +124,8 @@ fn set_by_user(server: &mut Server, key: ClientKey, pairs: &[(&str, &str)]) -> C
     }
     let given = |name: &str| directive::lookup(name).is_some_and(|d| server.given.contains_key(d.name));
     if pairs.iter().any(|(name, _)| given(name)) {
-        // The operator's directives may be overwritten now. Without the digest it sends them again.
+        // This may have overwritten directives set by the operator. Clearing the digest makes the operator
+        // resend them.
         server.config_digest.clear();
     }
     Ok(())
@@ -134,8 +135,8 @@ fn failed(name: &str, why: &str) -> CommandError {
     CommandError::text(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"))
 }
 
-/// Sets several directives. If one of them is wrong, none is set.
-/// Fails if a directive is unknown, cannot be changed at run time, or its value is wrong.
+/// Sets several directives atomically. Fails without changing any if a directive is unknown, cannot be
+/// changed at run time, or has an invalid value.
 pub(crate) fn set_directives<'a>(
     server: &mut Server,
     pairs: impl Iterator<Item = (&'a str, &'a str)>,
@@ -176,7 +177,7 @@ pub(crate) fn set_directives<'a>(
     Ok(())
 }
 
-/// The value of `dir` for this path, which may be relative to the present directory.
+/// Resolves a new value for `dir`. The path may be relative to the current one.
 fn directory(server: &Server, path: &str) -> Result<Value, CommandError> {
     if server.storage.loading().is_some() {
         return Err(CommandError::text("LOADING Redis is loading the dataset in memory"));
@@ -192,21 +193,21 @@ fn directory(server: &Server, path: &str) -> Result<Value, CommandError> {
     dir.into_os_string().into_string().map(Value::Text).map_err(|_| failed("dir", "the path is not UTF-8"))
 }
 
-/// Whether this node can change a directive while it runs.
+/// Whether this node can change the directive at run time.
 pub(super) fn is_live(server: &Server, directive: &Directive) -> bool {
     match directive.name {
-        // The operator restarts a managed node for these. After a restart, the node would look for the append-only file
-        // according to its original directives.
+        // The operator restarts a managed node to change these. After a restart, the node would look for the
+        // AOF according to its startup directives.
         "appendonly" | "io-threads" => !server.routing.is_managed(),
         // The other nodes of a cluster know this one by its address.
         "bind" | "port" | "tls-port" | "tls-cluster" => !server.tunables.cluster_enabled,
-        // A node of a cluster keeps its promises and its view of the others there.
+        // A cluster node stores its promises and its view of the cluster in this directory.
         "dir" => !server.tunables.cluster_enabled,
         _ => directive.change == Change::Live,
     }
 }
 
-/// Takes the steps of a change that the system can refuse. If it refuses one, the node stays as it was.
+/// Performs the fallible steps of a configuration change. If one fails, the node is left unchanged.
 fn prepare(server: &mut Server, changes: &[(&'static Directive, Value)]) -> CommandResult {
     let mut wanted: Settings = server.config.settings.clone();
     changes.iter().for_each(|(directive, value)| wanted.set(directive, value.clone()));

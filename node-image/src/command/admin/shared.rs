@@ -1,5 +1,6 @@
-//! `CONFIG SET` through a proxy: the directives hold for the whole cluster. Each node keeps them in a file, and the operator exchanges
-//! them (`KV CONFIG SHARED`). A value ends for good when the operator gives that directive.
+//! Cluster-wide directives, set by `CONFIG SET` through a proxy. Each node persists them in a file, and the
+//! operator propagates them (`KV CONFIG SHARED`). A value is discarded permanently once the operator sets the
+//! same directive.
 
 use kv_core::directive::{self, SetBy, SharedDirectives};
 
@@ -8,7 +9,7 @@ use crate::persist::directives as file;
 use crate::server::Server;
 use crate::{notice, warning};
 
-/// Notes for the other nodes that a client has set these directives here.
+/// Records directives that a client set on this node, for propagation to the other nodes.
 pub(super) fn share(server: &mut Server, pairs: &[(&str, &str)]) {
     for (name, text) in pairs {
         if let Some(name) = shareable(server, name) {
@@ -16,11 +17,11 @@ pub(super) fn share(server: &mut Server, pairs: &[(&str, &str)]) {
         }
     }
     store(server);
-    // Without the digest, the operator comes for the directives.
+    // Clearing the digest prompts the operator to fetch the directives.
     server.config_digest.clear();
 }
 
-/// Takes over what is newer in a table, and applies it.
+/// Merges the newer entries of `directives` and applies them.
 pub(crate) fn merge(server: &mut Server, directives: SharedDirectives) {
     let before = server.shared_directives.clone();
     let newer = server.shared_directives.merge(directives);
@@ -36,12 +37,12 @@ pub(crate) fn merge(server: &mut Server, directives: SharedDirectives) {
     }
 }
 
-/// Ends the values of the directives that the operator gives.
+/// Discards the shared values of directives that the operator sets.
 pub(crate) fn end_given(server: &mut Server) {
     merge(server, SharedDirectives::default());
 }
 
-/// Gives a directive its value from the node's start back: now, or when the operator ceases to give it.
+/// Restores a directive's startup value, either now or when the operator stops setting the directive.
 fn undo(server: &mut Server, name: &str) {
     let Some(first) = server.first_directives.get(name).cloned() else { return };
     match server.given.get_mut(name) {
@@ -50,14 +51,15 @@ fn undo(server: &mut Server, name: &str) {
     }
 }
 
-/// Applies the directives of the file, at the start of a managed node.
+/// Applies the persisted directives when a managed node starts.
 pub(crate) fn restore(server: &mut Server) {
     match file::read(&server.config.dir()) {
         Ok(directives) => {
             let names: Vec<_> = directives.iter().map(|(name, _)| name).collect();
             if !names.is_empty() {
                 notice!(
-                    "These directives are from CONFIG SET through a proxy, and hold until spec.config names them: {}",
+                    "These directives are from CONFIG SET through a proxy, and apply until spec.config \
+                     sets them: {}",
                     names.join(", ")
                 );
             }
@@ -65,19 +67,19 @@ pub(crate) fn restore(server: &mut Server) {
             server.shared_directives = directives;
         }
         Err(error) => warning!(
-            "Cannot read the directives that clients have set: {error}. The operator sends them again"
+            "Cannot read the directives that clients have set: {error}. The operator will resend them"
         ),
     }
 }
 
-/// The name of a directive that a client can set for all nodes now.
+/// Returns the directive's canonical name if clients can currently set it cluster-wide.
 fn shareable(server: &Server, name: &str) -> Option<&'static str> {
     let directive = directive::lookup(name)?;
     let is_free = directive.set_by == SetBy::User && !server.given.contains_key(directive.name);
     (is_free && is_live(server, directive) && !PROTECTED.contains(&directive.name)).then_some(directive.name)
 }
 
-/// Sets each directive by itself, so that one which this release refuses holds up no other.
+/// Sets each directive separately, so that one rejected by this release does not block the others.
 fn apply(server: &mut Server, directives: &SharedDirectives) {
     directives.iter().for_each(|(name, text)| set(server, name, text));
 }
@@ -86,14 +88,17 @@ fn set(server: &mut Server, name: &str, text: &str) {
     if shareable(server, name).is_some()
         && let Err(error) = set_directives(server, [(name, text)].into_iter())
     {
-        warning!("The directive {name} stays as it was, though it has changed for the cluster: {error}");
+        warning!(
+            "Cannot apply the cluster-wide change to directive {name}, so it keeps its old value: {error}"
+        );
     }
 }
 
 fn store(server: &Server) {
     if let Err(error) = file::write(&server.config.dir(), &server.shared_directives) {
         warning!(
-            "Cannot write the directives that clients have set: {error}. After a restart, the operator sends them again"
+            "Cannot write the directives that clients have set: {error}. The operator will resend them \
+             after a restart"
         );
     }
 }

@@ -1,10 +1,10 @@
-//! The values of `CONFIG SET`. A wrong one is refused in the words of Redis and Valkey, which tools look for.
+//! Parses `CONFIG SET` values. The errors use the wording of Redis and Valkey, because tools match on it.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use kv_core::directive::{self, Directive, Kind, Problem, Value};
 
-/// The value that `text` gives a directive, or why it is refused.
+/// Parses `text` as a value for the directive, or returns the error message.
 pub(super) fn parse(directive: &Directive, text: &str) -> Result<Value, String> {
     let value = directive::parse_value(directive, &[text]).map_err(|problem| match directive.name {
         "cluster-announce-hostname" | "cluster-announce-ip" => wrong_host(directive.name, text),
@@ -28,19 +28,19 @@ pub(super) fn parse(directive: &Directive, text: &str) -> Result<Value, String> 
     }
 }
 
-/// Why a text is no host that this directive can announce.
+/// The error message for an invalid announced hostname or IP address.
 fn wrong_host(name: &str, text: &str) -> String {
     let fits = text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter));
     match (name, fits) {
         ("cluster-announce-ip", true) => "the address is too long",
         ("cluster-announce-ip", false) => "the address has an invalid character",
-        (_, true) => "Hostnames must be less than 256 characters, and here at most 253",
+        (_, true) => "Hostnames must be less than 256 characters, and this server allows at most 253",
         (_, false) => "Hostnames may only contain alphanumeric characters, hyphens or dots",
     }
     .to_owned()
 }
 
-/// A percentile in its shortest form.
+/// Validates a percentile and normalizes it to its shortest form.
 fn percentile(word: &str) -> Result<String, String> {
     match word.parse::<f64>() {
         Ok(percent) if (0.0..=100.0).contains(&percent) => Ok(percent.to_string()),
@@ -76,7 +76,7 @@ fn objection(kind: Kind, text: &str, problem: &Problem) -> String {
     }
 }
 
-/// The part of `client-output-buffer-limit` that is wrong.
+/// Describes which part of `client-output-buffer-limit` is invalid.
 fn wrong_limit(text: &str, problem: &Problem) -> &'static str {
     let is_class = |word: &str| {
         ["normal", "replica", "slave", "pubsub"].iter().any(|class| word.eq_ignore_ascii_case(class))

@@ -1,9 +1,9 @@
-//! `DEBUG PROTOCOL`: a sample of each type of reply, for tests of clients and of scripts.
+//! `DEBUG PROTOCOL`: returns a sample of each reply type, for testing clients and scripts.
 
 use crate::command::{CommandError, CommandResult};
 use crate::resp::{Protocol, Reply};
 
-/// The sample of a number that no integer holds.
+/// The sample big number, too large for an integer reply.
 const BIG: &[u8] = b"1234567999999999999999999999999999999";
 
 fn boolean(reply: &mut Reply<'_>, truth: bool) {
@@ -13,7 +13,7 @@ fn boolean(reply: &mut Reply<'_>, truth: bool) {
     }
 }
 
-/// Replies with the sample of the type `name`.
+/// Replies with the sample for type `name`.
 pub(super) fn reply(reply: &mut Reply<'_>, name: &[u8]) -> CommandResult {
     let is_resp3 = reply.protocol() == Protocol::Resp3;
     match name.to_ascii_lowercase().as_slice() {

@@ -1,5 +1,5 @@
-//! Guesses events from the arguments of a command, for programs that call these released functions. The node does not use
-//! them, and new commands are not added here.
+//! Infers keyspace events from a command's arguments. These functions remain only for API compatibility: the
+//! node does not use them, and new commands are not added here.
 
 #![expect(deprecated)]
 
@@ -7,8 +7,8 @@ use super::{Event, Events};
 use crate::command::{Args, Flags, as_asked, table};
 use crate::resp::parse_f64;
 
-/// The events of `key` after a command has removed it. If the command emptied a collection by taking its elements, that
-/// event comes first.
+/// The events for `key` after a command has removed it. If the command emptied a collection, the event for
+/// removing the elements comes first.
 #[must_use]
 #[deprecated = "handlers record their events: see `Effects::take_events`"]
 pub fn of_removed(args: Args<'_>, key: &[u8]) -> Vec<Event> {
@@ -25,14 +25,14 @@ pub fn of_removed(args: Args<'_>, key: &[u8]) -> Vec<Event> {
     events
 }
 
-/// The events of `key` after a command has written it.
+/// The events for `key` after a command has written it.
 #[must_use]
 #[deprecated = "handlers record their events: see `Effects::take_events`"]
 pub fn of_written(args: Args<'_>, key: &[u8]) -> Vec<Event> {
     let name = name_of(args);
     let has = |from: usize, word: &str| (from..args.len()).any(|index| args.is(index, word));
-    // The index behind the keys. `count_at` is the index of their number, and `each` the number of arguments for each
-    // key.
+    // The index of the first argument after the keys. `count_at` is the index of the key count, and `each` is
+    // the number of arguments per key.
     let after_keys = |count_at: usize, each: usize| {
         let keys = args.integer(count_at).ok().and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
         keys.saturating_mul(each).saturating_add(count_at + 1)
@@ -108,7 +108,7 @@ pub fn of_written(args: Args<'_>, key: &[u8]) -> Vec<Event> {
     std::iter::once(event).chain(expiry).collect()
 }
 
-/// The event of a command that changed a stream but not its entries, and the stream's key.
+/// The key and event for a command that changed a stream's metadata but not its entries.
 #[must_use]
 #[deprecated = "handlers record their events: see `Effects::take_events`"]
 pub fn of_stream(args: Args<'_>) -> Option<(&[u8], Event)> {
@@ -119,15 +119,15 @@ pub fn of_stream(args: Args<'_>) -> Option<(&[u8], Event)> {
     }
 }
 
-/// The key whose events come first if a command changed several: the list that received an element. `None` means the
-/// order of the changes.
+/// The key whose events are published first when a command changes several, namely the destination list of a
+/// move. `None` means that events follow the order of the changes.
 #[must_use]
 #[deprecated = "handlers record their events: see `Effects::take_events`"]
 pub fn first_told(args: Args<'_>) -> Option<&[u8]> {
     matches!(name_of(args), "lmove" | "blmove" | "rpoplpush" | "brpoplpush").then(|| args.at(2))
 }
 
-/// The keys whose values a command reads, and of which it tells if they are missing. Destinations are not among them.
+/// The keys that a command reads, and for which it emits key miss events. Destination keys are excluded.
 #[must_use]
 #[deprecated = "handlers record their events: see `Effects::take_events`"]
 pub fn read_keys(args: Args<'_>) -> Vec<&[u8]> {
@@ -151,8 +151,8 @@ fn name_of(args: Args<'_>) -> &'static str {
     table::lookup(args.at(0)).map_or("", |spec| spec.name)
 }
 
-/// The events of `key` when an element was moved from the list at the first key to the one at the second. Both can be
-/// the same list.
+/// The events for `key` when an element moves from the first key's list to the second's. The two keys may be
+/// the same.
 fn of_moved_element(args: Args<'_>, key: &[u8]) -> Vec<Event> {
     let by_name = args.len() < 5;
     let pushed = if by_name || args.is(4, "left") { "lpush" } else { "rpush" };

@@ -1,4 +1,4 @@
-//! The use of memory, for INFO and MEMORY.
+//! Memory usage figures for INFO and MEMORY.
 
 use std::fmt::Write as _;
 use std::sync::LazyLock;
@@ -10,7 +10,7 @@ use crate::memory::resident;
 use crate::script::Scripts;
 use crate::server::Server;
 
-/// The memory of the machine in bytes, or 0 if the system does not say.
+/// Total host memory in bytes, or 0 if unknown.
 static MACHINE: LazyLock<u64> = LazyLock::new(|| {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
@@ -18,7 +18,7 @@ static MACHINE: LazyLock<u64> = LazyLock::new(|| {
     kilobytes.unwrap_or(0) * 1024
 });
 
-/// A number of bytes in a form for people.
+/// Formats a byte count in human-readable units.
 fn human(bytes: u64) -> String {
     let units = [("G", 30), ("M", 20), ("K", 10)];
     let fit = units.into_iter().find(|(_, bits)| bytes >> bits > 0);
@@ -33,22 +33,22 @@ fn ratio(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
 }
 
-/// The use of memory, in bytes.
+/// Memory usage, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Memory {
-    /// The data, and everything that is stored beside it.
+    /// The dataset plus overhead.
     pub used: u64,
-    /// The highest value that `used` ever had.
+    /// Peak value of `used`.
     pub peak: u64,
-    /// The data.
+    /// The dataset.
     pub data: u64,
-    /// The memory that the process has from the system.
+    /// Resident set size of the process.
     pub resident: u64,
-    /// `resident` without the program's file.
+    /// `resident`, excluding pages mapped from the executable.
     pub active: u64,
-    /// The blocks that are in use, whether `used` counts them or not.
+    /// All live allocations, whether or not `used` counts them.
     pub allocated: u64,
-    /// The Lua machines of scripts and of functions.
+    /// Memory of the Lua VMs for scripts and for functions.
     pub scripts: (u64, u64),
 }
 
@@ -69,8 +69,8 @@ impl Memory {
         }
     }
 
-    /// What the memory without the program's file is taken by. `other` is mostly snapshots on their way, scripts, values that wait
-    /// to be freed, and removed entries in their pages.
+    /// Breaks down anonymous resident memory by use. `other` is mostly snapshots in progress, scripts, values
+    /// waiting to be freed, and deleted entries that still occupy their pages.
     pub(crate) fn by_kind(&self, server: &Server) -> [(&'static str, u64); 6] {
         let clients = server.clients.totals();
         [
@@ -93,22 +93,22 @@ impl Memory {
         ratio(self.resident, self.used)
     }
 
-    /// What the allocator holds, as a multiple of its blocks that are in use.
+    /// Ratio of the memory held by the allocator to live allocations.
     pub(crate) fn allocator_fragmentation(&self) -> f64 {
         ratio(self.active, self.allocated)
     }
 
-    /// What the process holds, as a multiple of what the allocator holds.
+    /// Ratio of resident memory to the memory held by the allocator.
     pub(crate) fn resident_overhead(&self) -> f64 {
         ratio(self.resident, self.active)
     }
 
-    /// The share of data in the used memory, in percent.
+    /// The dataset as a percentage of used memory.
     pub(crate) fn data_percent(&self) -> f64 {
         ratio(self.data, self.used) * 100.0
     }
 
-    /// The used memory in percent of its peak.
+    /// Used memory as a percentage of its peak.
     pub(crate) fn peak_percent(&self) -> f64 {
         ratio(self.used, self.peak) * 100.0
     }
@@ -125,7 +125,7 @@ pub(super) fn memory(server: &Server, text: &mut String) {
     }
     line!(text, "used_memory_peak_perc:{:.2}%", memory.peak_percent());
     line!(text, "used_memory_overhead:{}", memory.overhead());
-    // The memory that the process takes before it has data is not part of `used`.
+    // `used` does not include the baseline memory of the process.
     line!(text, "used_memory_startup:0");
     line!(text, "used_memory_dataset:{data}");
     line!(text, "used_memory_dataset_perc:{:.2}%", memory.data_percent());
@@ -138,7 +138,7 @@ pub(super) fn memory(server: &Server, text: &mut String) {
     line!(text, "used_memory_lua:{eval}");
     line!(text, "used_memory_vm_eval:{eval}");
     line!(text, "used_memory_lua_human:{}", human(eval));
-    // The memory of scripts and functions is part of their Lua machines.
+    // Scripts and functions are counted as part of their Lua VMs.
     line!(text, "used_memory_scripts_eval:0");
     line!(text, "number_of_cached_scripts:{}", server.execution.scripts().map_or(0, Scripts::len));
     line!(text, "number_of_functions:{}", server.functions.len());

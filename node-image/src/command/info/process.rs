@@ -1,4 +1,4 @@
-//! The process, and the system on which it runs.
+//! The Server and CPU sections of `INFO`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -6,7 +6,8 @@ use std::fmt::Write as _;
 use super::line;
 use crate::server::Server;
 
-/// The version of Valkey whose commands this release has. Client libraries and tools choose features by it.
+/// The Valkey version whose commands this release implements. Client libraries and tools use it for feature
+/// detection.
 const VALKEY_VERSION: &str = "9.1.0";
 
 pub(super) fn server(server: &Server, text: &mut String) {
@@ -27,7 +28,7 @@ pub(super) fn sentinel(server: &Server, text: &mut String) {
     describe(server, "sentinel", server.sentinel.port, text);
 }
 
-/// The first line of a system file, or an empty text if there is none.
+/// The first line of a system file, or an empty string if it cannot be read.
 fn first_line(path: &str) -> String {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     text.lines().next().unwrap_or_default().to_owned()
@@ -41,7 +42,7 @@ fn describe(server: &Server, mode: &str, port: u16, text: &mut String) {
     line!(text, "valkey_release_stage:ga");
     line!(text, "kv_version:{}", kv_core::VERSION);
     line!(text, "kv_commit:{}", kv_core::commit::get());
-    // Redis reports the commit of its sources here. This program has none of them.
+    // These fields identify a Redis source commit, and this binary is not built from Redis sources.
     line!(text, "redis_git_sha1:00000000");
     line!(text, "redis_git_dirty:0");
     line!(text, "redis_build_id:0");
@@ -75,7 +76,7 @@ fn describe(server: &Server, mode: &str, port: u16, text: &mut String) {
     line!(text, "io_threads_active:{}", u8::from(server.config.settings.number("io-threads") > 1));
 }
 
-/// The seconds of processor time in the kernel and outside of it. `path` is the `stat` file of a process or a thread.
+/// Returns system and user CPU time in seconds. `path` is the `stat` file of a process or thread.
 fn seconds(path: &str) -> (f64, f64) {
     // Fields 14 and 15, in ticks of 1/100 s. The name before them may contain spaces.
     let stat = std::fs::read_to_string(path).unwrap_or_default();
@@ -103,7 +104,7 @@ pub(super) fn cpu(server: &Server, text: &mut String) {
     }
 }
 
-/// The seconds of processor time of each I/O thread, by its number.
+/// CPU time of each I/O thread in seconds, keyed by thread number.
 fn io_seconds() -> BTreeMap<u64, f64> {
     let of_thread = |task: std::fs::DirEntry| {
         let read = |name: &str| std::fs::read_to_string(task.path().join(name)).ok();

@@ -1,4 +1,4 @@
-//! The parent of this node, its replicas, and the stream between them.
+//! The Replication section of `INFO`: the upstream, the replicas and the replication stream.
 
 use std::fmt::Write as _;
 
@@ -41,14 +41,15 @@ pub(super) fn replication(server: &Server, text: &mut String) {
             if let Some(since) = link.down_since {
                 line!(text, "master_link_down_since_seconds:{}", server.millis_since(since) / 1000);
             }
-            // While a snapshot is loaded, the stream waits at the parent.
+            // While a snapshot loads, the replication stream is buffered on the upstream.
             line!(text, "replicas_repl_buffer_size:0");
             line!(text, "replicas_repl_buffer_peak:0");
             line!(text, "kv_link_error:{}", server.stats.last_link_error.replace(['\r', '\n'], " "));
             line!(text, "kv_follows_source:{}", u8::from(server.source().is_some()));
             line!(text, "kv_stream_refused:{}", server.stats.stream_refused);
             line!(text, "kv_stream_left_out:{}", server.stats.stream_left_out);
-            // This node may be taking over from a server that Sentinels watch. With priority 0 they do not elect it.
+            // A managed node may be migrating data from a server monitored by Sentinels. Priority 0 keeps
+            // them from promoting it.
             let priority = server.config.settings.number("replica-priority");
             line!(text, "slave_priority:{}", if server.routing.is_managed() { 0 } else { priority });
             line!(text, "slave_read_only:{}", u8::from(server.tunables.replica_read_only));

@@ -1,4 +1,4 @@
-//! Counters since the start, or since `CONFIG RESETSTAT`.
+//! Counters since startup or the last `CONFIG RESETSTAT`.
 
 use std::fmt::Write as _;
 
@@ -35,7 +35,7 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "expired_keys:{}", stats.expired);
     line!(text, "expired_fields:{}", stats.expired_fields);
     line!(text, "expired_stale_perc:{:.2}", stats.stale_percent);
-    // The search counts fields together with keys.
+    // Active expiry counts hash fields together with keys.
     line!(text, "expired_keys_with_volatile_items_stale_perc:0.00");
     line!(text, "expired_time_cap_reached_count:{}", stats.expiry_cut_short);
     line!(text, "expire_cycle_cpu_milliseconds:{}", stats.expiry_time.as_millis());
@@ -59,8 +59,8 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     let compaction = server.storage.compaction();
     line!(text, "active_defrag_hits:{}", compaction.moved);
     line!(text, "total_active_defrag_time:{}", compaction.time.as_millis());
-    // This node does not fork, and counts no more of its compaction. Its I/O threads only read and
-    // write. The bytes of moving slots are counted with those of clients.
+    // These are always 0: the node does not fork, keeps no further defragmentation counters, uses I/O threads
+    // only to read and write, and counts slot migration traffic as client traffic.
     for name in [
         "latest_fork_usec",
         "total_forks",
@@ -120,21 +120,21 @@ pub(super) fn commands(server: &Server, text: &mut String) {
     }
 }
 
-/// Scripts may give their errors codes of any bytes.
+/// Writes bytes rather than text, because scripts can return arbitrary bytes as error codes.
 pub(super) fn errors(server: &Server, _: ClientKey, bytes: &mut Vec<u8>) {
     for (code, count) in server.tally.all_errors() {
         bytes.extend_from_slice(&[b"errorstat_", code, format!(":count={count}\r\n").as_bytes()].concat());
     }
 }
 
-/// Where the time of the event loop goes, in microseconds.
+/// Event loop timings, in microseconds.
 pub(super) fn event_loop(server: &Server, text: &mut String) {
     let turns = server.counters.turns();
     line!(text, "eventloop_duration_aof_sum:{}", turns.aof.as_micros());
     line!(text, "eventloop_duration_cron_sum:{}", turns.cron.as_micros());
     line!(text, "eventloop_duration_max:{}", turns.longest.as_micros());
     line!(text, "eventloop_cmd_per_cycle_max:{}", turns.most_commands);
-    // I/O threads read and write by themselves, so no such jobs wait for them.
+    // I/O threads read and write independently, so no jobs are ever queued for them.
     line!(text, "io_threaded_reads_pending:0");
     line!(text, "io_threaded_writes_pending:0");
 }

@@ -1,4 +1,4 @@
-//! The section TLS of `INFO`.
+//! The TLS section of `INFO`.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! The key specifications of `COMMAND INFO`: where a command has its keys, and what it does with them.
+//! The key specifications in `COMMAND INFO`: which arguments are keys, and how the command accesses them.
 
 use kv_data::command::row::{Access, KeyFlags};
 
@@ -9,12 +9,12 @@ use crate::resp::Reply;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Begin {
     At(usize),
-    /// After this word. The search for the word begins at this index; a negative index counts from the end.
+    /// After this keyword, searching for it from the given index. A negative index counts from the end.
     Behind(&'static str, i32),
     Unknown,
 }
 
-/// The arguments after the beginning that are keys.
+/// How to find the keys from the start index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Find {
     /// Every `step`-th argument up to `last` (negative: counted from the end). If `limit` is above 1, only the first `1
@@ -33,7 +33,7 @@ enum Find {
 
 const ONE: Find = Find::Range { last: 0, step: 1, limit: 0 };
 
-/// The positions of keys. A command with subcommands has none itself; its subcommands have.
+/// The key positions. For a container command, only the subcommands have keys.
 fn keys(spec: &CommandSpec) -> KeySpec {
     if spec.flags.contains(Flags::CONTAINER) { KeySpec::None } else { spec.keys }
 }
@@ -63,14 +63,14 @@ fn places(spec: &CommandSpec, groups: usize) -> Vec<(Begin, Find)> {
             vec![(Begin::At(1), ONE), behind("STORE", from), behind("STOREDIST", from)]
         }
         KeySpec::Streams => {
-            // The name of the consumer group can be the same word. So the search begins behind it.
+            // The consumer group may itself be named STREAMS, so start the search after it.
             let from = if spec.flags.contains(Flags::WRITE) { 4 } else { 1 };
             vec![(Begin::Behind("STREAMS", from), Find::Range { last: -1, step: 1, limit: 2 })]
         }
     }
 }
 
-/// The first key, the last key and the step, for clients that do not know key specifications.
+/// The first key, last key and step, for clients that do not support key specifications.
 pub(super) fn range(spec: &CommandSpec) -> (i64, i64, i64) {
     match keys(spec) {
         KeySpec::Range { first, last, step } => (first as i64, i64::from(last), step as i64),
@@ -132,7 +132,7 @@ fn search(reply: &mut Reply<'_>, name: &str, numbers: &[(&str, i64)]) {
     }
 }
 
-/// Replies with the flags of a key. As in Redis, only those of two letters are in upper case.
+/// Replies with a key's flags. As in Redis, only the two-letter flags are uppercase.
 pub(super) fn reply_flags(reply: &mut Reply<'_>, flags: KeyFlags) {
     let shown = flags - KeyFlags::UNKNOWN;
     reply.set(shown.iter().count());

@@ -1,27 +1,28 @@
-//! The notation of command arguments. People can read it, and `COMMAND DOCS` returns its parts for clients that show
-//! hints.
+//! Parses the human-readable syntax notation for command arguments. `COMMAND DOCS` returns the parsed form,
+//! from which clients show hints.
 //!
-//! `NX` is a literal word, `seconds` is a value, and `EX seconds` is a value after a word. Parts in `[...]` are
-//! optional. `|` separates alternatives, and `<...>` groups parts. A part before `...` may be repeated.
+//! `NX` is a keyword, `seconds` is a value, and `EX seconds` is a value introduced by a keyword. Parts in
+//! `[...]` are optional. `|` separates alternatives, and `<...>` groups parts. A part followed by `...` may
+//! be repeated.
 
 use crate::resp::Reply;
 
-/// One part of the arguments.
+/// One element of a command's syntax.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Part<'a> {
-    /// The literal word at the beginning of the part.
+    /// The keyword that introduces the part.
     token: Option<&'a str>,
     kind: Kind<'a>,
     is_optional: bool,
     /// The part may be repeated.
     repeats: bool,
-    /// Each repetition begins with the word.
+    /// The keyword is repeated with each repetition.
     repeats_token: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind<'a> {
-    /// Only the word.
+    /// A keyword without a value.
     Word,
     /// A value with this name.
     Value(&'a str),
@@ -47,7 +48,7 @@ impl<'a> Part<'a> {
         }
     }
 
-    /// The name that `COMMAND DOCS` shows: the name of the value, or the first word.
+    /// The name that `COMMAND DOCS` shows: the value name, or else the first keyword.
     fn name(&self) -> String {
         match (&self.kind, self.token) {
             (Kind::Value(name), _) => (*name).to_owned(),
@@ -60,7 +61,7 @@ impl<'a> Part<'a> {
     }
 }
 
-/// Parses the notation of a command.
+/// Parses a command's usage string.
 pub(super) fn parse(text: &str) -> Vec<Part<'_>> {
     match group(&mut Words(text)) {
         Part { kind: Kind::Block(parts), is_optional: false, repeats: false, .. } => parts,
@@ -68,7 +69,7 @@ pub(super) fn parse(text: &str) -> Vec<Part<'_>> {
     }
 }
 
-/// The text that is still to be parsed.
+/// The remaining input.
 struct Words<'a>(&'a str);
 
 impl<'a> Words<'a> {
@@ -89,7 +90,7 @@ impl<'a> Words<'a> {
     }
 }
 
-/// Parses up to the bracket that ends the group, or to the end.
+/// Parses up to the group's closing bracket or the end of the input.
 fn group<'a>(words: &mut Words<'a>) -> Part<'a> {
     let (mut choices, mut parts) = (Vec::new(), Vec::new());
     while let Some(word) = words.next().filter(|word| ![">", "]"].contains(word)) {
@@ -114,7 +115,7 @@ fn group<'a>(words: &mut Words<'a>) -> Part<'a> {
                 None => Part { token: Some(word.trim_matches('"')), ..Part::new(Kind::Word) },
             },
         };
-        // A value after a word belongs to that word.
+        // Attach a value to the keyword that precedes it.
         let before =
             parts.last().filter(|before: &&Part<'_>| before.kind == Kind::Word && !before.is_optional);
         if let (Some(Part { token, .. }), None, false) = (before, part.token, part.is_optional) {
@@ -130,8 +131,8 @@ fn group<'a>(words: &mut Words<'a>) -> Part<'a> {
     Part::new(Kind::OneOf(choices))
 }
 
-/// The type of a value with this name. If the name means a number in one command and a text in another, the type is
-/// text.
+/// Infers a value's type from its name. A name that is a number in one command and a string in another is
+/// typed as a string.
 fn type_of(name: &str) -> &'static str {
     match name {
         "key" | "key1" | "key2" | "newkey" | "source" | "sourcekey" | "src" | "destination" | "destkey"
@@ -150,7 +151,7 @@ fn type_of(name: &str) -> &'static str {
     }
 }
 
-/// Replies with these parts in the form of `arguments` in `COMMAND DOCS`.
+/// Writes the parts as the `arguments` field of `COMMAND DOCS`.
 pub(super) fn reply_parts(reply: &mut Reply<'_>, parts: &[Part<'_>]) {
     reply.array(parts.len());
     for part in parts {
@@ -192,7 +193,7 @@ pub(super) fn reply_parts(reply: &mut Reply<'_>, parts: &[Part<'_>]) {
 mod tests {
     use super::*;
 
-    /// The part in the form that redis-cli shows.
+    /// Formats the part as redis-cli would.
     fn shown(part: &Part<'_>) -> String {
         let all = |parts: &[Part<'_>], between| parts.iter().map(shown).collect::<Vec<_>>().join(between);
         let body = match &part.kind {

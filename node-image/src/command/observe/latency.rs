@@ -1,4 +1,4 @@
-//! LATENCY: delays of the node, and the duration of commands.
+//! LATENCY: latency spikes and per-command latency histograms.
 
 use std::fmt::Write as _;
 
@@ -88,7 +88,7 @@ fn histogram(server: &mut Server, key: ClientKey, args: Args<'_>) {
     }
 }
 
-/// One line for each sample, the latest first.
+/// Draws one line per sample, newest first.
 fn graph(event: &str, history: &Samples, now: u64) -> String {
     const LINES: usize = 40;
     const WIDTH: u64 = 60;
@@ -104,11 +104,12 @@ fn graph(event: &str, history: &Samples, now: u64) -> String {
     text
 }
 
-/// Describes long delays, and how to avoid them.
+/// Summarizes latency spikes and suggests where to look for the cause.
 fn doctor(server: &Server) -> String {
     let threshold = server.config.settings.number("latency-monitor-threshold");
     if threshold == 0 {
-        return "What takes long is not recorded. CONFIG SET latency-monitor-threshold 100 has all noted that takes 100 ms.\n"
+        return "Latency monitoring is off. Run CONFIG SET latency-monitor-threshold 100 to record events \
+             that take 100 ms or longer.\n"
             .to_owned();
     }
     let mut text = String::new();
@@ -117,7 +118,7 @@ fn doctor(server: &Server) -> String {
         let sum: u64 = history.kept.iter().map(|(_, millis)| millis).sum();
         let _ = writeln!(
             text,
-            "{event}: {count} times of late, {} ms on average, {} ms at most.",
+            "{event}: {count} recent spikes, {} ms on average, {} ms at most.",
             sum / count.max(1),
             history.longest
         );
@@ -126,8 +127,8 @@ fn doctor(server: &Server) -> String {
         return format!("Nothing took {threshold} ms or longer.\n");
     }
     text.push_str(
-        "SLOWLOG GET shows which commands took long. If there are none, the machine was busy with something else: look at the \
-         processor time that it has left, and at swapping.\n",
+        "SLOWLOG GET shows which commands were slow. If there are none, the host was busy with other \
+         work: check its CPU usage and swap activity.\n",
     );
     text
 }

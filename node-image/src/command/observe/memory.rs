@@ -1,4 +1,4 @@
-//! MEMORY: shows the use of memory.
+//! MEMORY: reports memory usage.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ use crate::keyspace::At;
 
 use crate::server::{ClientKey, Server};
 
-/// Bytes that a key takes besides its name and value: lengths, and a share of the free space of its page.
+/// Per-key overhead in bytes, beyond the name and value: length fields and a share of the page's free space.
 const KEY_OVERHEAD: usize = 16;
 
 pub(super) fn memory(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -19,7 +19,7 @@ pub(super) fn memory(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
             let text = doctor(&Memory::of(server));
             server.reply(key).verbatim(text);
         }
-        b"malloc-stats" => server.reply(key).bulk(b"INFO memory has the figures of the allocator"),
+        b"malloc-stats" => server.reply(key).bulk(b"See INFO memory for allocator statistics"),
         b"purge" => {
             crate::memory::give_back();
             server.reply(key).ok();
@@ -97,18 +97,19 @@ fn stats(server: &mut Server, key: ClientKey) {
     }
 }
 
-/// Describes unusual use of memory, and what to do about it.
+/// Reports unusual memory usage and what to do about it.
 fn doctor(memory: &Memory) -> String {
-    /// Below this, the fixed memory of the process makes all ratios look unusual.
+    /// Below this usage, the baseline memory of the process skews all ratios.
     const LITTLE: u64 = 64 << 20;
     let mut text = String::new();
     if memory.used < LITTLE {
-        return "Too little memory is used to tell anything.\n".to_owned();
+        return "Memory usage is too low to analyze.\n".to_owned();
     }
     if memory.peak > memory.used / 2 * 3 {
         let _ = writeln!(
             text,
-            "There was more: {} MB at most, {} MB now. The system may not have the difference back yet.",
+            "Memory usage has dropped: {} MB at its peak, {} MB now. The difference may not have been \
+             released to the system yet.",
             memory.peak >> 20,
             memory.used >> 20
         );
@@ -116,13 +117,15 @@ fn doctor(memory: &Memory) -> String {
     if memory.fragmentation() > 1.5 {
         let _ = writeln!(
             text,
-            "The process has {:.1} times what is used. The fields kv_mem_* of INFO memory say what takes it.",
+            "Resident memory is {:.1} times the used memory. See the kv_mem_* fields of INFO memory for a \
+             breakdown.",
             memory.fragmentation()
         );
     }
     if memory.overhead() > memory.data {
         text.push_str(
-            "More is used besides data than for them: CLIENT LIST shows whose buffers are large (tot-mem).\n",
+            "Overhead uses more memory than the data: CLIENT LIST shows which clients have large buffers \
+             (tot-mem).\n",
         );
     }
     if text.is_empty() { "Nothing is unusual.\n".to_owned() } else { text }
@@ -145,7 +148,7 @@ mod tests {
             scripts: (0, 0),
         };
         assert_eq!(doctor(&usual), "Nothing is unusual.\n");
-        assert!(doctor(&Memory { peak: mb(3000), ..usual }).contains("3000 MB at most"));
+        assert!(doctor(&Memory { peak: mb(3000), ..usual }).contains("3000 MB at its peak"));
         assert!(doctor(&Memory { resident: mb(2500), ..usual }).contains("2.5 times"));
         assert!(doctor(&Memory { data: mb(100), ..usual }).contains("CLIENT LIST"));
     }

@@ -1,5 +1,5 @@
-//! Tests with every cut and every flipped bit. Loading must give what was written, or after a cut a beginning of it, or
-//! fail.
+//! Corruption tests that try every truncation point and every single-bit flip. Loading must either fail or
+//! return exactly what was written (or a prefix of it, after truncation).
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ const OPTIONS: LoadOptions = LoadOptions { databases: 2, tracking: Tracking::Off
 /// The loaded data, the offset and the epoch, in a form that tests can compare.
 type Loaded = (BTreeMap<(usize, String), (String, u64)>, u64, Epoch);
 
-/// The commands of the first incr file, one per line. All are short, because each bit of them costs a test.
+/// Commands in the first incr file, one per entry. They are kept short because every bit adds a test case.
 const FIRST: &[&str] =
     &["SET s 1 PX 9000000000000", "RPUSH l a", "HSET h f v", "SADD m x", "ZADD z 1.5 n", "DEL b"];
 
-/// The commands of the last incr file. All commands between MULTI and EXEC count as one.
+/// Commands in the last incr file. A MULTI/EXEC transaction is a single entry.
 const LAST: &[&str] = &[
     "LPOP l",
     "PEXPIREAT s 9000000000001",
@@ -28,7 +28,7 @@ const LAST: &[&str] = &[
     "APPEND s 23",
 ];
 
-/// Bytes of the line with a checksum.
+/// Length of a checksum line in bytes.
 const SEAL: u64 = 18;
 
 /// A node that executes commands.
@@ -87,14 +87,15 @@ fn load_all(dir: &Path) -> Result<(Loaded, LoadedAof), LoadError> {
     Ok(((content(&node.keyspace), loaded.offset, loaded.write_epoch), loaded))
 }
 
-/// An append-only file in a directory, with the expected content.
+/// An AOF in a temporary directory, with its expected contents.
 struct Sample {
     dir: tempfile::TempDir,
-    /// For each step of [`LAST`], the length of the file after it, and what is loaded then.
+    /// The file length and the expected load result after each step of [`LAST`].
     states: Vec<(u64, Loaded)>,
 }
 
-/// A directory in memory if possible, because the files are written and loaded many thousand times.
+/// Creates a temporary directory, in memory if possible, because the files are written and loaded thousands
+/// of times.
 fn directory() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
@@ -136,7 +137,7 @@ fn sample() -> Sample {
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.to_string_lossy().contains("temp-"))
         .for_each(
-            // The thread of the rewrite may remove the file at the same time.
+            // The rewrite thread may be removing the file concurrently.
             |path| drop(std::fs::remove_file(path)),
         );
     Sample { dir, states }
@@ -157,7 +158,7 @@ impl Sample {
         load_all(self.dir.path()).map_err(|error| {
             let text = error.to_string();
             let place = ["at byte ", "line ", "bytes long"].iter().any(|place| text.contains(place));
-            assert!(text.contains(name) && place, "it does not say where: {text}");
+            assert!(text.contains(name) && place, "the error does not give a location: {text}");
             text
         })
     }
@@ -176,7 +177,11 @@ impl Sample {
             }
         }
         std::fs::write(self.path(name), &good).unwrap();
-        assert_eq!(&load_all(self.dir.path()).unwrap().0, self.whole(), "the sample is as it was");
+        assert_eq!(
+            &load_all(self.dir.path()).unwrap().0,
+            self.whole(),
+            "the sample should have been restored"
+        );
         assert!(refused > good.len(), "{name}: {refused} of {} flipped bits were found", good.len() * 8);
     }
 }
@@ -240,7 +245,7 @@ fn zeros_in_place_of_the_end_are_cut_off_as_if_the_file_ended_there() {
         let (_, expected) = sample.states.iter().rfind(|(end, _)| complete(*end)).unwrap();
         let (found, loaded) = sample.load_with(name, &bytes).unwrap();
         assert_eq!((&found, loaded.cut.is_some()), (expected, true), "zeros from {from}");
-        // Anywhere else, zeros are damage.
+        // Zeros anywhere but at the end are corruption.
         bytes.push(b'*');
         assert!(sample.load_with(name, &bytes).is_err(), "zeros from {from}");
     }

@@ -1,4 +1,4 @@
-//! The file that the append-only file writes to, and a thread that syncs it.
+//! The file abstraction that the AOF writes to, and the background fsync thread.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -6,11 +6,11 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 
-/// The needed operations on a file. Tests use files that fail.
+/// The file operations that the AOF needs. Tests implement this trait to inject failures.
 pub(super) trait Disk: Send + Sync {
-    /// Appends some of the bytes. Returns how many.
+    /// Appends a prefix of `bytes` and returns the number of bytes written.
     fn append(&self, bytes: &[u8]) -> io::Result<usize>;
-    /// Cuts the file to this length.
+    /// Truncates the file to `len` bytes.
     fn truncate(&self, len: u64) -> io::Result<()>;
     /// Makes the content durable.
     fn sync(&self) -> io::Result<()>;
@@ -30,11 +30,11 @@ impl Disk for File {
     }
 }
 
-/// A thread that syncs a file on request. It ends when this value is dropped.
+/// A thread that syncs a file on request. The thread exits when this value is dropped.
 pub(super) struct Syncer {
     requests: Sender<()>,
     outcomes: Receiver<io::Result<()>>,
-    /// Whether a sync was requested whose outcome was not taken yet.
+    /// Whether a sync has been requested and its result has not been collected yet.
     pending: Cell<bool>,
 }
 
@@ -45,7 +45,7 @@ impl Syncer {
         std::thread::Builder::new().name("aof-sync".into()).spawn(move || {
             while incoming.recv().is_ok() {
                 let outcome = disk.sync();
-                // After the file was replaced, nobody receives the outcome.
+                // The receiver is gone if the file has been replaced.
                 let _ = report.send(outcome);
             }
         })?;
@@ -58,12 +58,12 @@ impl Syncer {
 
     pub fn request(&self) {
         self.pending.set(true);
-        let _ = self.requests.send(()); // its thread is gone: so say the outcomes
+        let _ = self.requests.send(()); // a dead thread is detected through `outcomes`
     }
 
-    /// Waits for the sync that is running, and returns its outcome. `None` if none is running.
+    /// Waits for the in-flight sync and returns its result, or `None` if there is none.
     pub fn wait(&self) -> Option<io::Result<()>> {
-        let gone = |_| Err(io::Error::other("the syncing thread is gone"));
+        let gone = |_| Err(io::Error::other("the fsync thread has exited"));
         self.pending.replace(false).then(|| self.outcomes.recv().unwrap_or_else(gone))
     }
 
@@ -75,7 +75,7 @@ impl Syncer {
                 self.pending.set(false);
                 Some(outcome)
             }
-            Err(TryRecvError::Disconnected) => Some(Err(io::Error::other("the syncing thread is gone"))),
+            Err(TryRecvError::Disconnected) => Some(Err(io::Error::other("the fsync thread has exited"))),
         }
     }
 }

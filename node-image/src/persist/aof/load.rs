@@ -1,4 +1,4 @@
-//! Loads an append-only file: the base, then the commands of the incr files.
+//! Loads an AOF: the base file first, then the commands in the incr files.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -17,35 +17,35 @@ use crate::persist::rdb::{self, Aux, Loaded, RdbError};
 use crate::persist::warn_of_modules;
 use crate::persist::watched::Watched;
 
-/// A step of loading, for the caller to carry out.
+/// A loading step for the caller to execute.
 pub enum Step<'a> {
-    /// Replace all data by this snapshot.
+    /// Replace all data with this snapshot.
     Base(Box<Loaded>),
     /// Run this command.
     Command(&'a [&'a [u8]]),
-    /// This number of bytes was read since the last such step.
+    /// The number of bytes read since the previous `Read` step.
     Read(usize),
 }
 
-/// How to load.
+/// Options for loading an AOF.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadOptions {
     /// `databases`
     pub databases: usize,
-    /// What to record about the use of keys.
+    /// Which key access statistics to track.
     pub tracking: Tracking,
-    /// `aof-load-truncated`: cut off a torn tail, and continue.
+    /// `aof-load-truncated`: truncate a torn tail and continue.
     pub truncate: bool,
 }
 
-/// A torn tail that was cut off.
+/// A torn tail that was truncated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CutTail {
     /// The file.
     pub path: PathBuf,
     /// The new end of the file.
     pub offset: u64,
-    /// How many bytes were cut off.
+    /// The number of bytes removed.
     pub bytes: u64,
 }
 
@@ -56,30 +56,30 @@ pub struct LoadedAof {
     pub manifest: Manifest,
     /// The auxiliary fields of the base.
     pub aux: Aux,
-    /// The offset of the replication stream: the offset of the base plus the bytes of the stream since then.
+    /// The replication offset: the base's offset plus the stream bytes that follow it.
     pub offset: u64,
-    /// The replication history that the data up to this offset belongs to. `None` if the files do not name it; files
-    /// of Redis never do.
+    /// The replication ID of the data up to this offset. `None` if the files do not record it, which is
+    /// always the case for files written by Redis.
     pub replid: Option<String>,
     /// The write epoch: the epoch of the last barrier that the data contains.
     pub write_epoch: Epoch,
     /// The number of commands that were run.
     pub commands: u64,
-    /// The torn tail that was cut off, if any. It is worth a warning.
+    /// The torn tail that was truncated, if any. The caller should log a warning.
     pub cut: Option<CutTail>,
-    /// The checksum of the bytes at the end of the last file that no line in it covers yet.
+    /// The running checksum of the last file's trailing bytes, which no checksum line covers yet.
     pub(super) checksum: Checksum,
 }
 
-/// Why an append-only file cannot be loaded. The node must not start with the data that was loaded before the error.
+/// An error loading an AOF. The node must not start with the partially loaded data.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// A file cannot be read or cut.
+    /// A file cannot be read or truncated.
     #[error("{} cannot be read: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The manifest is not valid.
@@ -112,8 +112,8 @@ pub enum LoadError {
     },
     /// An incr file is shorter or longer than it was when it was completed.
     #[error(
-        "{} is {found} bytes long but must be {listed}, as the manifest says: the file is corrupt: restore it, or let \
-         the node begin empty and copy from a replica",
+        "{} is {found} bytes long but must be {listed} according to the manifest: the file is corrupt: \
+         restore it, or start the node empty so that it resyncs from a replica",
         path.display()
     )]
     Length {
@@ -121,7 +121,7 @@ pub enum LoadError {
         path: PathBuf,
         /// Its length.
         found: u64,
-        /// The length that it had when the next file was begun.
+        /// Its length when the next file was started.
         listed: u64,
     },
     /// A file contains invalid commands, or a command failed.
@@ -136,11 +136,10 @@ pub enum LoadError {
     },
 }
 
-/// Loads an append-only file. `apply` carries out each step, or returns why it cannot. Returns `None` if there is no
-/// file.
+/// Loads an AOF, calling `apply` to execute each step. Returns `None` if there is no AOF.
 ///
 /// # Errors
-/// If any part of the files is not valid, except for a torn tail of the last one.
+/// Fails if `apply` fails or any file is invalid, except for a torn tail in the last file.
 pub fn load(
     location: &AofLocation,
     options: LoadOptions,
@@ -181,11 +180,11 @@ pub(crate) fn load_into(
     }))
 }
 
-/// Loads the single file of a server before Redis 7.0. Returns the number of its commands, and the torn tail that was
-/// cut off. `None` if there is no file.
+/// Loads a single-file AOF, as written before Redis 7.0. Returns the command count and any truncated tail, or
+/// `None` if there is no file.
 ///
 /// # Errors
-/// If any part of the file is not valid, except for a torn tail.
+/// Fails if the file is invalid, except for a torn tail.
 pub fn load_single(
     path: &Path,
     options: LoadOptions,
@@ -215,9 +214,11 @@ pub(super) fn read_manifest(location: &AofLocation) -> Result<Option<Manifest>, 
     }
 }
 
-/// Called if there is no manifest. A new append-only file first has an empty incr file without a manifest. If it is
-/// switched on while the node serves, it has an incr file with data but no base until the first base is complete. So
-/// only a lost manifest leaves both a base and data behind, or a base other than the first.
+/// Distinguishes a lost manifest from an interrupted AOF creation.
+///
+/// A new AOF starts as an empty incr file without a manifest. If it is enabled at runtime, the incr file
+/// receives data before the first base is complete. So the manifest must have been lost if there is both a
+/// base and incr data, or any base other than the first.
 fn no_manifest(location: &AofLocation, path: PathBuf) -> Result<Option<Manifest>, LoadError> {
     let strays = match location.strays(&Manifest::default()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -257,8 +258,8 @@ fn holds_commands(path: &Path) -> Result<bool, LoadError> {
         || first == *b"#")
 }
 
-/// Loads a base: a snapshot, commands, or both. Redis before 7.0 appended commands to the snapshot that it had made.
-/// After an upgrade such a file is the base.
+/// Loads a base file, which contains a snapshot, commands, or both. Redis before 7.0 appended commands to an
+/// RDB preamble, and such a file becomes the base after an upgrade.
 fn load_base(
     path: &Path,
     options: LoadOptions,
@@ -332,7 +333,7 @@ fn length(path: &Path, file: &File) -> Result<u64, LoadError> {
     Ok(found.len())
 }
 
-/// Runs the commands of a file from the offset `start` on.
+/// Replays the commands in a file, starting at offset `start`.
 fn load_commands(
     path: &Path,
     start: u64,
@@ -380,7 +381,7 @@ fn load_commands(
     Ok(Some(CutTail { path, offset, bytes }))
 }
 
-/// How many zero bytes a file has before `len`. Bytes before `first` are not checked.
+/// Counts the trailing zero bytes in the range `first..len` of a file.
 fn trailing_zeros(file: &File, first: u64, len: u64) -> io::Result<u64> {
     let mut block = [0; 4096];
     let mut end = len;

@@ -1,4 +1,4 @@
-//! The directory and the names of an append-only file's parts.
+//! Paths and names of the files that make up an AOF.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::manifest::{ListedFile, Manifest};
 use crate::persist::fs;
 
-/// The directory and the name of an append-only file.
+/// The directory and name of an AOF.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AofLocation {
     dir: PathBuf,
@@ -20,7 +20,7 @@ impl AofLocation {
         Self { dir: dir.join(sub), name: name.to_owned() }
     }
 
-    /// The directory with the parts.
+    /// The directory that contains the AOF's files.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -60,7 +60,7 @@ impl AofLocation {
         fs::write_atomically(&self.manifest_path(), manifest.text().as_bytes())
     }
 
-    /// Files with names like parts of this append-only file that the manifest does not list as data.
+    /// Files that are named like parts of this AOF, but are not listed as data in the manifest.
     pub(super) fn strays(&self, manifest: &Manifest) -> io::Result<Vec<PathBuf>> {
         let mut strays = Vec::new();
         for entry in std::fs::read_dir(&self.dir)? {

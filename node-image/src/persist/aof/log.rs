@@ -15,86 +15,86 @@ use crate::persist::checksum::{self, Checksum};
 /// `appendfsync`
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FsyncPolicy {
-    /// Data is durable before the replies leave.
+    /// Data is durable before replies are sent.
     Always,
     /// Data is durable about a second later.
     EverySec,
-    /// The system decides when data becomes durable.
+    /// The operating system decides when to flush the data.
     No,
 }
 
-/// The time before a new attempt after a failure. Also the time between syncs under [`FsyncPolicy::EverySec`].
+/// Retry delay after a failure, and the sync interval under [`FsyncPolicy::EverySec`].
 const SECOND: Duration = Duration::from_secs(1);
 
-/// If [`Log::settle`] is not called for this long, its time limit starts again.
+/// The timeout of [`Log::settle`] is reset if the method is not called for this long.
 const FORGET: Duration = Duration::from_secs(30);
 
-/// Under [`FsyncPolicy::EverySec`] a file with this many unsynced bytes is synced earlier. Other syncs on the same
-/// disk, such as the sync of a promise, would have to wait for all these bytes.
+/// Number of unsynced bytes that triggers an early sync under [`FsyncPolicy::EverySec`]. Otherwise, other
+/// syncs on the same disk, such as the one that persists a promise, would have to wait for all those bytes.
 const MOST_UNSYNCED: u64 = 32 << 20;
 
-/// How long writes are postponed while a sync is running. A write to the file would block until the sync ends.
+/// Maximum time to postpone writes during a sync. Writing to the file would block until the sync completes.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Postponed bytes are collected in pieces of this size. Each piece has its own checksum.
+/// Postponed bytes are buffered in chunks of this size, each with its own checksum.
 const PIECE: usize = 1 << 20;
 
-/// After a sync, at most this many postponed bytes are written at once, plus as many as were added since. Writing all
-/// of them together would block as long as the sync did.
+/// Maximum number of postponed bytes to write per flush after a sync, in addition to the amount newly
+/// appended. Writing them all in one go would block for as long as the sync took.
 const MOST_AT_ONCE: usize = 4 * PIECE;
 
-/// A sync of this many bytes takes only a moment.
+/// An amount of data that is small enough to sync quickly.
 const LITTLE: u64 = 4 << 20;
 
-/// [`Log::settle`] stops waiting after this time.
+/// Timeout for [`Log::settle`].
 const SETTLE_WITHIN: Duration = Duration::from_secs(5);
 
 /// An incr file that is open for writing.
 pub(super) struct Log {
     path: PathBuf,
     disk: Arc<dyn Disk>,
-    /// The length of the file, without what a failed write may have left behind.
+    /// File length, excluding any bytes left behind by a failed write.
     len: u64,
     buffer: Vec<u8>,
-    /// The postponed pieces, which come before `buffer`. Each ends with its checksum.
+    /// Postponed chunks, which precede `buffer`. Each ends with its checksum.
     aside: VecDeque<Vec<u8>>,
     pub spare: SpareBuffers,
-    /// Since when postponed pieces are being written. `None` if none are left.
+    /// When the log started writing out the postponed chunks, or `None` if there are none left.
     behind: Option<Instant>,
-    /// The checksum of the bytes that no line in the file or the buffer covers yet. It includes the buffer up to
-    /// `summed`.
+    /// Running checksum of the bytes not yet covered by a checksum line in the file or the buffer. Includes
+    /// the buffer up to `summed`.
     checksum: Checksum,
     summed: usize,
     policy: FsyncPolicy,
-    /// Bytes that were written since the last sync began.
+    /// Bytes written since the last sync started.
     dirty: u64,
-    /// Bytes that the running sync covers.
+    /// Bytes covered by the in-flight sync.
     in_sync: u64,
-    /// When the calls of [`Log::settle`] began, and the last of them. Meanwhile one sync follows another, whatever the
-    /// policy.
+    /// Times of the first and the latest call to [`Log::settle`]. While the calls continue, syncs run back to
+    /// back regardless of the policy.
     settling: Option<(Instant, Instant)>,
     last_sync: Option<Instant>,
     put_off_since: Option<Instant>,
-    /// How often a write could not be postponed any longer (`aof_delayed_fsync`).
+    /// Number of times a write could not be postponed any longer (`aof_delayed_fsync`).
     delayed: u64,
     syncer: Option<Syncer>,
     error: Option<AofError>,
     retry_at: Option<Instant>,
-    /// The offset of the replication stream after the last appended byte.
+    /// Replication offset after the last appended byte.
     offset: u64,
-    /// The offset that the running sync covers.
+    /// Offset covered by the in-flight sync.
     syncing: u64,
-    /// The offset up to which the stream is known to be on the disk.
+    /// Offset up to which the stream is known to be durable.
     synced: u64,
 }
 
 impl Log {
-    /// Creates an empty file. It replaces a file that an earlier attempt may have left.
+    /// Creates an empty file, replacing any file left over from an earlier attempt.
     pub fn create(path: &Path, policy: FsyncPolicy) -> Result<Self, AofError> {
         Self::open(path, None, policy)
     }
 
-    /// Continues a file. `checksum` covers the bytes at the end of the file that no line in it covers.
+    /// Reopens a file for appending. `checksum` covers the bytes after the file's last checksum line.
     pub fn resume(path: &Path, checksum: Checksum, policy: FsyncPolicy) -> Result<Self, AofError> {
         Self::open(path, Some(checksum), policy)
     }
@@ -140,12 +140,12 @@ impl Log {
         }
     }
 
-    /// Sets the offset of the replication stream after the last appended byte.
+    /// Sets the replication offset that follows the last appended byte.
     pub fn set_offset(&mut self, offset: u64) {
         self.offset = offset;
     }
 
-    /// The offset up to which the stream is known to be on the disk.
+    /// Offset up to which the stream is known to be durable.
     pub fn synced(&self) -> u64 {
         self.synced
     }
@@ -158,12 +158,12 @@ impl Log {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The length of the file, including bytes that are not written yet.
+    /// File length, including buffered bytes.
     pub fn len(&self) -> u64 {
         self.len + self.buffered() as u64
     }
 
-    /// Bytes that are not written to the file yet.
+    /// Number of bytes not yet written to the file.
     pub fn buffered(&self) -> usize {
         self.buffer.len() + self.aside.iter().map(Vec::len).sum::<usize>()
     }
@@ -173,15 +173,15 @@ impl Log {
         self.syncer.as_ref().is_some_and(Syncer::is_busy)
     }
 
-    /// Whether [`Log::flush`] should be called again at once, because it has more to write.
+    /// Whether [`Log::flush`] has more to write and should be called again immediately.
     pub fn is_behind(&self) -> bool {
         self.behind.is_some()
     }
 
-    /// Prepares for [`Log::close`]: syncs the file in the background, again and again, so that less is left each time.
-    /// Returns true when closing would take only a moment, or when the time limit is over.
+    /// Prepares for [`Log::close`] by repeatedly syncing the file in the background, leaving less unsynced
+    /// data each time. Returns true once closing would be quick, or on timeout.
     pub fn settle(&mut self, now: Instant) -> bool {
-        // The time limit continues even if there was a long tick between two calls.
+        // A long tick between two calls does not reset the timeout.
         let goes_on = |(_, asked): &(Instant, Instant)| now.saturating_duration_since(*asked) < FORGET;
         let begun = self.settling.filter(goes_on).map_or(now, |(begun, _)| begun);
         self.settling = Some((begun, now));
@@ -194,12 +194,12 @@ impl Log {
         self.settling.is_some_and(|(_, asked)| now.saturating_duration_since(asked) < SECOND)
     }
 
-    /// How often a write could not be postponed any longer during a sync, since the last call.
+    /// Returns and resets the number of times a write could not be postponed any longer during a sync.
     pub fn take_delayed(&mut self) -> u64 {
         std::mem::take(&mut self.delayed)
     }
 
-    /// The last error. For a log that is no longer used.
+    /// Consumes the log and returns its last error.
     pub fn into_error(self) -> Option<AofError> {
         self.error
     }
@@ -208,15 +208,15 @@ impl Log {
         self.error.as_ref()
     }
 
-    /// Whether the file may have gaps, which only a new base repairs. After a failed sync, the system may have dropped
-    /// data that it could not write.
+    /// Whether the file may have gaps, which only a new base file can repair. After a failed sync, the kernel
+    /// may have discarded the data that it could not write.
     pub fn is_suspect(&self) -> bool {
         matches!(self.error, Some(AofError::Sync { .. }))
     }
 
-    /// Writes the buffered bytes, and syncs them according to the policy. Under [`FsyncPolicy::Always`] both happen at
-    /// once. Otherwise writes may be postponed, and are then written in parts, see [`Log::is_behind`]. After a failure
-    /// nothing is tried for a second.
+    /// Writes the buffered bytes and syncs them according to the policy. Under [`FsyncPolicy::Always`], both
+    /// happen immediately. Otherwise, writes may be postponed and later written incrementally; see
+    /// [`Log::is_behind`]. Backs off for one second after a failure.
     pub fn flush(&mut self, now: Instant) -> Result<(), &AofError> {
         self.collect_sync();
         if self.is_suspect() || self.rests(now) || self.put_off(now) {
@@ -226,7 +226,7 @@ impl Log {
             let always = self.policy == FsyncPolicy::Always;
             let written = self.write(if always { usize::MAX } else { MOST_AT_ONCE + self.buffer.len() });
             self.behind = matches!(written, Ok(false)).then(|| self.behind.unwrap_or(now));
-            // The written bytes are synced even if the disk refused the rest.
+            // Sync whatever was written, even if writing the rest failed.
             let outcome = self.sync_by_policy(now).and(written);
             self.retry_at = outcome.is_err().then(|| now + SECOND);
             self.error = outcome.err();
@@ -235,12 +235,12 @@ impl Log {
         self.error.as_ref().map_or(Ok(()), Err)
     }
 
-    /// Whether the log pauses after a failure.
+    /// Whether the log is backing off after a failure.
     pub fn rests(&self, now: Instant) -> bool {
         self.retry_at.is_some_and(|at| now < at)
     }
 
-    /// Updates `synced` if everything is on the disk.
+    /// Advances `synced` if all data is durable.
     fn note_synced(&mut self) {
         let busy = self.syncer.as_ref().is_some_and(Syncer::is_busy);
         if self.buffered() == 0 && self.dirty == 0 && !busy && self.error.is_none() {
@@ -248,7 +248,7 @@ impl Log {
         }
     }
 
-    /// Writes and syncs everything, whatever the policy is.
+    /// Writes and syncs everything, regardless of the policy.
     pub fn close(&mut self) -> Result<(), AofError> {
         if let Some(error) = self.error.as_ref().filter(|_| self.is_suspect()) {
             return Err(error.copy());
@@ -257,7 +257,7 @@ impl Log {
         self.sync()
     }
 
-    /// Whether to postpone writing. During a sync of the same file a write would block.
+    /// Whether to postpone writing, because a write would block while the file is being synced.
     fn put_off(&mut self, now: Instant) -> bool {
         let syncing = self.policy != FsyncPolicy::Always && self.is_syncing();
         if !syncing || self.is_behind() || self.buffered() == 0 {
@@ -270,7 +270,7 @@ impl Log {
         patient
     }
 
-    /// Moves the content of a full buffer to the postponed pieces.
+    /// Moves the buffer to the queue of postponed chunks if it is full.
     fn put_aside(&mut self) {
         if self.buffer.len() >= PIECE {
             self.seal();
@@ -290,8 +290,8 @@ impl Log {
         self.summed = self.buffer.len();
     }
 
-    /// Writes the postponed pieces, up to about `most` bytes. If none are left, also writes the buffer. Returns whether
-    /// everything is written.
+    /// Writes up to roughly `most` bytes of postponed chunks, followed by the buffer if no chunks remain.
+    /// Returns whether everything was written.
     fn write(&mut self, most: usize) -> Result<bool, AofError> {
         let before = self.len;
         while let Some(mut piece) = self.aside.pop_front() {
@@ -309,7 +309,7 @@ impl Log {
         }
         self.seal();
         let mut buffer = std::mem::take(&mut self.buffer);
-        // Nothing counts the room that one large transaction would leave behind.
+        // Release the excess capacity left by a large transaction, because it is not accounted for anywhere.
         buffer.shrink_to(MOST_AT_ONCE.max(4 * buffer.len()));
         let outcome = self.write_piece(&mut buffer);
         self.summed = buffer.len();
@@ -317,8 +317,8 @@ impl Log {
         outcome.map(|()| true)
     }
 
-    /// Appends a piece to the file, and removes from it the bytes that are now in the file. After a failure these are
-    /// the bytes that could not be cut off again.
+    /// Appends `piece` to the file and drains the bytes that were written. On failure, bytes are drained only
+    /// if the partial write could not be rolled back.
     fn write_piece(&mut self, piece: &mut Vec<u8>) -> Result<(), AofError> {
         let mut written = 0;
         let outcome = loop {
@@ -333,7 +333,7 @@ impl Log {
                 Err(error) => break Err(error),
             }
         };
-        // An incomplete piece in the file is cut off.
+        // Roll back a partial write by truncating the file.
         if outcome.is_ok() || (written > 0 && self.disk.truncate(self.len).is_err()) {
             self.len += written as u64;
             self.dirty += written as u64;
@@ -343,7 +343,7 @@ impl Log {
     }
 
     fn sync(&mut self) -> Result<(), AofError> {
-        // The system reports lost data to only one of two syncs. So the running one must be waited for.
+        // The kernel reports lost data to only one of two concurrent syncs, so wait for the one in flight.
         let pending = self.syncer.as_ref().and_then(Syncer::wait).unwrap_or(Ok(()));
         self.in_sync = 0;
         let outcome = if self.dirty > 0 { pending.and_then(|()| self.disk.sync()) } else { pending };
@@ -359,7 +359,7 @@ impl Log {
     fn sync_by_policy(&mut self, now: Instant) -> Result<(), AofError> {
         let after = |since: Instant, wait| now.saturating_duration_since(since) >= wait;
         let due = match self.behind {
-            // Writes were postponed. Another sync would block them again.
+            // Postponed writes are still being flushed, and another sync would block them again.
             Some(since) => after(since, PATIENCE),
             None => self.settles(now) || self.last_sync.is_none_or(|last| after(last, SECOND)),
         };
@@ -374,15 +374,16 @@ impl Log {
     fn sync_elsewhere(&mut self, now: Instant) -> Result<(), AofError> {
         if self.syncer.is_none() {
             let started = Syncer::start(Arc::clone(&self.disk));
-            self.syncer = Some(started.map_err(|source| AofError::io("start to sync", &self.path, source))?);
+            self.syncer = Some(started.map_err(|source| AofError::io("start syncing", &self.path, source))?);
         }
         if self.syncer.as_ref().is_some_and(|syncer| !syncer.is_busy()) {
             self.syncer.iter().for_each(Syncer::request);
-            // Buffered checksum lines are not part of the stream. So this offset may be too low, but never too high.
+            // Buffered checksum lines are not part of the stream, so this offset may be too low, but never
+            // too high.
             self.syncing = self.offset.saturating_sub(self.buffered() as u64).max(self.synced);
             self.in_sync = std::mem::take(&mut self.dirty);
             self.last_sync = Some(now);
-            // The other pieces wait until this sync has ended.
+            // The remaining chunks wait until this sync completes.
             self.behind = None;
         }
         Ok(())
@@ -414,17 +415,17 @@ mod tests {
 
     use super::*;
 
-    /// A disk whose size can be changed.
+    /// A mock disk with adjustable capacity.
     #[derive(Default)]
     struct Small {
         content: Mutex<Vec<u8>>,
         room: Mutex<usize>,
         syncs: Mutex<usize>,
-        /// Whether a sync is running, and how many writes came during a sync.
+        /// Whether a sync is in progress, and the number of writes issued during a sync.
         syncing: AtomicBool,
         disturbed: Mutex<usize>,
         sync_fails: AtomicBool,
-        /// A test holds this lock for as long as a sync should take.
+        /// A test holds this lock to stall a sync.
         hold: Mutex<()>,
     }
 
@@ -458,7 +459,7 @@ mod tests {
         }
     }
 
-    /// The text of these pieces, each with its checksum.
+    /// Concatenates `pieces`, appending a checksum line to each.
     fn sealed(pieces: &[&str]) -> String {
         let line = |piece: &str| checksum::line(checksum::of(piece.as_bytes()));
         pieces.iter().map(|piece| format!("{piece}{}\r\n", line(piece))).collect()
@@ -553,8 +554,8 @@ mod tests {
         drop(hold);
     }
 
-    /// Bytes that a slow sync held up are written afterwards, in order and in parts. A rewrite waits until they are on
-    /// the disk.
+    /// Bytes delayed by a slow sync are written afterwards, incrementally and in order. A rewrite waits until
+    /// they are on disk.
     #[test]
     fn what_piled_up_is_written_in_parts() {
         let (disk, mut log) = small(usize::MAX, FsyncPolicy::EverySec);
@@ -588,7 +589,8 @@ mod tests {
         assert!(log.settle(start) && log.buffered() == 0);
     }
 
-    /// If the disk fails in between, the rest of the postponed pieces is tried again later, without a busy loop.
+    /// If the disk fails partway through, the remaining postponed chunks are retried later, without
+    /// busy-looping.
     #[test]
     fn a_pile_survives_a_full_disk() {
         let (disk, mut log) = small(usize::MAX, FsyncPolicy::EverySec);

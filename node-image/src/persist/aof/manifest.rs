@@ -1,6 +1,6 @@
-//! The manifest: the files of the append-only file, in order. Its text has the form of Redis 7, with two additions. A
-//! comment holds the checksum of all lines below it. Complete incr files have their length under a key that Redis
-//! skips.
+//! The manifest, which lists the files that make up the AOF, in order. It uses the Redis 7 format with two
+//! additions: a comment holds the checksum of all following lines, and the length of each completed incr file
+//! is stored under a key that Redis ignores.
 //!
 //! ```text
 //! #kv-crc 8f2e4c6a
@@ -15,46 +15,47 @@ use kv_core::directive::split_args;
 
 use crate::persist::checksum;
 
-/// An entry of the manifest.
+/// A manifest entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedFile {
-    /// The name of the file, which is in the directory of the manifest.
+    /// File name, relative to the manifest's directory.
     pub name: String,
-    /// The number of the file. It grows with each file of the same type.
+    /// Sequence number, which increases with each file of the same type.
     pub seq: u64,
     /// The length in bytes, if the file is complete.
     pub len: Option<u64>,
 }
 
-/// The files of an append-only file.
+/// The files that make up an AOF.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
-    /// The snapshot with which the data begins.
+    /// The base snapshot, which is loaded first.
     pub base: Option<ListedFile>,
     /// Old files, which can be deleted.
     pub history: Vec<ListedFile>,
-    /// The files with the changes since the snapshot, in order.
+    /// The files that contain the changes since the snapshot, in order.
     pub incr: Vec<ListedFile>,
 }
 
-/// A manifest that is not valid. Errors that Valkey knows too begin with its words, which people search for.
+/// An invalid manifest. Errors that also exist in Valkey start with Valkey's wording, so that users can
+/// search for them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub struct ManifestError {
-    /// The number of the line, from 1.
+    /// One-based line number.
     pub line: usize,
-    /// The error.
+    /// Description of the error.
     pub what: &'static str,
 }
 
 impl Manifest {
-    /// Reads a manifest.
+    /// Parses a manifest.
     ///
     /// # Errors
-    /// If the checksum does not match, or a line is not valid.
+    /// Fails if the checksum does not match or a line is invalid.
     pub fn parse(text: &[u8]) -> Result<Self, ManifestError> {
         let body = checksum::open(text).and_then(|body| std::str::from_utf8(body).ok());
-        let what = "the checksum is not that of the lines below, or they are no text";
+        let what = "the checksum does not match, or the manifest is not valid UTF-8";
         let body = body.ok_or(ManifestError { line: 1, what })?;
         let first = if body.len() < text.len() { 2 } else { 1 };
         let mut manifest = Self::default();
@@ -66,14 +67,14 @@ impl Manifest {
         match manifest {
             Self { base: None, ref incr, .. } if incr.is_empty() => Err(ManifestError {
                 line: body.lines().count(),
-                what: "Found an empty AOF manifest: it names no base and no incr file",
+                what: "Found an empty AOF manifest: it lists no base or incr file",
             }),
             manifest => Ok(manifest),
         }
     }
 
     fn add(&mut self, line: &str) -> Result<(), &'static str> {
-        let args = split_args(line.as_bytes()).map_err(|_| "quotes do not match")?;
+        let args = split_args(line.as_bytes()).map_err(|_| "unbalanced quotes")?;
         let words: Vec<_> = args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
         let (mut name, mut seq, mut kind, mut len) = (None, None, None, None);
         for pair in words.chunks(2) {
@@ -81,8 +82,8 @@ impl Manifest {
                 [key, value] if key == "file" => name = Some(value.clone().into_owned()),
                 [key, value] if key == "seq" => seq = value.parse::<u64>().ok().filter(|&seq| seq > 0),
                 [key, value] if key == "type" => kind = Some(value.clone()),
-                [key, value] if key == "len" => len = Some(value.parse().map_err(|_| "len is no number")?),
-                [_, _] => {} // keys of newer servers
+                [key, value] if key == "len" => len = Some(value.parse().map_err(|_| "len is not a number")?),
+                [_, _] => {} // ignore keys added by newer servers
                 _ => return Err("Invalid AOF manifest file format: a key has no value"),
             }
         }
@@ -104,12 +105,12 @@ impl Manifest {
                 return Err("Found a non-monotonic sequence number among the incr files");
             }
             "i" => self.incr.push(file),
-            _ => return Err("Unknown AOF file type: it is none of b, h and i"),
+            _ => return Err("Unknown AOF file type: expected b, h or i"),
         }
         Ok(())
     }
 
-    /// The text of the manifest.
+    /// Serializes the manifest.
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = String::new();
@@ -124,19 +125,19 @@ impl Manifest {
         checksum::seal(&text)
     }
 
-    /// The number for a new base file.
+    /// Sequence number for the next base file.
     #[must_use]
     pub fn next_base_seq(&self) -> u64 {
         self.base.iter().chain(&self.history).map(|file| file.seq).max().unwrap_or(0) + 1
     }
 
-    /// The number for a new incr file.
+    /// Sequence number for the next incr file.
     #[must_use]
     pub fn next_incr_seq(&self) -> u64 {
         self.incr.iter().chain(&self.history).map(|file| file.seq).max().unwrap_or(0) + 1
     }
 
-    /// Whether a file with this name is part of the data.
+    /// Whether the named file is needed to load the data.
     #[must_use]
     pub fn needs(&self, name: &str) -> bool {
         self.base.iter().chain(&self.incr).any(|file| file.name == name)
@@ -151,7 +152,7 @@ fn quoted(name: &str) -> String {
     for c in name.chars() {
         match c {
             '"' | '\\' => quoted.extend(['\\', c]),
-            // A line break would end the entry, for example.
+            // Escape control characters: a line break, for example, would terminate the entry.
             _ if c.is_ascii_control() => quoted.push_str(&format!("\\x{:02x}", u32::from(c))),
             _ => quoted.push(c),
         }
@@ -188,7 +189,7 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused() {
         for (text, error) in [
-            ("", "line 0: Found an empty AOF manifest: it names no base and no incr file"),
+            ("", "line 0: Found an empty AOF manifest: it lists no base or incr file"),
             (
                 "file a seq 1\n",
                 "line 1: Invalid AOF manifest file format: file, seq (a number above 0) or type is missing",
@@ -205,16 +206,16 @@ mod tests {
             ("file ../a seq 2 type i\n", "line 1: the file's name is a path"),
             ("file . seq 2 type i\n", "line 1: the file's name is a path"),
             ("file \"\" seq 2 type i\n", "line 1: the file has no name"),
-            ("file a seq 2 type x\n", "line 1: Unknown AOF file type: it is none of b, h and i"),
+            ("file a seq 2 type x\n", "line 1: Unknown AOF file type: expected b, h or i"),
             ("file a seq\n", "line 1: Invalid AOF manifest file format: a key has no value"),
-            ("file a seq 1 type i len x\n", "line 1: len is no number"),
+            ("file a seq 1 type i len x\n", "line 1: len is not a number"),
             (
                 "#kv-crc 00000000\nfile a seq 1 type i\n",
-                "line 1: the checksum is not that of the lines below, or they are no text",
+                "line 1: the checksum does not match, or the manifest is not valid UTF-8",
             ),
             (
                 "#kv-crc 0000\nfile a seq 1 type i\n",
-                "line 1: the checksum is not that of the lines below, or they are no text",
+                "line 1: the checksum does not match, or the manifest is not valid UTF-8",
             ),
         ] {
             assert_eq!(Manifest::parse(text.as_bytes()).unwrap_err().to_string(), error);

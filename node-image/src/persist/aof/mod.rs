@@ -1,14 +1,14 @@
-//! The append-only file. It has several parts, as in Redis 7: a base (a snapshot) and incr files (the replication
-//! stream).
+//! The append-only file (AOF). As in Redis 7, it consists of a base file (a snapshot) and incr files (the
+//! replication stream).
 //!
-//! An incr file contains the bytes of the replication stream, and annotations. So the offset of the data is the offset
-//! of the base plus the length of the stream since then. Where the replication history changes, an annotation names the
-//! new one. With both, a node that restarts as a replica can continue the stream.
+//! An incr file contains the raw replication stream plus annotations, so the data's replication offset is the
+//! base's offset plus the stream bytes that follow. An annotation records each change of replication ID.
+//! Together, these let a node that restarts as a replica do a partial resync.
 //!
-//! Checksums cover everything: the snapshot format has a checksum for the base, and annotations have checksums for the
-//! incr files and the manifest. So loading can distinguish two cases. A torn tail is left by a crash during a write,
-//! which was never acknowledged under `appendfsync always`; it is cut off. Anything else is damage, and the file is
-//! refused.
+//! Everything is checksummed: the base by the RDB checksum, and the incr files and manifest by annotations.
+//! This lets the loader tell a torn tail from corruption. A torn tail results from a crash during a write,
+//! which was never acknowledged under `appendfsync always`, and is truncated. Anything else is corruption,
+//! and the file is rejected.
 
 mod disk;
 mod load;
@@ -46,27 +46,28 @@ use crate::keyspace::Keyspace;
 use log::Log;
 use rewrite::Rewrite;
 
-/// The most bytes that may wait for a failing disk. They can grow, because a replica cannot refuse the stream of its
-/// parent.
+/// Maximum number of bytes buffered while the disk is failing. The buffer keeps growing on a replica, which
+/// cannot reject writes from its upstream.
 const MAX_BUFFERED: usize = 64 * 1024 * 1024;
 
-/// The time before another rewrite after one that failed.
+/// Delay before retrying a failed rewrite.
 const AFTER_FAILURE: Duration = Duration::from_secs(5);
 
-/// Each further failure doubles this time, up to this many times. Otherwise each attempt would leave another incr file.
+/// Each further failure doubles the retry delay, up to this many times. The backoff matters because every
+/// attempt leaves another incr file behind.
 const DOUBLINGS: u32 = 6;
 
-/// Why the append-only file is not up to date. While there is an error, writes are refused (MISCONF).
+/// Why the AOF is not up to date. Writes are rejected with MISCONF while an error persists.
 #[derive(Debug, thiserror::Error)]
 pub enum AofError {
-    /// The disk refused an operation. It is tried again.
+    /// A disk operation failed, and will be retried.
     #[error("cannot {doing} {}: {source}; check the free space of its directory", path.display())]
     Io {
         /// The operation.
         doing: &'static str,
         /// The file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// Some data may not be on the disk. A rewrite repairs this.
@@ -74,7 +75,7 @@ pub enum AofError {
     Sync {
         /// The file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A new base could not be written.
@@ -90,7 +91,7 @@ impl AofError {
         Self::Io { doing, path: path.to_path_buf(), source }
     }
 
-    /// A copy of an error of the disk: one is returned, the other is kept.
+    /// Duplicates a disk error, so that it can be both returned and stored.
     fn copy(&self) -> Self {
         let again = |source: &io::Error| io::Error::new(source.kind(), source.to_string());
         match self {
@@ -103,18 +104,18 @@ impl AofError {
     }
 }
 
-/// The append-only file of a running node.
+/// The open AOF of a running node.
 #[derive(Debug)]
 pub struct Aof {
     location: AofLocation,
     policy: FsyncPolicy,
-    /// How to write the next bases.
+    /// Options for writing future base files.
     base_options: SaveOptions,
     /// The manifest on the disk.
     manifest: Manifest,
     /// The file that is being written. `None` after an error that only a new base repairs.
     log: Option<Log>,
-    /// The entry of the file that `log` writes, or wrote last.
+    /// The manifest entry of the file that `log` is writing, or wrote last.
     log_file: ListedFile,
     /// The error that only a new base repairs.
     fault: Option<AofError>,
@@ -122,7 +123,7 @@ pub struct Aof {
     failed_at: Option<Instant>,
     /// How many rewrites failed in a row.
     failures: u32,
-    /// Bytes of the base and of the complete incr files.
+    /// Total size in bytes of the base and the completed incr files.
     older_bytes: u64,
     /// The size after the last rewrite, or when the file was opened.
     size_after_rewrite: u64,
@@ -132,11 +133,11 @@ pub struct Aof {
 }
 
 impl Aof {
-    /// Creates an append-only file with the present data as its base, and returns when it is durable. This is for the
-    /// start of a node, because clients would have to wait.
+    /// Creates an AOF with the current data as its base, and blocks until it is durable. Use this only at
+    /// startup, because it would stall clients.
     ///
     /// # Errors
-    /// If the disk refuses an operation.
+    /// Fails if a disk operation fails.
     pub fn create(
         location: AofLocation,
         policy: FsyncPolicy,
@@ -163,10 +164,10 @@ impl Aof {
         Ok(aof)
     }
 
-    /// Continues an append-only file that was loaded.
+    /// Reopens a loaded AOF for appending.
     ///
     /// # Errors
-    /// If the disk refuses an operation.
+    /// Fails if a disk operation fails.
     pub fn resume(location: AofLocation, policy: FsyncPolicy, loaded: LoadedAof) -> Result<Self, AofError> {
         let mut manifest = loaded.manifest;
         let fresh = manifest.incr.is_empty();
@@ -180,7 +181,8 @@ impl Aof {
         };
         manifest.history.clear();
         let aof = Self::assemble(location, policy, manifest, log, incr);
-        // An unchanged manifest is not written again. So a node with a full disk can start, and serve reads.
+        // Do not rewrite an unchanged manifest, so that a node with a full disk can still start and serve
+        // reads.
         if !aof.manifest_stands() {
             publish(&aof.location, &aof.manifest)?;
         }
@@ -190,11 +192,11 @@ impl Aof {
         Ok(aof)
     }
 
-    /// Begins an append-only file while the node serves (`CONFIG SET appendonly yes`). It takes effect when its first
-    /// rewrite ends, see [`Aof::poll`]. After a restart before that, the node loads the earlier files.
+    /// Enables the AOF at runtime (`CONFIG SET appendonly yes`). It takes effect when its first rewrite
+    /// completes; see [`Aof::poll`]. A node that restarts before then loads the previous files.
     ///
     /// # Errors
-    /// If the disk refuses an operation.
+    /// Fails if a disk operation fails.
     pub fn enable(
         location: AofLocation,
         policy: FsyncPolicy,
@@ -252,8 +254,7 @@ impl Aof {
         }
     }
 
-    /// The offset up to which the stream is on the disk, in files that a restart would load. `None` if that is not
-    /// known.
+    /// The replication offset that is durable in the files that a restart would load, or `None` if unknown.
     #[must_use]
     pub fn synced(&self) -> Option<u64> {
         self.log.as_ref().filter(|_| self.is_whole()).map(Log::synced)
@@ -265,8 +266,8 @@ impl Aof {
         self.append(format!("{}{epoch}\r\n", replay::EPOCH_MARK).as_bytes());
     }
 
-    /// Records that the stream is at this offset of this history, and continues from there. Must be called when the
-    /// history changes and no new base is made.
+    /// Records the replication ID and offset from which the stream continues. Must be called when the ID
+    /// changes and no new base is written.
     pub fn append_history(&mut self, replid: &str, offset: u64) {
         self.append(format!("{}{replid} {offset}\r\n", replay::HISTORY_MARK).as_bytes());
     }
@@ -283,15 +284,15 @@ impl Aof {
         }
     }
 
-    /// Writes the appended bytes. Must be called once per tick before replies leave, and at least once per second.
-    /// Unless the policy is [`FsyncPolicy::Always`], writing may be postponed while a sync is running, for two seconds
-    /// at most. After an error the next attempt follows a second later.
+    /// Writes the appended bytes. Must be called once per tick before replies are sent, and at least once per
+    /// second. Unless the policy is [`FsyncPolicy::Always`], the write may be postponed for up to two seconds
+    /// while an fsync is running. A failed write is retried after one second.
     ///
     /// # Errors
-    /// If the file cannot be written. [`Aof::last_write_error`] keeps the error.
+    /// Fails if the file cannot be written. The error remains available from [`Aof::last_write_error`].
     pub fn flush(&mut self, now: Instant) -> Result<(), &AofError> {
         if let Some(mut log) = self.log.take() {
-            // A slow sync can hold up as many bytes. So they are given up only after another failed attempt.
+            // A slow fsync can also fill the buffer, so discard it only after a retry has failed.
             let tries_again = log.error().is_some() && !log.rests(now);
             let failed = log.flush(now).is_err() && tries_again;
             self.delayed_fsyncs += log.take_delayed();
@@ -304,7 +305,7 @@ impl Aof {
         self.last_write_error().map_or(Ok(()), Err)
     }
 
-    /// The error that keeps appended bytes from the disk, if there is one.
+    /// The error that currently prevents appended bytes from reaching the disk, if any.
     #[must_use]
     pub fn last_write_error(&self) -> Option<&AofError> {
         self.fault.as_ref().or_else(|| self.log.as_ref()?.error())
@@ -316,15 +317,15 @@ impl Aof {
         self.log.as_ref().is_some_and(Log::is_syncing)
     }
 
-    /// Whether [`Aof::flush`] should be called again at once, because it has more to write.
+    /// Whether [`Aof::flush`] has more to write, and should be called again immediately.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         self.log.as_ref().is_some_and(Log::is_behind)
     }
 
-    /// Prepares a rewrite, which can begin only when all written data is on the disk. Syncs the file in the background,
-    /// so that clients need not wait. Call it again until it returns true: then little is left to sync, or it has taken
-    /// too long.
+    /// Prepares for a rewrite, which requires all written data to be durable. Syncs the file in the
+    /// background to avoid blocking clients. Call this repeatedly until it returns true, which means that
+    /// little is left to sync or the wait has timed out.
     pub fn settle(&mut self, now: Instant) -> bool {
         let whole = self.is_whole();
         self.log.as_mut().is_none_or(|log| !whole || log.settle(now))
@@ -354,7 +355,7 @@ impl Aof {
         self.base_options = options;
     }
 
-    /// Bytes of all files, including those that are not written yet (`aof_current_size`).
+    /// Total size of all files, including buffered bytes (`aof_current_size`).
     #[must_use]
     pub fn size(&self) -> u64 {
         self.older_bytes + self.log.as_ref().map_or(0, Log::len)
@@ -366,21 +367,21 @@ impl Aof {
         self.log.as_ref().map_or(0, Log::buffered)
     }
 
-    /// The buffers for bytes that are postponed during a sync.
+    /// Spare buffers for writes that are postponed during an fsync.
     pub(crate) fn spare(&mut self) -> Option<&mut crate::memory::SpareBuffers> {
         self.log.as_mut().map(|log| &mut log.spare)
     }
 
-    /// Bytes of all files after the last rewrite (`aof_base_size`).
+    /// Total size of all files after the last rewrite (`aof_base_size`).
     #[must_use]
     pub fn size_after_rewrite(&self) -> u64 {
         self.size_after_rewrite
     }
 
-    /// Whether a rewrite should begin. This is so if the file has at least `min_size` bytes and grew by `percentage`
-    /// since the last rewrite (`auto-aof-rewrite-min-size`, `auto-aof-rewrite-percentage`, 0 for never), or if only a
-    /// new base repairs it. After a failed rewrite there is a pause. The pause grows with each failure, except while
-    /// writes are refused.
+    /// Whether a rewrite should start. One is needed if only a new base can repair the AOF, or if the AOF is
+    /// at least `min_size` bytes and has grown by `percentage` since the last rewrite
+    /// (`auto-aof-rewrite-min-size` and `auto-aof-rewrite-percentage`; 0% disables this). Failed rewrites are
+    /// retried after a delay, which grows with each failure unless writes are being rejected.
     #[must_use]
     pub fn rewrite_wanted(&self, now: Instant, percentage: u64, min_size: u64) -> bool {
         if !self.may_rewrite(now) {
@@ -392,22 +393,22 @@ impl Aof {
         (percentage > 0 && large) || !self.is_whole()
     }
 
-    /// Whether no rewrite is running, and the pause after a failed one is over.
+    /// Whether no rewrite is running and any retry delay has elapsed.
     pub(crate) fn may_rewrite(&self, now: Instant) -> bool {
         let doublings = if self.is_whole() { self.failures.saturating_sub(1).min(DOUBLINGS) } else { 0 };
         let wait = AFTER_FAILURE * (1 << doublings);
         self.rewrite.is_none() && self.failed_at.is_none_or(|at| now.saturating_duration_since(at) >= wait)
     }
 
-    /// Writes and syncs everything. This is the last call at a shutdown.
+    /// Flushes and syncs all data. This is the last call at shutdown.
     ///
     /// # Errors
-    /// If the disk refuses an operation.
+    /// Fails if a disk operation fails.
     pub fn close(&mut self) -> Result<(), AofError> {
         self.log.as_mut().map_or(Ok(()), Log::close)
     }
 
-    /// Records whether the start of a rewrite failed.
+    /// Records whether a rewrite failed to start.
     fn note_begin(&mut self, failed: bool) {
         self.failed_at = failed.then(Instant::now);
         self.failures = self.failures.saturating_add(u32::from(failed));
@@ -426,8 +427,8 @@ impl Aof {
         self.is_listed() && self.log.as_ref().is_some_and(|log| !log.is_suspect())
     }
 
-    /// Whether a restart would load the file that is being written. It would not while the first base of new data is
-    /// being made.
+    /// Whether a restart would load the current incr file. False until the first base of a new dataset is
+    /// complete.
     pub(crate) fn is_listed(&self) -> bool {
         self.manifest.incr.last() == Some(&self.log_file)
     }
@@ -438,15 +439,15 @@ fn older_bytes(location: &AofLocation, manifest: &Manifest, current: &ListedFile
     files.filter_map(|file| std::fs::metadata(location.path(file)).ok()).map(|found| found.len()).sum()
 }
 
-/// Replaces the manifest. All files that it names must be durable.
+/// Replaces the manifest. All files that it lists must be durable.
 fn publish(location: &AofLocation, manifest: &Manifest) -> Result<(), AofError> {
     let failed = |source| AofError::io("write", &location.manifest_path(), source);
     fs::sync_dir(location.dir()).map_err(failed)?;
     location.write_manifest(manifest).map_err(failed)
 }
 
-/// Like [`publish`], with a new base. It names values on disk that `pin` has held since the base began. If this fails, either
-/// manifest may be on the disk, so the values of both stay.
+/// Like [`publish`], but with a new base. The base references cold values, which `pin` has protected since
+/// the base was started. On failure, either manifest may be on disk, so the values of both are kept.
 fn publish_base(location: &AofLocation, manifest: &Manifest, pin: Option<&Pin>) -> Result<(), AofError> {
     pin.into_iter().for_each(Pin::keep);
     publish(location, manifest)?;

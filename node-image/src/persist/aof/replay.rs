@@ -1,25 +1,25 @@
-//! Reads the commands from the bytes of an incr file. It returns only complete transactions, and nothing of a torn
-//! tail.
+//! Parses the commands in an incr file. Incomplete transactions and torn writes at the end of the file are
+//! never replayed.
 
 use kv_core::id::Epoch;
 
 use crate::persist::checksum::{self, Checksum, Parsed as Line};
 use crate::resp::{Limits, ParseError, Parsed, Request, RequestParser};
 
-/// The beginning of a line that names the epoch of the following commands. Lines that begin with `#` are annotations:
-/// Redis skips them, and they are not part of the replication stream.
+/// Prefix of the line that gives the epoch of the following commands. Lines that start with `#` are
+/// annotations: Redis skips them, and they are not part of the replication stream.
 pub(super) const EPOCH_MARK: &str = "#kv-write-epoch ";
 
-/// The beginning of a line with the replication history and the offset of the following bytes: `ID OFFSET`.
+/// Prefix of the line that gives the replication ID and offset of the following bytes, as `ID OFFSET`.
 pub(super) const HISTORY_MARK: &str = "#kv-history ";
 
-/// The longest annotation.
+/// Maximum length of an annotation.
 const MAX_ANNOTATION: usize = 1024;
 
-/// These limits are above those for clients, so only a corrupt length exceeds them.
+/// These limits are higher than the client limits, so only a corrupt length exceeds them.
 const LIMITS: Limits = Limits::trusted(1 << 40);
 
-/// An error in the commands of a file.
+/// An error encountered while replaying a file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplayError {
     /// The bytes are not a command.
@@ -29,30 +29,32 @@ pub enum ReplayError {
     #[error("neither a command nor an annotation; {CORRUPT}")]
     Alien,
     /// The bytes do not match their checksum.
-    #[error("the {bytes} bytes from there on do not match their checksum; {CORRUPT}")]
+    #[error("the next {bytes} bytes do not match their checksum; {CORRUPT}")]
     Checksum {
         /// The number of bytes that the checksum covers.
         bytes: u64,
     },
     /// The file ends with bytes that cannot be the beginning of a command, or that contain a checksum line. Such lines
     /// are written only after complete commands, so this is not a torn write.
-    #[error("a command that does not end, and it is not because a write was cut off; {CORRUPT}")]
+    #[error("an unterminated command that cannot be the result of an interrupted write; {CORRUPT}")]
     Endless,
-    /// EXEC or MULTI in a place where it is not allowed.
+    /// An unexpected MULTI or EXEC.
     #[error("{0} is out of place")]
     OutOfPlace(&'static str),
-    /// The command was refused.
+    /// The command was rejected.
     #[error("the command was refused: {0}")]
     Refused(String),
-    /// The file ends within a command or a transaction, and may not be cut.
+    /// The file ends in the middle of a command or transaction, and truncating it is not allowed.
     #[error(
-        "the file ends inside of a command or transaction (aof-load-truncated is off, or it is not the last file)"
+        "the file ends inside a command or transaction (aof-load-truncated is off, or it is not the last \
+         file)"
     )]
     Torn,
 }
 
 impl ReplayError {
-    /// The words before the name of the file. They are those of Valkey, which runbooks and alerts on logs look for.
+    /// The text that precedes the file name. It matches Valkey's, because runbooks and log alerts look for
+    /// it.
     pub(super) fn headline(&self) -> &'static str {
         match self {
             Self::Torn => "Unexpected end of file reading the append only file",
@@ -62,9 +64,9 @@ impl ReplayError {
     }
 }
 
-/// The advice for the user.
-const CORRUPT: &str = "the file is corrupt: restore it, or let the node begin empty and copy from a replica, or, if the \
-                       loss of all that follows is acceptable, cut it off there (truncate -s)";
+/// Recovery advice appended to corruption errors.
+const CORRUPT: &str = "the file is corrupt: restore it, start the node empty and resync it from a replica, or, if losing \
+     all later data is acceptable, truncate the file at that offset (truncate -s)";
 
 /// The kinds of commands that the reader distinguishes.
 enum Word {
@@ -73,7 +75,7 @@ enum Word {
     Other,
 }
 
-/// The commands since MULTI. They count only if EXEC follows.
+/// Commands queued since MULTI. They are applied only if EXEC follows.
 #[derive(Debug)]
 struct Transaction {
     commands: Vec<Vec<Vec<u8>>>,
@@ -83,13 +85,13 @@ struct Transaction {
     checksum: Checksum,
 }
 
-/// Reads one incr file after the other.
+/// Replays incr files in sequence.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     parser: RequestParser,
     request: Request,
     buffer: Vec<u8>,
-    /// The offset in the file up to which all commands were returned.
+    /// File offset up to which all commands have been replayed.
     given: u64,
     /// The open transaction, if there is one.
     transaction: Option<Transaction>,
@@ -102,12 +104,12 @@ pub(super) struct Replay {
     history: Option<Place>,
 }
 
-/// The last annotation with a replication history.
+/// The most recent replication history annotation.
 #[derive(Clone, Debug)]
 struct Place {
     replid: String,
     offset: u64,
-    /// How many bytes of the stream had been returned before it.
+    /// Number of stream bytes replayed before the annotation.
     given: u64,
 }
 
@@ -118,12 +120,12 @@ impl Replay {
         *self = Self { stream_bytes, commands, write_epoch, history, ..Self::default() };
     }
 
-    /// The offset of the first byte that was not returned.
+    /// File offset of the first byte that has not been replayed.
     pub fn offset(&self) -> u64 {
         self.given
     }
 
-    /// How many bytes of the replication stream were returned, over all files.
+    /// Number of replication stream bytes replayed across all files.
     pub fn stream_bytes(&self) -> u64 {
         self.stream_bytes
     }
@@ -136,8 +138,8 @@ impl Replay {
         self.write_epoch
     }
 
-    /// The history of all returned commands. `None` if the file does not name it, or if the stream would not be at
-    /// `offset` by its count.
+    /// Replication ID of the replayed commands. Returns `None` if the file has no history annotation, or if
+    /// the annotation is inconsistent with `offset`.
     pub fn history(&self, offset: u64) -> Option<String> {
         let place = self.history.as_ref()?;
         (place.offset + (self.stream_bytes - place.given) == offset).then(|| place.replid.clone())
@@ -149,17 +151,17 @@ impl Replay {
         open + self.buffer.len() as u64
     }
 
-    /// Whether the bytes after the last complete command cannot come from a write that was cut off.
+    /// Whether the bytes after the last complete command cannot be explained by a torn write.
     pub fn is_endless(&self) -> bool {
         checksum::is_in(&self.buffer) || !may_go_on(&self.buffer)
     }
 
-    /// The checksum of the returned bytes that no line in the file covers.
+    /// Checksum of the replayed bytes that are not covered by a checksum line.
     pub fn checksum(&self) -> Checksum {
         self.transaction.as_ref().map_or(&self.checksum, |open| &open.checksum).clone()
     }
 
-    /// Adds bytes of the file, and returns the complete commands by `apply`.
+    /// Consumes more bytes from the file and passes each complete command to `apply`.
     pub fn feed(
         &mut self,
         bytes: &[u8],
@@ -260,7 +262,7 @@ impl Replay {
         if let Some(epoch) = line.strip_prefix(EPOCH_MARK).and_then(|epoch| epoch.trim_end().parse().ok()) {
             self.write_epoch = Some(Epoch(epoch));
         } else if let Some(place) = line.strip_prefix(HISTORY_MARK) {
-            // The offset of the stream is not known within a transaction.
+            // The stream offset is unknown inside a transaction.
             self.history = place.trim_end().split_once(' ').filter(|_| self.transaction.is_none()).and_then(
                 |(replid, offset)| {
                     let (replid, given) = (replid.to_owned(), self.stream_bytes);
@@ -321,7 +323,7 @@ impl Replay {
     }
 }
 
-/// Whether these bytes can be the beginning of a command or an annotation.
+/// Whether the bytes are a valid prefix of a command or annotation.
 fn may_go_on(mut rest: &[u8]) -> bool {
     if rest.first() == Some(&b'#') {
         return rest.iter().all(|byte| !byte.is_ascii_control() || *byte == b'\r');
@@ -383,7 +385,7 @@ mod tests {
         let all = [first.as_slice(), &transaction, &last].concat();
         for len in 0..=all.len() {
             let mut replay = Replay::default();
-            // The file is fed in two pieces, because its division must not matter.
+            // Feed the file in two pieces to check that the split point does not matter.
             let (one, two) = all[..len].split_at(len / 2);
             let (mut seen, result) = run(&mut replay, one);
             assert_eq!(result, Ok(()));
@@ -451,7 +453,7 @@ mod tests {
         let torn = [&text, one.as_slice(), b"#x\r\n", &resp(&["MULTI", "SET a 2"])].concat();
         run(&mut replay, &torn).1.unwrap();
         assert_eq!(replay.checksum().value(), checksum::of(&[one.as_slice(), b"#x\r\n"].concat()));
-        // This changes a byte in the second part, after the first checksum.
+        // Corrupt a byte in the second part, after the first checksum.
         let mut bad = text.clone();
         bad[one.len() + 18 + one.len() - 3] ^= 1;
         let mut replay = Replay::default();

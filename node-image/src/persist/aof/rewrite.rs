@@ -1,9 +1,10 @@
-//! Rewriting: a new base replaces the old one and all incr files, while clients continue to write.
+//! AOF rewrite: a new base file replaces the old one and all incr files while clients keep writing.
 //!
-//! There are two ways. Usually the manifest lists a new incr file at once. Until the new base is complete, the old base
-//! and all incr files are the data. The second way is for files that the new data does not follow from: after a full
-//! synchronisation with a parent, or if a file has gaps. Then the new incr file is listed only together with the new
-//! base. After a restart before that, the node loads the old data.
+//! Normally, a new incr file is added to the manifest immediately, and the old base plus all incr files
+//! remain authoritative until the new base is complete. That does not work if the current data cannot be
+//! derived from the old files, which happens after a full resync or if a file has gaps. In that case, the new
+//! incr file is only added together with the new base, and a node that restarts before then loads the old
+//! data.
 
 use std::time::Duration;
 
@@ -14,22 +15,22 @@ use crate::keyspace::Keyspace;
 use crate::persist::rdb::Aux;
 use crate::persist::save::{BackgroundSave, SaveError, start_bgsave};
 
-/// A new base that is being written.
+/// A rewrite in progress.
 #[derive(Debug)]
 pub(super) struct Rewrite {
     save: BackgroundSave,
     base: ListedFile,
-    /// Holds the values on disk that the base names.
+    /// Pins the cold values that the base file references.
     pin: Option<Pin>,
 }
 
 impl Aof {
-    /// Begins to write a new base with the present data. `aux` must contain the present offset of the stream. The next
-    /// command of the stream should be preceded by a SELECT, for readers that begin each file with database 0. A
-    /// rewrite that is running is cancelled.
+    /// Starts writing the current data to a new base file, cancelling any rewrite in progress. `aux` must
+    /// contain the current replication offset. The next command in the stream should be preceded by a SELECT,
+    /// for readers that start each file in database 0.
     ///
     /// # Errors
-    /// If the disk refuses an operation.
+    /// Fails on an I/O error.
     pub fn start_rewrite(&mut self, keyspace: &mut Keyspace, aux: &Aux) -> Result<(), AofError> {
         self.cancel_rewrite(keyspace);
         let begun = if self.is_whole() { self.begin_listed() } else { self.begin_unlisted() };
@@ -41,12 +42,12 @@ impl Aof {
         begun
     }
 
-    /// Begins again with data unrelated to the files on the disk, after a full synchronisation. The keyspace must
-    /// contain the new data already. The old files stay in use until the new base is complete. If the disk refuses,
-    /// [`Aof::last_write_error`] returns the error, and [`Aof::rewrite_wanted`] asks for another attempt.
+    /// Starts over after a full resync, when the data is unrelated to the files on disk. The keyspace must
+    /// already contain the new data. The old files stay in use until the new base is complete. After an I/O
+    /// error, [`Aof::last_write_error`] returns the error and [`Aof::rewrite_wanted`] requests a retry.
     pub fn reset(&mut self, keyspace: &mut Keyspace, aux: &Aux) {
         self.cancel_rewrite(keyspace);
-        // Errors of the old data no longer matter.
+        // Errors from the old files no longer matter.
         (self.log, self.fault) = (None, None);
         let begun = self.begin_unlisted().and_then(|()| {
             self.begin_history(aux);
@@ -70,13 +71,13 @@ impl Aof {
         self.failures > 0
     }
 
-    /// Whether the rewrite observes the keyspace. No other snapshot may begin then.
+    /// Whether the rewrite is still scanning the keyspace. No other snapshot may start during the scan.
     #[must_use]
     pub fn walking(&self) -> bool {
         self.rewrite.as_ref().is_some_and(|rewrite| rewrite.save.walking())
     }
 
-    /// Whether [`Aof::poll`] would serialise data now. Otherwise it would only wait for the disk.
+    /// Whether [`Aof::poll`] can serialise more data now, rather than just wait for the disk.
     #[must_use]
     pub fn can_step(&self) -> bool {
         self.rewrite.as_ref().is_some_and(|rewrite| rewrite.save.can_step())
@@ -87,15 +88,16 @@ impl Aof {
         self.rewrite.as_ref().map_or(0, |rewrite| rewrite.save.excess())
     }
 
-    /// Blocks for a moment if far too much of the new base waits for the disk. Must be called once per tick.
+    /// Applies backpressure by blocking briefly if far too much of the new base is queued for writing. Must
+    /// be called once per tick.
     pub fn hold_back(&self) {
         if let Some(rewrite) = &self.rewrite {
             rewrite.save.hold_back();
         }
     }
 
-    /// Continues the rewrite by serialising about `budget` bytes. Returns the outcome when the rewrite ends. After an
-    /// error the old files are still in use. After [`SaveError::Aborted`] a new rewrite may begin at once.
+    /// Advances the rewrite by serialising about `budget` bytes, and returns the result once it finishes. On
+    /// error, the old files remain in use. After [`SaveError::Aborted`], a new rewrite may start immediately.
     pub fn poll(&mut self, keyspace: &mut Keyspace, budget: usize) -> Option<Result<(), AofError>> {
         let outcome = self.rewrite.as_mut()?.save.poll(keyspace, budget)?;
         let rewrite = self.rewrite.take()?;
@@ -106,8 +108,8 @@ impl Aof {
         Some(outcome)
     }
 
-    /// For the end of the process: completes the rewrite if only the disk is to be waited for, or if a restart would
-    /// otherwise load data that was replaced. If this fails, the old files stay.
+    /// Called at shutdown. Completes the rewrite if only disk I/O remains, or if a restart would otherwise
+    /// load data that has since been replaced. On failure, the old files are kept.
     pub fn finish_rewrite(&mut self, keyspace: &mut Keyspace) {
         const LOOK: Duration = Duration::from_millis(1);
         while self.is_rewriting() && !(self.walking() && self.is_listed()) {
@@ -124,7 +126,7 @@ impl Aof {
         }
     }
 
-    /// Begins a new incr file, and lists it in the manifest. Before that, the old file is completed and synced.
+    /// Flushes and syncs the current incr file, then starts a new one and adds it to the manifest.
     fn begin_listed(&mut self) -> Result<(), AofError> {
         self.close()?;
         let incr = self.location.incr(self.manifest.next_incr_seq());
@@ -147,13 +149,13 @@ impl Aof {
         Ok(())
     }
 
-    /// Whether the manifest on the disk is the one in use.
+    /// Whether the on-disk manifest matches the one in memory.
     pub(super) fn manifest_stands(&self) -> bool {
         std::fs::read(self.location.manifest_path()).is_ok_and(|text| text == self.manifest.text().as_bytes())
     }
 
-    /// Begins a new incr file that the manifest does not list yet. Errors of the old file remain until the new base is
-    /// complete.
+    /// Starts a new incr file without adding it to the manifest. An error from the old file stays in effect
+    /// until the new base is complete.
     fn begin_unlisted(&mut self) -> Result<(), AofError> {
         let error = self.log.take().and_then(Log::into_error);
         self.fault = self.fault.take().or(error);
@@ -178,7 +180,7 @@ impl Aof {
         Ok(())
     }
 
-    /// Replaces everything before the present incr file by the new base.
+    /// Replaces everything before the current incr file with the new base.
     fn switch(&mut self, base: ListedFile, pin: Option<&Pin>) -> Result<(), AofError> {
         if !self.is_listed() {
             self.close()?;

@@ -1,4 +1,4 @@
-//! Tests of the append-only file on a real disk, and of whether Redis can read it.
+//! Tests the AOF on a real disk, including whether Redis can read it.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ const OPTIONS: LoadOptions = LoadOptions { databases: 2, tracking: Tracking::Off
 
 type Content = BTreeMap<String, String>;
 
-/// A small model of a node: a keyspace and its append-only file.
+/// A minimal model of a node: a keyspace and its AOF.
 struct Node {
     keyspace: Keyspace,
     offset: u64,
@@ -111,7 +111,7 @@ fn files(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Waits until the directory contains exactly these files. Another thread removes old ones.
+/// Waits until the directory contains exactly these files. Old files are removed in the background.
 fn wait_for_files(dir: &Path, names: &[&str]) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while files(dir) != names {
@@ -151,7 +151,7 @@ fn a_rewrite_can_be_interrupted_anywhere() {
     (0..300).for_each(|n| node.set(&mut aof, &format!("k{n}"), "new"));
     assert!(aof.poll(&mut node.keyspace, 1).is_none());
     aof.flush(Instant::now()).unwrap();
-    // The files are now as after a crash.
+    // The files are now in the state that a crash would leave them in.
     let (crashed, loaded) = reload(dir.path());
     assert_eq!(crashed.content(), node.content());
     assert_eq!((loaded.offset, loaded.write_epoch), (node.offset, Epoch(1)));
@@ -198,7 +198,7 @@ fn a_reset_shows_the_old_data_until_the_new_is_whole() {
     node.set(&mut aof, "streamed", "1");
     aof.flush(Instant::now()).unwrap();
     assert_eq!(reload(dir.path()).0.content(), old);
-    // A FLUSHALL in the stream aborts the new base. Only another one brings the data to the disk.
+    // A FLUSHALL in the stream aborts the rewrite, so another rewrite is needed to persist the data.
     node.keyspace.flush_all(true);
     assert!(node.finish_rewrite(&mut aof).is_err());
     assert!(aof.rewrite_wanted(Instant::now(), 0, 0));
@@ -425,7 +425,7 @@ fn a_rewrite_that_fails_again_and_again_is_tried_less_often() {
         node.set(&mut aof, "a", "1");
     }
     aof.flush(Instant::now()).unwrap();
-    // The file of the new base cannot be created, because a directory has its name.
+    // Block creation of the new base file with a directory of the same name.
     std::fs::create_dir(location(dir.path()).dir().join("appendonly.aof.2.base.rdb")).unwrap();
     let wanted_after =
         |aof: &Aof, seconds| aof.rewrite_wanted(Instant::now() + Duration::from_secs(seconds), 100, 1);

@@ -7,7 +7,7 @@ use crate::keyspace::value::{LONG, Str, Value};
 use crate::keyspace::{At, Expire, ValueRef};
 use crate::persist::rdb;
 
-/// The operations of clients.
+/// A client operation.
 #[derive(Clone, Debug)]
 enum Write {
     Set(usize, u8),
@@ -145,11 +145,11 @@ fn a_long_string_is_saved_in_parts_as_it_was() {
         },
     ];
     for (number, change) in changes.iter().enumerate() {
-        // Change the data before it is shown, and in the middle.
+        // Modify the value both before and during its serialisation.
         for steps in [0, 30] {
             let mut keyspace = filled();
             keyspace.set_str(AT, b"long", &vec![b'v'; LEN], Expire::At(5000));
-            // This string became long in place.
+            // This string grows in place until it counts as long.
             keyspace.set_str(AT, b"grown", &vec![b'g'; LONG - 1], Expire::Never);
             edit(&mut keyspace, b"grown", |value| value.append(b"rown"));
             let expected = content(&keyspace);
@@ -183,14 +183,14 @@ mod collections {
     /// The index of a key. There are two of each type.
     type Key = (usize, usize);
 
-    /// The operations of clients on large collections.
+    /// A client operation on a large collection.
     #[derive(Clone, Debug)]
     enum Change {
-        /// Adds or changes elements, beginning with this one.
+        /// Adds or updates a range of elements.
         Put(Key, usize, usize),
-        /// Removes elements, beginning with this one.
+        /// Removes a range of elements.
         Remove(Key, usize, usize),
-        /// Works on positions; for lists only.
+        /// Index-based operation, for lists only.
         Insert(usize, usize),
         Trim(usize, usize, usize),
         Delete(Key),
@@ -236,7 +236,7 @@ mod collections {
 
     fn put(keyspace: &mut Keyspace, key: Key, elements: impl Iterator<Item = usize>, number: usize) {
         let name = name(key);
-        // After a rename, a key may hold another type. Then nothing is done.
+        // After a rename, a key may hold a different type, in which case this is a no-op.
         elements.for_each(|element| match key.0 {
             0 => _ = keyspace.upsert(AT, &name, |v: &mut Hash| v.set(&text(element), &text(number))),
             1 => _ = keyspace.upsert(AT, &name, |v: &mut Set| v.insert(&text(element))),
@@ -316,7 +316,7 @@ mod collections {
         }
     }
 
-    /// The value of a key in a database, and when the key expires.
+    /// Maps a database and key to the key's expiry time and value.
     type All = BTreeMap<(usize, Vec<u8>), (u64, Vec<Vec<u8>>)>;
 
     fn all(keyspace: &Keyspace) -> All {
@@ -388,7 +388,7 @@ mod collections {
             put(&mut keyspace, (kind, 0), 0..20_000, 0);
             let mut walker = Walker::start(&mut keyspace, &rdb::Aux::default());
             let (mut most, mut steps) = (0, 0);
-            // A write to it shows only the elements that it changes.
+            // A write to the collection serialises only the elements that it modifies.
             put(&mut keyspace, (kind, 0), 7..8, 1);
             most = most.max(walker.take_output().len());
             while !walker.step(&mut keyspace, 1).unwrap() {

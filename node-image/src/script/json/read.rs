@@ -1,10 +1,10 @@
-//! Turns JSON into Lua values. Like lua-cjson, it takes any bytes in strings, and numbers as C writes them.
+//! Decodes JSON into Lua values. Like lua-cjson, it accepts arbitrary bytes in strings, and C-style numbers.
 
 use crate::script::arguments::List;
 use crate::script::limits::Limits;
 use crate::script::raw::{Fault, Frame, Outcome};
 
-/// A word of JSON.
+/// A JSON token.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Token<'a> {
     /// A bracket, a comma or a colon.
@@ -16,21 +16,21 @@ enum Token<'a> {
     Boolean(bool),
     Null,
     End,
-    /// Something that is no JSON, and what is wrong with it.
+    /// Invalid JSON, with a description of the error.
     Wrong(&'static str),
 }
 
 struct Reader<'a> {
     text: &'a [u8],
     rest: &'a [u8],
-    /// The length of the rest at the beginning of the last token, or at its fault.
+    /// The remaining input length at the start of the last token, or at the error within it.
     mark: usize,
     unescaped: Vec<u8>,
     most_depth: usize,
     limits: &'a Limits,
 }
 
-/// Pushes the value of a text. It may have `most_depth` levels of tables.
+/// Decodes `text` and pushes the result. Nesting is limited to `most_depth` levels.
 pub(super) fn decode(frame: &mut Frame<'_>, text: &[u8], most_depth: usize, limits: &Limits) -> Outcome {
     let mut reader = Reader { text, rest: text, mark: 0, unescaped: Vec::new(), most_depth, limits };
     let first = reader.token();
@@ -61,7 +61,7 @@ impl<'a> Reader<'a> {
         format!("Expected {what} but found {found} at character {}", self.character()).into()
     }
 
-    /// The position of the mark, from 1.
+    /// The 1-based position of `mark`.
     fn character(&self) -> usize {
         self.text.len() - self.mark + 1
     }
@@ -124,7 +124,7 @@ impl<'a> Reader<'a> {
         plain
     }
 
-    /// Reads a string, behind its first quote.
+    /// Reads a string whose opening quote has been consumed.
     fn string(&mut self) -> Token<'a> {
         let mut plain = self.plain();
         if let [b'"', rest @ ..] = self.rest {
@@ -164,7 +164,7 @@ impl<'a> Reader<'a> {
         Some(())
     }
 
-    /// Reads one escape of four digits, or the two of a surrogate pair.
+    /// Reads a four-digit Unicode escape, or two if they form a surrogate pair.
     fn unicode(&mut self) -> Option<()> {
         let unit = |at: usize| {
             let digits = self.rest.get(at..at + 6)?.strip_prefix(b"\\u")?;
@@ -176,7 +176,7 @@ impl<'a> Reader<'a> {
         Some(())
     }
 
-    /// Pushes the value that begins with `token`, within `depth` tables.
+    /// Decodes and pushes the value that starts with `token`, at nesting level `depth`.
     fn value(&mut self, frame: &mut Frame<'_>, token: Token<'_>, depth: usize) -> Outcome {
         self.limits.spend(0)?;
         match token {

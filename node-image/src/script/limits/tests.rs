@@ -1,4 +1,4 @@
-//! Tests with scripts that would need too much time or memory.
+//! Tests for scripts that exceed the time or memory limits.
 
 use std::time::{Duration, Instant};
 
@@ -45,7 +45,7 @@ fn libraries_take_no_more_memory_than_scripts() {
     for (call, why) in [
         ("return #cmsgpack.pack(t)", "not enough memory"),
         ("return #struct.pack(string.rep('s', 1000), unpack(t))", "not enough memory"),
-        ("for i = 1001, 2000 do t[i] = s end return redis.call('echo', unpack(t))", "more than 1 GB"),
+        ("for i = 1001, 2000 do t[i] = s end return redis.call('echo', unpack(t))", "exceeds 1 GB"),
         ("return t", "more than 268435456 bytes"),
         ("return {cmsgpack.unpack(string.rep('\\192', 1e5))}", "too many results"),
         ("return {struct.unpack(string.rep('b', 1e5), string.rep('b', 1e5))}", "too many results"),

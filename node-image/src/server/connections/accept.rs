@@ -24,21 +24,21 @@ use crate::sockets::{self, GREETED};
 use crate::tls::{Guest, Socket, TlsError};
 use crate::{verbose, warning};
 
-/// The token of all listeners. Those of clients are below it.
+/// The poll token shared by all listeners. Client tokens are lower.
 const LISTENER: Token = Token(usize::MAX - 2);
 
-/// Additional places beyond `maxclients` on a managed node, for the operator and for replicas. Otherwise a client that
-/// floods the node with connections could make it look dead.
+/// Connections reserved above `maxclients` on a managed node, for the operator and replicas. Without them, a
+/// connection flood could make the node look dead.
 const RESERVED: usize = 32;
 
-/// The most connections to accept at a time.
+/// Maximum number of connections to accept per batch.
 const ACCEPTS: usize = 64;
 
-/// How many files the node needs besides those for its clients.
+/// File descriptors that the node needs in addition to client connections.
 const FILES: usize = 64;
 
-/// Raises the system's limit for open files to what `wanted` clients need. With `tls`, handshakes need some more. Returns
-/// how many clients are possible.
+/// Raises the open file limit to accommodate `wanted` clients, plus pending handshakes if `tls` is set.
+/// Returns the number of clients that the limit allows.
 pub(in crate::server) fn allow_clients(wanted: usize, tls: bool) -> usize {
     let others = (RESERVED + FILES) as u64;
     let files = (wanted as u64).saturating_add(others);
@@ -55,8 +55,8 @@ pub(in crate::server) fn allow_clients(wanted: usize, tls: bool) -> usize {
     let clients = usize::try_from(allowed.saturating_sub(others + greeted)).unwrap_or(usize::MAX);
     let clients = clients.max(1);
     warning!(
-        "The system allows {allowed} open files: there can be {clients} clients instead of {wanted}. Raise the limit \
-         of files (ulimit -n) to {files}, or lower maxclients."
+        "The system allows {allowed} open files, which is enough for {clients} clients instead of \
+         {wanted}. Raise the open file limit (ulimit -n) to {files}, or lower maxclients."
     );
     clients
 }
@@ -65,42 +65,46 @@ pub(in crate::server) fn allow_clients(wanted: usize, tls: bool) -> usize {
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     /// An entry of `bind` is not an IP address.
-    #[error("bind: {0:?} is no IP address")]
+    #[error("bind: {0:?} is not an IP address")]
     Address(String),
-    /// The system refused the address.
+    /// Binding to the address failed.
     #[error("cannot listen on {address}: {error}{}", advice(error))]
     Refused {
         /// The address.
         address: SocketAddr,
-        /// The error of the system.
+        /// The OS error.
         error: io::Error,
     },
     /// The Unix socket cannot be created.
     #[error(
-        "unixsocket {path}: {error}; its folder must exist and be writable, and no other file stand in its place"
+        "unixsocket {path}: {error}; its directory must exist and be writable, and no other file may \
+         exist at that path"
     )]
     Socket {
         /// The path from the configuration.
         path: String,
-        /// The error of the system.
+        /// The OS error.
         error: io::Error,
     },
-    /// This machine has none of the addresses.
-    #[error("bind names no address that this machine has")]
+    /// None of the addresses exist on this host.
+    #[error("none of the bind addresses are available on this host")]
     Nothing,
     /// No port and no Unix socket is configured, so no client could connect.
     #[error("port is 0, and neither tls-port nor unixsocket is set: no client could connect")]
     Nowhere,
 }
 
-/// Advice for the user if the system refuses an address.
+/// A hint to append to a bind error.
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::AddrInUse => "; another process uses the port: end that, or choose another port",
-        io::ErrorKind::AddrNotAvailable => {
-            "; this machine has no such address: correct bind, or write - before an address that may be missing"
+        io::ErrorKind::AddrInUse => {
+            "; another process uses the port: stop that process, or choose another port"
         }
-        io::ErrorKind::PermissionDenied => "; ports below 1024 are for root: choose a higher one",
+        io::ErrorKind::AddrNotAvailable => {
+            "; this host has no such address: correct bind, or prefix the address with - to make it \
+             optional"
+        }
+        io::ErrorKind::PermissionDenied => "; ports below 1024 require root: choose a higher port",
         _ => "",
     }
 }
@@ -114,7 +118,7 @@ pub(in crate::server) enum Listener {
     Local(UnixSocket),
 }
 
-/// A port that the directives name.
+/// A configured port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) struct Port {
     number: u16,
@@ -123,7 +127,7 @@ pub(in crate::server) struct Port {
     is_tls: bool,
 }
 
-/// All ports that the directives name.
+/// All configured ports.
 fn ports(settings: &Settings) -> Vec<Port> {
     let all = [("port", Entrance::MAIN), ("tls-port", Entrance::MAIN)].into_iter().chain(Entrance::OTHERS);
     let port = |(directive, entrance)| {
@@ -142,7 +146,7 @@ impl Listener {
     }
 }
 
-/// Why ports or certificates stay as they were.
+/// Why a port or certificate change failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
     /// The certificates cannot be used.
@@ -160,10 +164,11 @@ fn backlog(settings: &Settings) -> i32 {
     i32::try_from(settings.number("tcp-backlog")).unwrap_or(511)
 }
 
-/// The most addresses for each port.
+/// Maximum number of bind addresses per port.
 const ADDRESSES: usize = 16;
 
-/// Opens a port on all addresses of `bind`. An address that begins with `-` may be missing on this machine. Without addresses the port stays closed.
+/// Opens a port on every `bind` address. Addresses prefixed with `-` are optional. If `bind` is empty, the
+/// port stays closed.
 fn open(bind: &[String], port: u16, backlog: i32) -> Result<Vec<std::net::TcpListener>, ListenError> {
     let mut sockets = Vec::new();
     for name in bind.iter().take(ADDRESSES) {
@@ -187,7 +192,7 @@ fn open(bind: &[String], port: u16, backlog: i32) -> Result<Vec<std::net::TcpLis
     if sockets.is_empty() && !bind.is_empty() { Err(ListenError::Nothing) } else { Ok(sockets) }
 }
 
-/// Listens on all ports and on the Unix socket that the directives name. There must be at least one.
+/// Listens on all configured ports and the Unix socket. Fails if there are none.
 pub(in crate::server) fn listen_everywhere(
     config: &Config,
     registry: &Registry,
@@ -201,7 +206,7 @@ pub(in crate::server) fn listen_everywhere(
     }
 }
 
-/// Listens on all ports that the directives name.
+/// Listens on all configured ports.
 fn listen_on_ports(settings: &Settings, registry: &Registry) -> Result<Vec<Listener>, ListenError> {
     let mut listeners = Vec::new();
     for port in ports(settings) {
@@ -224,7 +229,7 @@ fn listen(settings: &Settings, port: Port, registry: &Registry) -> Result<Vec<Li
     Ok(listeners)
 }
 
-/// Listens on the Unix socket that `unixsocket` names, if it names one.
+/// Listens on the Unix socket, if `unixsocket` is set.
 fn listen_locally(config: &Config, registry: &Registry) -> Result<Option<Listener>, ListenError> {
     let path = config.settings.text("unixsocket");
     if path.is_empty() {
@@ -260,7 +265,7 @@ impl Server {
         token == LISTENER
     }
 
-    /// Accepts waiting connections. If there are many, existing clients get a turn in between.
+    /// Accepts pending connections in batches, so that existing clients are not starved.
     pub(in crate::server) fn accept(&mut self) {
         let mut taken = 0;
         self.connections.accepting = false;
@@ -301,8 +306,8 @@ impl Server {
         }
     }
 
-    /// Changes addresses, ports and certificates to those of these directives. Open connections stay.
-    /// Fails if a port cannot be opened, or certificates cannot be used. Nothing has changed then.
+    /// Applies new addresses, ports and certificates without closing existing connections. If a port cannot
+    /// be opened or the certificates are unusable, fails without changing anything.
     pub(crate) fn change_ports(&mut self, settings: &Settings) -> Result<(), ChangeError> {
         let tls = self.tls.changed(settings, self.clock.unix_seconds())?;
         if settings.words("bind") == self.config.settings.words("bind") {
@@ -318,7 +323,7 @@ impl Server {
         Ok(())
     }
 
-    /// Opens the ports that these directives add, and then closes those that they no longer name.
+    /// Opens newly configured ports, and then closes ports that are no longer configured.
     fn open_other_ports(&mut self, settings: &Settings) -> Result<(), ListenError> {
         let (present, wanted) = (ports(&self.config.settings), ports(settings));
         let mut opened = Vec::new();
@@ -332,10 +337,10 @@ impl Server {
         Ok(())
     }
 
-    /// Opens all ports on the addresses of these directives. Old and new addresses may overlap, so the old ones are closed
-    /// first, and opened again if the new ones fail.
+    /// Rebinds all ports to the new addresses. Old and new addresses may overlap, so the old listeners are
+    /// closed first, and reopened on failure.
     fn bind_anew(&mut self, settings: &Settings) -> Result<(), ListenError> {
-        self.accept(); // connections that wait at an old address would be reset
+        self.accept(); // pending connections on the old listeners would be reset
         self.connections.listeners.retain(|listener| listener.port().is_none());
         let (opened, outcome) = match listen_on_ports(settings, self.poll.registry()) {
             Ok(opened) => (Ok(opened), Ok(())),
@@ -343,20 +348,23 @@ impl Server {
         };
         match opened {
             Ok(opened) => self.connections.listeners.extend(opened),
-            Err(error) => warning!("The node has lost its ports, and needs another CONFIG SET bind: {error}"),
+            Err(error) => {
+                warning!("Cannot reopen the previous listening ports; run CONFIG SET bind again: {error}")
+            }
         }
         outcome
     }
 
     fn receive(&mut self, stream: TcpStream, peer: SocketAddr, port: Port) {
-        // An external client means this very node, and the master would tell it internal addresses.
+        // Do not forward external clients: they addressed this specific node, and the master would give them
+        // internal addresses.
         let passes = port.entrance == Entrance::MAIN && !port.is_tls;
         if let Some(stream) = if passes { self.conduct(stream, peer) } else { Some(stream) } {
             self.greet(stream, peer, port.entrance, port.is_tls);
         }
     }
 
-    /// Welcomes a connection, after its handshake if it may speak TLS. `is_tls` says that it must.
+    /// Admits a connection, after the handshake if it may use TLS. `is_tls` means that TLS is required.
     pub(in crate::server) fn greet(
         &mut self,
         stream: TcpStream,
@@ -375,7 +383,8 @@ impl Server {
         self.tls.greet(Guest { stream, peer, context, may_be_plain: !is_tls, welcome });
     }
 
-    /// Turns a connection into a client, unless there are too many clients, or it may not connect in this way.
+    /// Creates a client for a connection, unless the client limit, the TLS requirement or protected mode
+    /// rejects it.
     pub(in crate::server) fn welcome(
         &mut self,
         Newcomer { mut stream, peer, entrance, socket, users }: Newcomer,
@@ -385,7 +394,8 @@ impl Server {
         let full = self.clients.len() >= self.tunables.maxclients.saturating_add(RESERVED);
         let is_plaintext = !stream.is_secured() && socket.is_none();
         let refusal = if is_plaintext && self.tls.mode() == Some(Mode::Require) {
-            // An unread request would have the system reset the connection, and drop the answer.
+            // Closing with unread input would make the kernel reset the connection and discard the error
+            // reply.
             let _ = io::Read::read(&mut stream, &mut [0; 4096]);
             Some("-ERR this cluster accepts only TLS: connect with rediss:// or --tls\r\n")
         } else if full || (reserved && !self.routing.is_managed()) {
@@ -446,7 +456,7 @@ impl Server {
         self.io_threads.lend(&lent, self.clients.vacant_key(), id, stream);
         let socket = Stream::Lent(lent);
         let key = self.clients.insert(Client::new(id, socket, peer, local, user, self.clock.instant));
-        self.clients.queue_write(key); // which lets the thread read
+        self.clients.queue_write(key); // allows the I/O thread to start reading
         key
     }
 
@@ -454,7 +464,7 @@ impl Server {
         sockets::tune(&SockRef::from(stream), self.tunables.keepalive);
     }
 
-    /// Protected mode: if there is no password, only clients on this machine may connect, whatever `bind` says.
+    /// Protected mode: without a password, only loopback clients may connect, regardless of `bind`.
     fn protected_from(&self, peer: SocketAddr) -> bool {
         self.config.settings.bool("protected-mode")
             && self.users.are_open()
@@ -462,6 +472,6 @@ impl Server {
     }
 }
 
-const PROTECTED: &str = "-DENIED kv-node is running in protected mode because protected mode is enabled and no password \
-    is set for the default user. In this mode connections are only accepted from the loopback interface. Set a \
-    password (requirepass), or, where nobody else can reach the node, protected-mode no.\r\n";
+const PROTECTED: &str = "-DENIED kv-node is running in protected mode because protected mode is enabled and no password is \
+     set for the default user. In this mode connections are only accepted from the loopback interface. Set \
+     a password (requirepass), or set protected-mode no if only trusted clients can reach the node.\r\n";

@@ -1,4 +1,4 @@
-//! A connected client: its buffers, and all facts about it.
+//! Per-client state and buffers.
 
 mod describe;
 mod held;
@@ -25,22 +25,23 @@ use crate::replication::{Feed, FeedState};
 use crate::resp::{Limits, Protocol, Reply, Request, RequestParser};
 use crate::server::execution::transactions::Session;
 
-/// An empty buffer may keep this many bytes.
+/// Maximum capacity that an empty buffer retains.
 pub(super) const IDLE_BUFFER: usize = 512;
 /// Below this size a buffer is not worth shrinking.
 const SPARE: usize = 64 * 1024;
 
-/// The longest argument in a request of the operator or a node, in bytes.
+/// Maximum argument size in bytes for requests from the operator or another node.
 const PEER_BULK: usize = 64 * 1024 * 1024;
 
-/// The same for the control user at an active-active site, as which the link sends the copy of a slot.
+/// Maximum argument size for the control user at an active-active site. The cross-site replicator sends whole
+/// slots as this user.
 const COPY_BULK: usize = 512 * 1024 * 1024;
 
 /// The output limit for the operator and for nodes.
 static PEER_OUTPUT: OutputLimit =
     OutputLimit { class: "normal", hard: 256 * 1024 * 1024, soft: 0, seconds: 0 };
 
-/// Since when the output of a client is above its soft limit.
+/// When a client's output first exceeded the soft limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Slowness(Option<Instant>);
 
@@ -66,15 +67,16 @@ impl Slowness {
 /// A connected client.
 #[derive(Debug)]
 pub struct Client {
-    /// `CLIENT ID`. It grows with each client, and is never used twice.
+    /// `CLIENT ID`. Increases monotonically and is never reused.
     pub id: u64,
     /// The socket.
     pub stream: Stream,
-    /// The address of the other end.
+    /// The remote address.
     pub peer: SocketAddr,
-    /// The address of this end.
+    /// The local address.
     pub local: SocketAddr,
-    /// The name of the Unix socket, if the client uses it. Both addresses are loopback addresses then.
+    /// The Unix socket path, if the client connected through it. In that case `peer` and `local` are loopback
+    /// addresses.
     pub socket: Option<Arc<str>>,
     /// Bytes that were read but not executed yet.
     pub input: Vec<u8>,
@@ -82,7 +84,7 @@ pub struct Client {
     pub parser: RequestParser,
     /// The request that is being read.
     pub request: Request,
-    /// The replies that were not written yet.
+    /// The output buffer.
     pub output: Vec<u8>,
     /// How many bytes of `output` were written.
     pub written: usize,
@@ -90,10 +92,10 @@ pub struct Client {
     pub protocol: Protocol,
     /// The selected database.
     pub db: usize,
-    /// The identity that the client has proven.
+    /// The client's authenticated identity.
     pub user: User,
-    /// The user of the client, or the one that it gets when it logs in. `None` for the parent and other sources of
-    /// data.
+    /// The client's ACL user, or the user it will get on authenticating. `None` for the upstream and other
+    /// data sources.
     pub account: Option<Arc<acl::User>>,
     /// The purpose of the connection.
     pub kind: Kind,
@@ -113,16 +115,18 @@ pub struct Client {
     pub knows_cluster: bool,
     /// The client sent `CLIENT CAPA redirect`, so it follows a redirection to the master.
     pub follows_redirects: bool,
-    /// The client sent `HELLO ... PROXY`, so it is told which errors are those of scripts, and its `CONFIG SET` is for the cluster.
-    /// Its scripts must not take one shard for all.
+    /// The client sent `HELLO ... PROXY`. Script errors are marked as such, `CONFIG SET` applies to the
+    /// cluster, and scripts must not mistake one shard for the whole dataset.
     pub(crate) is_proxy: bool,
-    /// The client sent `HELLO ... MESSAGES NO`: it gets published messages at another node, and only counts as a subscriber here.
+    /// The client sent `HELLO ... MESSAGES NO`: it receives published messages from another node, and is only
+    /// counted as a subscriber here.
     pub(crate) listens_elsewhere: bool,
-    /// The client sent `HELLO ... CROSSSLOT`, so its transactions may use several slots of this shard, one in each command.
+    /// The client sent `HELLO ... CROSSSLOT`, so its transactions may span this shard's slots, as long as
+    /// each command uses a single slot.
     pub(crate) crosses_slots: bool,
     /// When the client was first told that its requests belong to another node.
     pub misdirected: Option<Instant>,
-    /// Why the next requests do not run.
+    /// Why the client is blocked, if it is.
     pub blocked: Option<Blocked>,
     /// The client is closed as soon as its output is written.
     pub closing: bool,
@@ -132,55 +136,58 @@ pub struct Client {
     pub doomed: bool,
     /// The socket may have more data to read.
     pub readable: bool,
-    /// The other end sends nothing more, or the connection is broken. The rest of the data can still be read.
+    /// The peer closed its side, or the connection broke. Buffered data can still be read.
     pub hung_up: bool,
     /// `input` may contain complete requests that could not run yet.
     pub stopped: bool,
-    /// An event is requested for when the socket can be written to again.
+    /// The socket is registered for writable events.
     pub wants_write: bool,
-    /// The client has one of the places beyond `maxclients`, which are for the operator and for replicas.
+    /// The client occupies one of the connections reserved above `maxclients` for the operator and replicas.
     pub reserved: bool,
-    /// Replies that wait for other nodes. `None` if all of the output may be sent.
+    /// Replies withheld until other nodes confirm them. `None` if all output may be sent.
     pub held: Option<Box<Held>>,
-    /// The output that waits until other masters have a message, counted as `output_bytes` is. It is empty if none does.
+    /// The range of output withheld until other masters have received a bus message, in `output_bytes`
+    /// offsets. Empty if nothing is withheld.
     awaits_bus: Range<u64>,
-    /// The present command has written or read data.
+    /// The current command has read or written data.
     pub tells: bool,
-    /// A reply of this tick is only valid if this node still has its lease.
+    /// A reply produced in this tick is valid only if this node still holds its lease.
     pub(in crate::server) needs_lease: bool,
-    /// The ranges of `output` that were added in this tick and show no data, such as messages.
+    /// The ranges of `output` added in this tick that reveal no data, such as pub/sub messages.
     plain: SmallVec<[Range<usize>; 1]>,
-    /// `CLIENT NO-EVICT`: the client is not closed because of `maxmemory-clients`.
+    /// `CLIENT NO-EVICT`: the client is exempt from `maxmemory-clients` eviction.
     pub no_evict: bool,
-    /// `CLIENT NO-TOUCH`: reads do not change the record of use of keys.
+    /// `CLIENT NO-TOUCH`: reads do not update LRU/LFU statistics.
     pub no_touch: bool,
-    /// The values on disk that its next requests wait for.
+    /// The cold values that the client's next requests are waiting for.
     pub(crate) fetching: crate::server::storage::tiering::Fetching,
-    /// The elements that its last reply still lacks.
+    /// The unwritten rest of the last reply.
     pub(crate) rest: Option<Box<kv_data::command::LongReply>>,
-    /// It is a replica that wants to know which keys are read.
+    /// The client is a replica that asked to be told which keys are read.
     pub(crate) keeps_warm: bool,
     /// `CLIENT IMPORT-SOURCE`: under `import-mode` the client sees keys that have expired.
     pub import_source: bool,
     /// `CLIENT REPLY`: which replies the client gets.
     pub replies: Replies,
-    /// Longer replies are cut off. Scripts set this, because their memory is limited.
+    /// Replies longer than this are truncated. Set for scripts, whose memory is limited.
     pub most_reply: usize,
-    /// Since when the output is above the soft limit.
+    /// When the output first exceeded the soft limit.
     pub slowness: Slowness,
-    /// The memory of this client in the totals, and the group that it counts for.
+    /// The category and amount of memory last added to the totals for this client.
     pub(super) counted: (Account, usize),
-    /// The client is in the list of clients to read from.
+    /// The client is in the read queue.
     pub woken: bool,
-    /// The position in which the client entered that list.
+    /// The sequence number assigned when the client joined the read queue.
     pub(in crate::server) turn: u64,
-    /// The last data that the client sent was short.
+    /// The last read from this client was small.
     pub(super) is_brief: bool,
-    /// Whether its last requests had long arguments.
+    /// Whether the client's recent requests had long arguments.
     pub(super) sends_long: bool,
-    /// How many bytes the output had when it was last written completely.
+    /// The size of the output when it was last fully flushed.
     pub(super) last_output: u32,
-    /// The client is in the list of clients to write to.
+    /// No further request runs while more than this many bytes of replies are unsent.
+    pub(super) output_pause: u32,
+    /// The client is in the write queue.
     pub queued: bool,
     /// When the client connected.
     pub since: Instant,
@@ -190,15 +197,15 @@ pub struct Client {
     pub last_command: &'static str,
     /// The number of commands so far.
     pub commands: u64,
-    /// The number of bytes that the client has sent.
+    /// Total bytes received from the client.
     pub input_bytes: u64,
-    /// The number of bytes that the client was sent.
+    /// Total bytes sent to the client.
     output_bytes: u64,
     /// The offset of the replication stream after the client's last write.
     pub write_offset: u64,
-    /// The offset of the last change of data when the client last read any.
+    /// The replication offset of the latest write at the time of the client's last read.
     pub read_offset: u64,
-    /// Facts that only some clients have, such as a transaction or watched keys.
+    /// State that most clients do not need, such as a transaction or watched keys.
     pub session: Option<Box<Session>>,
 }
 
@@ -270,6 +277,7 @@ impl Client {
             is_brief: true,
             sends_long: false,
             last_output: 0,
+            output_pause: super::input::output_pause(),
             queued: false,
             since: now,
             active: now,
@@ -296,13 +304,13 @@ impl Client {
         account.map_or(self.user.name(), |account| account.name())
     }
 
-    /// The address of the other end, as clients see it.
+    /// The remote address, formatted for display.
     #[must_use]
     pub fn address(&self) -> String {
         self.shown(self.peer)
     }
 
-    /// The address of this end, as clients see it.
+    /// The local address, formatted for display.
     #[must_use]
     pub fn local_address(&self) -> String {
         self.shown(self.local)
@@ -312,7 +320,7 @@ impl Client {
         self.socket.as_ref().map_or_else(|| address.to_string(), |path| format!("{path}:0"))
     }
 
-    /// Whether the client finds a new master by a redirection, so that it need not be closed.
+    /// Whether the client can be redirected to a new master instead of being disconnected.
     #[must_use]
     pub fn can_be_redirected(&self) -> bool {
         self.knows_cluster || self.follows_redirects
@@ -330,13 +338,13 @@ impl Client {
         if self.follows_redirects { "r" } else { "" }
     }
 
-    /// Whether this is the parent that this node follows.
+    /// Whether this is the connection to this node's upstream.
     #[must_use]
     pub fn is_parent(&self) -> bool {
         matches!(self.kind, Kind::Parent)
     }
 
-    /// Whether another node has checked the requests, so that they are applied without further checks.
+    /// Whether the requests were already validated by another node, and are applied without further checks.
     #[must_use]
     pub fn is_applied(&self) -> bool {
         matches!(self.kind, Kind::Parent | Kind::Import)
@@ -371,8 +379,8 @@ impl Client {
         self.session.as_ref().is_some_and(|session| session.monitors)
     }
 
-    /// The output limits. `None` for replicas and the parent, which have limits of their own. Directives do not limit
-    /// the operator and nodes, because a wrong setting could then never be corrected.
+    /// The output limits, or `None` for replication connections, which have their own. Configured limits do
+    /// not apply to the operator and other nodes, because a bad setting could then never be corrected.
     #[must_use]
     pub fn output_limit<'a>(&self, tunables: &'a Tunables) -> Option<&'a OutputLimit> {
         match self.kind {
@@ -383,7 +391,7 @@ impl Client {
         }
     }
 
-    /// The most bytes of input to buffer.
+    /// Maximum input buffer size in bytes.
     #[must_use]
     pub fn most_input(&self, tunables: &Tunables) -> usize {
         match self.user {
@@ -397,7 +405,7 @@ impl Client {
     #[must_use]
     pub fn request_limits(&self, tunables: &Tunables) -> Limits {
         match self.user {
-            // These limits change when the client logs in.
+            // These limits are lifted once the client authenticates.
             User::Nobody => Limits::UNAUTHENTICATED,
             _ if self.is_applied() => Limits::trusted(usize::MAX / 4),
             user if user.is_peer() => Limits::trusted(PEER_BULK),
@@ -405,21 +413,22 @@ impl Client {
         }
     }
 
-    /// What takes the place of [`Client::most_input`] and [`Client::request_limits`] if this client may send copies of slots.
+    /// Overrides [`Client::most_input`] and [`Client::request_limits`] for a client that may send whole
+    /// slots.
     #[inline]
     pub(super) fn copy_limits(&self, is_active_site: bool) -> Option<(usize, Limits)> {
         let may_send = is_active_site && self.user == User::Operator && !self.is_applied();
         may_send.then(|| (COPY_BULK + PEER_BULK, Limits::trusted(COPY_BULK)))
     }
 
-    /// Whether the waiting output exceeds its limits.
+    /// Whether the pending output exceeds its limits.
     pub fn exceeds_output(&mut self, tunables: &Tunables, now: Instant) -> bool {
         let pending = self.pending() as u64;
         self.output_limit(tunables).is_some_and(|limit| self.slowness.exceeds(limit, pending, now))
     }
 
-    /// The size of the output at which the client is closed in any case. Replies need not be longer than that. 0 means
-    /// no limit.
+    /// The output size at which the client is always disconnected, so there is no point in generating more. 0
+    /// means no limit.
     #[must_use]
     pub fn most_output(&self, tunables: &Tunables) -> u64 {
         let hard = self.output_limit(tunables).map_or(0, |limit| limit.hard);
@@ -440,7 +449,7 @@ impl Client {
         Reply::new(&mut self.output, self.protocol).limited(limit.min(self.most_reply))
     }
 
-    /// Bytes of memory that the client takes.
+    /// Memory used by the client, in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         let texts = self.name.capacity() + self.lib_name.capacity() + self.lib_version.capacity();
@@ -449,12 +458,12 @@ impl Client {
         size_of::<Self>() + buffers + self.stream.in_flight() + texts + session
     }
 
-    /// The group in which the client's memory is counted.
+    /// The client's memory accounting category.
     #[must_use]
     pub fn account(&self) -> Account {
         match &self.kind {
             Kind::Replica(feed) if feed.state != FeedState::Handshake => Account::Replica,
-            // Each eviction adds to the output of an export, as to that of a replica.
+            // As with a replica, each eviction adds to the output of a slot export.
             Kind::Export => Account::Replica,
             Kind::Parent | Kind::Import => Account::Source,
             _ if self.no_evict || self.user.is_peer() => Account::Spared,
@@ -462,8 +471,8 @@ impl Client {
         }
     }
 
-    /// Whether `CLIENT PAUSE ALL` stops this client's commands. It does not stop the operator, nodes, and clients of
-    /// `sentinel-port`.
+    /// Whether `CLIENT PAUSE ALL` applies to this client. The operator, other nodes and `sentinel-port`
+    /// clients are exempt.
     #[must_use]
     pub fn is_pausable(&self) -> bool {
         matches!(self.kind, Kind::Normal) && !self.user.is_peer() && !self.sentinel
@@ -496,7 +505,7 @@ impl Client {
         }
     }
 
-    /// Bytes of replies that were not written yet.
+    /// Number of unwritten output bytes.
     #[must_use]
     pub fn pending(&self) -> usize {
         self.output.len() - self.written

@@ -9,7 +9,7 @@ use super::memory::{Peaks, Totals};
 use super::spares::Spares;
 use crate::replication::{Feed, FeedState};
 
-/// All connected clients, and the lists of those to read from and to write to.
+/// All connected clients, with the read and write queues.
 #[derive(Debug, Default)]
 pub struct Clients {
     slab: Slab<Client>,
@@ -18,9 +18,9 @@ pub struct Clients {
     replicas: Vec<ClientKey>,
     /// Clients whose socket or buffer may contain more requests.
     pub ready: Vec<ClientKey>,
-    /// How many entries `ready` has had so far.
+    /// Total number of entries ever added to `ready`.
     turns: u64,
-    /// The largest buffers of the last seconds.
+    /// Peak buffer sizes over the last few seconds.
     pub peaks: Peaks,
     totals: Totals,
     spares: Spares,
@@ -67,7 +67,7 @@ impl Clients {
         key
     }
 
-    /// Updates the totals with the present memory of a client.
+    /// Updates the totals with a client's current memory usage.
     pub fn account(&mut self, key: ClientKey) {
         if let Some(client) = self.slab.get_mut(key.0) {
             let counted = (client.account(), client.memory());
@@ -85,7 +85,7 @@ impl Clients {
         }
     }
 
-    /// Takes the empty output buffer of a client, so that an idle client needs little memory.
+    /// Reclaims a client's empty output buffer, so that idle clients use little memory.
     pub(super) fn reclaim_output(&mut self, key: ClientKey) {
         let Some(client) = self.slab.get_mut(key.0) else { return };
         if client.output.is_empty() && client.output.capacity() > IDLE_BUFFER {
@@ -139,7 +139,7 @@ impl Clients {
         &self.replicas
     }
 
-    /// The replicas that have asked for the stream.
+    /// The replicas that have completed the handshake.
     pub fn feeds(&self) -> impl Iterator<Item = (&Client, &Feed)> {
         self.replicas.iter().filter_map(|key| {
             let client = self.get(*key)?;
@@ -163,7 +163,8 @@ impl Clients {
         self.iter().filter(|(_, client)| wanted(client)).map(|(key, _)| key).collect()
     }
 
-    /// The next keys to check. Some may belong to no client. After at most `calls` calls, all clients were included.
+    /// Returns the next batch of keys to check, some of which may be vacant. Covers all clients within
+    /// `calls` calls.
     pub(in crate::server) fn sweep(&mut self, calls: u64) -> impl Iterator<Item = ClientKey> + use<> {
         const LEAST: usize = 64;
         let places = self.slab.capacity();
@@ -173,13 +174,13 @@ impl Clients {
         (from..self.swept.min(places)).map(ClientKey)
     }
 
-    /// The number of clients that are neither replicas nor parents.
+    /// The number of clients, excluding replicas and upstream connections.
     #[must_use]
     pub fn normal(&self, parents: usize) -> usize {
         self.len().saturating_sub(self.replicas.len() + parents)
     }
 
-    /// Adds the client to the list of those to write to at the end of this tick.
+    /// Queues the client for writing at the end of this tick.
     pub fn queue_write(&mut self, key: ClientKey) {
         if let Some(client) = self.slab.get_mut(key.0)
             && !client.queued
@@ -189,8 +190,8 @@ impl Clients {
         }
     }
 
-    /// Holds the replies of this tick that show data beyond the offset `durable`, and adds their clients to `waiting`.
-    /// With `dirty`, replies to reads are not held.
+    /// Holds this tick's replies that reveal data beyond the `durable` offset, and adds their clients to
+    /// `waiting`. If `dirty` is set, replies to reads are not held.
     pub fn hold_queued(&mut self, durable: u64, dirty: bool, now: Instant, waiting: &mut Vec<ClientKey>) {
         for key in &self.queue {
             let Some(client) = self.slab.get_mut(key.0) else { continue };
@@ -206,8 +207,8 @@ impl Clients {
         }
     }
 
-    /// Holds the replies of this tick that need the lease, and adds their clients to `waiting`. It follows
-    /// [`Clients::hold_queued`], which holds those that also need copies.
+    /// Holds this tick's replies that require the lease, and adds their clients to `waiting`. Call after
+    /// [`Clients::hold_queued`], which holds the replies that also await replication.
     pub(in crate::server) fn hold_for_lease(&mut self, now: Instant, waiting: &mut Vec<ClientKey>) {
         for key in &self.queue {
             let Some(client) = self.slab.get_mut(key.0) else { continue };
@@ -223,18 +224,18 @@ impl Clients {
         }
     }
 
-    /// Whether the list of clients to write to has entries.
+    /// Whether any client is queued for writing.
     #[must_use]
     pub fn has_queued(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    /// Takes the list of clients to write to.
+    /// Takes the write queue.
     pub fn take_queue(&mut self) -> Vec<ClientKey> {
         std::mem::take(&mut self.queue)
     }
 
-    /// Returns that list, so that its memory is used again.
+    /// Gives back the write queue, so that its allocation is reused.
     pub fn restore_queue(&mut self, mut list: Vec<ClientKey>) {
         if self.queue.is_empty() {
             list.clear();
@@ -242,7 +243,7 @@ impl Clients {
         }
     }
 
-    /// Adds the client to the list of those to read from, in this tick or the next.
+    /// Queues the client for reading in this tick or the next.
     pub fn wake(&mut self, key: ClientKey) {
         if let Some(client) = self.slab.get_mut(key.0)
             && !client.woken

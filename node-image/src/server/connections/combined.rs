@@ -1,4 +1,5 @@
-//! Which keys of different slots clients have used together while one shard has all slots. The operator makes key groups of them.
+//! Tracks the cross-slot key combinations that clients use while a single shard owns all slots. The operator
+//! derives key groups from them.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -12,10 +13,10 @@ use crate::command::table::details;
 use crate::command::{Args, CommandSpec, Flags};
 use crate::server::{Client, Server};
 
-/// The most combinations that are kept.
+/// Maximum number of combinations tracked.
 const MOST: usize = 128;
 
-/// For how long a combination is listed, and after how long it makes room for a new one.
+/// How long a combination is reported after its last use, and how long before a new one may replace it.
 const LISTED: Duration = Duration::from_secs(24 * 3600);
 const REPLACED: Duration = Duration::from_secs(600);
 
@@ -23,33 +24,34 @@ const REPLACED: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub(in crate::server) struct Combined {
     uses: RefCell<Vec<Use>>,
-    /// The last use that `uses` does not have.
+    /// The time of the last cross-slot use that is not recorded in `uses`.
     unlisted: Cell<Option<Instant>>,
 }
 
 #[derive(Debug)]
 struct Use {
     combination: Combination,
-    /// They show whether a new group helps, and never leave the node.
+    /// The actual key prefixes, used to check whether a new key group covers this combination. They never
+    /// leave the node.
     keys: [Head; 2],
     last: Instant,
-    /// The last use that several shards would have refused.
+    /// The last use that a multi-shard cluster would have rejected.
     needed: Option<Instant>,
 }
 
-/// The moment of a use, and what several shards would do with it.
+/// The time of a cross-slot use, and how a multi-shard cluster would handle it.
 #[derive(Clone, Copy)]
 struct Occasion {
     now: Instant,
-    /// Whether they would refuse it. If not, it only loses its atomicity, and holds no move back.
+    /// Whether it would be rejected. If not, it only loses atomicity, and does not block slot migration.
     is_refused: bool,
 }
 
-/// What some keys all begin with.
+/// The common prefix of a set of keys.
 #[derive(Debug)]
 struct Head {
     bytes: Vec<u8>,
-    /// Whether these bytes are the only key.
+    /// Whether the prefix is a complete key, and the only key in the set.
     is_whole: bool,
 }
 
@@ -63,19 +65,19 @@ impl Head {
         self.bytes.truncate(self.bytes.iter().zip(key).take_while(|(one, other)| one == other).count());
     }
 
-    /// The slot of all the keys, if they must be in one.
+    /// The slot of these keys, if they are guaranteed to share one.
     fn slot(&self, groups: &KeyGroups) -> Option<Slot> {
         if self.is_whole { Some(groups.slot(&self.bytes)) } else { groups.slot_of_all(&self.bytes) }
     }
 }
 
 impl Combined {
-    /// When keys of different slots were last used together in a way that holds a move back.
+    /// The time of the last cross-slot use that blocks slot migration.
     pub fn last(&self) -> Option<Instant> {
         self.uses.borrow().iter().filter_map(|one| one.needed).max().max(self.unlisted.get())
     }
 
-    /// Whether any combination is kept.
+    /// Whether any combination is recorded.
     pub fn has_list(&self) -> bool {
         !self.uses.borrow().is_empty()
     }
@@ -97,7 +99,7 @@ impl Combined {
         let slot = groups.slot(first);
         let (mut noted, mut last) = (0, None::<(&str, Option<usize>)>);
         for key in keys {
-            // The keys of a long command have the same prefix as a rule.
+            // Fast path: the keys of a long command usually share a prefix.
             if let Some((_, index)) = last.filter(|(last, _)| key.starts_with(last.as_bytes())) {
                 let mut uses = self.uses.borrow_mut();
                 if let Some(Use { keys: [_, head], .. }) = index.and_then(|index| uses.get_mut(index)) {
@@ -120,7 +122,7 @@ impl Combined {
         noted > 0
     }
 
-    /// Returns the index of the use, if there is room for it.
+    /// Records a key pair. Returns its index in `uses`, or `None` if the list is full.
     fn note_pair(
         &self,
         keys: [&[u8]; 2],
@@ -137,7 +139,7 @@ impl Combined {
             return Some(index);
         }
         if uses.len() == MOST {
-            // What the proxy takes apart needs no group, so it gives way to what does.
+            // Commands that the proxy can split need no key group, so their entries yield to those that do.
             let gives_way = |one: &Use| {
                 now.saturating_duration_since(one.last) > REPLACED
                     || (one.combination.way == Way::Split && way != Way::Split)
@@ -154,7 +156,7 @@ impl Combined {
         Some(uses.len() - 1)
     }
 
-    /// Forgets the keys that these groups give one slot.
+    /// Drops the combinations whose keys `groups` maps to the same slot.
     fn forget_grouped(&self, groups: &KeyGroups) {
         let is_grouped = |[one, other]: &[Head; 2]| {
             one.slot(groups).is_some_and(|slot| other.slot(groups) == Some(slot))
@@ -173,13 +175,14 @@ impl Combined {
 }
 
 impl Server {
-    /// Records that a client without support for clusters uses these keys together, if they are in several slots. Returns
-    /// whether it has.
+    /// Records that a non-cluster-aware client uses these keys together, if they span slots. Returns whether
+    /// anything was recorded.
     pub(in crate::server) fn note_keys<'a>(&self, keys: impl Iterator<Item = &'a [u8]>, way: Way) -> bool {
         self.note_combination(keys, way, true)
     }
 
-    /// Records a transaction that the proxy would split on several shards, unless it is only a pipeline. It holds no move back.
+    /// Records a transaction that the proxy would split across shards, unless it is merely a pipeline. This
+    /// does not block slot migration.
     pub(in crate::server) fn note_split_transaction<'a>(
         &self,
         client: &Client,
@@ -194,7 +197,7 @@ impl Server {
 
     fn note_combination<'a>(&self, keys: impl Iterator<Item = &'a [u8]>, way: Way, is_refused: bool) -> bool {
         let occasion = Occasion { now: self.clock.instant, is_refused };
-        // Readers at a replica go on when another node leads.
+        // Replicas record nothing, because their readers are unaffected by a change of master.
         self.replication.link().is_none()
             && self.connections.combined.note(keys, way, self.keyspace.groups(), occasion)
     }
@@ -219,24 +222,24 @@ impl Server {
             _ if commands.clone().all(is_split) => Way::Split,
             _ => Way::Atomic,
         };
-        // Shard channels have slots, too, but no groups.
+        // Shard channels also map to slots, but key groups do not apply to them.
         if !self.note_keys(keys_of(client, commands), way) && self.replication.link().is_none() {
             self.connections.combined.note_unlisted(Some(self.clock.instant));
         }
     }
 
-    /// Forgets the combinations that the present key groups allow.
+    /// Drops the combinations that the current key groups cover.
     pub(in crate::server) fn review_across_slots(&mut self) {
         self.connections.combined.forget_grouped(self.keyspace.groups());
     }
 
-    /// `KV COMBINED`: the prefixes that clients have combined lately.
+    /// `KV COMBINED`: the key prefixes that clients have recently used together.
     pub(crate) fn combinations(&self) -> Vec<Combination> {
         self.connections.combined.list(self.clock.instant)
     }
 }
 
-/// The keys of a client's commands. An empty key that a script only declares does not count behind the proxy.
+/// The keys of a client's commands. For proxy clients, empty keys declared by a script are ignored.
 pub(in crate::server) fn keys_of<'a>(
     client: &Client,
     commands: impl Iterator<Item = (&'a CommandSpec, Args<'a>)>,

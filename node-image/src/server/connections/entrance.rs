@@ -1,17 +1,18 @@
-//! The ports by which clients come in. The port decides which protocol a client speaks, and which addresses it is told.
+//! The kinds of listening port ("entrances"). The port determines which protocol a client speaks, and which
+//! node addresses are advertised to it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::tls::Socket;
 
-/// The network that a client comes from. A client is told the addresses that nodes have there.
+/// The network that a client connects from. Nodes advertise their addresses on that network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
-    /// The network of the nodes.
+    /// The nodes' own network.
     #[default]
     Internal,
-    /// Another network, from which nodes are reached through load balancers or ports of machines.
+    /// An external network, which reaches the nodes through load balancers or node ports.
     External,
 }
 
@@ -33,7 +34,7 @@ impl Entrance {
     /// The data port, which nodes and the operator use, too.
     pub const MAIN: Self = Self { sentinel: false, side: Side::Internal };
 
-    /// The other ports, each with the directive that has its number.
+    /// The other ports, each with the directive that configures it.
     pub const OTHERS: [(&str, Self); 3] = [
         ("sentinel-port", Self { sentinel: true, side: Side::Internal }),
         ("kv-external-port", Self { sentinel: false, side: Side::External }),
@@ -52,6 +53,6 @@ pub struct Newcomer {
     pub entrance: Entrance,
     /// The name of the Unix socket, if the connection came over it.
     pub socket: Option<Arc<str>>,
-    /// The users that the client's certificate names.
+    /// The user names in the client's certificate.
     pub users: Vec<String>,
 }

@@ -1,11 +1,12 @@
-//! Passes connections that have sent `KV HEARTBEAT` on to threads of their own.
+//! Hands connections that sent `KV HEARTBEAT` over to dedicated threads.
 
 use super::socket::Stream;
 use crate::server::{ClientKey, Server};
 use crate::warning;
 
 impl Server {
-    /// `KV HEARTBEAT`: the connection leaves the data thread at the end of the tick, and gets its answer then.
+    /// `KV HEARTBEAT`: the connection moves off the data thread at the end of the tick, and is answered from
+    /// its new thread.
     pub(crate) fn begin_heartbeats(&mut self, key: ClientKey) {
         if let Some(client) = self.clients.get(key) {
             self.connections.heartbeats.insert(client.id, key);
@@ -13,7 +14,8 @@ impl Server {
         }
     }
 
-    /// Passes on the connections whose sockets the data thread has. I/O threads return theirs first.
+    /// Hands over the heartbeat connections that the data thread owns. Sockets lent to I/O threads must be
+    /// returned first.
     #[cold]
     pub(in crate::server) fn pass_on_heartbeats(&mut self) {
         for (id, key) in std::mem::take(&mut self.connections.heartbeats) {

@@ -1,9 +1,8 @@
 //! Reads requests from sockets, and runs them in batches.
 //!
-//! Requests are read into one buffer that all clients share, and run from there. Only an incomplete request is stored
-//! with its client. Requests that arrive together are parsed together. Before the first one runs, the memory that all
-//! of them need is loaded into the processor's caches. So the processor loads many cache lines at the same time, not
-//! one after the other.
+//! Requests are read into a buffer shared by all clients and executed in place. Only incomplete requests are
+//! copied to the client's own buffer. Requests that arrive together are parsed together, and the memory that
+//! they need is prefetched before the first one runs, so that their cache misses overlap.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -18,54 +17,61 @@ use crate::resp::{ParseError, Parsed, Reply};
 use crate::server::execution::busy::Behind;
 use crate::server::{Client, ClientKey, Excess, Server, User};
 
-/// How many bytes are read from a client at a time. The limit is there so that all clients get a turn.
+/// Maximum bytes per read from a client, for fairness between clients.
 const READ_CHUNK: usize = 32 * 1024;
-/// How many bytes are read at a time from a node that sends much data: a parent, or the source of slots.
+/// Maximum bytes per read from the upstream or a slot migration source.
 const NODE_CHUNK: usize = 2 * READ_CHUNK;
 /// The size of the shared buffer. It holds the data of several clients, or of one that sends long arguments.
 const READ_BUFFER: usize = 8 * READ_CHUNK;
-/// How many bytes of several clients are gathered before they run. More would push the data out of the processor's caches.
+/// How many bytes to gather from several clients before executing their requests. More would not fit in the
+/// CPU cache.
 pub(super) const GATHERED: usize = 4 * READ_CHUNK;
-/// Arguments are long if they have this size on average. A chunk has few of them, and each further one would cost a read and a write.
+/// The average argument size above which a client gets larger reads. A normal read holds few such arguments,
+/// so system calls would dominate.
 const LONG_ARGUMENTS: usize = 256;
 /// The size of a cache line in bytes.
 pub(super) const LINE: usize = 64;
-/// The most bytes to read at a time for one large argument.
+/// Maximum bytes per read for a single large argument.
 const LARGE_CHUNK: usize = 1024 * 1024;
-/// An incomplete request up to this size is copied in front of the next data. A longer one stays with its client until
-/// it is complete.
+/// An incomplete request up to this size is copied back into the shared buffer before the next read. A longer
+/// one stays in the client's buffer until it is complete.
 const BEGUN: usize = READ_CHUNK / 2;
 /// If a client has more unwritten output than this, its next requests wait.
 const OUTPUT_PAUSE: usize = 16 * 1024 * 1024;
-/// How many bytes of further requests are read from such a client. Many libraries send all requests of a pipeline
-/// before they read the first reply. Without this, both sides would wait forever.
+
+/// [`OUTPUT_PAUSE`], or less in a small container, so that a long pipeline is paused before its replies are refused.
+pub(super) fn output_pause() -> u32 {
+    let share = crate::memory::budget::container_limit().map_or(OUTPUT_PAUSE, |limit| limit / 128);
+    u32::try_from(share.min(OUTPUT_PAUSE)).unwrap_or(u32::MAX)
+}
+/// How much input to buffer from a client that is paused on output. Many libraries send a whole pipeline
+/// before reading any reply, so not reading would deadlock.
 const AHEAD: usize = 64 * 1024 * 1024;
-/// The limit for unwritten output before a client has logged in.
+/// The limit on unwritten output for unauthenticated clients.
 const STRANGER_PAUSE: usize = 16 * 1024;
-/// How long a tick runs requests while a snapshot is made. A write then takes several times as long if its page must be
-/// serialised first. With this limit, clients need not wait until all others had their turn.
+/// Time budget per tick for running requests during a snapshot. A write is several times slower when its page
+/// must be serialised first, and this budget keeps clients from waiting until all others have been served.
 pub(in crate::server) const SLICE: Duration = Duration::from_millis(1);
-/// How many clients have a turn between two looks at the clock while a snapshot is made.
+/// Number of clients served between clock checks during a snapshot.
 pub(super) const SLICE_CLIENTS: usize = 4;
-/// The size up to which the data of a client counts as short. While a snapshot is made, clients with short requests
-/// come before those with long ones.
+/// Input up to this size counts as short. During a snapshot, clients with short requests are served first.
 const SHORT: usize = 1024;
 /// How many requests are parsed before the first of them runs.
 const BATCH: usize = 64;
-/// For how many arguments a batch keeps its memory.
+/// Maximum argument capacity that a batch retains.
 const KEPT_ARGS: usize = 256;
 
-/// A batch of parsed requests. All clients use the same one, so that its memory is used again.
+/// A batch of parsed requests, shared by all clients to reuse its allocations.
 #[derive(Default)]
 pub(in crate::server) struct Batch {
     requests: Vec<Parsing>,
     recent: Recent,
-    /// Empty memory for the arguments of a request.
+    /// A reusable argument vector.
     args: Vec<&'static [u8]>,
 }
 
-/// Sorts clients with short requests before those with long ones. The clients that have waited the longest still come
-/// first, so that none waits forever.
+/// Sorts clients with short requests ahead of those with long ones. The longest-waiting clients stay at the
+/// front, to prevent starvation.
 fn short_first(
     ready: &mut [ClientKey],
     turn: impl Fn(ClientKey) -> u64,
@@ -81,7 +87,8 @@ struct Recent {
     /// The name as it was written in the request.
     name: Vec<u8>,
     spec: Option<&'static CommandSpec>,
-    /// No command is found, because a script runs long. The path for unknown commands takes care of that case.
+    /// Makes every lookup fail while a script is busy, so that requests take the unknown-command path, which
+    /// handles that case.
     is_blind: bool,
 }
 
@@ -89,7 +96,7 @@ impl Recent {
     #[inline]
     fn lookup(&mut self, name: &[u8]) -> Option<&'static CommandSpec> {
         if self.spec.is_none() || self.name != name {
-            let spec = names::table().lookup(name).filter(|_| !self.is_blind)?; // a name that is none may be long
+            let spec = names::table().lookup(name).filter(|_| !self.is_blind)?; // do not cache unknown names, which may be long
             self.name.clear();
             self.name.extend_from_slice(name);
             self.spec = Some(spec);
@@ -111,7 +118,8 @@ enum Stop {
 }
 
 impl Client {
-    /// Whether this client comes before those with long requests: it sends short ones, or other clients depend on it.
+    /// Whether this client is prioritized over clients with long requests, because its requests are short or
+    /// others depend on it.
     fn is_short(&self) -> bool {
         self.is_brief || self.is_parent() || self.user.is_peer()
     }
@@ -119,17 +127,19 @@ impl Client {
     /// Whether the client must first read its replies before more of its requests run.
     pub(super) fn is_full(&self) -> bool {
         self.rest.is_some()
-            || self.pending() > if self.user == User::Nobody { STRANGER_PAUSE } else { OUTPUT_PAUSE }
+            || self.pending()
+                > if self.user == User::Nobody { STRANGER_PAUSE } else { self.output_pause as usize }
     }
 
-    /// Whether to read from a client that does not read its replies. If the client has stopped sending, it will read
-    /// them.
+    /// Whether to keep reading from a client that is not reading its replies. It will read them once it has
+    /// finished sending.
     fn reads_ahead(&self) -> bool {
         let may = self.user != User::Nobody && self.blocked.is_none() && !self.hung_up;
         may && self.is_full() && self.input.len() < AHEAD
     }
 
-    /// How many bytes to read into the shared buffer. During a snapshot each write may copy a page, so turns stay short.
+    /// How many bytes to read into the shared buffer. Reads stay small during a snapshot, because each write
+    /// may copy a page.
     fn chunk(&self, is_walking: bool) -> usize {
         match (self.sends_long && !is_walking, self.is_applied()) {
             (true, _) => READ_BUFFER,
@@ -138,15 +148,15 @@ impl Client {
         }
     }
 
-    /// How many bytes to read at a time. The size follows the data that the client has already sent, not the length
-    /// that it announces.
+    /// The size of the next read. It grows with the data actually received, not with the length that the
+    /// client announces.
     fn next_read(&self) -> usize {
         let before = self.input.len();
         let wanted = self.parser.wanted(&self.input).saturating_sub(before).min(before);
         if wanted > READ_CHUNK { wanted.min(LARGE_CHUNK) } else { READ_CHUNK }
     }
 
-    /// Lets the input grow to the end of a long argument, where doubling it would go beyond that.
+    /// Grows the input buffer just enough for a long argument, if doubling would overshoot.
     pub(super) fn reserve_argument(&mut self) {
         let (end, room) = (self.parser.wanted(&self.input), self.input.capacity());
         let start = self.request.args.last().map_or(0, |before| before.end);
@@ -185,9 +195,11 @@ impl Server {
         }
         let mut rest = ready.iter().copied();
         while let Some(key) = rest.next() {
-            // Other requests may depend on data of the parent. So that data never waits in the buffer.
+            // Other requests may depend on data from the upstream, so that data is always applied
+            // immediately.
             let is_parent = self.clients.get(key).is_some_and(Client::is_parent);
-            // Stored input may run at once, and no group is half gathered while a request runs.
+            // Buffered input may execute immediately, and no request may run while a group is partly
+            // gathered.
             let has_input = self.clients.get(key).is_some_and(|client| !client.input.is_empty());
             if is_parent || has_input || end + READ_CHUNK > GATHERED || group.len() >= most {
                 self.execute_group(&mut buffer, &mut group);
@@ -216,7 +228,7 @@ impl Server {
                     end = 0;
                 }
             } else if self.clients.get(key).is_some_and(|client| !client.input.is_empty()) {
-                self.execute_input(key); // it may have come with a handshake
+                self.execute_input(key); // input may have arrived with the handshake
                 self.read_on(key);
             }
         }
@@ -228,8 +240,8 @@ impl Server {
         self.clients.ready = ready;
     }
 
-    /// Copies the client's incomplete request into `room`, and reads new data behind it. Returns the number of bytes in
-    /// `room`, or `None` if no data came.
+    /// Copies the client's incomplete request into `room`, and appends newly read data. Returns the number of
+    /// bytes in `room`, or `None` if nothing was read.
     fn read_behind_begun(&mut self, key: ClientKey, room: &mut [u8]) -> Option<usize> {
         let client = self.clients.get(key)?;
         let (begun, rest) = room.split_at_mut_checked(client.input.len())?;
@@ -247,16 +259,16 @@ impl Server {
         let throttles = self.throttles_streams();
         let Some(client) = self.clients.get_mut(key) else { return false };
         if !std::mem::take(&mut client.woken) || client.doomed || client.closing {
-            return false; // the first: it has the place of one that is gone
+            return false; // if not woken, the key was reused after a disconnect
         }
         if throttles && client.is_applied() {
-            return false; // woken when that ends
+            return false; // woken when throttling ends
         }
         if client.is_full() {
             if client.readable && client.reads_ahead() && self.fill_input(key) {
                 self.read_on(key);
             }
-            return false; // woken when its output was written
+            return false; // woken once its output is flushed
         }
         if client.blocked.is_some() {
             self.read_on(key);
@@ -296,7 +308,7 @@ impl Server {
         *buffer = Rc::unwrap_or_clone(shared);
     }
 
-    /// Runs the requests that were read from a client, and stores the rest with it.
+    /// Runs the complete requests read from a client, and saves the remainder in its input buffer.
     fn execute_part(&mut self, key: ClientKey, input: &[u8]) {
         let used = self.execute_requests(key, input);
         if let Some(client) = self.clients.get_mut(key) {
@@ -307,7 +319,8 @@ impl Server {
         self.read_on(key);
     }
 
-    /// Prepares for reading requests in the middle of one that runs long. They are dispatched without their commands.
+    /// Prepares to serve other clients during a long-running request. Their requests are dispatched without a
+    /// command lookup.
     pub(in crate::server) fn interrupt_requests(&mut self) {
         self.connections.batch.recent = Recent { is_blind: true, ..Recent::default() };
         let Behind { buffer: Some(buffer), parts } = std::mem::take(&mut self.execution.behind) else {
@@ -322,17 +335,17 @@ impl Server {
         }
     }
 
-    /// Ends what [`Server::interrupt_requests`] has begun.
+    /// Undoes [`Server::interrupt_requests`].
     pub(in crate::server) fn resume_requests(&mut self) {
         self.connections.batch.recent = Recent::default();
     }
 
-    /// Reads from the client again in the next tick, if there may be more. An I/O thread gets its order at the end of
-    /// this tick.
+    /// Schedules another read for the next tick if more data may be available. For a lent socket, the read
+    /// order is sent at the end of this tick.
     pub(super) fn read_on(&mut self, key: ClientKey) {
         match self.clients.get(key) {
-            // The client has closed the connection, so it cannot receive what it waits for. Its further requests do not
-            // run.
+            // A blocked client that has disconnected cannot receive its result, so its remaining requests are
+            // dropped.
             Some(client) if client.blocked.is_some() && client.hung_up => {
                 let goes_on = self.end_fetch_wait(key);
                 if !goes_on {
@@ -346,15 +359,15 @@ impl Server {
         self.settle_memory(key);
     }
 
-    /// Takes the shared buffer, which must be put back. If it is in use, this is a new one. That happens when a request
-    /// causes data of the parent to be read.
+    /// Takes the shared buffer, which the caller must put back. Allocates a new one if it is already in use,
+    /// which happens when a request triggers a read from the upstream.
     fn take_read_buffer(&mut self) -> Vec<u8> {
         let mut buffer = std::mem::take(&mut self.connections.read_buffer);
         buffer.resize(READ_BUFFER, 0);
         buffer
     }
 
-    /// Reads once from the socket into the client's own input. Returns whether any data came.
+    /// Reads once from the socket into the client's own input buffer. Returns whether anything was read.
     pub(in crate::server) fn fill_input(&mut self, key: ClientKey) -> bool {
         let Some(client) = self.clients.get_mut(key) else { return false };
         client.reserve_argument();
@@ -403,8 +416,8 @@ impl Server {
         let client = self.clients.get_mut(key)?;
         match read_once(&mut client.stream, room) {
             ReadResult::Data(count) => {
-                // If the data did not fill the buffer, the socket is empty, and an event announces the next data. The
-                // end of the connection was announced already, and causes no further event.
+                // A short read means that the socket is drained, and new data will trigger an event. A hangup
+                // will not trigger another event, so keep reading in that case.
                 client.readable = count == room.len() || client.hung_up;
                 self.note_input(key, count);
                 Some(count)
@@ -455,7 +468,7 @@ impl Server {
         let input = std::mem::take(&mut client.input);
         let used = self.execute_requests(key, &input);
         let Some(client) = self.clients.get_mut(key) else { return };
-        // An I/O thread may have brought more during a script that ran long.
+        // An I/O thread may have delivered more input during a long-running script.
         let late = std::mem::replace(&mut client.input, input);
         client.parser.dropped(used, &mut client.request);
         client.used(used);
@@ -465,7 +478,7 @@ impl Server {
         }
     }
 
-    /// Runs the complete requests in `input`. Returns how many bytes they had.
+    /// Runs the complete requests in `input`. Returns the number of bytes consumed.
     fn execute_requests(&mut self, key: ClientKey, input: &[u8]) -> usize {
         let mut batch = std::mem::take(&mut self.connections.batch);
         self.clients.lend_output(key);
@@ -516,7 +529,7 @@ impl Server {
                 words += args.len().max(1);
                 spare = recycle(args);
                 if !done {
-                    break 'all self.stop_at(key, used); // held: the request is run again later
+                    break 'all self.stop_at(key, used); // paused: the request is retried later
                 }
                 used = request.end;
             }
@@ -547,7 +560,8 @@ impl Server {
         used
     }
 
-    /// Lets heartbeats name a command that may take long. Returns the command within which it runs, if any.
+    /// Publishes a potentially slow command so that heartbeats can report it. Returns the enclosing command,
+    /// if any.
     #[inline(never)]
     fn note_running(&self, key: ClientKey, spec: &'static CommandSpec) -> Option<Running> {
         let client = self.clients.get(key).filter(|client| !client.is_parent());
@@ -635,7 +649,7 @@ impl Server {
 
     fn protocol_error(&mut self, key: ClientKey, text: &str) {
         if let Some(client) = self.clients.get_mut(key) {
-            client.parser.restart(); // it stands in the middle of what is no request
+            client.parser.restart(); // discard the partially parsed invalid request
             crate::verbose!("{text} from {}", client.peer);
             if client.is_applied() {
                 client.doomed = true;
@@ -648,13 +662,14 @@ impl Server {
     }
 }
 
-/// Whether a command may keep the data thread busy. `EXEC` is brief only for timing, which counts its commands one by one.
+/// Whether a command may keep the data thread busy. `EXEC` is flagged `BRIEF` only because its commands are
+/// timed individually.
 #[inline]
 fn may_take_long(spec: &CommandSpec) -> bool {
     !spec.flags.contains(Flags::FAST) && (!spec.flags.contains(Flags::BRIEF) || spec.name == "exec")
 }
 
-/// Reuses the memory of a list for an empty one with another lifetime.
+/// Reuses a vector's allocation for an empty vector with a different lifetime.
 fn recycle<'a>(mut list: Vec<&[u8]>) -> Vec<&'a [u8]> {
     list.clear();
     list.into_iter().map(|_| &[][..]).collect()
@@ -685,8 +700,8 @@ mod tests {
         assert_eq!(order, [0, 1, 2, 3, 6, 9, 4, 5, 7, 8]);
         short_first(&mut [ClientKey(1)], turn, |_| true);
 
-        // There are 20 clients with long requests. In each round, as many new clients with short requests arrive as get
-        // a turn.
+        // Start with 20 clients with long requests. In each round, enough clients with short requests arrive
+        // to fill the round.
         let mut ready: Vec<_> = (0..20).map(ClientKey).collect();
         for round in 1..=5 {
             ready.extend((0..SLICE_CLIENTS).map(|n| ClientKey(100 * round + n)));

@@ -1,4 +1,4 @@
-//! Handles the events of sockets, and writes to them.
+//! Handles socket readiness events and writes output.
 
 use std::io::{self, Write};
 
@@ -9,8 +9,8 @@ use super::io_threads::{WAKER, WRITE_BUDGET};
 use super::socket::Stream;
 use crate::server::{ClientKey, Kind, Server};
 
-/// The most bytes to write at a time to a replica or a target of slots. These receive all data in a row, so other
-/// clients must get turns in between.
+/// Maximum bytes written per tick to a replica or slot migration target, so that bulk transfers do not starve
+/// other clients.
 const REPLICA_BUDGET: usize = 128 * 1024;
 
 /// The result of writing to a client.
@@ -18,11 +18,11 @@ const REPLICA_BUDGET: usize = 128 * 1024;
 pub(in crate::server) struct Sent {
     /// The connection is broken.
     pub(super) broken: bool,
-    /// The socket accepts no more data for now.
+    /// A further write would block.
     pub(in crate::server) blocked: bool,
 }
 
-/// Whether the other end sends nothing more, or the connection is broken.
+/// Whether the peer closed its side, or the connection broke.
 pub(in crate::server) fn hung_up(event: &Readiness) -> bool {
     event.is_read_closed() || event.is_error()
 }
@@ -70,7 +70,7 @@ impl Server {
         self.clients.peaks.note_output(pending);
         let Some(client) = self.clients.get_mut(key) else { return };
         let was_full = client.is_full();
-        // This comes before writing, because a reply above the limit was cut off.
+        // Check before writing, because a reply that exceeded the limit has been truncated.
         let most = client.most_output(&self.tunables);
         if most > 0 && client.pending() as u64 > most && !client.doomed {
             return self.close_unread(key);
@@ -88,7 +88,7 @@ impl Server {
         if over {
             return self.close_unread(key);
         }
-        // After a snapshot, the replica gets the stream at once.
+        // Once the snapshot is sent, start streaming to the replica immediately.
         let replica = client.output.is_empty() && matches!(client.kind, Kind::Replica(_));
         let resumed = was_full && !client.is_full();
         if client.sendable() > 0 && !sent.blocked {
@@ -120,7 +120,7 @@ impl Server {
                     if let Kind::Replica(feed) = &mut client.kind
                         && !feed.online()
                     {
-                        feed.acked_at = self.clock.instant; // a snapshot makes progress
+                        feed.acked_at = self.clock.instant; // the snapshot transfer is making progress
                     }
                     self.stats.output_bytes += count as u64;
                     self.stats.writes += 1;
@@ -141,14 +141,14 @@ impl Server {
         if let Some(client) = self.clients.get(key) {
             let (peer, bytes) = (client.peer, client.pending());
             crate::warning!(
-                "Client {peer} closed for overcoming of output buffer limits: {bytes} bytes wait for it"
+                "Client {peer} closed for overcoming of output buffer limits: {bytes} bytes were pending"
             );
         }
         self.stats.output_limit_disconnections += 1;
         self.close(key);
     }
 
-    /// Switches the event for a writable socket on or off. I/O threads do this themselves.
+    /// Registers or clears interest in writable events. I/O threads manage this for their own sockets.
     pub(in crate::server) fn watch_write(&mut self, key: ClientKey, wanted: bool) {
         let Some(client) = self.clients.get_mut(key) else { return };
         if client.wants_write == wanted {
@@ -161,7 +161,7 @@ impl Server {
         }
     }
 
-    /// Closes a connection at once.
+    /// Closes a connection immediately.
     pub(in crate::server) fn close(&mut self, key: ClientKey) {
         self.end_session(key);
         let Some(mut client) = self.clients.remove(key) else { return };

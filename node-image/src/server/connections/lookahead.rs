@@ -1,5 +1,5 @@
-//! Guesses from a batch of requests which keys and members they will use, so that their memory is loaded in advance. A wrong
-//! guess only costs time.
+//! Predicts which keys and members a batch of requests will use, and prefetches them. A wrong guess only
+//! costs time.
 
 use std::ops::Range;
 
@@ -22,7 +22,7 @@ impl Parsing {
         input.get(self.request.args.get(index)?.clone())
     }
 
-    /// The command and the words of the request.
+    /// The request's command and arguments.
     pub(super) fn words<'a>(
         &'a self,
         input: &'a [u8],
@@ -41,13 +41,13 @@ impl Parsing {
         }
     }
 
-    /// Whether the command belongs to a group whose collections find their members by name.
+    /// Whether the command operates on a collection type that looks up members by name.
     fn may_name_members(&self) -> bool {
         let group = self.spec.map(|spec| spec.group);
         matches!(group, Some(Group::Hash | Group::Set | Group::SortedSet | Group::Geo))
     }
 
-    /// The indices of one or two arguments that name members, and whether their order is needed.
+    /// The indices of up to two member arguments, and whether their rank is needed.
     #[inline]
     fn members(&self) -> (Range<usize>, bool) {
         let (count, flags) = (self.request.args.len(), self.spec.map_or(Flags::empty(), |spec| spec.flags));
@@ -64,7 +64,7 @@ impl Parsing {
     }
 }
 
-/// Loads the memory that the requests of one client will need into the processor's caches.
+/// Prefetches the memory that one client's requests will need.
 pub(super) fn warm(keyspace: &mut Keyspace, db: usize, input: &[u8], requests: &[Parsing]) {
     let [first, .., last] = requests else { return };
     keyspace.warm(db, requests.iter().filter_map(|parsing| parsing.key(input)));
@@ -73,8 +73,8 @@ pub(super) fn warm(keyspace: &mut Keyspace, db: usize, input: &[u8], requests: &
     }
 }
 
-/// Does nothing if the first collection is small. The others are probably small, too, and to find each of them twice would
-/// only cost time.
+/// Prefetches members, unless the first collection is small. The others are then probably small too, and the
+/// extra lookups would not pay off.
 #[inline(never)]
 fn warm_members(keyspace: &Keyspace, db: usize, input: &[u8], requests: &[Parsing]) {
     let first = requests.iter().find(|parsing| !parsing.members().0.is_empty());

@@ -1,21 +1,21 @@
-//! Counts the memory of clients, and limits it by `maxmemory-clients`.
+//! Client memory accounting and `maxmemory-clients` enforcement.
 
 use super::client::Account;
 use crate::server::{ClientKey, HANDSHAKE, Server};
 
-/// How much memory a new client of a managed node may always take.
+/// On a managed node, new clients below this size are never evicted.
 const NEW: usize = 64 * 1024;
 
-/// For how many seconds peaks are remembered.
+/// How many seconds of peaks are kept.
 const SECONDS: usize = 8;
 
-/// The memory of clients, in bytes.
+/// Total client memory by category, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
     evictable: usize,
     spared: usize,
     sources: usize,
-    /// The memory of replicas that this node feeds.
+    /// Memory used by replica connections.
     pub replicas: usize,
 }
 
@@ -47,7 +47,7 @@ impl Totals {
     }
 }
 
-/// The largest buffers of the last seconds.
+/// Peak buffer sizes over the last few seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Peaks {
     input: [usize; SECONDS],
@@ -95,7 +95,7 @@ fn note(peaks: &mut [usize; SECONDS], at: usize, bytes: usize) {
 }
 
 impl Server {
-    /// Updates the memory of a client, and closes clients if all of them take too much.
+    /// Updates a client's memory accounting, and evicts clients if the total exceeds the limit.
     pub(super) fn settle_memory(&mut self, key: ClientKey) {
         self.clients.account(key);
         if self.limit_of_clients().is_some() {
@@ -110,7 +110,7 @@ impl Server {
         set.into_iter().chain(self.storage.compaction().room_for_clients).min()
     }
 
-    /// Closes the clients with the most memory, until the total is within their limit.
+    /// Evicts the largest clients until the total is within the limit.
     pub(in crate::server) fn evict_clients(&mut self) {
         let Some(limit) = self.limit_of_clients() else { return };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
@@ -120,7 +120,7 @@ impl Server {
         }
         let (now, managed) = (self.clock.instant, self.routing.is_managed());
         let evictable = self.clients.iter().filter(|(_, client)| {
-            // A new client may be the operator or a node that has not logged in yet.
+            // A new client may be the operator or a node that has not authenticated yet.
             let is_new = managed && now.saturating_duration_since(client.since) < HANDSHAKE;
             client.counted.0 == Account::Evictable && (!is_new || client.counted.1 > NEW)
         });
@@ -131,13 +131,14 @@ impl Server {
             if self.clients.totals().bounded() <= limit {
                 break;
             }
-            // A running script needs its client. That is evicted afterwards, and nobody else in its place.
+            // The client of a running script cannot be evicted until the script finishes. Do not evict others
+            // in its place.
             if self.awaits_script(key) {
                 limit = limit.saturating_add(bytes);
                 continue;
             }
             if let Some(client) = self.clients.get(key) {
-                crate::notice!("Evicting client: {} takes {bytes} bytes", client.peer);
+                crate::notice!("Evicting client: {} uses {bytes} bytes", client.peer);
             }
             self.stats.evicted_clients += 1;
             self.close(key);

@@ -1,5 +1,5 @@
-//! Connections: listening, accepting, reading requests, writing replies, and closing. Code about sockets and the
-//! buffers of clients belongs here. The meaning of a request does not.
+//! Connections: listening, accepting, reading requests, writing replies and closing. This module handles
+//! sockets and client buffers, but not command semantics.
 
 pub(super) mod accept;
 pub(super) mod client;
@@ -27,19 +27,19 @@ use client::ClientKey;
 #[derive(Default)]
 pub(crate) struct Connections {
     listeners: Vec<accept::Listener>,
-    /// More connections are waiting than were accepted at once.
+    /// More connections are pending after the last accept batch.
     accepting: bool,
     /// The port that clients connect to.
     port: u16,
     read_buffer: Vec<u8>,
     gathered: Vec<(ClientKey, std::ops::Range<usize>)>,
     batch: input::Batch,
-    /// Clients that were redirected, but may not understand that.
+    /// Clients that were sent a redirect but may not understand it.
     misdirected: Vec<ClientKey>,
     combined: combined::Combined,
-    /// New clients that are connected through to the new master.
+    /// New clients that are being forwarded to the new master.
     passages: passage::Passages,
-    /// The clients that have sent a heartbeat and are about to leave the data thread, by their ids.
+    /// Clients that sent a heartbeat and are about to move off the data thread, keyed by ID.
     heartbeats: BTreeMap<u64, ClientKey>,
 }
 
@@ -68,7 +68,7 @@ impl Connections {
         self.listeners.clear();
     }
 
-    /// Closes the clients that are connected through to a new master, within this time.
+    /// Closes the connections forwarded to the new master, waiting at most `within`.
     pub(super) fn close_passages(&mut self, within: Duration) {
         self.passages.close(within);
     }

@@ -1,6 +1,6 @@
-//! Connects new clients through to the new master, while a former master is about to end. A Kubernetes Service may
-//! still send clients here, until every machine knows the new master. Clients that know nothing of a cluster would not
-//! understand a redirection.
+//! Forwards new connections to the new master while a former master shuts down. A Kubernetes Service may keep
+//! routing clients here until every Kubernetes node has seen the new endpoint, and non-cluster-aware clients
+//! would not understand a redirect. A forwarded connection is called a "passage".
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -14,22 +14,23 @@ use crate::outside::{Address, connect};
 use crate::server::{Ending, Event, Mailbox, Server};
 use crate::{tls, verbose};
 
-/// The most connections at a time. Further clients are redirected.
+/// Maximum number of forwarded connections. Further clients are redirected.
 const MOST: usize = 256;
 
-/// The time limit for connecting to the master.
+/// Timeout for connecting to the master.
 const CONNECTING: Duration = Duration::from_secs(1);
 
 /// How long a client may take to send its first data.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// How many of the first bytes of a connection are looked at. Nodes and the operator are recognised by fewer.
+/// How many initial bytes of a connection to peek at. This is more than enough to recognise nodes and the
+/// operator.
 const PEEKED: usize = 4096;
 
-/// After this silence a connection counts as idle, when this node is about to end.
+/// During shutdown, a connection counts as idle after this long without traffic.
 const IDLE: Duration = Duration::from_millis(50);
 
-/// All connections through this node.
+/// All forwarded connections.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Passages {
     /// Whether another node has taken over as master from this one.
@@ -38,7 +39,7 @@ pub(in crate::server) struct Passages {
 }
 
 impl Passages {
-    /// Closes all connections, each after the reply to its last request. Waits for that no longer than `patience`.
+    /// Closes each connection once its last request is answered, waiting at most `patience`.
     pub(in crate::server) fn close(&self, patience: Duration) {
         let mut state = self.open.state();
         state.is_ending = true;
@@ -64,7 +65,7 @@ impl Open {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a place for one more connection. `None` if there are too many.
+    /// Acquires a permit for one more connection. Returns `None` at the limit.
     fn enter(self: &Arc<Self>) -> Option<Place> {
         let mut state = self.state();
         (state.count < MOST).then(|| {
@@ -74,7 +75,7 @@ impl Open {
     }
 }
 
-/// A place for one connection. It becomes free when this value is dropped.
+/// A permit for one connection, released on drop.
 struct Place(Arc<Open>);
 
 impl Drop for Place {
@@ -90,9 +91,9 @@ impl Server {
         self.connections.passages.was_master = true;
     }
 
-    /// The address of the master to which new clients should be connected. `None` if they should not be.
+    /// The address of the master to forward new clients to, or `None` if they should not be forwarded.
     fn successor(&self) -> Option<Address> {
-        // The operator and nodes are recognised by their login, so there must be a password for them.
+        // The operator and nodes are recognised by their AUTH command, so this requires a control password.
         let knows_peers = self.config.control_password.is_some();
         let leaves = matches!(self.ending, Ending::Leaving { .. });
         let lingers = leaves && !self.tunables.patience.linger.is_zero();
@@ -102,7 +103,7 @@ impl Server {
         passes.then(|| Address { hosts: self.routing.addresses(master), ..Address::default() })
     }
 
-    /// Connects a new client through to the master. If the client should not go there, returns its connection.
+    /// Forwards a new client to the master. Returns the connection if it should be served locally instead.
     pub(super) fn conduct(
         &mut self,
         stream: mio::net::TcpStream,
@@ -115,23 +116,24 @@ impl Server {
         let (client, mailbox) = (stream.into(), self.mailbox.clone());
         let until = self.clock.instant + self.tunables.patience.linger;
         let passage = Passage { client, peer, master, mailbox, until, place };
-        // Without a thread the connection is closed, and the client tries again.
+        // If the thread cannot be spawned, the connection is closed and the client retries.
         let begun =
             thread::Builder::new().name("kv-passage".into()).stack_size(256 * 1024).spawn(|| passage.begin());
         if let Err(error) = begun {
-            verbose!("A client is not connected through: {error}");
+            verbose!("Cannot forward a client to the new master: {error}");
         }
         None
     }
 }
 
-/// A client that is being connected to the master.
+/// A client connection that is forwarded to the master.
 struct Passage {
     client: TcpStream,
     peer: SocketAddr,
     master: Address,
     mailbox: Mailbox,
-    /// After this time the connection is closed as soon as it is idle. By then the client finds the master itself.
+    /// After this time the connection is closed as soon as it is idle. By then the client can reach the
+    /// master directly.
     until: Instant,
     place: Place,
 }
@@ -141,7 +143,7 @@ impl Passage {
         let master = match self.is_client() {
             Ok(true) => connect(&self.master, CONNECTING).ok(),
             Ok(false) => None,
-            Err(_) => return, // it has gone, or said nothing
+            Err(_) => return, // the client disconnected or sent nothing
         };
         if let Some(master) = master {
             let _ = self.connect(master.stream());
@@ -150,7 +152,7 @@ impl Passage {
         }
     }
 
-    /// Whether this is an ordinary client, not a node or the operator. The data that was checked can still be read.
+    /// Whether this is an ordinary client rather than a node or the operator. Does not consume any input.
     fn is_client(&self) -> io::Result<bool> {
         let login = format!("*3\r\n$4\r\nAUTH\r\n${}\r\n{}\r\n", control::USER.len(), control::USER);
         let mut said = vec![0; PEEKED];
@@ -162,7 +164,8 @@ impl Passage {
             let said = said.get(..len).unwrap_or_default();
             let is_of_cluster = match said.first() {
                 _ if len == 0 || Instant::now() >= end => return Err(ErrorKind::TimedOut.into()),
-                // All nodes serve the same certificate, so the encrypted bytes of a client can pass as they are.
+                // All nodes serve the same certificate, so TLS traffic can be forwarded without decrypting
+                // it.
                 Some(&tls::HANDSHAKE) => tls::is_of_cluster(said).or((len == PEEKED).then_some(false)),
                 _ if !login.bytes().zip(said).all(|(one, other)| one.eq_ignore_ascii_case(other)) => {
                     Some(false)
@@ -171,13 +174,13 @@ impl Passage {
             };
             match is_of_cluster {
                 Some(is_of_cluster) => return Ok(!is_of_cluster),
-                None => thread::sleep(Duration::from_millis(1)), // the rest is on its way
+                None => thread::sleep(Duration::from_millis(1)), // wait for more bytes
             }
         }
     }
 
-    /// Passes data between both sides until one of them closes the connection. After the time is over, it ends as soon
-    /// as no request is running.
+    /// Relays data in both directions until either side closes. After the deadline, stops as soon as the
+    /// connection is idle.
     fn connect(&self, master: &TcpStream) -> io::Result<()> {
         for stream in [&self.client, master] {
             stream.set_nodelay(true)?;
@@ -206,7 +209,7 @@ impl Passage {
                 Ok(_) | Err(_) => break,
             }
         }
-        // This ends the other direction, too. Replies that are on their way still arrive.
+        // The half-close eventually ends the other direction too, but lets in-flight replies arrive.
         let _ = to.shutdown(Shutdown::Write);
     }
 }

@@ -1,18 +1,17 @@
-//! Clients that know nothing of a cluster.
+//! Support for non-cluster-aware ("plain") clients.
 //!
-//! While one shard has all slots, it serves them like a single server. They can use keys of several slots in one
-//! command, transaction or script. This must end before slots move to a second shard. So the
-//! operator is told when it was last used.
+//! While one shard owns all slots, it serves these clients like a standalone server, so a command,
+//! transaction or script may span slots. Such use must stop before slots migrate to a second shard, so the
+//! node reports the time of the last use to the operator.
 //!
-//! When another node becomes the master, such clients must connect to it. They find the master by the Sentinel
-//! protocol. With a real Sentinel, the old master's connections are closed, so that clients look for the new one. They
-//! would not understand a redirection. Here all plain clients are closed, too, if any of them used the old master as a
-//! single server. If none did, all of them may be clients of a cluster. Then they first get MOVED, and are closed a
-//! moment later. A client of a cluster loses nothing by that: its running requests were answered, and it knows the new
-//! master.
+//! After a failover or switchover, these clients must find the new master through the Sentinel protocol,
+//! because they do not understand redirects. Real Sentinel triggers this by closing the old master's
+//! connections. We also close all plain clients if any of them made cross-slot requests. If none did, they
+//! may all be cluster clients, so they first get MOVED and are closed shortly afterwards. This is harmless to
+//! a cluster client: its in-flight requests have been answered, and it knows the new master.
 //!
-//! A client that sent `CLIENT CAPA redirect` is served like by a single server, too, but is never closed for a change of
-//! master: it gets MOVED.
+//! A client that sent `CLIENT CAPA redirect` also gets standalone semantics, but receives MOVED instead of
+//! being closed when the master changes.
 
 use std::time::{Duration, Instant};
 
@@ -21,30 +20,30 @@ use kv_core::control::SingleServerUse;
 use crate::command::CommandError;
 use crate::server::{Client, ClientKey, Kind, Server};
 
-/// How long the requests of a redirected client are still answered.
+/// How long a redirected client stays connected.
 const GRACE: Duration = Duration::from_millis(100);
 
 impl Server {
-    /// Whether one shard has all slots, so that clients without support for clusters can use it.
+    /// Whether one shard owns all slots, so that non-cluster-aware clients can use it.
     pub(in crate::server) fn is_single_shard(&self) -> bool {
         self.routing.has_all_slots()
     }
 
-    /// Whether a client is served like by a single server. Clients with support for clusters are not, so that they see
-    /// the same with any number of shards. While slots are being sent to another shard, no client is: changes are
-    /// passed on by slot, so each command must stay within one slot.
+    /// Whether a client gets standalone semantics. Cluster-aware clients never do, so they see the same
+    /// behaviour with any number of shards. No client does during an outgoing slot migration, because changes
+    /// are forwarded per slot and each command must stay within one slot.
     pub(crate) fn is_one_server_for(&self, client: &Client) -> bool {
         !client.knows_cluster && self.is_single_shard() && !self.is_exporting()
     }
 
-    /// Takes over the previous master's record of such use, because this node is the master now.
+    /// Called on promotion. Inherits the previous master's record of cross-slot use.
     pub(in crate::server) fn inherit_across_slots(&mut self) {
         let told = self.reported_across_slots_ms().map(Duration::from_millis);
         let last = told.and_then(|ago| self.clock.instant.checked_sub(ago));
         self.connections.combined.note_unlisted(last);
     }
 
-    /// What clients do with this master that would not work with several shards.
+    /// Reports client usage of this master that would not work with multiple shards.
     pub(in crate::server) fn single_server_use(&self) -> Option<SingleServerUse> {
         let id = self.routing.id();
         // This must also be reported during a switchover, because the next master asks for it.
@@ -58,10 +57,10 @@ impl Server {
             .then_some(SingleServerUse { across_slots_ms, database: None })
     }
 
-    /// Called when another node becomes the master. If clients used this one as a single server, all clients without
-    /// support for clusters are closed, as by Sentinel. Their libraries connect to the new master, and repeat requests,
-    /// none of which has run here. A redirection would be an error for them, and could end a worker. Clients that
-    /// connect later get MOVED.
+    /// Called when another node becomes the master. If clients used this node as a standalone server, closes
+    /// all non-cluster-aware clients, as Sentinel does. Their libraries reconnect to the new master and retry
+    /// requests, none of which ran here. A redirect would surface as an error and could crash a worker.
+    /// Clients that connect later get MOVED.
     pub(in crate::server) fn part_with_plain_clients(&mut self) {
         let used = std::mem::take(&mut self.connections.combined).last().is_some();
         if !used || !self.is_single_shard() {
@@ -79,7 +78,7 @@ impl Server {
         }
     }
 
-    /// Closes a client when its remaining output was sent.
+    /// Closes a client once its remaining output has been sent.
     pub(in crate::server) fn close_when_answered(&mut self, key: ClientKey) {
         if let Some(client) = self.clients.get_mut(key) {
             client.closing = true;

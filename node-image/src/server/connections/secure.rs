@@ -1,4 +1,4 @@
-//! The node's present TLS, and what follows from a change of it.
+//! The node's TLS state, and how changes to it are applied.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::server::{ClientKey, Kind, Server};
 use crate::tls::{Context, Greeter, Guest, Identity, Member, Renewal, Setup, TlsError};
 use crate::{notice, sockets, warning};
 
-/// The TLS of a node.
+/// A node's TLS configuration and certificates.
 #[derive(Debug, Default)]
 pub struct Tls {
     setup: Option<Setup>,
@@ -19,12 +19,12 @@ pub struct Tls {
     greeter: Option<Arc<Greeter>>,
     /// The certificates for connections to the other nodes of a managed cluster.
     member: Option<Member>,
-    /// Why changed files are not used.
+    /// Why the last certificate reload failed.
     error: Option<String>,
 }
 
 impl Tls {
-    /// The TLS of a node that starts. `now` is in seconds since 1970.
+    /// Loads the TLS state at startup. `now` is the Unix time in seconds.
     pub(in crate::server) fn start(settings: &Settings, now: i64) -> Result<Self, TlsError> {
         let tls = Self::default().with(Setup::new(settings), Setup::load)?;
         if let Err(error) = tls.context.check_dates(now) {
@@ -33,7 +33,7 @@ impl Tls {
         Ok(tls)
     }
 
-    /// The TLS for changed directives; `None` if it stays as it is.
+    /// Builds the TLS state for new settings. Returns `None` if nothing changed.
     pub(in crate::server) fn changed(&self, settings: &Settings, now: i64) -> Result<Option<Self>, TlsError> {
         let setup = Setup::new(settings);
         (setup != self.setup).then(|| self.with(setup, |setup| setup.reload(now))).transpose()
@@ -60,12 +60,12 @@ impl Tls {
         &self.context
     }
 
-    /// Whether a port speaks TLS.
+    /// Whether any port accepts TLS.
     pub(in crate::server) fn serves(&self) -> bool {
         self.setup.as_ref().is_some_and(Setup::serves)
     }
 
-    /// The mode of a managed node with TLS.
+    /// The TLS mode, if this is a managed node with TLS.
     pub(in crate::server) fn mode(&self) -> Option<Mode> {
         self.context.cluster.as_ref().map(|cluster| cluster.mode)
     }
@@ -84,7 +84,7 @@ impl Tls {
 }
 
 impl Server {
-    /// The TLS for connections to the other nodes of the cluster; `None` for plaintext.
+    /// The TLS identity for connections to other cluster nodes, or `None` for plaintext.
     pub(crate) fn peer_identity(&self) -> Option<Identity> {
         if !self.routing.is_managed() {
             return self
@@ -97,7 +97,7 @@ impl Server {
             .then(|| Identity { member: self.tls.member.clone(), ..Identity::default() })
     }
 
-    /// The port that other servers are told: `tls-port` if this directive has them connect by TLS.
+    /// The port to advertise to other servers: `tls-port` if `directive` enables TLS for them.
     pub(crate) fn port_for(&self, directive: &str) -> u16 {
         let secured = u16::try_from(self.config.settings.number("tls-port")).ok();
         secured
@@ -110,7 +110,7 @@ impl Server {
         self.clients.iter().filter(|(_, client)| client.is_plaintext).map(|(key, _)| key)
     }
 
-    /// Takes up renewed certificates. Open connections keep the old ones.
+    /// Switches to renewed certificates. Existing connections keep the old ones.
     pub(in crate::server) fn tend_tls(&mut self) {
         match self.tls.renewal.as_ref().and_then(Renewal::news) {
             None => {}
@@ -124,13 +124,13 @@ impl Server {
             Some(Err(error)) => {
                 let before = self.tls.error.replace(error.to_string());
                 if before != self.tls.error {
-                    warning!("The changed certificates are not taken up: {error}");
+                    warning!("Cannot reload the changed certificates: {error}");
                 }
             }
         }
     }
 
-    /// Has the connections of a managed node follow its new TLS. `before` is the mode until now.
+    /// Applies a TLS change to a managed node's connections. `before` is the previous mode.
     pub(super) fn follow_tls(&mut self, before: Option<Mode>) {
         let (Some(member), Some(cluster)) = (&self.tls.member, &self.tls.context.cluster) else { return };
         member.renew(&cluster.client);
@@ -142,7 +142,7 @@ impl Server {
             "{}",
             match mode {
                 Mode::Accept => "Accepting TLS and plaintext; connecting to other nodes in plaintext",
-                Mode::Prefer => "Accepting TLS and plaintext; connecting to other nodes by TLS",
+                Mode::Prefer => "Accepting TLS and plaintext; connecting to other nodes over TLS",
                 Mode::Require => "Accepting only TLS",
             }
         );
@@ -152,7 +152,7 @@ impl Server {
             && let Some(key) =
                 self.replication.link().filter(|link| link.parent.is_some()).and_then(|link| link.client())
         {
-            // The replica attaches again by TLS, and goes on at its offset.
+            // The replica reconnects over TLS and resumes with a partial resync.
             self.clients.doom(key);
         }
         if mode == Mode::Require {

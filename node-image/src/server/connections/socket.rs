@@ -26,8 +26,9 @@ impl Stream {
         }
     }
 
-    /// Ends the connection for the peer now; the socket itself is closed after the requests of this tick. The call does nothing
-    /// if TLS must still send its closing message, or if an I/O thread has the socket.
+    /// Shuts down the write side so that the peer sees EOF immediately. The socket itself is closed after
+    /// this tick's requests. Does nothing if TLS still has to send its close notification, or if an I/O
+    /// thread owns the socket.
     pub fn hang_up(&self) {
         if let Self::Own(socket) = self
             && !socket.is_secured()

@@ -1,15 +1,16 @@
-//! Output buffers that clients use in turn. An idle client then needs none, and a busy one no new memory for each reply.
+//! A pool of output buffers, so that idle clients hold no buffer and busy clients do not allocate for each
+//! reply.
 
 use crate::memory::SpareBuffers;
 
-/// The largest buffer that any client may get.
+/// Buffers up to this size may be given to any client.
 const SMALL: usize = 64 * 1024;
-/// The most small buffers.
+/// Maximum number of small buffers.
 const MOST_SMALL: usize = 64;
-/// The most bytes of all large buffers.
+/// Maximum total size of large buffers.
 const LARGE_BYTES: usize = 32 * 1024 * 1024;
 
-/// Empty buffers.
+/// The pool of empty buffers.
 #[derive(Debug)]
 pub(super) struct Spares {
     small: Vec<Vec<u8>>,
@@ -23,13 +24,13 @@ impl Default for Spares {
 }
 
 impl Spares {
-    /// A buffer for a client whose last replies had this many bytes. Only large replies get a large buffer, because its
-    /// size counts as the client's memory.
+    /// Takes a buffer for a client whose last output was `last_bytes` long. Only clients with large replies
+    /// get a large buffer, because its capacity counts towards the client's memory.
     pub(super) fn take(&mut self, last_bytes: usize) -> Vec<u8> {
         self.large.take_within(last_bytes.saturating_mul(4)).or_else(|| self.small.pop()).unwrap_or_default()
     }
 
-    /// Keeps an empty buffer, if there is room for it.
+    /// Returns an empty buffer to the pool, unless the pool is full.
     pub(super) fn put(&mut self, buffer: Vec<u8>) {
         if buffer.capacity() <= SMALL {
             self.small.extend((self.small.len() < MOST_SMALL).then_some(buffer));
@@ -38,7 +39,7 @@ impl Spares {
         }
     }
 
-    /// Frees the large buffers that nobody has needed since the last call.
+    /// Frees the large buffers that have not been used since the last call.
     pub(super) fn trim(&mut self) {
         self.large.trim();
     }

@@ -1,4 +1,4 @@
-//! What the commands for each slot have cost (`cluster-slot-stats-enabled`), for `CLUSTER SLOT-STATS`.
+//! Per-slot CPU and network usage for `CLUSTER SLOT-STATS` (`cluster-slot-stats-enabled`).
 
 use std::time::Instant;
 
@@ -7,40 +7,41 @@ use kv_core::slot::{SLOT_COUNT, Slot};
 use crate::command::{Args, CommandSpec};
 use crate::server::{Blocked, ClientKey, Server};
 
-/// The sums for one slot.
+/// Totals for one slot.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Costs {
-    /// The time for which its commands ran.
+    /// Total command execution time.
     pub(crate) nanos: u64,
     /// The size of the requests.
     pub(crate) bytes_in: u64,
-    /// The size of the replies, and of what the commands added for each replica.
+    /// The size of the replies, plus the replication traffic sent to each replica.
     pub(crate) bytes_out: u64,
 }
 
-/// The size of a request that is sent as an array of strings.
+/// Size of a request encoded as an array of bulk strings.
 fn encoded_len(args: Args<'_>) -> u64 {
     let head = |number: usize| "*\r\n".len() + itoa::Buffer::new().format(number).len();
     let words: usize = args.all().iter().map(|word| head(word.len()) + word.len() + "\r\n".len()).sum();
     (head(args.len()) + words) as u64
 }
 
-/// The state before a command, from which its costs follow.
+/// Baseline captured before a command runs, used to compute its cost.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) struct Meter {
     slot: Slot,
     bytes_in: u64,
     /// The length of the client's output.
     output: usize,
-    /// The offset of the stream.
+    /// The replication offset.
     offset: u64,
-    /// The database that the stream has selected.
+    /// The database selected in the replication stream.
     stream_db: Option<usize>,
     began: Instant,
 }
 
 impl Server {
-    /// Runs a command for a slot, and adds what it costs. A command that waits for a key counts when its wait ends.
+    /// Runs a command and charges its cost to `slot`. A command that blocks on a key is charged when it
+    /// unblocks.
     #[cold]
     pub(in crate::server) fn run_measured(
         &mut self,
@@ -61,13 +62,14 @@ impl Server {
         }
     }
 
-    /// Whether costs are counted.
+    /// Whether per-slot statistics are enabled.
     #[inline]
     pub(in crate::server) fn counts_costs(&self) -> bool {
         !self.counters.costs.is_empty()
     }
 
-    /// Begins to measure a command that has waited, or that comes from the master. `None` if it has no key.
+    /// Starts measuring a command that has been unblocked or replicated from the master. Returns `None` if it
+    /// has no keys.
     #[cold]
     pub(in crate::server) fn meter_for(
         &self,
@@ -94,11 +96,11 @@ impl Server {
         self.clients.get(key).map_or(0, |client| client.output.len())
     }
 
-    /// Adds what a command has cost since the meter was made.
+    /// Charges the cost incurred since `meter` was created to its slot.
     #[cold]
     pub(in crate::server) fn charge(&mut self, key: ClientKey, meter: Meter) {
         let nanos = u64::try_from(meter.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        // A `SELECT` that the stream has needed first belongs to no slot.
+        // A `SELECT` inserted into the stream before the command is not charged to any slot.
         let has_selected = self.log.history().stream_db != meter.stream_db;
         let select = if has_selected { encoded_len(Args::new(&[b"SELECT", b"0"])) } else { 0 };
         let replicated =
@@ -111,7 +113,7 @@ impl Server {
         }
     }
 
-    /// The sums for each slot. There are none unless they are counted.
+    /// Totals per slot. Empty if per-slot statistics are disabled.
     pub(crate) fn slot_costs(&self) -> &[Costs] {
         &self.counters.costs
     }
@@ -129,7 +131,7 @@ impl Server {
         self.counters.costs.fill(Costs::default());
     }
 
-    /// Forgets the sums of slots that this node's shard does not have.
+    /// Resets the totals for slots that this shard does not own.
     pub(crate) fn forget_foreign_costs(&mut self) {
         if self.counters.costs.is_empty() {
             return;

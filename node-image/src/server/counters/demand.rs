@@ -1,4 +1,4 @@
-//! Counts the commands for each slot. The operator can distribute slots by these numbers.
+//! Measures the command rate per slot, which the operator can use to rebalance slots.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -9,32 +9,34 @@ use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 /// How often the counts are added to the rates.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// A rate is the average over about this many periods, which is five minutes. Short peaks should not cause a move.
+/// Rates are averaged over roughly this many periods (five minutes), so that short spikes do not trigger a
+/// slot migration.
 const PERIODS: u32 = 60;
 
-/// A new master does not report rates before it has counted for this many periods. By then they are within 5 % of the
-/// final value.
+/// Number of periods that a new master measures before it reports rates. By then, they are within 5% of their
+/// steady-state value.
 const KNOWN: u32 = 3 * PERIODS;
 
 /// The number of periods in a minute.
 const MINUTE: u64 = 12;
 
-/// The number of commands for each slot.
+/// Per-slot command counts and rates.
 #[derive(Debug)]
 pub(in crate::server) struct Demand {
-    /// The commands for each slot in the present period.
+    /// Command count per slot in the current period.
     counts: Box<[Cell<u32>]>,
-    /// The slots of the last commands, and how many there are. They are counted together, so the processor waits for memory only once.
+    /// Slots of the most recent commands, and how many are buffered. They are counted in a batch so that the
+    /// CPU stalls on memory only once.
     recent: [Cell<Slot>; 64],
     uncounted: Cell<usize>,
     /// For each slot, the average number of commands in [`PERIODS`] periods.
     rates: Vec<u64>,
-    /// The slot of the command that is being checked.
+    /// Slot of the command that is going through admission checks.
     looked: Cell<Option<Slot>>,
     since: Instant,
     /// The number of periods for which this node has been the master.
     served: u32,
-    /// Whether the costs of commands are counted, too.
+    /// Whether command costs are also measured.
     measured: bool,
 }
 
@@ -59,7 +61,7 @@ impl Demand {
         self.looked.set(slot);
     }
 
-    /// Counts the command that was checked, because it runs. Returns its slot if its costs are to be counted.
+    /// Counts the checked command once it is admitted. Returns its slot if its cost should be measured.
     #[inline]
     pub(in crate::server) fn note(&self) -> Option<Slot> {
         let slot = self.looked.take()?;
@@ -81,12 +83,13 @@ impl Demand {
         self.measured = measured;
     }
 
-    /// Periodic work. `slots` is the number of slots that this node serves as a master; `None` if it is not one.
+    /// Called periodically to update the rates. `slots` is the number of slots that this node serves as
+    /// master, or `None` if it is not a master.
     pub(in crate::server) fn tend(&mut self, slots: Option<usize>, now: Instant) {
         match slots {
-            // Requests to a replica say nothing about those to the master.
+            // A replica's load says nothing about the master's.
             None => (self.served, _) = (0, self.rates.fill(0)),
-            // A master without slots knows all there is. Slots that arrive later bring their rates.
+            // A master without slots needs no warm-up. Slots that migrate in later arrive with their rates.
             Some(0) => self.served = KNOWN,
             Some(_) => {}
         }
@@ -105,15 +108,16 @@ impl Demand {
         self.rates.get(usize::from(slot)).copied().unwrap_or(0) * MINUTE / u64::from(PERIODS)
     }
 
-    /// Sets the rate of a slot that came from another master, as reported by that one.
+    /// Sets the rate of a migrated slot to the value reported by the source.
     pub(in crate::server) fn set(&mut self, slot: Slot, rate: u64) {
-        // No node gets more commands than this. The limit keeps sums from overflowing.
+        // Cap the rate at a value that no node can reach, to keep sums from overflowing.
         let most = u64::from(u32::MAX);
         let rate = rate.min(most) * u64::from(PERIODS) / MINUTE;
         self.rates.get_mut(usize::from(slot)).into_iter().for_each(|own| *own = rate);
     }
 
-    /// The rates of these slots for a report. `None` if they were not counted for long enough.
+    /// Returns the rates of `slots` for the node report, or `None` if they have not been measured for long
+    /// enough.
     pub(in crate::server) fn told(&self, slots: &SlotSet) -> Option<SlotLoads> {
         let of = |slot| if slots.contains(slot) { self.of(slot) } else { 0 };
         (self.served >= KNOWN).then(|| SlotLoads::new(of))
@@ -134,7 +138,7 @@ mod tests {
                 demand.look(Some(7));
                 demand.note();
             });
-            demand.look(Some(7)); // and it does not run
+            demand.look(Some(7)); // checked but not executed
             demand.look(None);
             demand.note();
             demand.tend(Some(1), periods.next().unwrap());

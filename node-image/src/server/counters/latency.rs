@@ -1,4 +1,4 @@
-//! Records delays of the data thread (LATENCY).
+//! Records latency spikes on the data thread, for the LATENCY command.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -6,25 +6,25 @@ use std::time::Duration;
 /// How many samples are kept for each event.
 const SAMPLES: usize = 160;
 
-/// The delays of one kind.
+/// Latency samples for one event type.
 #[derive(Debug, Default)]
 pub struct Samples {
-    /// Pairs of Unix seconds and milliseconds, the oldest first. There is at most one for each second.
+    /// Pairs of Unix time in seconds and latency in milliseconds, oldest first. At most one per second.
     pub kept: VecDeque<(u64, u64)>,
-    /// The longest delay so far, in milliseconds.
+    /// Maximum latency so far, in milliseconds.
     pub longest: u64,
-    /// The sum of all delays so far, in milliseconds.
+    /// Sum of all samples so far, in milliseconds.
     pub sum: u64,
-    /// The number of all delays so far.
+    /// Total number of samples so far.
     pub count: u64,
 }
 
-/// All delays above `latency-monitor-threshold`, by kind.
+/// Latency spikes above `latency-monitor-threshold`, by event type.
 #[derive(Debug, Default)]
 pub struct Latency(pub BTreeMap<&'static str, Samples>);
 
 impl Latency {
-    /// Records a delay.
+    /// Records a latency spike.
     pub fn note(&mut self, event: &'static str, unix_seconds: u64, took: Duration) {
         let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
         let history = self.0.entry(event).or_default();

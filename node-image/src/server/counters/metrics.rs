@@ -13,10 +13,10 @@ impl Server {
         self.shared.publish_commands(self.tally.exported());
     }
 
-    /// Why clients should not be sent to this node. `None` if they may be.
+    /// The reason why this node should not receive client traffic, or `None` if it is ready.
     fn not_ready(&self) -> Option<String> {
         if self.turns_away() {
-            return Some("asked to stop: clients are to go elsewhere".to_owned());
+            return Some("asked to stop: clients should connect elsewhere".to_owned());
         }
         if self.replication.link().is_none()
             && let Some(error) = self.disk_error()
@@ -32,10 +32,10 @@ impl Server {
             }),
             NodeState::Master => None,
             NodeState::Replica if self.is_stale() => {
-                Some("the data are older than replica-max-staleness allows".to_owned())
+                Some("the data is older than replica-max-staleness allows".to_owned())
             }
             NodeState::Replica if streaming && self.routing.data() == DataState::Live => None,
-            NodeState::Replica => Some("the link to the parent is down".to_owned()),
+            NodeState::Replica => Some("the link to the upstream is down".to_owned()),
             NodeState::Blank => Some("no config yet".to_owned()),
             NodeState::Joining => Some("restarted as a master: waiting for a newer config".to_owned()),
             NodeState::Fenced => Some("a new epoch was promised: waiting for its config".to_owned()),
@@ -61,16 +61,16 @@ impl Server {
         let mut metrics = vec![
             gauge(
                 "kv_up",
-                "Whether the node serves its role.",
+                "Whether the node is ready to serve in its role.",
                 f64::from(u8::from(self.not_ready().is_none())),
             ),
-            gauge("kv_master", "Whether the node takes writes.", f64::from(u8::from(master))),
+            gauge("kv_master", "Whether the node accepts writes.", f64::from(u8::from(master))),
             gauge("kv_epoch", "Highest epoch that the node promised.", self.routing.promised().0 as f64),
             gauge("kv_keys", "Keys in all databases.", self.keyspace.total() as f64),
             gauge("kv_data_bytes", "Estimated bytes of keys and values.", self.keyspace.data_bytes() as f64),
             gauge(
                 "kv_memory_used_bytes",
-                "What counts towards maxmemory: data, buffers of clients, the backlog.",
+                "Memory counted towards maxmemory: data, client buffers and the backlog.",
                 self.used_memory() as f64,
             ),
             gauge("kv_memory_max_bytes", "maxmemory; 0 for no limit.", self.tunables.maxmemory as f64),
@@ -84,52 +84,45 @@ impl Server {
                 "Whether the last write of the append-only file, a snapshot or the node's state failed.",
                 f64::from(u8::from(self.is_disk_failing())),
             ),
-            gauge(
-                "kv_memory_resident_bytes",
-                "What the process takes of the machine's.",
-                memory.resident as f64,
-            ),
+            gauge("kv_memory_resident_bytes", "Resident set size of the process.", memory.resident as f64),
             gauge(
                 "kv_memory_limit_bytes",
-                "The limit in force: maxmemory, or less if the process would be too large; 0 for none.",
+                "Effective memory limit: maxmemory, or less if the process would grow too large; 0 for no \
+                 limit.",
                 self.memory_limit().unwrap_or(0) as f64,
             ),
             counter(
                 "kv_compaction_moved_blocks_total",
-                "Blocks of memory that compaction has moved.",
+                "Memory blocks moved by defragmentation.",
                 self.storage.compaction().moved,
             ),
-            gauge("kv_connected_clients", "Clients that are connected.", self.clients.normal(parents) as f64),
+            gauge("kv_connected_clients", "Connected clients.", self.clients.normal(parents) as f64),
             gauge("kv_max_clients", "maxclients.", self.tunables.maxclients as f64),
-            gauge("kv_connected_replicas", "Replicas that are fed.", self.clients.replicas().len() as f64),
-            gauge(
-                "kv_replication_offset_bytes",
-                "Bytes of the replication stream.",
-                self.log.offset() as f64,
-            ),
+            gauge("kv_connected_replicas", "Connected replicas.", self.clients.replicas().len() as f64),
+            gauge("kv_replication_offset_bytes", "Replication offset in bytes.", self.log.offset() as f64),
             gauge(
                 "kv_replication_link_up",
-                "Whether the parent's stream flows; 1 on a master.",
+                "Whether the link to the upstream is up; 1 on a master.",
                 f64::from(u8::from(link_up)),
             ),
             gauge(
                 "kv_durable_offset_bytes",
-                "Up to where as many nodes have the stream as spec.replication.acknowledge asks for.",
+                "Offset replicated to as many nodes as spec.replication.acknowledge requires.",
                 durability.map_or(self.log.offset(), |known| known.durable) as f64,
             ),
             gauge(
                 "kv_degraded",
-                "Whether writes are acknowledged without the replicas that SemiSync asks for.",
+                "Whether writes are acknowledged without the replicas that SemiSync requires.",
                 f64::from(u8::from(durability.is_some_and(|known| known.degraded))),
             ),
             gauge(
                 "kv_data_age_seconds",
-                "For how long the master may have had what this replica has not; 0 on a master.",
+                "Upper bound on how far this replica lags behind the master; 0 on a master.",
                 age.map_or(0.0, |age| age as f64 / 1000.0),
             ),
             gauge(
                 "kv_writes_paused",
-                "Whether writes are held for a switchover.",
+                "Whether writes are paused for a switchover.",
                 f64::from(u8::from(self.gate.pause().is_some())),
             ),
             gauge(
@@ -137,10 +130,10 @@ impl Server {
                 "Time since the process started.",
                 self.millis_since(self.started.instant) as f64 / 1000.0,
             ),
-            counter("kv_commands_total", "Commands that were run.", stats.commands),
+            counter("kv_commands_total", "Commands executed.", stats.commands),
             counter(
                 "kv_commands_rejected_total",
-                "Commands that were refused before they ran.",
+                "Commands rejected before execution.",
                 stats.rejected_commands,
             ),
             counter("kv_errors_total", "Error replies, including redirections.", self.tally.total_errors()),
@@ -148,83 +141,71 @@ impl Server {
                 kind: "counter",
                 ..gauge(
                     "kv_busy_seconds_total",
-                    "Time that the data thread has worked.",
+                    "Time that the data thread has spent busy.",
                     stats.busy.as_secs_f64(),
                 )
             },
-            counter("kv_connections_total", "Connections that were taken.", stats.connections),
-            counter(
-                "kv_connections_rejected_total",
-                "Connections that were refused.",
-                stats.rejected_connections,
-            ),
+            counter("kv_connections_total", "Connections accepted.", stats.connections),
+            counter("kv_connections_rejected_total", "Connections rejected.", stats.rejected_connections),
             counter(
                 "kv_input_bytes_total",
-                "Bytes that clients sent.",
+                "Bytes received from clients.",
                 stats.input_bytes - stats.replication_input_bytes,
             ),
-            counter("kv_output_bytes_total", "Bytes of replies.", stats.output_bytes),
-            counter("kv_keyspace_hits_total", "Keys that were read, and were there.", stats.lookups.hits),
-            counter(
-                "kv_keyspace_misses_total",
-                "Keys that were read, and were not there.",
-                stats.lookups.misses,
-            ),
+            counter("kv_output_bytes_total", "Bytes sent to clients.", stats.output_bytes),
+            counter("kv_keyspace_hits_total", "Successful key lookups.", stats.lookups.hits),
+            counter("kv_keyspace_misses_total", "Lookups of keys that did not exist.", stats.lookups.misses),
             counter("kv_evicted_keys_total", "Keys that were evicted.", stats.evicted),
             counter(
                 "kv_replication_output_bytes_total",
-                "Bytes of the stream sent to replicas.",
+                "Replication stream bytes sent to replicas.",
                 stats.replication_bytes,
             ),
             counter("kv_expired_keys_total", "Keys that expired.", stats.expired),
-            counter("kv_full_syncs_total", "Full synchronisations as a replica.", stats.full_syncs),
-            counter("kv_partial_syncs_total", "Partial synchronisations as a replica.", stats.partial_syncs),
+            counter("kv_full_syncs_total", "Full resyncs performed as a replica.", stats.full_syncs),
+            counter("kv_partial_syncs_total", "Partial resyncs performed as a replica.", stats.partial_syncs),
             counter(
                 "kv_discarded_bytes_total",
-                "Bytes of the stream that were given up for a master that had never got them.",
+                "Replication stream bytes discarded because the new master never received them.",
                 stats.discarded_bytes,
             ),
             counter(
                 "kv_stream_refused_total",
-                "Commands of the parent's stream that could not be applied.",
+                "Replicated commands that could not be applied.",
                 stats.stream_refused,
             ),
-            counter("kv_moved_slots_total", "Slots that were given to other shards.", stats.moved_slots),
-            counter("kv_moved_bytes_total", "Bytes that the keys of those slots took.", stats.moved_bytes),
+            counter("kv_moved_slots_total", "Slots migrated to other shards.", stats.moved_slots),
+            counter(
+                "kv_moved_bytes_total",
+                "Size of the keys in slots migrated to other shards.",
+                stats.moved_bytes,
+            ),
             gauge(
                 "kv_move_pause_seconds",
-                "For how long writes to slots waited when those were last given away.",
+                "How long writes were paused during the last outgoing slot migration.",
                 self.moved_report().map_or(0.0, |moved| moved.progress.pause_ms as f64 / 1000.0),
             ),
-            counter(
-                "kv_full_syncs_served_total",
-                "Full synchronisations served to replicas.",
-                stats.sync_full,
-            ),
+            counter("kv_full_syncs_served_total", "Full resyncs served to replicas.", stats.sync_full),
         ];
         metrics.extend(self.tiering_metrics());
         metrics.extend(memory.by_kind(self).map(|(kind, bytes)| Metric {
             labels: vec![("kind", kind.to_owned())],
-            ..gauge("kv_memory_bytes", "What the resident memory is taken by.", bytes as f64)
+            ..gauge("kv_memory_bytes", "Resident memory by category.", bytes as f64)
         }));
         if let Some(certificate) = &self.tls.context().certificate {
             let (ends, plain) = (certificate.ends as f64, self.plaintext_clients().count() as f64);
             metrics.extend([
                 gauge(
                     "kv_tls_certificate_expiry_timestamp_seconds",
-                    "When the certificate for new connections ends.",
+                    "Expiry time of the certificate served to new connections.",
                     ends,
                 ),
                 gauge(
                     "kv_tls_certificate_lifetime_seconds",
-                    "For how long that certificate is valid, from its beginning to its end.",
+                    "Total validity period of the certificate served to new connections.",
                     ends - certificate.begins as f64,
                 ),
-                gauge(
-                    "kv_plaintext_connections",
-                    "Connections without TLS at a node that offers TLS.",
-                    plain,
-                ),
+                gauge("kv_plaintext_connections", "Plaintext connections to a node that offers TLS.", plain),
             ]);
         }
         metrics

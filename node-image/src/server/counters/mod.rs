@@ -1,5 +1,5 @@
-//! The measurements for INFO, SLOWLOG, LATENCY, MONITOR, metrics and reports. Code that only observes the node belongs
-//! here.
+//! Statistics for INFO, SLOWLOG, LATENCY, MONITOR, metrics and node reports. Code that only observes the node
+//! belongs here.
 
 mod costs;
 mod demand;
@@ -15,23 +15,23 @@ use kv_core::slot::Slot;
 
 use super::{ClientKey, Clock};
 
-/// Rates, delays, slow commands, and the clients that watch commands.
+/// Rates, latency samples, command logs and MONITOR clients.
 pub(crate) struct Counters {
     turns: turns::Turns,
     /// The log of slow commands.
     slow_log: watching::SlowLog,
     large_requests: watching::SlowLog,
     large_replies: watching::SlowLog,
-    /// Delays of the data thread.
+    /// Latency spikes on the data thread.
     latency: latency::Latency,
-    /// Clients that receive all commands.
+    /// Clients in MONITOR mode.
     monitors: Vec<ClientKey>,
-    /// The load of this node per second.
+    /// Per-second load statistics.
     rates: usage::Rates,
     loads: Option<usage::Loads>,
-    /// The commands for each slot.
+    /// Per-slot command rates.
     demand: demand::Demand,
-    /// What the commands for each slot have cost. Empty unless that is counted.
+    /// Per-slot command costs. Empty unless per-slot statistics are enabled.
     costs: Vec<costs::Costs>,
 }
 
@@ -80,22 +80,23 @@ impl Counters {
         !self.monitors.is_empty()
     }
 
-    /// Stops showing commands to a client.
+    /// Removes a client from the MONITOR list.
     pub(super) fn forget_monitor(&mut self, key: ClientKey) {
         self.monitors.retain(|monitor| *monitor != key);
     }
 
-    /// Takes over the rate of commands that a slot had at its former master.
+    /// Sets a migrated slot's command rate to the rate measured by its previous master.
     pub(super) fn inherit_demand(&mut self, slot: Slot, rate: u64) {
         self.demand.set(slot, rate);
     }
 
-    /// Deletes the delays of these events, or all if `names` is empty. Returns how many events were deleted.
+    /// Deletes the latency samples for the named events, or for all events if `names` is empty. Returns the
+    /// number of events deleted.
     pub(crate) fn reset_latency(&mut self, names: &[&[u8]]) -> usize {
         self.latency.reset(names)
     }
 
-    /// The log of commands with this excess.
+    /// Returns the command log of the given type.
     pub(crate) fn log_mut(&mut self, excess: watching::Excess) -> &mut watching::SlowLog {
         match excess {
             watching::Excess::Time => &mut self.slow_log,

@@ -1,4 +1,4 @@
-//! Counters of the data thread.
+//! Counters maintained by the data thread.
 
 use std::time::{Duration, Instant};
 
@@ -11,111 +11,111 @@ pub struct Stats {
     pub connections: u64,
     /// The minute, in Unix time, of the last warning about a client that sends HTTP requests.
     pub http_minute: u64,
-    /// Refused connections.
+    /// Rejected connections.
     pub rejected_connections: u64,
-    /// Clients that were closed because all clients together took too much memory.
+    /// Clients disconnected because total client memory exceeded the limit.
     pub evicted_clients: u64,
-    /// Scripts of `EVAL` that were forgotten to make way for others.
+    /// `EVAL` scripts evicted from the script cache.
     pub evicted_scripts: u64,
-    /// Clients that were closed because a request was too large.
+    /// Clients disconnected for exceeding the query buffer limit.
     pub query_limit_disconnections: u64,
-    /// Clients that were closed because they did not read their replies.
+    /// Clients disconnected for exceeding the output buffer limit.
     pub output_limit_disconnections: u64,
-    /// Commands that have run.
+    /// Commands executed.
     pub commands: u64,
-    /// Commands that were refused before they ran.
+    /// Commands rejected before execution.
     pub rejected_commands: u64,
-    /// Bytes received from clients and from the parent.
+    /// Bytes received from clients and from the upstream.
     pub input_bytes: u64,
-    /// Bytes of replies.
+    /// Reply bytes sent to clients.
     pub output_bytes: u64,
-    /// How often data was read from a client.
+    /// Number of reads from client sockets.
     pub reads: u64,
-    /// How often data was written to a client.
+    /// Number of writes to client sockets.
     pub writes: u64,
-    /// How often an I/O thread has read from a client.
+    /// Number of client reads performed by I/O threads.
     pub threaded_reads: u64,
-    /// How often an I/O thread got data to write to a client.
+    /// Number of client writes handed to I/O threads.
     pub threaded_writes: u64,
-    /// Turns of the event loop.
+    /// Event loop iterations.
     pub turns: u64,
-    /// The time that these took, without waiting for events.
+    /// Time spent in the event loop, excluding time spent waiting for events.
     pub busy: Duration,
-    /// The look-ups of commands whose reply shows what keys hold.
+    /// Keyspace hits and misses of commands that return data from keys.
     pub lookups: Lookups,
     /// The highest value of [`crate::server::Server::used_memory`].
     pub peak_memory: u64,
-    /// Bytes of the replication stream received from the parent.
+    /// Replication stream bytes received from the upstream.
     pub replication_input_bytes: u64,
-    /// Bytes of the replication stream sent to replicas.
+    /// Replication stream bytes sent to replicas.
     pub replication_bytes: u64,
-    /// Changes of data.
+    /// Number of changes to the dataset.
     pub dirty: u64,
-    /// Changes of data when the last snapshot was saved.
+    /// Value of `dirty` when the last snapshot was saved.
     pub dirty_at_save: u64,
     /// Expired keys.
     pub expired: u64,
-    /// Expired fields of hashes.
+    /// Expired hash fields.
     pub expired_fields: u64,
-    /// The percentage of expired keys among the keys with an expiry that were checked. The latest checks count most.
+    /// Percentage of sampled keys with a TTL that had expired, weighted towards recent samples.
     pub stale_percent: f64,
-    /// How often the time was over before the search for expired keys had found enough.
+    /// Number of active expiry cycles that were cut short by their time limit.
     pub expiry_cut_short: u64,
-    /// The time spent on the search for expired keys.
+    /// Time spent on active expiry.
     pub expiry_time: Duration,
     /// Evicted keys.
     pub evicted: u64,
-    /// The time for which more than `maxmemory` was used, not counting the present period.
+    /// Total time spent above `maxmemory`, excluding the current period.
     pub over_maxmemory: Duration,
-    /// Full synchronisations that this node has given to replicas.
+    /// Full resyncs served to replicas.
     pub sync_full: u64,
-    /// Snapshots that were begun for replicas.
+    /// Snapshots started for replicas.
     pub replica_snapshots: u64,
-    /// Partial synchronisations that this node has given to replicas.
+    /// Partial resyncs served to replicas.
     pub sync_partial_ok: u64,
-    /// Requests for a partial synchronisation that could not be fulfilled.
+    /// Partial resync requests that were denied.
     pub sync_partial_err: u64,
-    /// Full synchronisations of this node with a parent.
+    /// Full resyncs performed as a replica.
     pub full_syncs: u64,
-    /// Partial synchronisations of this node with a parent.
+    /// Partial resyncs performed as a replica.
     pub partial_syncs: u64,
-    /// Bytes of the stream that this node has discarded, because a new master never had them.
+    /// Stream bytes that this node discarded because the new master never received them.
     pub discarded_bytes: u64,
-    /// Commands of the parent's stream that failed. Each of them ended the connection.
+    /// Replicated commands that failed. Each failure closes the replication link.
     pub stream_refused: u64,
-    /// Slots that were given to other shards.
+    /// Slots migrated to other shards.
     pub moved_slots: u64,
-    /// The size of the keys in these slots.
+    /// Total size of the keys in the migrated slots.
     pub moved_bytes: u64,
-    /// Libraries of functions that could not be used here, and scripts in the parent's stream.
+    /// Skipped items: function libraries that this node could not load, and scripts in the upstream's stream.
     pub stream_left_out: u64,
-    /// Why the last attempt to connect to the parent failed.
+    /// Why the last attempt to connect to the upstream failed.
     pub last_link_error: String,
-    /// The last offset that was acknowledged to the parent.
+    /// The last offset acknowledged to the upstream.
     pub acked_offset: u64,
-    /// When the last acknowledgement was sent to the parent.
+    /// When the last acknowledgement was sent to the upstream.
     pub last_ack: Instant,
-    /// What nodes without an operator have told each other about the cluster, without the messages for subscribers.
+    /// Cluster state messages exchanged between unmanaged nodes, excluding Pub/Sub.
     pub letters: Traffic,
-    /// The messages for subscribers that went to and came from other shards.
+    /// Pub/Sub messages exchanged with other shards.
     pub publications: Traffic,
 }
 
-/// Messages between this node and others. The bytes are those of their contents.
+/// Message counts between this node and other nodes. Sizes cover the payload only.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Traffic {
     /// The number of sent messages.
     pub sent: u64,
-    /// Their size.
+    /// Total size of the sent messages.
     pub sent_bytes: u64,
     /// The number of received messages.
     pub received: u64,
-    /// Their size.
+    /// Total size of the received messages.
     pub received_bytes: u64,
 }
 
 impl Traffic {
-    /// Counts a message that goes to so many nodes.
+    /// Counts a message sent to `nodes` nodes.
     pub(crate) fn count_sent(&mut self, bytes: usize, nodes: usize) {
         self.sent += nodes as u64;
         self.sent_bytes += bytes as u64 * nodes as u64;
@@ -128,13 +128,13 @@ impl Traffic {
 }
 
 impl Stats {
-    /// Counts a question and its answer, by their sizes.
+    /// Counts one sent and one received message with the given sizes.
     pub(crate) fn count_letters(&mut self, sent: usize, received: usize) {
         self.letters.count_sent(sent, 1);
         self.letters.count_received(received);
     }
 
-    /// `CONFIG RESETSTAT`: resets the counters that are meant for people.
+    /// `CONFIG RESETSTAT`: resets the purely informational counters.
     pub fn reset(&mut self) {
         *self = Self {
             dirty: self.dirty,

@@ -13,40 +13,40 @@ use crate::health::{CommandCounts, Durations};
 /// duration.
 const TIMED: u64 = 64;
 
-/// How many commands are remembered for quick access. Most requests use few kinds of commands, and looking up a name
-/// would cost 5 % of a request.
+/// Size of the cache of recently used commands. Most workloads use only a few distinct commands, and a lookup
+/// by name would add 5% to each request.
 const RECENT: usize = 32;
 
-/// How many different errors are counted. Scripts can invent their own.
+/// Maximum number of distinct error codes to track, since scripts can define their own.
 const MOST_ERRORS: usize = 128;
-/// The codes of the node's own errors. They are counted however many others there are.
-#[rustfmt::skip] // One word a line would hide the rest of the file.
+/// The node's built-in error codes, which are tracked even after the limit is reached.
+#[rustfmt::skip] // One entry per line would make this list too long.
 const OWN_ERRORS: &[&str] = &[
     "ASK", "BUSY", "BUSYGROUP", "BUSYKEY", "CLUSTERDOWN", "CROSSSLOT", "ERR", "EXECABORT", "LOADING", "MASTERDOWN", "MISCONF",
     "MOVED", "NOAUTH", "NOGROUP", "NOPERM", "NOPROTO", "NOREPLICAS", "NOSCRIPT", "OOM", "READONLY", "REDIRECT", "TRYAGAIN",
     "UNCERTAIN", "WRONGPASS", "WRONGTYPE",
 ];
-/// The longest code of an error, as in Redis. Texts without such a code count as `ERR`.
+/// Maximum length of an error code, as in Redis. Messages without a valid code count as `ERR`.
 const LONGEST_CODE: usize = 30;
-/// The name under which further errors are counted, as in Valkey.
+/// Catch-all name for error codes beyond the limit, as in Valkey.
 const OTHER_ERRORS: &str = "ERRORSTATS_OVERFLOW";
 
-/// The counters of a command.
+/// Counters for one command.
 #[derive(Clone, Debug, Default)]
 pub struct Calls {
-    /// How often the command ran.
+    /// Number of calls executed.
     pub ran: u64,
-    /// How often the command was refused before it ran.
+    /// Number of calls rejected before execution.
     pub rejected: u64,
-    /// How often the command ran, and replied with an error.
+    /// Number of executed calls that returned an error.
     pub failed: u64,
     timed: u64,
-    /// How many calls come before the next one that is timed.
+    /// Number of calls to skip before the next timed sample.
     untimed: u64,
     took: Duration,
     /// The distribution of durations in nanoseconds.
     times: Option<Box<Histogram<u64>>>,
-    /// The calls that began, and were refused after they had waited.
+    /// Calls that started but were rejected after blocking.
     refused_late: u64,
     durations: Durations,
 }
@@ -58,15 +58,16 @@ impl Calls {
         self.took.as_secs_f64() * 1e6 / self.timed.max(1) as f64
     }
 
-    /// The number of microseconds within which this percentage of the calls ended. `None` if no call was timed.
+    /// Latency at the given percentile, in microseconds. `None` if no call has been timed.
     #[must_use]
     pub fn percentile_us(&self, percent: f64) -> Option<f64> {
         let times = self.times.as_ref()?;
         Some(times.value_at_quantile(percent / 100.0) as f64 / 1000.0)
     }
 
-    /// Pairs of a duration in microseconds and the number of calls that took at most that long. Each duration is twice
-    /// the one before; steps without additional calls are left out. The timed calls represent all calls.
+    /// Returns a cumulative histogram as pairs of an upper bound in microseconds and a call count. The bounds
+    /// double at each step, and buckets that add no calls are omitted. Counts are extrapolated from the timed
+    /// calls.
     #[must_use]
     pub fn histogram(&self) -> Vec<(u64, u64)> {
         let Some(times) = &self.times else { return Vec::new() };
@@ -85,22 +86,23 @@ impl Calls {
     }
 }
 
-/// The counters of commands and errors since the last `CONFIG RESETSTAT`.
+/// Command and error counters since the last `CONFIG RESETSTAT`.
 #[derive(Debug, Default)]
 pub struct Tally {
     /// The commands in the order in which they first ran.
     commands: Vec<(&'static str, Calls)>,
     places: HashMap<&'static str, usize, hashbrown::DefaultHashBuilder>,
-    /// The positions of recent commands, by the addresses of their names.
+    /// Cached indices into `commands`, keyed by the address of the command name.
     recent: [usize; RECENT],
     errors: BTreeMap<String, u64>,
-    /// The errors of scripts whose codes are not ASCII.
+    /// Script errors with non-ASCII codes.
     binary_errors: BTreeMap<Vec<u8>, u64>,
     /// How many errors were sent.
     total_errors: u64,
-    /// The number of errors when the present command began, or when the last command within it ended.
+    /// The error count when the current command started, or when its last nested command finished.
     errors_before: u64,
-    /// The next error was counted already, because a script raises the error of one of its commands again.
+    /// The next error has already been counted, because a script is re-raising an error from a command that
+    /// it called.
     raised: bool,
 }
 
@@ -137,7 +139,7 @@ impl Tally {
         is_sample
     }
 
-    /// Has the next call of each command timed.
+    /// Forces the next call of every command to be timed.
     pub(in crate::server) fn sample_next(&mut self) {
         self.commands.iter_mut().for_each(|(_, calls)| calls.untimed = 0);
     }
@@ -155,7 +157,7 @@ impl Tally {
     /// Adds the duration of a call to the distribution (`latency-tracking`).
     pub fn track(&mut self, spec: &CommandSpec, took: Duration) {
         let Some(calls) = self.of(spec) else { return };
-        // Two digits are exact, as in Redis. The memory grows with the longest duration.
+        // Two significant digits, as in Redis. Memory usage grows with the largest recorded duration.
         let times = calls.times.take().or_else(|| Histogram::new(2).ok().map(Box::new));
         calls.times = times.and_then(|mut times| {
             let grown = times.record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
@@ -172,12 +174,12 @@ impl Tally {
         }
     }
 
-    /// Counts a command that was refused.
+    /// Counts a rejected command.
     pub fn rejected(&mut self, spec: &CommandSpec) {
         self.of(spec).into_iter().for_each(|calls| calls.rejected += 1);
     }
 
-    /// Counts a command as refused instead of run, since it was refused after it had waited.
+    /// Reclassifies a call from executed to rejected, for a command that was rejected after blocking.
     pub(in crate::server) fn rejected_late(&mut self, spec: &CommandSpec) {
         if let Some(calls) = self.of(spec).filter(|calls| calls.ran > 0) {
             calls.ran -= 1;
@@ -199,7 +201,7 @@ impl Tally {
         self.count_error(if fits || OWN_ERRORS.contains(&code) { code } else { OTHER_ERRORS });
     }
 
-    /// Counts the error with which the present command ends the wait of another client's command.
+    /// Counts the error sent to another client when the current command unblocks it.
     pub(crate) fn interrupted(&mut self, command: &'static str, code: &str) {
         let place = self.place(command);
         self.commands.get_mut(place).into_iter().for_each(|(_, calls)| calls.rejected += 1);
@@ -212,13 +214,13 @@ impl Tally {
         *self.errors.entry(code.to_owned()).or_default() += 1;
     }
 
-    /// How often a command ran.
+    /// Number of times the named command has run.
     #[must_use]
     pub fn calls(&self, name: &str) -> u64 {
         self.commands.iter().find(|(other, _)| *other == name).map_or(0, |(_, calls)| calls.ran)
     }
 
-    /// The estimated duration of all calls together, in microseconds.
+    /// Estimated total duration of all calls, in microseconds.
     #[must_use]
     pub fn total_us(&self) -> f64 {
         self.commands.iter().map(|(_, calls)| calls.mean_us() * calls.ran as f64).sum()
@@ -230,7 +232,7 @@ impl Tally {
         by_name.into_iter()
     }
 
-    /// The counters for Prometheus. None of them falls until `CONFIG RESETSTAT`.
+    /// Counters for Prometheus. They never decrease, except on `CONFIG RESETSTAT`.
     pub(in crate::server) fn exported(&self) -> Vec<CommandCounts> {
         let counts = |(name, calls): &(&'static str, Calls)| CommandCounts {
             name,
@@ -271,7 +273,7 @@ impl Tally {
         }
     }
 
-    /// The codes of all errors that were sent, also those that are no text, and how often.
+    /// Counts of all errors sent, by code, including binary codes.
     pub(crate) fn all_errors(&self) -> impl Iterator<Item = (&[u8], u64)> {
         let texts = self.errors.iter().map(|(code, count)| (code.as_bytes(), *count));
         texts.chain(self.binary_errors.iter().map(|(code, count)| (code.as_slice(), *count)))
@@ -283,7 +285,7 @@ impl Tally {
         self.total_errors
     }
 
-    /// The errors that were sent, and how often.
+    /// Counts of the errors sent, by code.
     #[must_use]
     pub fn errors(&self) -> &BTreeMap<String, u64> {
         &self.errors

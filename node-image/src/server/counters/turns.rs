@@ -1,26 +1,26 @@
-//! Where the time of the event loop goes (`INFO debug`).
+//! Breakdown of event loop time for `INFO debug`. A "turn" is one event loop iteration.
 
 use std::time::Duration;
 
 use crate::server::Server;
 
-/// The turns of the event loop since the last `CONFIG RESETSTAT`.
+/// Event loop statistics since the last `CONFIG RESETSTAT`.
 #[derive(Debug, Default)]
 pub(crate) struct Turns {
-    /// The time for writing the append-only file.
+    /// Time spent writing the AOF.
     pub aof: Duration,
-    /// The time for periodic work.
+    /// Time spent on periodic tasks.
     pub cron: Duration,
-    /// The longest turn.
+    /// Duration of the longest iteration.
     pub longest: Duration,
-    /// The most commands in one turn.
+    /// Maximum number of commands in one iteration.
     pub most_commands: u64,
-    /// The number of all commands when the last turn ended.
+    /// Total command count at the end of the previous iteration.
     commands: u64,
 }
 
 impl Server {
-    /// Counts a turn of the event loop, which has just ended.
+    /// Records an event loop iteration that has just finished.
     #[inline]
     pub(in crate::server) fn end_turn(&mut self, took: Duration) {
         self.stats.busy += took;

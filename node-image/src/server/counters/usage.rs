@@ -1,4 +1,4 @@
-//! Measures the size of the data and the load of the node.
+//! Measures the node's dataset size and load.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,8 @@ use crate::server::{Server, Stats};
 /// The period over which rates are measured.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// How old the figures for each slot may be. Computing them for all slots takes a good part of a millisecond, in which
-/// no client is served.
+/// Maximum age of the cached per-slot statistics. Recomputing them for all slots blocks clients for a good
+/// part of a millisecond.
 const LOADS_PERIOD: Duration = Duration::from_secs(5);
 
 /// A number of events per second.
@@ -21,7 +21,7 @@ const LOADS_PERIOD: Duration = Duration::from_secs(5);
 pub struct Rate {
     since: Instant,
     before: u64,
-    /// The number of events in a second.
+    /// Events per second.
     pub per_second: u64,
 }
 
@@ -35,14 +35,14 @@ impl Rate {
         let elapsed = now.saturating_duration_since(self.since);
         if elapsed >= PERIOD {
             let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-            // The total may have been reset in the meantime. Then the rate is 0.
+            // If the total has been reset in the meantime, the rate is 0.
             let more = so_far.saturating_sub(self.before);
             *self = Self { since: now, before: so_far, per_second: more.saturating_mul(1000) / millis };
         }
     }
 }
 
-/// The load of the node per second.
+/// Per-second load statistics.
 #[derive(Clone, Copy, Debug)]
 pub struct Rates {
     /// Commands.
@@ -51,11 +51,11 @@ pub struct Rates {
     pub input: Rate,
     /// Sent bytes.
     pub output: Rate,
-    /// Received bytes of the replication stream.
+    /// Replication stream bytes received.
     pub replication_input: Rate,
-    /// Sent bytes of the replication stream.
+    /// Replication stream bytes sent.
     pub replication_output: Rate,
-    /// Turns of the event loop.
+    /// Event loop iterations.
     pub turns: Rate,
     /// Microseconds that the event loop was busy.
     pub busy: Rate,
@@ -86,18 +86,18 @@ impl Rates {
     }
 }
 
-/// The size and the load of the slots of this master's shard.
+/// Size and load of each slot in this master's shard.
 #[derive(Debug)]
 pub(in crate::server) struct Loads {
     at: Instant,
-    /// The epoch of the config with these slots.
+    /// Epoch of the configuration that these statistics were computed for.
     epoch: Epoch,
     bytes: SlotLoads,
     commands: Option<SlotLoads>,
 }
 
 impl Server {
-    /// Periodic work.
+    /// Called periodically to refresh the usage statistics.
     pub(in crate::server) fn tend_usage(&mut self) {
         let now = self.clock.instant;
         self.counters.rates.count(&self.stats, now);
@@ -135,7 +135,7 @@ impl Server {
         (current.map(|loads| loads.bytes.clone()), current.and_then(|loads| loads.commands.clone()))
     }
 
-    /// Bytes of keys in slots that other shards serve.
+    /// Total size of the local keys in slots that other shards serve.
     fn foreign_bytes(&self) -> u64 {
         let Some(config) = self.routing.config() else { return 0 };
         let given = config.given.iter().flat_map(|given| given.slots.iter());
@@ -144,7 +144,7 @@ impl Server {
         foreign.map(|slot| sizes.memory(slot) as u64).sum()
     }
 
-    /// The size of the data and the load, for reports.
+    /// Dataset size and load, for the node report.
     pub(in crate::server) fn usage(&self) -> Usage {
         Usage {
             data_bytes: self.keyspace.data_bytes() as u64,

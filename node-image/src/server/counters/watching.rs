@@ -1,4 +1,5 @@
-//! Lets people see what the node does: the logs of slow and of large commands (SLOWLOG, COMMANDLOG), and all commands as they arrive (MONITOR).
+//! Command tracing: the logs of slow and large commands (SLOWLOG, COMMANDLOG) and the live command feed
+//! (MONITOR).
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -13,30 +14,30 @@ use crate::server::{Client, ClientKey, Server};
 const MOST_ARGS: usize = 32;
 const MOST_BYTES: usize = 128;
 
-/// The text in place of secrets.
+/// Placeholder shown instead of a secret.
 const REDACTED: &[u8] = b"(redacted)";
 
-/// What the commands in a log have too much of.
+/// The type of a command log, named after the threshold that its entries exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Excess {
-    /// Microseconds.
+    /// Execution time in microseconds.
     Time,
-    /// Bytes of the request.
+    /// Request size in bytes.
     Request,
-    /// Bytes of the reply.
+    /// Reply size in bytes.
     Reply,
 }
 
-/// A slow or a large command.
+/// A log entry for a slow or large command.
 #[derive(Clone, Debug)]
 pub struct Slow {
-    /// The number of the entry. It grows with each one.
+    /// Monotonically increasing entry ID.
     pub id: u64,
-    /// When it ran, in Unix seconds.
+    /// When the command ran, in Unix seconds.
     pub unix_seconds: u64,
-    /// The microseconds or the bytes.
+    /// Duration in microseconds or size in bytes, depending on the log.
     pub amount: u64,
-    /// The shortened arguments of the command.
+    /// The command's arguments, truncated if necessary.
     pub args: Vec<Vec<u8>>,
     /// Address of the client.
     pub address: String,
@@ -44,7 +45,7 @@ pub struct Slow {
     pub name: String,
 }
 
-/// A log of commands, with the latest first.
+/// A command log, newest entry first.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     /// The entries.
@@ -59,7 +60,7 @@ impl SlowLog {
     }
 }
 
-/// The arguments without passwords.
+/// Returns the arguments with passwords redacted.
 fn shown<'a>(spec: &CommandSpec, args: Args<'a>) -> Vec<&'a [u8]> {
     let secret = |index: usize| match spec.name {
         "auth" => index > 0,
@@ -75,7 +76,7 @@ fn shown<'a>(spec: &CommandSpec, args: Args<'a>) -> Vec<&'a [u8]> {
                 |directive: &Directive| directive.kind == Kind::Secret || directive.name == "masteruser";
             index > 2 && index % 2 == 1 && directive().is_some_and(logs_in)
         }
-        // They contain passwords, or hashes of them.
+        // These subcommands carry passwords or password hashes.
         "kv" => index > 1 && (args.is(1, "USERS") || args.is(1, "SITE") || args.is(1, "CONFIG")),
         _ => false,
     };
@@ -83,7 +84,7 @@ fn shown<'a>(spec: &CommandSpec, args: Args<'a>) -> Vec<&'a [u8]> {
     all.map(|(index, arg)| if secret(index) { REDACTED } else { *arg }).collect()
 }
 
-/// The arguments in the form that the log stores.
+/// Truncates the arguments for storage in the log.
 fn shortened(args: &[&[u8]]) -> Vec<Vec<u8>> {
     let kept = if args.len() > MOST_ARGS { MOST_ARGS - 1 } else { args.len() };
     let mut all: Vec<Vec<u8>> = Vec::with_capacity(kept + 1);
@@ -100,7 +101,7 @@ fn shortened(args: &[&[u8]]) -> Vec<Vec<u8>> {
     all
 }
 
-/// A command in the form of MONITOR.
+/// Formats a command as a MONITOR line.
 fn line(unix_micros: u128, client: &Client, args: &[&[u8]]) -> String {
     let is_script = client.session.as_ref().is_some_and(|session| session.speaks.is_some());
     let who = match &client.socket {
@@ -130,7 +131,7 @@ fn line(unix_micros: u128, client: &Client, args: &[&[u8]]) -> String {
 }
 
 impl Server {
-    /// Counts a command before it runs. Returns the present time if the command should be timed.
+    /// Counts a command before it runs. Returns the current time if the command should be timed.
     #[inline]
     pub(in crate::server) fn begin_timing(&mut self, spec: &CommandSpec) -> Option<Instant> {
         let stands_for_others = self.tally.begin(spec);
@@ -158,10 +159,10 @@ impl Server {
             self.note_delay(if spec.flags.contains(Flags::FAST) { "fast-command" } else { "command" }, took);
         }
         if slow.entries == 0 || slow.above.is_none_or(|above| took < above) || spec.name == "exec" {
-            return; // the commands of a transaction are logged themselves
+            return; // a transaction's commands are logged individually
         }
         if waits {
-            return; // it is logged when it has run
+            return; // a blocked command is logged once it completes
         }
         self.log_command(
             Excess::Time,
@@ -171,14 +172,14 @@ impl Server {
         );
     }
 
-    /// Records for `LATENCY` that something has held the data thread up, if it took at least `latency-monitor-threshold`.
+    /// Records a stall of the data thread for `LATENCY` if it lasted at least `latency-monitor-threshold`.
     pub(in crate::server) fn note_delay(&mut self, event: &'static str, took: Duration) {
         if self.tunables.slow.held_up.is_some_and(|threshold| took >= threshold) {
             self.counters.latency.note(event, self.clock.unix_ms / 1000, took);
         }
     }
 
-    /// Adds a command to a log. `amount` is its microseconds or bytes.
+    /// Adds a command to a log. `amount` is its duration in microseconds or its size in bytes.
     #[cold]
     pub(in crate::server) fn log_command(
         &mut self,
@@ -193,7 +194,7 @@ impl Server {
             Excess::Reply => self.tunables.large_replies.entries,
         };
         let client = self.clients.get(key);
-        // The maps and reports of the operator are large by nature.
+        // The maps and reports exchanged with the operator are expected to be large.
         if excess != Excess::Time && client.is_some_and(|client| client.user.is_peer()) {
             return;
         }
@@ -213,7 +214,7 @@ impl Server {
         log.entries.truncate(most);
     }
 
-    /// `MONITOR`: shows all commands of other clients to this one, until it disconnects or sends RESET.
+    /// `MONITOR`: streams other clients' commands to this client until it disconnects or sends RESET.
     pub(crate) fn monitor(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get_mut(key) else { return };
         let session = client.session.get_or_insert_default();
@@ -222,7 +223,7 @@ impl Server {
         }
     }
 
-    /// Shows a command to the clients that use MONITOR.
+    /// Sends a command to all MONITOR clients.
     #[cold]
     pub(in crate::server) fn show_command(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) {
         let Some(client) = self.clients.get(key) else { return };

@@ -1,8 +1,9 @@
-//! Serves other clients while a script runs for longer than `busy-reply-threshold`. Most commands get the error `BUSY`.
+//! Serves other clients while a script runs for longer than `busy-reply-threshold`. Most commands get a
+//! `BUSY` error.
 //!
-//! Architecture invariant: meanwhile nothing reads or changes data, feeds a replica or writes a file. A client whose
-//! output could show what the script has done is neither read from nor written to. The operator and other nodes get only
-//! heartbeats, so that they replace a master that stands still for longer than `kv-busy-after`.
+//! Architecture invariant: during this time nothing else reads or modifies data, sends to a replica or writes
+//! a file. Clients whose output could reveal the script's effects are suspended. The operator and other nodes
+//! get only heartbeats, so they replace a master that stalls for longer than `kv-busy-after`.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,13 +19,13 @@ use crate::server::process::service;
 use crate::server::{Blocked, Client, ClientKey, Entrance, Event, Kind, Server};
 use crate::{names, notice, warning};
 
-/// How long a script runs between two turns of the other clients.
+/// How often a busy script yields to other clients.
 const TURN: Duration = Duration::from_millis(1);
 
-/// How long an election may take after a busy master has come to count as down.
+/// Time allowed for an election after a busy master is considered down.
 const ELECTION: Duration = Duration::from_secs(5);
 
-/// The commands that run although a script is running.
+/// The commands that are allowed while a script is busy.
 const ALLOWED: [&str; 22] = [
     "auth",
     "client|caching",
@@ -50,22 +51,22 @@ const ALLOWED: [&str; 22] = [
     "watch",
 ];
 
-/// What the server keeps for scripts that run long.
+/// Server state for long-running scripts.
 #[derive(Default)]
 pub(super) struct Interlude {
     busy: Option<Box<Busy>>,
-    /// The events that came during such a script, and wait for the event loop.
+    /// Events that arrived during a busy script, deferred until the event loop resumes.
     events: VecDeque<Event>,
-    /// The offset of the stream at the end of the last tick. The append-only file has all before it.
+    /// The replication offset at the end of the last tick. Everything before it has been written to the AOF.
     flushed: u64,
 }
 
-/// Requests that were read together with those that are running. A script that runs long gives them back to their
-/// clients, so that these can be answered meanwhile.
+/// Requests that were read in the same group as the running one. If a script becomes busy, they are moved
+/// back to their clients' buffers so that they can be answered in the meantime.
 #[derive(Default)]
 pub(in crate::server) struct Behind {
     pub buffer: Option<Rc<Vec<u8>>>,
-    /// The clients, the next one last, and their parts of the buffer.
+    /// The clients and their buffer ranges, in reverse execution order.
     pub parts: Vec<(ClientKey, Range<usize>)>,
 }
 
@@ -75,13 +76,13 @@ pub(super) struct Busy {
     request: Vec<Box<[u8]>>,
     is_function: bool,
     has_written: bool,
-    /// How long the script had run at the last turn of the other clients.
+    /// The script's running time when it last yielded.
     ran: Duration,
-    /// Why the script is to stop.
+    /// Why the script must stop.
     stop: Option<&'static str>,
-    /// The clients that wait until the script ends, in the order of their keys, each with what it was waiting for before.
+    /// The clients suspended until the script ends, sorted by key, each with its previous blocking state.
     aside: Vec<(ClientKey, Option<Blocked>)>,
-    /// How many errors other clients have got.
+    /// Number of errors sent to other clients.
     errors: u64,
 }
 
@@ -113,33 +114,35 @@ impl Server {
         self.execution.interlude.busy.is_some()
     }
 
-    /// Whether a client is set aside until a script ends. It must not be closed before that.
+    /// Whether a client is suspended until a script ends. It must not be closed before then.
     pub(in crate::server) fn awaits_script(&self, key: ClientKey) -> bool {
         let busy = self.execution.interlude.busy.as_ref();
         busy.is_some_and(|busy| busy.aside.binary_search_by_key(&key.0, |(key, _)| key.0).is_ok())
     }
 
-    /// Called when the append-only file has got all of the stream.
+    /// Called once the whole replication stream has been written to the AOF.
     #[inline]
     pub(in crate::server) fn note_flushed(&mut self) {
         self.execution.interlude.flushed = self.log.offset();
     }
 
-    /// The next message of another thread.
+    /// The next event from another thread.
     #[inline]
     pub(in crate::server) fn next_event(&mut self) -> Option<Event> {
         self.execution.interlude.events.pop_front().or_else(|| self.events.try_recv().ok())
     }
 
-    /// Why the running script must end although it may have written, if it must. If another master was elected, the writes
-    /// are discarded with the rest of this node's stream. If none can be, they stay, as after any error in a script.
+    /// Returns a reason if the running script must be stopped even though it may have written. If another
+    /// master was elected, the writes are discarded with the rest of this node's divergent stream. If none
+    /// can be elected, they are kept, as after any script error.
     pub(super) fn overdue_script(&self, ran: Duration) -> Option<&'static str> {
         let (config, heartbeats) = (self.routing.config()?, &self.shared.heartbeats);
         let busy_after = heartbeats.activity.busy_after();
         heartbeats.activity.tick_length().filter(|tick| *tick >= busy_after)?;
         let is_alone = config.voters().all(|voter| voter.id == self.routing.id());
         let election = Duration::from_millis(config.failover.down_after_ms) + ELECTION;
-        // Writes that stay are cut short only by the script's own time, not by what ran before it in this tick.
+        // When partial writes would be kept, count only the script's own running time, not earlier work in
+        // this tick.
         let longest = if is_alone { busy_after } else { busy_after + election };
         let why = if heartbeats.is_replaced() {
             "the script ran for longer than spec.failover.busyAfter, and was stopped since this master was replaced"
@@ -148,14 +151,14 @@ impl Server {
         } else {
             return None;
         };
-        warning!("A script ends early: {why}");
+        warning!("Aborting a script: {why}");
         Some(why)
     }
 
     /// Whether a client must wait until the script ends.
     fn must_wait(&self, client: &Client) -> bool {
         let carries_data = matches!(client.kind, Kind::Parent | Kind::Import | Kind::Export);
-        // Replies of this tick leave only after the file has been written, and the lease has been checked.
+        // This tick's replies may be sent only after the AOF write and the lease check.
         let is_new = client.write_offset.max(client.read_offset) > self.execution.interlude.flushed;
         let is_unsafe = self.routing.config().is_some() || (is_new && self.log.file().is_open());
         carries_data
@@ -164,7 +167,7 @@ impl Server {
             || (is_unsafe && client.queued && client.pending() > 0)
     }
 
-    /// Prepares for serving others in the middle of a request of the client `key`.
+    /// Prepares to serve other clients while the request of client `key` is still running.
     #[cold]
     pub(super) fn begin_busy(&mut self, key: ClientKey, mut busy: Busy, ran: Duration) {
         let kind = if busy.is_function { "FUNCTION" } else { "SCRIPT" };
@@ -176,14 +179,15 @@ impl Server {
         self.interrupt_requests();
         let waits = |(other, client): &(ClientKey, &Client)| *other == key || self.must_wait(client);
         busy.aside = self.clients.iter().filter(waits).map(|(key, client)| (key, client.blocked)).collect();
-        // The lists are made again without these clients, and with those that the interrupted tick had taken.
+        // Rebuild the read and write queues, excluding suspended clients and including those that the
+        // interrupted tick had dequeued.
         self.clients.take_queue();
         self.clients.ready.clear();
         let mut aside = busy.aside.iter().map(|(key, _)| *key).peekable();
         for key in self.clients.keys_where(|_| true) {
             let Some(client) = self.clients.get_mut(key) else { continue };
             if aside.next_if_eq(&key).is_some() {
-                // A client that seems to be in a list is not added to it.
+                // Marking the client as already queued keeps it out of both queues.
                 (client.woken, client.queued) = (true, true);
                 client.blocked.get_or_insert(Blocked::Pause);
                 continue;
@@ -199,7 +203,7 @@ impl Server {
         self.execution.interlude.busy = Some(Box::new(busy));
     }
 
-    /// Called when the script has ended. Returns how many errors other clients have got meanwhile.
+    /// Called when the script ends. Returns the number of errors sent to other clients in the meantime.
     #[cold]
     pub(super) fn end_busy(&mut self) -> u64 {
         let Some(busy) = self.execution.interlude.busy.take() else { return 0 };
@@ -219,7 +223,7 @@ impl Server {
         busy.errors
     }
 
-    /// Gives the other clients a turn, if it is time for one. Returns why the script must be stopped, if it must be.
+    /// Serves other clients if it is time to yield. Returns a reason if the script must be stopped.
     #[cold]
     pub(super) fn serve_while_busy(&mut self, ran: Duration, has_written: bool) -> Option<&'static str> {
         let busy = self.execution.interlude.busy.as_mut().filter(|busy| ran >= busy.ran + TURN)?;
@@ -253,8 +257,8 @@ impl Server {
         busy.stop
     }
 
-    /// Runs, refuses or holds a request that has come while a script is running. Returns false if it is held, and
-    /// `None` if there is no such command.
+    /// Runs, rejects or holds a request that arrived during a busy script. Returns false if it is held, and
+    /// `None` if the command is unknown.
     #[cold]
     pub(super) fn dispatch_while_busy(&mut self, key: ClientKey, request: Args<'_>) -> Option<bool> {
         let (client, busy) = (self.clients.get(key)?, self.execution.interlude.busy.as_ref()?);
@@ -275,19 +279,21 @@ impl Server {
         Some(self.carry_out(key, spec, args, verdict))
     }
 
-    /// `SHUTDOWN NOSAVE`. If the script has written, the process ends at once, so that no file and no replica gets a
-    /// part of its writes. Otherwise the script is stopped, and the process ends after this tick.
+    /// `SHUTDOWN NOSAVE`. If the script has written, the process exits immediately, so that partial writes
+    /// never reach a file or a replica. Otherwise the script is stopped, and the process exits after this
+    /// tick.
     fn end_while_busy(&mut self, force: bool) -> Verdict {
         if let Some(busy) = self.execution.interlude.busy.as_mut().filter(|busy| !busy.has_written) {
-            busy.stop = Some("the script ran for too long, and was stopped since the process is to end");
+            busy.stop =
+                Some("the script ran for too long, and was stopped because the server is shutting down");
             notice!("User requested shutdown...");
             self.end_now();
             return Verdict::Hold;
         }
         if !force && self.log.file().is_first() {
             return Verdict::Refuse(CommandError::text(
-                "ERR the first append-only file is not complete, and cannot be while this script runs: \
-                 SHUTDOWN NOSAVE FORCE ends the node and loses the data",
+                "ERR the first append-only file cannot be completed while this script runs: use SHUTDOWN \
+                 NOSAVE FORCE to stop the node anyway and lose the data",
             ));
         }
         notice!("User requested shutdown: the writes of the running script are dropped");
@@ -298,8 +304,8 @@ impl Server {
         std::process::exit(0)
     }
 
-    /// `SCRIPT KILL`, or with `function` `FUNCTION KILL`.
-    /// Fails if no such script runs, or if it has written.
+    /// `SCRIPT KILL`, or `FUNCTION KILL` if `function` is set. Fails if no such script is running, or if it
+    /// has written.
     pub(crate) fn kill_script(&mut self, key: ClientKey, function: bool) -> CommandResult {
         let Some(busy) = &mut self.execution.interlude.busy else {
             return Err(CommandError::text("NOTBUSY No scripts in execution right now."));
@@ -323,8 +329,8 @@ impl Server {
         Ok(())
     }
 
-    /// The running function as `FUNCTION STATS` shows it, in the protocol of the client.
-    /// Fails if a script of `EVAL` is running.
+    /// Encodes the running function for `FUNCTION STATS`, in the client's protocol. Fails if an `EVAL` script
+    /// is running.
     pub(crate) fn running_function(&self, key: ClientKey) -> Result<Vec<u8>, CommandError> {
         let mut out = Vec::new();
         let mut reply =

@@ -1,8 +1,9 @@
-//! Scripts that come through the proxy of several shards. Their clients expect one server, so such a script must not take this
-//! shard's keys for all keys.
+//! Restrictions on scripts sent through the proxy to a multi-shard cluster. Their clients expect a single
+//! server, so a script must not mistake this shard's keys for the whole dataset.
 //!
-//! A script without declared keys is sent on to the shard of the first key that it uses. The proxy learns the slot from the blob error
-//! `MOVED slot`. No script can return that type of reply, so the proxy knows that the script has changed nothing.
+//! A script without declared keys is redirected to the shard that owns the first key it uses. The proxy
+//! learns the slot from the blob error `MOVED slot`. Scripts cannot return that reply type, so the proxy
+//! knows that the script changed nothing.
 
 use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::advice::{Way, remedy};
@@ -12,19 +13,19 @@ use crate::command::{Args, CommandError, CommandResult, CommandSpec};
 use crate::server::shard::routing::Route;
 use crate::server::{ClientKey, Server};
 
-/// What is known of the running script.
+/// Confinement state of the running script.
 #[derive(Debug, Default)]
 pub(super) struct Confinement {
     applies: bool,
-    /// Whether the script could still run at another node instead.
+    /// Whether the script can still be redirected to another node.
     may_move: bool,
-    /// How many of its commands have named keys.
+    /// Number of commands with keys that the script has called.
     uses: usize,
-    /// Once this is set, no further command runs, and `pcall` cannot hide it.
+    /// Once set, no further command runs, and `pcall` cannot suppress the error.
     stop: Option<Stop>,
-    /// The next script is the first command of a transaction without keys, which can move with it.
+    /// The next script is the first command of a keyless transaction, which can be redirected along with it.
     leads_transaction: bool,
-    /// The last script was sent on.
+    /// The last script was redirected.
     has_moved: bool,
 }
 
@@ -44,12 +45,13 @@ impl Stop {
 }
 
 impl Confinement {
-    /// Begins a command of a transaction. With `may_move`, the whole transaction could still run at another node.
+    /// Called before each command in a transaction. `may_move` means that the whole transaction can still be
+    /// redirected.
     pub(super) fn begin_command(&mut self, may_move: bool) {
         (self.leads_transaction, self.has_moved) = (may_move, false);
     }
 
-    /// Ends a command of a transaction. Returns whether it was a script that was sent on.
+    /// Called after each command in a transaction. Returns whether it was a script that was redirected.
     pub(super) fn end_command(&mut self) -> bool {
         self.leads_transaction = false;
         self.has_moved
@@ -59,10 +61,13 @@ impl Confinement {
         self.stop.is_some()
     }
 
-    /// Stops the script, which needs keys that are not here. `slot` is set if they are all in one.
+    /// Stops a script that needs non-local keys. `slot` is set if they all share one slot.
     fn stop(&mut self, slot: Option<Slot>, wrote: bool, why: &str) -> CommandError {
-        let changes =
-            if wrote { "The script's earlier writes stay" } else { "The script has changed nothing" };
+        let changes = if wrote {
+            "The script's earlier writes were not rolled back"
+        } else {
+            "The script has changed nothing"
+        };
         let stop = match slot {
             Some(slot) if self.may_move && self.uses == 1 && !wrote => Stop::Move(slot),
             _ => Stop::Error(format!("{why}. {changes}")),
@@ -70,7 +75,8 @@ impl Confinement {
         self.stop.insert(stop).error()
     }
 
-    /// Ends the script. If it was stopped, returns what takes the place of its outcome, and replaces `result`.
+    /// Called when the script ends. If it was stopped, returns the outcome to use instead, and overwrites
+    /// `result` for a redirect.
     pub(super) fn end(&mut self, result: &mut Vec<u8>) -> Option<CommandResult> {
         let stop = self.stop.take()?;
         let Stop::Move(_) = stop else { return Some(Err(stop.error())) };
@@ -82,7 +88,7 @@ impl Confinement {
 }
 
 impl Server {
-    /// Begins a script with these declared keys.
+    /// Resets the confinement state for a script with the given declared keys.
     pub(super) fn confine(&mut self, key: ClientKey, declared: &[&[u8]]) {
         let applies = self.tunables.cluster_enabled
             && self.clients.get(key).is_some_and(|client| client.is_proxy && !self.is_one_server_for(client));
@@ -92,8 +98,9 @@ impl Server {
         self.execution.confinement = Confinement { applies, may_move, ..Confinement::default() };
     }
 
-    /// The error for a command of a script whose keys this node does not serve now. `scripts_key` is the first key of the script.
-    /// With `is_held`, the command only would have to wait, as a write does at the end of its slot's move.
+    /// Builds the error for a script command whose keys this node does not currently serve. `scripts_key` is
+    /// the script's first key. `is_held` means that the command would merely have to wait, as writes do at
+    /// the end of a slot migration.
     #[cold]
     pub(super) fn miss_keys(
         &mut self,
@@ -112,27 +119,29 @@ impl Server {
         let groups = self.keyspace.groups();
         let is_across = stray.is_some() || scripts_key.is_some_and(|key| groups.slot(key) != slot);
         let all = || scripts_key.into_iter().chain(keys());
-        // Shard channels belong to no group.
+        // Key groups do not apply to shard channels.
         let groups = (self.routing.is_managed() && spec.has_keys()).then_some(groups);
         let why = if is_across && all().any(<[u8]>::is_empty) {
             let or = if groups.is_some() { r#", or put them into a key group with hashTag: """# } else { "" };
             format!(
-                "{NOT_HERE}: the empty key is in another slot than the script's other keys; give it a name with their hash tag{or}"
+                "{NOT_HERE}: the empty key is in a different slot from the script's other keys; give it a \
+                 name with their hash tag{or}"
             )
         } else if is_across {
             format!("{NOT_HERE}: {}", remedy(groups, all(), Way::Atomic))
         } else {
-            format!("{NOT_HERE}: the key's slot is moving, or the script has not declared the key")
+            format!("{NOT_HERE}: the key's slot is being migrated, or the script has not declared the key")
         };
         let confinement = &mut self.execution.confinement;
         if is_held {
-            // Its earlier reads were not held. No other shard can send it back, so they need not keep it from another try.
+            // The script's earlier reads were not held. No other shard can redirect it back, so those reads
+            // need not prevent a retry.
             confinement.uses = 1;
         }
         confinement.stop(stray.is_none().then_some(slot), wrote, &why)
     }
 
-    /// Refuses a command of a script if its reply or its effect would be that of one shard among several.
+    /// Rejects a script command whose reply or effect would cover only one of several shards.
     pub(super) fn check_confined(
         &mut self,
         key: ClientKey,
@@ -162,7 +171,7 @@ impl Server {
                 )
             }
             "info" if args.len() == 2 && args.is(1, "server") => return Ok(()),
-            "info" => (None, ", or ask only for the section server"),
+            "info" => (None, ", or request only the server section"),
             "dbsize" | "randomkey" | "flushdb" | "flushall" | "swapdb" => (None, ""),
             "cluster|keyslot" | "cluster|help" => return Ok(()),
             "memory|stats" | "memory|doctor" | "memory|malloc-stats" => (None, ""),
@@ -188,7 +197,7 @@ impl Server {
 
 const PATTERN: &str = ", or begin its pattern with the hash tag or key group of the script's keys";
 
-/// The slot of all keys that a pattern can match, if there is one.
+/// The slot shared by all keys that can match `pattern`, if any.
 fn slot_of_pattern(pattern: &[u8], groups: &KeyGroups) -> Option<Slot> {
     let (mut start, mut bytes) = (Vec::new(), pattern.iter().copied());
     while let Some(byte) = bytes.next() {

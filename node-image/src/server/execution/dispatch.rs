@@ -1,4 +1,4 @@
-//! Runs the command of a request, if the gate lets it.
+//! Dispatches requests that pass the admission checks.
 
 use kv_data::command::bloom_info::Form;
 
@@ -10,8 +10,8 @@ use crate::server::gate::admission::{Verdict, not_logged_in};
 use crate::server::{Blocked, ClientKey, Excess, Server, User};
 
 impl Server {
-    /// Runs a client's request. `spec` is the command with the name in the request. Returns false if the request is
-    /// held and must run again later.
+    /// Runs a client's request. `spec` is its command table entry, if any. Returns false if the request is
+    /// held and must be retried later.
     pub(in crate::server) fn dispatch(
         &mut self,
         key: ClientKey,
@@ -23,7 +23,7 @@ impl Server {
             if is_http(args) {
                 return self.close_browser(key);
             }
-            // While a script runs long, all requests come without their command.
+            // While a script is busy, command lookup is disabled, so every request ends up here.
             if self.is_busy()
                 && let Some(is_done) = self.dispatch_while_busy(key, args)
             {
@@ -31,7 +31,7 @@ impl Server {
             }
             let start = self.begin_reply(key, "");
             self.abort_transaction(key);
-            // A stranger does not learn which commands there are.
+            // Do not reveal to unauthenticated clients which commands exist.
             let is_stranger = self.clients.get(key).is_some_and(|client| client.user == User::Nobody);
             self.refuse(key, &if is_stranger { not_logged_in() } else { unknown_command(args) });
             self.end_reply(key, start);
@@ -50,7 +50,7 @@ impl Server {
         is_done
     }
 
-    /// Does with a request what the gate has decided. Returns false if the request is held.
+    /// Acts on the admission verdict for a request. Returns false if the request is held.
     #[inline(always)]
     pub(super) fn carry_out(
         &mut self,
@@ -87,7 +87,7 @@ impl Server {
         true
     }
 
-    /// Gives the reply to `BF.INFO`, which begins at `start`, the form that the client's library reads.
+    /// Converts the `BF.INFO` reply at `start` to the format that the client library expects.
     #[cold]
     fn adapt_bloom_info(&mut self, key: ClientKey, (spec, args): (&CommandSpec, Args<'_>), start: usize) {
         if let Some(client) = self.clients.get_mut(key).filter(|_| spec.name == "bf.info")
@@ -107,8 +107,8 @@ impl Server {
         let minute = self.clock.unix_ms / 60_000;
         if std::mem::replace(&mut self.stats.http_minute, minute) != minute {
             crate::warning!(
-                "Possible SECURITY ATTACK detected: {peer} sends an HTTP request (POST or Host:), perhaps to have commands \
-                 run by somebody's browser. Connection aborted."
+                "Possible SECURITY ATTACK detected: {peer} sent an HTTP request (POST or Host:), which \
+                 may be an attempt to run commands through a web browser. Connection aborted."
             );
         }
         self.clients.doom(key);
@@ -128,8 +128,7 @@ impl Server {
         client.output.len()
     }
 
-    /// Called after the reply to a command, which begins at `start`. Marks the reply if it shows no data, and returns
-    /// its length.
+    /// Finishes the reply that begins at `start`. Marks it if it reveals no data, and returns its length.
     fn end_reply(&mut self, key: ClientKey, start: usize) -> usize {
         let Some(client) = self.clients.get_mut(key) else { return 0 };
         if !client.tells {
@@ -138,8 +137,7 @@ impl Server {
         client.output.len().saturating_sub(start)
     }
 
-    /// Replies with the error for a refused command. If the command belongs to a transaction, the transaction can no
-    /// longer be executed.
+    /// Replies with the error for a rejected command, and aborts the enclosing transaction, if any.
     fn reject(&mut self, key: ClientKey, spec: &CommandSpec, verdict: Verdict) {
         let exec = spec.name == "exec";
         let error = match verdict {
@@ -179,7 +177,7 @@ impl Server {
             client.commands += 1;
         }
         if self.counters.has_monitors() && spec.runs_script() {
-            self.show_command(key, spec, args); // before what the script does
+            self.show_command(key, spec, args); // before the commands that the script runs
         }
         let tracks = self.tracking.is_used();
         if tracks {
@@ -249,8 +247,8 @@ impl Server {
         }
     }
 
-    /// If a command has added to the stream, its reply must wait for the new offset. `before` is the offset before the
-    /// command.
+    /// If the command wrote to the replication stream, makes its reply wait for the new offset. `before` is
+    /// the offset before the command.
     #[inline]
     pub(super) fn note_written(&mut self, key: ClientKey, before: u64) {
         let after = self.log.offset();
@@ -262,21 +260,22 @@ impl Server {
         }
     }
 
-    /// The reply to the client's command shows data, so it must wait until the data is confirmed.
+    /// Marks the reply as revealing data, so that it is held until that data is confirmed.
     pub(in crate::server) fn note_read(&mut self, key: ClientKey) {
         if let Some(client) = self.clients.get_mut(key) {
             client.note_read(self.log.data_offset(), !client.takes_stale_reads(&self.tunables));
         }
     }
 
-    /// Decides what happens to expired keys. A master removes them, and replicates the removal. A replica, a standby site, or a master
-    /// whose writes are held, only hides them.
+    /// Decides how expired keys are handled. A master deletes them and replicates the deletion. A replica, a
+    /// standby site or a master with paused writes only hides them.
     pub(in crate::server) fn set_expiry_mode(&mut self) {
         let mode = if self.may_remove_keys() { ExpiryMode::Delete } else { ExpiryMode::Hide };
         self.keyspace.set_expiry_mode(mode);
     }
 
-    /// A writer for the client's output. If the client has gone or wants no reply, the output is dropped.
+    /// A writer for the client's output. The output is discarded if the client has disconnected or disabled
+    /// replies.
     pub fn reply(&mut self, key: ClientKey) -> Reply<'_> {
         self.clients.queue_write(key);
         match self.clients.get_mut(key) {
@@ -287,7 +286,7 @@ impl Server {
         }
     }
 
-    /// Frees shared buffers that one client has made large.
+    /// Frees shared buffers that have grown too large.
     pub(in crate::server) fn trim_buffers(&mut self) {
         const KEPT: usize = 1024 * 1024;
         for buffer in [&mut self.execution.scratch, &mut self.execution.void] {

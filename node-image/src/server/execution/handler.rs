@@ -1,10 +1,10 @@
-//! The form of commands on the server and on a connection.
+//! Handler types for server and connection commands.
 
 use crate::command::{Args, CommandResult};
 use crate::server::{ClientKey, Server};
 
-/// Runs a command on the server or on a connection. The handler writes its reply by [`Server::reply`].
+/// The handler of a server or connection command. It writes its reply with [`Server::reply`].
 pub type ServerHandler = fn(&mut Server, ClientKey, Args<'_>) -> CommandResult;
 
-/// A command on the server, as its module describes it.
+/// The specification of a server command.
 pub type ServerCommand = kv_data::command::CommandSpec<ServerHandler>;

@@ -1,5 +1,5 @@
-//! Transactions of the parent. Each is collected until its `EXEC` arrives, and then applied at once. So no client sees a part of it,
-//! and an incomplete one has no effect.
+//! Transactions received from the upstream. Each is buffered until its `EXEC` arrives and then applied
+//! atomically, so clients never see a partial transaction, and an incomplete one has no effect.
 
 use smallvec::SmallVec;
 
@@ -8,16 +8,17 @@ use crate::command::Args;
 use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::{ClientKey, Server};
 
-/// A transaction is kept in pieces of this size, unless one command has more. Each is freed as soon as backlog and file have it.
+/// A transaction is buffered in pieces of this size, unless a single command is larger. Each piece is freed
+/// once it is in the backlog and the AOF.
 const PIECE: usize = 64 * 1024;
 
 /// A transaction whose `EXEC` has not arrived yet.
 #[derive(Debug, Default)]
 pub(super) struct Incoming {
-    /// The bytes as they came, cut between commands.
+    /// The raw bytes, split at command boundaries.
     pieces: Vec<Vec<u8>>,
     bytes: usize,
-    /// What is wrong with the first command that cannot be applied.
+    /// The error for the first command that cannot be applied.
     error: Option<String>,
 }
 
@@ -37,7 +38,8 @@ impl Incoming {
         }
     }
 
-    /// Calls `apply` with each command between `MULTI` and `EXEC`; with none if one is known to fail.
+    /// Calls `apply` for each command between `MULTI` and `EXEC`. Applies nothing if any command is known to
+    /// be invalid.
     fn try_for_each(&self, mut apply: impl FnMut(Args<'_>) -> Result<(), String>) -> Result<(), String> {
         const LIMITS: Limits = Limits::trusted(usize::MAX / 4);
         self.error.clone().map_or(Ok(()), Err)?;
@@ -65,7 +67,7 @@ fn is_only(args: Args<'_>, name: &str) -> bool {
 }
 
 impl Server {
-    /// Takes a command of the parent that belongs to a transaction. Returns false for any other.
+    /// Handles an upstream command that is part of a transaction. Returns false for other commands.
     pub(super) fn apply_transaction(&mut self, key: ClientKey, args: Args<'_>, bytes: &[u8]) -> bool {
         let Some(client) = self.clients.get_mut(key) else { return true };
         let Some(incoming) = client.session.as_mut().and_then(|session| session.incoming.as_mut()) else {

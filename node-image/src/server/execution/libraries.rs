@@ -1,5 +1,5 @@
-//! Libraries of functions. Changes by clients are replicated. Other libraries come with the parent's data, from files,
-//! and with slots.
+//! Applies changes to function libraries. Changes by clients are replicated. Libraries also arrive from the
+//! upstream, from files and through slot migration.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,12 @@ use crate::script::{Functions, Text};
 use crate::server::{Cause, ClientKey, Server};
 use crate::{notice, warning};
 
-/// How long a library may take to register its functions. This is the same time as in Redis.
+/// Time limit for a library to register its functions, the same as in Redis.
 const LONGEST_LOAD: Duration = Duration::from_millis(500);
 
 impl Server {
-    /// Runs a client's FUNCTION command, and replicates it. Returns the name of the library that was loaded.
-    /// Fails if the command fails. The libraries are then unchanged.
+    /// Runs and replicates a client's FUNCTION command. Returns the name of the loaded library, if any. On
+    /// failure, the libraries are unchanged.
     pub(crate) fn change_libraries(
         &mut self,
         key: ClientKey,
@@ -29,37 +29,38 @@ impl Server {
         Ok(loaded)
     }
 
-    /// Runs a FUNCTION command from the parent's stream or from the append-only file.
+    /// Runs a FUNCTION command from the replication stream or the AOF.
     pub(in crate::server) fn apply_library(&mut self, args: Args<'_>) {
         if let Err(error) = change_libraries(&mut self.functions, args, None) {
             self.note_left_out(&format!("FUNCTION {}", args.at(1).escape_ascii()), &error.to_string());
         }
     }
 
-    /// Replaces all libraries by those of a snapshot, and the record of the sites, which comes among them.
+    /// Replaces all libraries with those from a snapshot. Also restores the site record, which is stored
+    /// alongside them.
     pub(in crate::server) fn take_libraries(&mut self, texts: &[Text]) {
         self.functions = Functions::default();
         self.take_site_record(texts);
         for text in texts.iter().filter(|text| !text.starts_with(SITE_RECORD)) {
             if let Err(error) = self.functions.load(Text::clone(text), false, None) {
-                self.note_left_out("A library of functions in a snapshot", &error.to_string());
+                self.note_left_out("A function library in a snapshot", &error.to_string());
             }
         }
     }
 
-    /// Runs a FUNCTION command of a master from which slots come. A library is not loaded if its name or one of its
-    /// functions exists already. Returns whether the command has run.
+    /// Runs a FUNCTION command from a slot migration source. A library is skipped if its name or one of its
+    /// functions already exists. Returns whether the command succeeded.
     pub(in crate::server) fn import_library(&mut self, args: Args<'_>) -> bool {
         let taken = change_libraries(&mut self.functions, args, None);
         if let Err(error) = &taken {
-            notice!("A library of the master that slots come from is not taken: {error}");
+            notice!("Skipped a function library from the slot migration source: {error}");
         }
         taken.is_ok()
     }
 
-    /// Records that something other than the data of keys could not be used here.
+    /// Counts and logs a replicated item, other than key data, that had to be skipped.
     pub(super) fn note_left_out(&mut self, what: &str, why: &str) {
         self.stats.stream_left_out += 1;
-        warning!("{what} is left out: {why}");
+        warning!("{what} was skipped: {why}");
     }
 }

@@ -1,5 +1,5 @@
-//! Runs the commands that the gate has admitted, alone, in transactions or in scripts, and passes their effects on to
-//! the log of writes and to subscribers. The commands themselves are in `command/`.
+//! Executes admitted commands, whether standalone, in transactions or in scripts, and propagates their
+//! effects to the write log and to subscribers. The commands themselves are implemented in `command/`.
 
 pub(super) mod busy;
 mod confinement;
@@ -20,22 +20,22 @@ use crate::bus::Bus;
 use crate::command::Effects;
 use crate::script::Scripts;
 
-/// The handlers, buffers and Lua machine with which commands run.
+/// The handlers, buffers and Lua VM used to execute commands.
 #[derive(Default)]
 pub(crate) struct Execution {
-    /// The functions of the commands on the server, at the places that the command table names.
+    /// The server command handlers, at the indices given in the command table.
     handlers: Vec<ServerHandler>,
     effects: Effects,
-    /// A command on its way into the stream.
+    /// Buffer for encoding a command for the replication stream.
     scratch: Vec<u8>,
-    /// Takes the replies that nobody gets.
+    /// Sink for discarded replies.
     void: Vec<u8>,
-    /// The known scripts, and the Lua machine. `None` before the first script.
+    /// The script cache and Lua VM, created on first use.
     scripts: Option<Box<Scripts>>,
     scripting: scripting::Scripting,
     confinement: confinement::Confinement,
     interlude: busy::Interlude,
-    /// The clients of a group whose requests have not begun to run.
+    /// The clients in the current read group whose requests have not started yet.
     pub(super) behind: busy::Behind,
     /// Carries messages to the other shards.
     pub(super) bus: Bus,
@@ -46,17 +46,17 @@ impl Execution {
         Self { handlers, ..Self::default() }
     }
 
-    /// What the present command has done.
+    /// The effects of the current command.
     pub(super) fn effects(&self) -> &Effects {
         &self.effects
     }
 
-    /// The known scripts. `None` before the first script.
+    /// The script cache, or `None` before first use.
     pub(crate) fn scripts(&self) -> Option<&Scripts> {
         self.scripts.as_deref()
     }
 
-    /// Makes the next message look up the masters of the other shards again.
+    /// Invalidates the cached list of other masters, so that the next message refreshes it.
     pub(crate) fn outdate_bus(&mut self) {
         self.bus.outdate();
     }

@@ -1,4 +1,5 @@
-//! Keyspace notifications (`notify-keyspace-events`). As in Redis Cluster, each node sends only those of its own keys.
+//! Keyspace notifications (`notify-keyspace-events`). As in Redis Cluster, each node notifies only about its
+//! own keys.
 
 use std::collections::HashSet;
 
@@ -16,8 +17,9 @@ impl Server {
         !self.tunables.events.is_empty() && self.pubsub.has_listeners()
     }
 
-    /// Sends the events of a command. Must be called after the command, while its touched keys are still recorded. `by`
-    /// is the client if the command ran within a transaction or a script. It gets its own messages afterwards.
+    /// Publishes a command's keyspace events. Must be called after the command, while its touched keys are
+    /// still recorded. `by` is the calling client if the command ran in a transaction or script; that
+    /// client's own notifications are deferred.
     #[cold]
     pub(super) fn tell_events(
         &mut self,
@@ -41,7 +43,7 @@ impl Server {
         }
     }
 
-    /// Sends `keymiss` for each key that the command has read, and that did not exist before it.
+    /// Publishes `keymiss` for each key that the command read and that did not exist beforehand.
     fn tell_misses(&mut self, db: usize, spec: &CommandSpec, args: Args<'_>, by: Option<ClientKey>) {
         if !spec.flags.intersects(Flags::READONLY | Flags::LOOKUP) || spec.flags.contains(Flags::NO_KEYMISS) {
             return;
@@ -62,7 +64,7 @@ impl Server {
         }
     }
 
-    /// Sends one event of a key, if this kind of event is enabled.
+    /// Publishes a keyspace event, if its class is enabled.
     pub(in crate::server) fn tell_event(
         &mut self,
         db: usize,
@@ -71,7 +73,7 @@ impl Server {
         by: Option<ClientKey>,
     ) {
         let wanted = self.tunables.events;
-        // Keys that move with their slot have not changed.
+        // Migrating a key does not count as changing it.
         let moves = || self.tunables.cluster_enabled && self.is_passing(self.keyspace.groups().slot(key));
         if !wanted.contains(class) || moves() {
             return;

@@ -1,4 +1,4 @@
-//! From what a command did to the log of writes.
+//! Propagates command effects to the write log, and applies commands from the upstream.
 
 use kv_data::command::replicated::{Beside, beside_data};
 use smallvec::SmallVec;
@@ -34,7 +34,8 @@ impl Server {
         }
     }
 
-    /// Replicates the removal of expired keys and fields, and tells of it; `by` as for [`Server::tell_events`].
+    /// Replicates the deletion of expired keys and fields, and publishes the events. See
+    /// [`Server::tell_events`] for `by`.
     #[inline]
     pub(in crate::server) fn replicate_expired(&mut self, by: Option<ClientKey>) {
         if self.keyspace.has_expired() {
@@ -47,7 +48,7 @@ impl Server {
         for (db, key) in self.keyspace.take_expired() {
             self.stats.expired += 1;
             self.stats.dirty += 1;
-            // An active-active master has written an update for it.
+            // An active-active master has already written an update for this key.
             if !self.keyspace.is_active() {
                 self.replicate_removal(Cause::Expiry, db, &key, self.tunables.lazily.expire);
             }
@@ -66,7 +67,7 @@ impl Server {
                     self.tell_event(lapsed.db, &lapsed.key, (Events::HASH, "hset"), by);
                     self.tell_event(lapsed.db, &lapsed.key, (Events::HASH, "hexpire"), by);
                 }
-                // Redis counts this event among those of hashes, Valkey mostly among those of expiry.
+                // Redis puts this event in the hash class, while Valkey mostly puts it in the expired class.
                 let class =
                     if self.tunables.events.contains(Events::HASH) { Events::HASH } else { Events::EXPIRED };
                 self.tell_event(lapsed.db, &lapsed.key, (class, "hexpired"), by);
@@ -76,16 +77,18 @@ impl Server {
             }
         }
         if self.tracking.is_used() {
-            self.invalidate_changed(None); // the client whose command found the keys has not written them
+            self.invalidate_changed(None); // do not attribute the expiry to the client that triggered it
         }
     }
 
-    /// Replicates the removal of a key that no command asked for. With `lazily` replicas free it as this node does.
+    /// Replicates a server-initiated deletion. If `lazily` is set, replicas also free the value in the
+    /// background.
     pub(in crate::server) fn replicate_removal(&mut self, cause: Cause, db: usize, key: &[u8], lazily: bool) {
         self.replicate(cause, db, &[if lazily { b"UNLINK" } else { b"DEL" }, key]);
     }
 
-    /// Adds a command to the stream. Only the origin of the stream does: a replica passes on what it gets.
+    /// Appends a command to the replication stream. Does nothing on a replica, which only relays what it
+    /// receives.
     pub(crate) fn replicate(&mut self, cause: Cause, db: usize, args: &[&[u8]]) {
         if self.begin_effect(db, args) {
             encode(&mut self.execution.scratch, args);
@@ -93,7 +96,7 @@ impl Server {
         }
     }
 
-    /// Adds a command to the stream whose `bytes` are encoded already.
+    /// Appends an already encoded command to the replication stream.
     pub(in crate::server) fn replicate_as_it_came(
         &mut self,
         cause: Cause,
@@ -107,7 +110,8 @@ impl Server {
         }
     }
 
-    /// Puts what comes before a command into the scratch buffer. Returns whether it is to be added to the stream at all.
+    /// Resets the scratch buffer and adds a SELECT if needed. Returns whether the command should be appended
+    /// to the stream at all.
     fn begin_effect(&mut self, db: usize, args: &[&[u8]]) -> bool {
         if self.replication.link().is_some() || !self.log.is_recorded(self.routing.is_managed()) {
             return false;
@@ -126,14 +130,14 @@ impl Server {
         self.log.note_data();
     }
 
-    /// Adds a command to the stream that is no change of data: PING, REPLCONF GETACK, PUBLISH.
+    /// Appends a command that does not modify data, such as PING, REPLCONF GETACK or PUBLISH.
     pub(crate) fn replicate_beat(&mut self, args: &[&[u8]]) {
         if self.may_signal() {
             self.append_beat(args);
         }
     }
 
-    /// Adds such a command whatever is held.
+    /// Like `replicate_beat`, but appends even while writes are paused.
     pub(crate) fn append_beat(&mut self, args: &[&[u8]]) {
         if !self.log.is_recorded(self.routing.is_managed()) {
             return;
@@ -143,7 +147,7 @@ impl Server {
         self.log.append(Cause::Signal, &self.execution.scratch);
     }
 
-    /// Applies a command of the parent's stream, and passes its exact bytes on.
+    /// Applies a command from the upstream, and relays its exact bytes.
     pub(in crate::server) fn apply(&mut self, key: ClientKey, args: &[&[u8]], bytes: &[u8]) -> bool {
         let args = Args::new(args);
         if self.apply_transaction(key, args, bytes) {
@@ -158,7 +162,8 @@ impl Server {
             self.note_barrier(args.at(2));
             self.heed_offer(args.at(2));
         }
-        // The answer counts the question: who waits for a replica to have everything need not wait for the next one.
+        // The acknowledged offset includes the GETACK itself, so a caller waiting for the replica to catch up
+        // does not need another ACK.
         if args.is(0, "replconf") && args.is(1, "getack") {
             self.send_ack();
         }
@@ -192,13 +197,13 @@ impl Server {
             Beside::ShardMessage => self.deliver(Scope::Shard, args.at(1), args.at(2)),
             Beside::Function => self.apply_library(args),
             Beside::LeftOut => {
-                self.note_left_out(&name_of(args), "what a parent knows of scripts is its own")
+                self.note_left_out(&name_of(args), "the upstream's script cache is not replicated")
             }
         }
         Ok(())
     }
 
-    /// Runs a data command of the parent, and adds its costs to its slot.
+    /// Runs a data command from the upstream, and charges its cost to its slot.
     #[cold]
     fn apply_measured(&mut self, key: ClientKey, db: usize, args: Args<'_>) -> Result<(), String> {
         let meter = self.meter_for(key, data_command(args)?.0, args);
@@ -207,19 +212,20 @@ impl Server {
         Ok(())
     }
 
-    /// The copy would differ from here on: it is better to stop and start over than to diverge.
+    /// Drops the upstream connection after a command that cannot be applied. A full resync is better than
+    /// diverging.
     pub(super) fn refuse_stream(&mut self, key: ClientKey, text: &str) {
         self.stats.stream_refused += 1;
-        let text = format!("The parent's stream holds a command that cannot be applied: {text}");
+        let text = format!("The replication stream contains a command that cannot be applied: {text}");
         self.refuse_parent(text, false);
         self.log.disown();
         self.clients.doom(key);
     }
 
-    /// Runs a data command without a client: from the parent's stream, or from the append-only file.
+    /// Runs a data command from the replication stream or the AOF, without a client.
     pub(in crate::server) fn execute_silently(&mut self, db: usize, args: Args<'_>) -> Result<(), String> {
         let (spec, handler) = data_command(args)?;
-        // What a file brings is not asked of this node now.
+        // Commands replayed from a file do not count in the statistics.
         let counts = self.storage.loading().is_none();
         let began = if counts { self.begin_timing(spec) } else { None };
         self.keyspace.set_expiry_mode(ExpiryMode::Ignore);
@@ -227,7 +233,7 @@ impl Server {
         if let Some(began) = began {
             self.tally.took(spec, began.elapsed());
         }
-        result.map_err(|error| format!("'{}' of key {}: {error}", name_of(args), shown(args.at(1))))
+        result.map_err(|error| format!("'{}' on key {}: {error}", name_of(args), shown(args.at(1))))
     }
 }
 
@@ -235,34 +241,35 @@ fn name_of(args: Args<'_>) -> String {
     String::from_utf8_lossy(args.at(0)).into_owned()
 }
 
-/// A word of a command as it is shown in an error.
+/// Formats an argument for an error message.
 fn shown(word: &[u8]) -> String {
     format!("\"{}\"", word.get(..128).unwrap_or(word).escape_ascii())
 }
 
-/// What runs a command of a stream, if it is a command on data that this node knows.
+/// Looks up the handler for a replicated command. Fails unless it is a known data command.
 fn data_command(args: Args<'_>) -> Result<(&'static CommandSpec, DataHandler), String> {
-    let first = || if args.len() > 1 { format!(" with {} first", shown(args.at(1))) } else { String::new() };
-    // A Redis with rename-command writes the names that its clients use.
+    let first =
+        || if args.len() > 1 { format!(" with first argument {}", shown(args.at(1))) } else { String::new() };
+    // A Redis server with rename-command replicates the renamed commands.
     let found = table::lookup(args.at(0)).or_else(|| names::table().lookup(args.at(0)));
     let spec = found.ok_or_else(|| format!("unknown command '{}'{}", name_of(args), first()))?;
     let Handler::Data(handler) = spec.handler else {
-        return Err(format!("'{}' is no command on data", name_of(args)));
+        return Err(format!("'{}' is not a data command", name_of(args)));
     };
     spec.check(args).map_err(|error| error.to_string())?;
     Ok((spec, handler))
 }
 
-/// Says what is wrong with a command of a stream, if it can be told before it runs.
+/// Validates a replicated command as far as possible without running it.
 pub(super) fn is_known(args: Args<'_>) -> Result<(), String> {
     if beside_data(args).is_some() { Ok(()) } else { data_command(args).map(drop) }
 }
 
-/// The database that a SELECT of a stream is for. What follows would be lost if it does not exist.
+/// Parses a replicated SELECT. Fails if the database does not exist, because subsequent writes would be lost.
 pub(in crate::server) fn select(args: Args<'_>, databases: usize) -> Result<usize, String> {
-    let db = args.integer(1).map_err(|_| "SELECT of no database".to_owned())?;
+    let db = args.integer(1).map_err(|_| "SELECT with an invalid database number".to_owned())?;
     usize::try_from(db)
         .ok()
         .filter(|chosen| *chosen < databases)
-        .ok_or_else(|| format!("database {db} does not exist here: raise the directive databases"))
+        .ok_or_else(|| format!("database {db} does not exist here: raise the databases directive"))
 }

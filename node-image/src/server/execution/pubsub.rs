@@ -14,7 +14,7 @@ use crate::resp::{Protocol, Reply};
 use crate::server::shard::routing::Route;
 use crate::server::{ClientKey, Clients, Server, Side};
 
-/// The memory of a subscription, besides the bytes of its name.
+/// Memory overhead per subscription, excluding its name.
 const OVERHEAD: usize = 64;
 
 /// The kind of a subscription.
@@ -24,7 +24,7 @@ pub enum Scope {
     Channel,
     /// All channels whose names match a pattern.
     Pattern,
-    /// A channel that belongs to the shard of its slot.
+    /// A shard channel, served by the shard that owns its slot.
     Shard,
 }
 
@@ -114,7 +114,7 @@ pub struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// The names of this kind.
+    /// The subscribed channels or patterns in `scope`.
     #[must_use]
     pub fn of(&self, scope: Scope) -> &BTreeSet<Arc<[u8]>> {
         match scope {
@@ -138,13 +138,13 @@ impl Subscriptions {
         self.channels.is_empty() && self.patterns.is_empty() && self.shards.is_empty()
     }
 
-    /// Bytes that the subscriptions take.
+    /// Memory used by the subscriptions, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The number of subscriptions that the client is told after each change.
+    /// The subscription count reported to the client after each change.
     fn count(&self, scope: Scope) -> usize {
         match scope {
             Scope::Channel | Scope::Pattern => self.channels.len() + self.patterns.len(),
@@ -196,7 +196,8 @@ impl Server {
         Ok(())
     }
 
-    /// Ends a client's subscriptions to these names, or all of them if `names` is empty. Confirms each of them.
+    /// Unsubscribes a client from `names`, or from everything in `scope` if `names` is empty. Sends a
+    /// confirmation for each.
     pub(crate) fn unsubscribe(&mut self, key: ClientKey, scope: Scope, names: &[&[u8]]) {
         let Some(client) = self.clients.get_mut(key) else { return };
         let subscriptions = &mut client.session.get_or_insert_default().subscriptions;
@@ -218,7 +219,7 @@ impl Server {
         self.tidy_session(key);
     }
 
-    /// Ends all subscriptions of a client without a reply.
+    /// Removes all of a client's subscriptions without replying.
     pub(super) fn forget_subscriptions(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get_mut(key) else { return };
         let Some(session) = client.session.as_mut() else { return };
@@ -243,7 +244,7 @@ impl Server {
         deliver_in(pubsub, clients, tunables, (Scope::Channel, channel, message), origin, by);
     }
 
-    /// Sends a message to all subscribers on the Sentinel port of one side.
+    /// Sends a message to all subscribers on the internal or external Sentinel port.
     pub(crate) fn announce(&mut self, side: Side, channel: &str, message: &str) {
         let Self { sentinel, clients, tunables, .. } = self;
         let message = (Scope::Channel, channel.as_bytes(), message.as_bytes());
@@ -281,7 +282,7 @@ impl Server {
         self.send_own_messages(key);
     }
 
-    /// Whether this node follows a master of its shard.
+    /// Whether this node replicates from its shard's master.
     fn is_below_master(&self) -> bool {
         self.replication.link().is_some() && self.replication.adoption().is_none()
     }
@@ -312,7 +313,7 @@ impl Server {
         true
     }
 
-    /// The other masters of the cluster, with their addresses and the login.
+    /// The other masters in the cluster, with their addresses and credentials.
     fn masters(&self) -> BTreeMap<NodeId, Address> {
         let knows_peers = self.config.control_password.is_some() && self.routing.is_managed();
         let address = |id| match knows_peers {
@@ -325,8 +326,8 @@ impl Server {
         masters.map(|id| (id, address(id))).collect()
     }
 
-    /// Handles a message from another node. If this node is no longer the master, it sends the message to the new one,
-    /// unless it was passed on before.
+    /// Handles a pub/sub message from another node. If this node is no longer the master, it forwards the
+    /// message to the new master, at most once.
     pub(crate) fn hear_message(&mut self, args: Args<'_>) {
         let (channel, message, is_last) = (args.at(2), args.at(3), args.len() > 4);
         self.stats.publications.count_received(channel.len() + message.len());
@@ -348,7 +349,8 @@ impl Server {
         }
     }
 
-    /// Called after a change of slots. Ends subscriptions to shard channels that are served elsewhere now.
+    /// Called when slot ownership changes. Unsubscribes clients from shard channels that are now served
+    /// elsewhere.
     pub(crate) fn drop_foreign_channels(&mut self) {
         let foreign = |name: &&Arc<[u8]>| {
             matches!(self.routing.route(key_slot(name), false, true, Side::Internal), Route::Elsewhere(_))
@@ -362,12 +364,13 @@ impl Server {
     }
 }
 
-/// Where a message comes from. The name of its channel does not tell: clients can publish on any.
+/// The source of a message. This cannot be inferred from the channel name, because clients can publish to any
+/// channel.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
     Published,
     KeyOfMaster,
-    /// A proxy gets this notification from the master.
+    /// A keyspace notification on a replica. Proxies receive it from the master instead.
     KeyOfReplica,
 }
 
@@ -375,7 +378,7 @@ enum Origin {
 #[derive(Default)]
 struct Receivers {
     count: usize,
-    /// Whether some of them get it at another node.
+    /// Whether some subscribers receive the message through another node.
     are_elsewhere: bool,
 }
 
@@ -388,7 +391,7 @@ fn deliver_in(
     origin: Origin,
     from: Option<ClientKey>,
 ) -> Receivers {
-    // Only this node tells of its keys and its shard channels.
+    // Keyspace notifications and shard channel messages are not broadcast to other shards.
     let is_everywhere = scope == Scope::Channel && origin == Origin::Published;
     let mut receivers = Receivers::default();
     let mut send = |keys: &BTreeSet<ClientKey>, words: &[&[u8]]| {
@@ -415,7 +418,7 @@ fn deliver_in(
     receivers
 }
 
-/// A message in the form of RESP2. In RESP3 only the first byte differs.
+/// Encodes a message in RESP2. The RESP3 encoding differs only in the first byte.
 fn frame(words: &[&[u8]]) -> Vec<u8> {
     let mut frame = Vec::new();
     crate::resp::encode(&mut frame, words);

@@ -1,23 +1,24 @@
-//! Runs the handler of a command on data. Every such command passes here, whoever sent it.
+//! Runs data command handlers. Every data command goes through this module, regardless of its origin.
 
 use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, Settings, Wait};
+use crate::memory::budget;
 use crate::resp::{Protocol, Reply};
-use crate::server::{Cause, ClientKey, Server};
+use crate::server::{Cause, Client, ClientKey, Replies, Server};
 
 /// Where a command comes from.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) enum Origin {
-    /// A client, by a request, a transaction or a script. It gets the reply, and the effects are replicated.
+    /// A client's request, transaction or script. The client gets the reply, and the effects are replicated.
     Client(ClientKey),
-    /// A stream of writes that were accepted before: of the parent, of the append-only file, or of a slot move. There is no
-    /// reply, and the caller passes the command on.
+    /// Previously accepted writes from the upstream, the AOF or a slot migration. There is no reply, and the
+    /// caller propagates the command.
     Stream { db: usize },
 }
 
 impl Server {
-    /// Runs a command on data, and sends its events. If the command must wait for a key, returns what it waits for, and
-    /// there is no reply yet.
-    #[inline(always)] // each caller has one origin, and gets only the code for that
+    /// Runs a data command and publishes its events. If the command must block, returns the wait condition
+    /// and writes no reply.
+    #[inline(always)] // specializes the code for each caller's origin
     pub(in crate::server) fn run_data(
         &mut self,
         origin: Origin,
@@ -44,11 +45,10 @@ impl Server {
                     spec.flags.contains(Flags::WRITE) || !client.takes_stale_reads(&self.tunables);
                 client.note_read(self.log.data_offset(), needs_lease);
                 let (db, start, is_muted) = (client.db, client.output.len(), client.replies.are_muted());
-                (
-                    db,
-                    start,
-                    if is_muted { unheard(void, client.protocol) } else { client.reply(&self.tunables) },
-                )
+                let reply =
+                    if is_muted { unheard(void, client.protocol) } else { client.reply(&self.tunables) };
+                let check = if settings.is_part { budget::check_in_transaction } else { budget::check };
+                (db, start, reply.budgeted(check, !spec.flags.contains(Flags::WRITE)))
             }
             Origin::Stream { db } => (db, 0, unheard(void, Protocol::Resp2)),
         };
@@ -66,6 +66,10 @@ impl Server {
         } else {
             handler(ctx, args)
         };
+        if let Err(shortfall) = ctx.reply.status() {
+            self.execution.effects.take_rest();
+            result = Err(shortfall.into());
+        }
         if is_tiered {
             let client = if let Origin::Client(key) = origin { Some(key) } else { None };
             let rest = self.execution.effects.take_rest().zip(client);
@@ -77,7 +81,7 @@ impl Server {
             if (result.is_err() || wait.is_some())
                 && let Some(client) = self.clients.get_mut(key)
             {
-                client.output.truncate(start);
+                discard_reply(client, start);
             }
             self.clients.queue_write(key);
             by = settings.is_part.then_some(key);
@@ -114,7 +118,7 @@ impl Server {
                     || self.clients.get(key).is_some_and(|client| self.is_one_server_for(client));
                 Settings { cluster_enabled: settings.cluster_enabled && !is_one_server(), ..settings }
             }
-            // What was accepted once is data, whatever the limit is now, or here.
+            // A write that was already accepted must be applied regardless of this node's current limits.
             Origin::Stream { .. } => {
                 Settings { max_bulk: usize::MAX, cluster_enabled: false, obeys: true, ..settings }
             }
@@ -122,7 +126,31 @@ impl Server {
     }
 }
 
-/// A writer for a reply that nobody gets.
+/// Removes the incomplete reply that begins at `start`, and frees its memory.
+#[cold]
+fn discard_reply(client: &mut Client, start: usize) {
+    const LARGE: usize = 1 << 20;
+    const KEPT: usize = 16 << 10;
+    let discarded = client.output.len().saturating_sub(start);
+    client.output.truncate(start);
+    if discarded > 4 * KEPT {
+        client.output.shrink_to(start + KEPT);
+        // Otherwise the container would still look full, and clients or keys would be evicted.
+        crate::memory::trim();
+    }
+    // A transaction cannot pause until its client has read, so even its errors can fill the container.
+    let is_executing = client.session.as_ref().is_some_and(|session| session.executing);
+    if is_executing && !client.doomed && start > LARGE && budget::is_critical(start, client.output.capacity())
+    {
+        crate::warning!(
+            "Closing client {}: the replies to its transaction exceed the memory limit",
+            client.peer
+        );
+        (client.doomed, client.replies) = (true, Replies::Off);
+    }
+}
+
+/// A writer that discards the reply.
 pub(super) fn unheard(void: &mut Vec<u8>, protocol: Protocol) -> Reply<'_> {
     void.clear();
     Reply::new(void, protocol).limited(0)

@@ -1,4 +1,5 @@
-//! Runs scripts. Their commands run as commands of the client. Others see either all effects of a script or none.
+//! Runs scripts. A script's commands execute on behalf of the calling client, and its effects are atomic to
+//! other clients.
 
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,6 +10,7 @@ use kv_core::slot::Slot;
 use super::busy::Busy;
 use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
+use crate::memory::budget;
 use crate::names;
 use crate::resp::Protocol;
 use crate::script::{
@@ -19,40 +21,40 @@ use crate::server::gate::admission::Verdict;
 use crate::server::gate::rights::Moment;
 use crate::server::{Client, ClientKey, Replies, Server};
 
-/// The most bytes that a buffer keeps between two scripts.
+/// Maximum buffer capacity retained between scripts.
 const KEPT: usize = 64 * 1024;
 
-/// The attribute that tells a proxy that the next error is the script's, whatever its text says.
+/// The RESP3 attribute that tells a proxy that the next error came from the script, regardless of its text.
 const SCRIPT_ERROR: &[u8] = b"|1\r\n+script\r\n#t\r\n";
 
-/// What all runs of scripts share.
+/// State shared across script runs.
 #[derive(Default)]
 pub(super) struct Scripting {
-    /// Takes the replies of a script's commands.
+    /// Buffer for the replies to a script's commands.
     replies: Vec<u8>,
-    /// Takes the reply of the script.
+    /// Buffer for the script's own reply.
     result: Vec<u8>,
-    /// The session of a client that has none, while its script runs.
+    /// A spare session, lent to a client without one while its script runs.
     session: Option<Box<Session>>,
-    /// Scripts may call `DEBUG`, and ask `CLIENT` about connections.
+    /// Whether scripts may call `DEBUG` and the `CLIENT` introspection subcommands.
     may_inspect: bool,
-    /// What `TIME` has told the running script.
+    /// The cached `TIME` result for the running script.
     time: Option<Duration>,
 }
 
-/// The limits for a script.
+/// The restrictions on a script run.
 #[derive(Clone, Copy, Debug)]
 struct Rules {
     reads_only: bool,
-    /// There was enough memory at the beginning, so the script may add data.
+    /// Memory was available when the script started, so it may add data.
     roomy: bool,
-    /// The script has declared that it runs on a replica without a link.
+    /// The script declared `allow-stale`, so it may run on a disconnected replica.
     allows_stale: bool,
     /// All keys must be in one slot (`kv-cluster-strict`).
     one_slot: bool,
 }
 
-/// The state of a client that is set aside while a script uses its connection.
+/// Client state that is saved while a script uses the client's connection.
 struct Lent {
     output: Vec<u8>,
     written: usize,
@@ -64,7 +66,7 @@ struct Lent {
     readonly: bool,
     asking: bool,
     knows_cluster: bool,
-    /// The script belongs to a transaction.
+    /// The script is running inside a transaction.
     was_executing: bool,
     had_session: bool,
 }
@@ -108,36 +110,37 @@ impl Lent {
     }
 }
 
-/// An empty buffer, with the memory of this one unless that is much.
+/// Clears a buffer, keeping its allocation unless that is large.
 fn emptied(mut buffer: Vec<u8>) -> Vec<u8> {
     buffer.clear();
     if buffer.capacity() > KEPT { Vec::new() } else { buffer }
 }
 
-/// A script that is running, with its server.
+/// The context of a running script.
 struct Run<'a> {
     server: &'a mut Server,
     key: ClientKey,
     request: Args<'a>,
     is_function: bool,
     rules: Rules,
-    /// A command may have added to the stream.
+    /// A command may have written to the replication stream.
     wrote: bool,
     /// A command may have changed data.
     changed: bool,
-    /// The slot of the script's keys, if they must be in one and it is known.
+    /// The slot that the script is restricted to, once known.
     slot: Option<Slot>,
-    /// The error with which the node's state has refused a command.
+    /// The error from a command that was rejected because of the node's state.
     refusal: Option<String>,
-    /// In a cluster: the first key that the script has declared, or else used. Behind the proxy, declaring the empty key does not count.
+    /// In cluster mode, the first key that the script declared or, failing that, used. For proxy clients, a
+    /// declared empty key is ignored.
     first_key: Option<Cow<'a, [u8]>>,
-    /// The length of that key's prefix, once the script was noted for combining it. Further keys with it tell nothing new.
+    /// The prefix length of `first_key`, once cross-slot use has been recorded. Further keys with this prefix
+    /// need not be recorded.
     noted: Option<usize>,
 }
 
 impl Server {
-    /// The known scripts.
-    /// Fails if there is no memory for the Lua machine.
+    /// The script cache. Fails if there is not enough memory to create the Lua VM.
     pub(crate) fn scripts(&mut self) -> Result<&mut Scripts, CommandError> {
         Ok(match &mut self.execution.scripts {
             Some(scripts) => scripts,
@@ -150,13 +153,14 @@ impl Server {
         self.execution.scripts = None;
     }
 
-    /// Whether scripts may call `DEBUG`, and ask `CLIENT` about connections. Tests of scripts need that.
+    /// Sets whether scripts may call `DEBUG` and the `CLIENT` introspection subcommands. Needed by scripting
+    /// tests.
     pub(crate) fn let_scripts_inspect(&mut self, may: bool) {
         self.execution.scripting.may_inspect = may;
     }
 
-    /// The time since 1970 for `TIME`. It stands still during a short script, as the time for the expiry of keys does.
-    /// In a longer one it moves on every hundred commands or so, so that a script which waits for it ends.
+    /// The Unix time for `TIME`. Like the expiry clock, it is frozen during a short script. In a longer
+    /// script it advances every hundred commands or so, so that a script polling the time terminates.
     pub(crate) fn time_for(&mut self, key: ClientKey) -> Duration {
         let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let session = self.clients.get(key).and_then(|client| client.session.as_ref());
@@ -166,8 +170,8 @@ impl Server {
         }
     }
 
-    /// The flags of a request. A script or a function that declares `no-writes` adds nothing to the stream, so it need
-    /// not wait while writes are held. One that declares other flags counts as a write.
+    /// The effective flags of a request. A script or function that declares `no-writes` replicates nothing,
+    /// so it can run while writes are paused. One that declares flags without `no-writes` counts as a write.
     pub(in crate::server) fn flags_of(&self, spec: &CommandSpec, args: Args<'_>) -> Flags {
         let said = match spec.name {
             "eval" => ScriptFlags::of(args.at(1)),
@@ -186,8 +190,8 @@ impl Server {
         }
     }
 
-    /// The limits for a script. Flags in the script can prevent it from running on this node, or at this moment.
-    /// Without flags, each command is checked when the script calls it.
+    /// Determines the restrictions on a script. Fails if its declared flags prevent it from running on this
+    /// node right now. Without flags, each command is checked when the script calls it.
     fn rules(&self, said: Option<ScriptFlags>, reads_only: bool) -> Result<Rules, CommandError> {
         let roomy = !self.out_of_memory();
         let Some(said) = said else {
@@ -218,7 +222,7 @@ impl Server {
         Ok(Rules { reads_only: !writes, roomy, allows_stale, one_slot })
     }
 
-    /// Refuses a command that the node's state does not allow at the moment. A script cannot wait.
+    /// Rejects a command that the node's current state does not allow, because a script cannot wait.
     fn allow(&self, flags: Flags) -> CommandResult {
         match self.check_state(flags, flags) {
             Verdict::Run => Ok(()),
@@ -252,9 +256,10 @@ impl Server {
         let terms = Terms { most, protocol: client.protocol, most_output };
         let lent = Lent::take(client, &mut self.execution.scripting);
         let mut result = std::mem::take(&mut self.execution.scripting.result);
+        let check = if lent.was_executing { budget::check_in_transaction } else { budget::check };
         let is_marked = client.is_proxy && !lent.was_executing;
         let first_key = given.0.iter().find(|key| !(key.is_empty() && client.is_proxy));
-        let (mut outcome, mut refusal) = (Ok(()), None);
+        let (mut outcome, mut refusal, mut wrote) = (Ok(()), None, false);
         self.atomically(|server| {
             let is_function = script.is_function;
             let mut run = Run {
@@ -271,17 +276,27 @@ impl Server {
                 first_key: first_key.map(|key| Cow::Borrowed(*key)),
             };
             outcome = script.run(given, terms, &mut run, &mut result);
+            wrote = run.wrote;
             refusal = run.refusal.filter(|_| !run.wrote);
         });
-        let outcome = self.execution.confinement.end(&mut result).unwrap_or(outcome);
+        let mut outcome = self.execution.confinement.end(&mut result).unwrap_or(outcome);
         if let Some(client) = self.clients.get_mut(key) {
             lent.give_back(client, &mut self.execution.scripting);
+            if outcome.is_ok()
+                && let Err(shortfall) =
+                    client.reply(&self.tunables).budgeted(check, false).ensure(result.len())
+            {
+                outcome = Err(shortfall.into());
+            }
+        }
+        if wrote {
+            outcome = outcome.map_err(after_writes);
         }
         self.note_written(key, before);
         let others = if self.is_busy() { self.end_busy() } else { 0 };
         self.tally.script(errors + others, outcome.is_ok().then_some(result.as_slice()));
         if outcome.is_err() {
-            self.send_own_messages(key); // nothing may come between the mark and the error, which the caller writes
+            self.send_own_messages(key); // nothing may come between the attribute and the error, which the caller writes
         }
         if is_marked && is_own_error(&outcome, &result, refusal.as_deref()) {
             self.reply(key).raw(SCRIPT_ERROR);
@@ -295,8 +310,8 @@ impl Server {
         outcome
     }
 
-    /// How long a script may run in a cluster if it writes nothing: it is stopped before it costs a master its role. `None`
-    /// outside of a cluster.
+    /// The time limit for a script that has not written, chosen so that the script is stopped before it
+    /// triggers a failover. `None` outside a cluster.
     pub(super) fn longest_script(&self) -> Option<Duration> {
         let bound = self.routing.config().map(|_| self.shared.heartbeats.activity.busy_after() * 2 / 3);
         let threshold =
@@ -317,7 +332,7 @@ impl Host for Run<'_> {
             self.server.tally.error(&error.to_string());
             return Err(error);
         }
-        let gone = || CommandError::text("ERR the client is gone");
+        let gone = || CommandError::text("ERR the client has disconnected");
         let client = self.server.clients.get_mut(self.key).ok_or_else(gone)?;
         let script = client.last_command;
         client.output.clear();
@@ -335,7 +350,7 @@ impl Host for Run<'_> {
     fn attend(&mut self, ran: Duration) -> Option<&'static str> {
         self.server.execution.scripting.time = None;
         if self.server.execution.confinement.has_stopped() {
-            return Some("the script needs keys of another shard");
+            return Some("the script needs keys from another shard");
         }
         if let Some(why) = self.server.overdue_script(ran) {
             return Some(why);
@@ -363,7 +378,8 @@ impl Run<'_> {
         Ok(if may { b"#t\r\n" } else { b"#f\r\n" })
     }
 
-    /// Records a command's keys if they are in another slot than the script's first key, and one shard has all slots.
+    /// While one shard owns all slots, records any of a command's keys that are in a different slot from the
+    /// script's first key.
     fn note_keys(&mut self, spec: &CommandSpec, args: Args<'_>) {
         let Some(client) = self.server.clients.get(self.key) else { return };
         let keys = || keys_of(client, std::iter::once((spec, args)));
@@ -380,7 +396,7 @@ impl Run<'_> {
         }
     }
 
-    /// Decides whether the script may run a command, and notes if the command writes.
+    /// Checks whether the script may run a command, and records whether the command writes.
     fn admit(&mut self, spec: &'static CommandSpec, args: Args<'_>) -> CommandResult {
         let refuse = |text: &'static str| Err(CommandError::text(text));
         if spec.check(args).is_err() {
@@ -402,8 +418,10 @@ impl Run<'_> {
             return refuse("ERR Write commands are not allowed from read-only scripts.");
         }
         server.check_confined(self.key, (asked, args), self.wrote)?;
-        let Some(client) = server.clients.get(self.key) else { return refuse("ERR the client is gone") };
-        // The script may use keys that it did not declare. They may be on another node, or about to move.
+        let Some(client) = server.clients.get(self.key) else {
+            return refuse("ERR the client has disconnected");
+        };
+        // The script may use undeclared keys, which could be on another node or about to migrate.
         let route = server.check_route(client, spec.flags, std::iter::once((spec, args)));
         let is_held = matches!(route, Verdict::Hold) || server.shard.migrations().hold(spec, args);
         if is_held || !matches!(route, Verdict::Run) {
@@ -435,7 +453,20 @@ impl Run<'_> {
     }
 }
 
-/// Whether a script ends with an error, other than the `refusal` that the node gave it before any write.
+/// The error of a script that has written. Clients take `OOM` to mean that a request was rejected and can be retried,
+/// so running out of the memory budget gets another error code.
+#[cold]
+fn after_writes(error: CommandError) -> CommandError {
+    match error {
+        CommandError::Text(text) if text.starts_with("OOM this ") => CommandError::text(format!(
+            "ERR the script failed after writing, and its writes remain in effect: {text}"
+        )),
+        other => other,
+    }
+}
+
+/// Whether the script ended with an error of its own, rather than the node's `refusal` from before its first
+/// write.
 fn is_own_error(outcome: &CommandResult, result: &[u8], refusal: Option<&str>) -> bool {
     let is_own = |text: &[u8]| refusal.is_none_or(|refusal| !text.starts_with(refusal.as_bytes()));
     match outcome {
@@ -444,7 +475,7 @@ fn is_own_error(outcome: &CommandResult, result: &[u8], refusal: Option<&str>) -
     }
 }
 
-/// Refuses a command whose keys are in another slot than the script's earlier ones, or than its first key.
+/// Rejects a command whose slot differs from that of the script's first key or earlier commands.
 #[cold]
 fn keep_to_slot(
     server: &Server,

@@ -1,4 +1,4 @@
-//! Transactions: the queued commands and the watched keys of clients.
+//! MULTI/EXEC transactions and WATCH.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,39 +17,39 @@ use crate::server::tracking::Tracker;
 use crate::server::waiting::blocking::Waiting;
 use crate::server::{Client, ClientKey, Server};
 
-/// The memory of a queued argument, besides its bytes.
+/// Memory overhead per queued argument.
 const ARGUMENT_OVERHEAD: usize = 32;
 
 /// State that only some clients have. It is boxed, so that other clients need less memory.
 #[derive(Debug, Default)]
 pub struct Session {
-    /// The queued commands since MULTI.
+    /// The commands queued since MULTI.
     pub transaction: Option<Transaction>,
     /// EXEC is running, so no command may block.
     pub executing: bool,
     /// The watched keys, with their databases.
     watched: BTreeMap<(usize, Box<[u8]>), Ticket>,
     watched_bytes: usize,
-    /// The command that waits for a key.
+    /// The command that is blocked on keys.
     pub waiting: Option<Waiting>,
     /// The client sees all commands (MONITOR).
     pub monitors: bool,
     /// The subscriptions of the client.
     pub subscriptions: Subscriptions,
-    /// Messages that the client has published itself. It gets them after the present reply.
+    /// Messages that the client published to its own subscriptions, delivered after the current reply.
     pub own_messages: Vec<u8>,
-    /// The protocol of the client itself while a script uses its connection.
+    /// The client's own protocol version, saved while a script uses its connection.
     pub speaks: Option<Protocol>,
-    /// A transaction of the parent that is arriving.
+    /// A partially received transaction from the upstream.
     pub(super) incoming: Option<Incoming>,
     /// The client sent ASKING, so the next command may use a slot that is being imported.
     pub asking: bool,
-    /// What the client has asked to be told, if it caches keys.
+    /// The `CLIENT TRACKING` state, if enabled.
     pub tracker: Option<Box<Tracker>>,
 }
 
 impl Session {
-    /// Bytes that the names and arguments take.
+    /// Heap memory used by the session, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.transaction.as_ref().map_or(0, |open| open.bytes)
@@ -85,11 +85,11 @@ impl Session {
 pub struct Transaction {
     queued: Vec<Queued>,
     bytes: usize,
-    /// A command could not be queued, so EXEC will be refused.
+    /// A command could not be queued, so EXEC will fail.
     aborted: bool,
-    /// Each flag that at least one of the commands has.
+    /// The union of the queued commands' flags.
     any: Flags,
-    /// The flags that all commands have.
+    /// The intersection of the queued commands' flags.
     all: Flags,
     /// The database of the last queued SELECT.
     selected: Option<usize>,
@@ -124,17 +124,18 @@ impl Transaction {
         self.selected
     }
 
-    /// The words of each queued command.
+    /// The arguments of each queued command.
     pub(in crate::server) fn requests(&self) -> impl Iterator<Item = Vec<&[u8]>> {
         self.queued.iter().map(Queued::args)
     }
 
-    /// Each queued command, and its words.
+    /// Each queued command with its arguments.
     pub(in crate::server) fn commands(&self) -> impl Iterator<Item = (&'static CommandSpec, Vec<&[u8]>)> {
         self.queued.iter().map(|queued| (queued.spec, queued.args()))
     }
 
-    /// Whether the transaction begins with a script and declares no key, so that it can follow that script to another shard.
+    /// Whether the transaction starts with a script and declares no keys, so that it can be redirected along
+    /// with that script.
     fn can_move(&self) -> bool {
         let has_key = |queued: &Queued| {
             let words = queued.args();
@@ -160,7 +161,7 @@ impl Transaction {
         self.queued.is_empty()
     }
 
-    /// Bytes that the queued commands take.
+    /// Memory used by the queued commands, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -188,7 +189,7 @@ impl Transaction {
 }
 
 impl Server {
-    /// Checks a command against the client's session. The other checks have allowed it.
+    /// Checks a command against the client's session state. Called after all other checks have passed.
     pub(in crate::server) fn check_session(
         &self,
         client: &Client,
@@ -215,7 +216,7 @@ impl Server {
         match spec.name {
             "exec" => self.check_exec(client, open),
             "discard" | "quit" | "reset" => Verdict::Run,
-            // Only a master checks the memory. A command that makes the node a replica must not be refused.
+            // Only a master checks memory. A command that makes the node a replica must not be rejected.
             _ if self.may_originate() && self.out_of_memory() => Verdict::Refuse(self.memory_refusal()),
             _ if self.keyspace.is_active() => {
                 self.check_merge(spec, args).map_or_else(Verdict::Refuse, |()| Verdict::Queue)
@@ -234,7 +235,7 @@ impl Server {
         if open.any.intersects(Flags::WRITE | Flags::MAY_REPLICATE)
             && let Some(name) = open.queued.iter().find_map(turn)
         {
-            // The writes would belong to two histories.
+            // The writes would span two replication histories.
             return Verdict::Refuse(CommandError::text(format!(
                 "ERR {name} is not allowed in a transaction that writes"
             )));
@@ -250,7 +251,8 @@ impl Server {
         let flags = (open.any, open.all);
         if client.crosses_slots && client.session.as_ref().is_some_and(|session| session.watched() == 0) {
             self.note_split_transaction(client, commands.clone());
-            // A move passes changes on command by command, so only each of them must stay within a slot.
+            // Slot migration forwards changes per command, so it is enough that each command stays within one
+            // slot.
             let mut verdicts =
                 commands.map(|command| self.check_node(client, flags, std::iter::once(command)));
             return verdicts.find(|verdict| !matches!(verdict, Verdict::Run)).unwrap_or(Verdict::Run);
@@ -258,14 +260,14 @@ impl Server {
         self.check_node(client, flags, commands)
     }
 
-    /// Marks a client's transaction as failed, because a command was refused.
+    /// Marks a client's transaction as failed after a command was rejected.
     pub(super) fn abort_transaction(&mut self, key: ClientKey) {
         if let Some(open) = self.open_transaction(key) {
             open.abort();
         }
     }
 
-    /// Ends the transaction, because EXEC was refused. Returns the error for the client.
+    /// Discards the transaction after EXEC was rejected. Returns the error for the client.
     pub(super) fn abort_exec(&mut self, key: ClientKey, error: &CommandError) -> CommandError {
         self.end_transaction(key);
         let error = error.to_string();
@@ -334,7 +336,7 @@ impl Server {
                     Err(error) => server.refuse(key, &error),
                 }
                 if server.execution.confinement.end_command() {
-                    // The script's reply becomes that of the transaction.
+                    // The script's redirect replaces the transaction's reply.
                     if let Some(client) =
                         server.clients.get_mut(key).filter(|it| it.output.len() >= header.end)
                     {
@@ -374,7 +376,7 @@ impl Server {
         self.end_transaction(key).is_some()
     }
 
-    /// Takes a client's transaction, and ends its watches.
+    /// Takes a client's transaction, and unwatches its keys.
     fn end_transaction(&mut self, key: ClientKey) -> Option<Transaction> {
         let open = self.clients.get_mut(key)?.session.as_mut()?.transaction.take()?;
         self.unwatch(key);
@@ -400,7 +402,7 @@ impl Server {
         Ok(())
     }
 
-    /// Ends all watches of a client.
+    /// Unwatches all of a client's keys.
     pub(crate) fn unwatch(&mut self, key: ClientKey) {
         if let Some(session) = self.clients.get_mut(key).and_then(|client| client.session.as_mut()) {
             session.watched_bytes = 0;
@@ -424,7 +426,7 @@ impl Server {
         })
     }
 
-    /// Called after a command. Ends the effect of ASKING, unless a transaction is open.
+    /// Called after each command. Clears the ASKING flag, unless a transaction is open.
     #[inline(always)]
     pub(super) fn end_asking(&mut self, key: ClientKey) {
         let session = self.clients.get_mut(key).and_then(|client| client.session.as_mut());
@@ -443,7 +445,7 @@ impl Server {
         }
     }
 
-    /// Ends everything that belongs to a client's session, because the connection closes or RESET was sent.
+    /// Clears all session state, on disconnect or RESET.
     pub(crate) fn end_session(&mut self, key: ClientKey) {
         self.unwatch(key);
         self.end_key_wait(key);
@@ -455,7 +457,7 @@ impl Server {
         }
     }
 
-    /// Groups all that `work` replicates. Replicas and the append-only file apply the group completely or not at all.
+    /// Groups everything that `work` replicates, so that replicas and AOF replay apply it atomically.
     pub(in crate::server) fn atomically(&mut self, work: impl FnOnce(&mut Self)) {
         let begins = self.log.begin_group();
         work(self);

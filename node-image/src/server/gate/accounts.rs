@@ -1,5 +1,5 @@
-//! The users that the nodes of a cluster share. Each node keeps the table of them, and lets in whom it names. The operator
-//! exchanges the tables (`KV USERS`), so a user that a client makes at one node appears on all.
+//! Cluster-wide ACL users. Each node stores a copy of the user table and authenticates clients against it.
+//! The operator synchronises the copies (`KV USERS`), so a user created on one node appears on all of them.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -13,33 +13,33 @@ use crate::config::Config;
 use crate::persist::users as file;
 use crate::server::Server;
 
-/// When the whole table is written after a change went into the log, or after writing it failed.
+/// Delay before the full table is written, after a change was logged or a write failed.
 const DELAY: Duration = Duration::from_secs(1);
 
-/// The table of users. It stays empty without an operator.
+/// The cluster-wide user table. Always empty on an unmanaged node.
 #[derive(Debug, Default)]
 pub struct Accounts {
     table: Table,
     digest: OnceCell<String>,
-    /// When the whole table is to be written, if it has changed.
+    /// When the full table is due to be written, if it has changed.
     write_at: Option<Instant>,
-    /// Whether a change is neither in the file nor in the log.
+    /// Whether there is a change that is in neither the file nor the log.
     unwritten: bool,
 }
 
-/// Why the other nodes cannot have a user.
+/// Why a user cannot be shared with the other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ShareError {
-    /// The table has no room for it.
+    /// The table is full.
     #[error(transparent)]
     Full(#[from] Full),
-    /// Its rules are no text.
-    #[error("the rules of a user of a cluster must be UTF-8")]
+    /// The user's rules are not valid UTF-8.
+    #[error("the ACL rules of a cluster user must be UTF-8")]
     Binary,
 }
 
 impl Accounts {
-    /// Reads the table of a managed node, and adds its users to those of the configuration.
+    /// On a managed node, loads the table and adds its users to the configured ones.
     pub(in crate::server) fn open(config: &Config, users: &mut Users) -> Self {
         if !config.is_managed() {
             return Self::default();
@@ -54,12 +54,12 @@ impl Accounts {
         Self { table, write_at: file::has_log(&config.dir()).then(Instant::now), ..Self::default() }
     }
 
-    /// Whether the table says who the user `default` is. Then `requirepass` does not.
+    /// Whether the table defines the `default` user, which then overrides `requirepass`.
     pub(crate) fn have_default(&self) -> bool {
         self.table.rules_of(DEFAULT).is_some()
     }
 
-    /// Whether the files have the present table.
+    /// Whether the current table has been persisted.
     pub(crate) fn are_written(&self) -> bool {
         !self.unwritten
     }
@@ -75,7 +75,8 @@ impl Accounts {
     }
 }
 
-/// The user that the rules of a table define. `acl-pubsub-default` does not count, since it may differ between nodes.
+/// Builds a user from the rules in a table. `acl-pubsub-default` is ignored, since it may differ between
+/// nodes.
 fn read(name: &str, rules: &str) -> Result<acl::User, UserError> {
     let words: Vec<_> = rules.split(' ').filter(|word| !word.is_empty()).map(str::as_bytes).collect();
     Users::create(name, &words, false)
@@ -86,14 +87,14 @@ fn define(users: &mut Users, name: &str, rules: &str) {
         Ok(user) => users.put(user),
         Err(error) => {
             crate::warning!(
-                "The user {name} stays as it was, since its new rules are not known here: {error}"
+                "User {name} was left unchanged because this node does not support its new rules: {error}"
             );
         }
     }
 }
 
 impl Server {
-    /// Takes over what is newer in a table, and applies it.
+    /// Merges and applies the newer entries from `table`.
     pub(crate) fn merge_users(&mut self, table: Table) {
         let before = self.accounts.table.clone();
         self.accounts.table.merge(table);
@@ -111,14 +112,14 @@ impl Server {
         self.write_users();
     }
 
-    /// Why a node cannot apply the rules of users, by their names.
+    /// Validates the users' rules and returns the errors by user name.
     pub(crate) fn check_users(table: &Table) -> BTreeMap<String, String> {
         let wrong = |(name, rules)| Some((str::to_owned(name), read(name, rules).err()?.to_string()));
         table.rules().filter_map(wrong).collect()
     }
 
-    /// Adds or replaces a user, and notes that for the other nodes. Its clients need [`Server::renew_rights`].
-    /// Fails if the other nodes cannot have the user. Then nothing changes.
+    /// Adds or replaces a user and records the change for the other nodes. Call [`Server::renew_rights`]
+    /// afterwards to update the user's clients. Fails without changing anything if the user cannot be shared.
     pub(crate) fn put_user(&mut self, user: acl::User) -> Result<(), ShareError> {
         if self.routing.is_managed() {
             let rules = String::from_utf8(user.definition()).map_err(|_| ShareError::Binary)?;
@@ -129,14 +130,14 @@ impl Server {
         Ok(())
     }
 
-    /// Deletes users, and notes that for the other nodes. Returns how many of them there were. Their clients need
-    /// [`Server::renew_rights`].
+    /// Deletes users and records the change for the other nodes. Returns how many existed. Call
+    /// [`Server::renew_rights`] afterwards to update their clients.
     pub(crate) fn delete_users<'a>(&mut self, names: impl Iterator<Item = &'a str>) -> usize {
         let mut deleted = 0;
         for name in names {
             deleted += usize::from(self.users.remove(name));
             if self.accounts.table.rules_of(name).is_some() {
-                // A deletion needs no room, so it cannot fail.
+                // A deletion needs no space in the table, so it cannot fail.
                 let _ = self.accounts.table.change(name, None, self.clock.unix_ms);
                 self.keep_user(name);
             }
@@ -144,22 +145,23 @@ impl Server {
         deleted
     }
 
-    /// Whether clients may be logged in as this user. Otherwise a change of it needs no [`Server::renew_rights`].
+    /// Whether any client might be authenticated as this user. If not, changing the user does not require
+    /// [`Server::renew_rights`].
     pub(crate) fn is_user_in_use(&self, name: &[u8]) -> bool {
         name == DEFAULT.as_bytes() || self.users.get(name).is_some_and(|user| Arc::strong_count(user) > 1)
     }
 
-    /// Writes the change of one user to the log, in a time that does not depend on the number of users.
+    /// Appends a change to one user to the log. The cost is independent of the number of users.
     fn keep_user(&mut self, name: &str) {
         let accounts = &mut self.accounts;
         accounts.digest = OnceCell::new();
-        // Writing the whole table tells what is wrong.
+        // On failure, fall back to writing the full table, which reports the error.
         accounts.unwritten |= file::append(&self.config.dir(), &accounts.table.only(name)).is_err();
         let delay = if accounts.unwritten { Duration::ZERO } else { DELAY };
         accounts.write_at.get_or_insert(self.clock.instant + delay);
     }
 
-    /// Periodic work.
+    /// Called periodically to write the table when it is due.
     pub(in crate::server) fn tend_users(&mut self) {
         if self.accounts.write_at.is_some_and(|at| at <= self.clock.instant) {
             self.write_users();
@@ -176,7 +178,9 @@ impl Server {
         self.accounts.write_at = written.is_err().then(|| now + DELAY);
         self.accounts.unwritten &= written.is_err();
         if let Err(error) = written {
-            crate::warning!("Cannot write the users: {error}. The next start may lack the latest changes");
+            crate::warning!(
+                "Cannot write the users: {error}. The latest changes may be missing after a restart"
+            );
         }
     }
 }

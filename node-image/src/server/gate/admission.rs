@@ -28,13 +28,13 @@ pub(in crate::server) enum Verdict {
     Redirect(CommandError),
 }
 
-/// The keys of another database may be at either node of an open slot.
+/// While a slot is migrating, its keys in other databases may be on either node.
 fn in_other_database(found: Found) -> Found {
     Found { here: true, missing: true, several: true, ..found }
 }
 
 impl Server {
-    /// Whether a client's command may run now. Denied permissions go to `ACL LOG`.
+    /// Decides whether a client's command may run now. Permission denials are recorded in `ACL LOG`.
     pub(in crate::server) fn check(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) -> Verdict {
         let Some(client) = self.clients.get(key) else { return Verdict::Hold };
         if self.gate.is_cut_off() && client.user.is_peer() {
@@ -43,9 +43,11 @@ impl Server {
         if self.holds_command(client, spec, args) {
             return Verdict::Hold;
         }
-        // The operator and nodes are not paused. Logins pass, so that they can identify themselves.
+        // The operator and peer nodes are exempt from pauses, so authentication commands must get through for
+        // them to identify themselves.
         let says_who = spec.flags.contains(Flags::NO_AUTH) && self.routing.is_managed();
-        // Valkey's `PFCOUNT` may write its result into the value, so there a pause of writes holds it, too.
+        // Valkey's `PFCOUNT` may cache its result in the value, so Valkey also blocks it during a write
+        // pause.
         let is_paused = self.gate.client_pause.is_some_and(|pause| pause.all || spec.name == "pfcount");
         if is_paused && client.is_pausable() && !says_who {
             return Verdict::Hold;
@@ -67,9 +69,9 @@ impl Server {
         }
     }
 
-    /// Whether this node can run these commands together now. `any` contains each flag that at least one of them has,
-    /// `all` those that all have.
-    #[inline(always)] // as a call it costs every command some 50 instructions
+    /// Whether this node can run these commands together now. `any` is the union of their flags and `all` the
+    /// intersection.
+    #[inline(always)] // a call would add about 50 instructions to every command
     pub(in crate::server) fn check_node<'a>(
         &self,
         client: &Client,
@@ -94,8 +96,8 @@ impl Server {
         }
     }
 
-    /// Whether this node serves the slot of these commands, which run together. `any` contains each flag that at least
-    /// one of them has.
+    /// Whether this node serves the slot used by a group of commands that run together. `any` is the union of
+    /// their flags.
     pub(in crate::server) fn check_route<'a>(
         &self,
         client: &Client,
@@ -111,7 +113,7 @@ impl Server {
         let opens = self.routing.has_open_slots();
         let is_plain = self.routing.groups().is_plain();
         for (spec, args) in commands.clone() {
-            // An unknown subcommand has no keys, and any node gives its error.
+            // An unknown subcommand has no keys, so any node can return the error.
             let is_unknown =
                 || spec.flags.contains(Flags::CONTAINER) && spec.subcommand(args.at(1)).is_none();
             if spec.keys == KeySpec::None || is_unknown() {
@@ -133,12 +135,12 @@ impl Server {
                 }
                 continue;
             }
-            // The master distributes messages to shard channels, so that all nodes of the shard get them.
+            // Shard channel messages go through the master so that every node in the shard receives them.
             writes |= spec.flags.contains(Flags::MAY_REPLICATE);
             readonly |= spec.flags.contains(Flags::PUBSUB);
             for index in spec.keys.indices(args) {
                 let key = args.at(index);
-                // Libraries declare an empty prefix as a key of their scripts.
+                // Some client libraries pass an empty prefix as a script key.
                 if key.is_empty() && client.is_proxy && spec.runs_script() {
                     continue;
                 }
@@ -197,7 +199,7 @@ impl Server {
                     .is_some_and(is_restore)
                 {
                     true => "LOADING This cluster is being restored",
-                    false => "LOADING This node has no data of the server that it adopts (spec.source) yet",
+                    false => "LOADING This node has no data from its source server (spec.source) yet",
                 };
                 Verdict::Redirect(CommandError::text(text))
             }
@@ -214,8 +216,9 @@ impl Server {
         }
     }
 
-    /// Whether a command without keys reads all keys, and this node may lack those of its shard. A proxy with an old map takes the node
-    /// for the master, and would add the reply to those of the other shards.
+    /// Whether a keyless command reads the whole keyspace while this node may be missing its shard's keys. A
+    /// proxy with a stale map would treat this node as the master and merge its reply with those of the other
+    /// shards.
     #[cold]
     fn would_miss_keys(&self, spec: &CommandSpec) -> bool {
         spec.flags.contains(Flags::READONLY)
@@ -224,15 +227,15 @@ impl Server {
             && self.routing.data() != DataState::Live
     }
 
-    /// Outside of a cluster a replica sends a client with `CLIENT CAPA redirect` to its parent: for writes, and for reads
-    /// unless the client sent `READONLY`.
+    /// In standalone mode, a replica redirects clients that sent `CLIENT CAPA redirect` to its upstream. This
+    /// applies to writes, and to reads unless the client sent `READONLY`.
     #[cold]
     fn route_to_parent(&self, client: &Client, any: Flags) -> Verdict {
         let concerns_parent =
             any.contains(Flags::WRITE) || (any.contains(Flags::READONLY) && !client.readonly);
         match self.replication.link().filter(|_| concerns_parent) {
             None => Verdict::Run,
-            // The parent does not lead yet, and would send the client back.
+            // The upstream is not the master yet and would redirect the client back.
             Some(_) if self.replication.failover().is_some() => Verdict::Hold,
             Some(link) => {
                 let (host, port) = &link.address;
@@ -241,10 +244,10 @@ impl Server {
         }
     }
 
-    /// Whether the node's state allows these commands. `any` contains each flag that at least one of them has, `all`
-    /// those that all have.
+    /// Whether the node's state allows these commands. `any` is the union of their flags and `all` the
+    /// intersection.
     pub(in crate::server) fn check_state(&self, any: Flags, all: Flags) -> Verdict {
-        // While old data is being replaced, commands that look after the node are still answered.
+        // Administrative commands are still served while the old data is being replaced.
         let is_loading =
             self.storage.loading().is_some() || (self.replication.is_away() && !all.contains(Flags::STALE));
         if is_loading && !all.contains(Flags::LOADING) {
@@ -253,16 +256,17 @@ impl Server {
         if any.contains(Flags::WRITE) {
             return self.check_write(any);
         }
-        // A script cannot wait once it runs, so it waits before it begins.
+        // A running script cannot be paused, so hold it before it starts.
         let waits =
             || self.holds_writes() || self.may_be_replaced() || matches!(self.prospect(), Prospect::Soon);
-        // In the last step of a switchover the master already follows its successor, but still holds writes.
+        // In the last step of a switchover, the master already replicates from its successor, but writes are
+        // still paused.
         let leads = || self.replication.link().is_none() || self.replication.failover().is_some();
         if any.contains(Flags::MAY_REPLICATE) && leads() && waits() {
             return Verdict::Hold;
         }
         if any.contains(Flags::READONLY) && self.is_stale() {
-            let text = "MASTERDOWN The data of this replica are older than replica-max-staleness allows";
+            let text = "MASTERDOWN The data of this replica is older than replica-max-staleness allows";
             return Verdict::Refuse(CommandError::text(text));
         }
         match self.replication.link() {
@@ -276,8 +280,8 @@ impl Server {
         }
     }
 
-    /// Whether a node that may have been replaced as the master can run these commands. A lease that has ended unnoticed
-    /// is found when the reply is about to leave.
+    /// Whether a master that may have been replaced can run these commands. A lease that has expired
+    /// unnoticed is caught just before the reply is sent.
     #[cold]
     fn check_read(&self, client: &Client, shows_data: bool) -> Verdict {
         if !shows_data || client.takes_stale_reads(&self.tunables) {
@@ -302,11 +306,12 @@ impl Server {
         if let Some(source) = self.source() {
             if is_restore(source) {
                 return refuse(
-                    "READONLY This cluster is being restored, and takes writes once all shards have their data",
+                    "READONLY This cluster is being restored, and will accept writes once all shards have \
+                     their data",
                 );
             }
             return Verdict::Refuse(CommandError::text(format!(
-                "READONLY This cluster follows {source}, and takes writes once spec.source is removed"
+                "READONLY This cluster follows {source}, and will accept writes once spec.source is removed"
             )));
         }
         if self.replication.link().is_some() && !self.is_writable_replica() {
@@ -339,24 +344,25 @@ impl Server {
         Verdict::Run
     }
 
-    /// Whether this node is a replica that takes writes of its own clients.
+    /// Whether this node is a replica that accepts writes from clients.
     pub(crate) fn is_writable_replica(&self) -> bool {
         self.replication.link().is_some() && !self.tunables.replica_read_only && !self.routing.is_managed()
     }
 
-    /// Whether this node may add to the replication stream now.
+    /// Whether this node may append to the replication stream now.
     pub(crate) fn may_originate(&self) -> bool {
         self.gate.marking_until.is_none() && self.may_signal()
     }
 
-    /// Whether this node may remove keys apart from an admitted write: by expiry, or at the end of `MIGRATE`. At an
-    /// active-active site each removal must be an update.
+    /// Whether this node may delete keys outside an admitted write, that is, on expiry or at the end of
+    /// `MIGRATE`. At an active-active site, every deletion must be a CRDT update.
     #[inline]
     pub(crate) fn may_remove_keys(&self) -> bool {
         self.may_originate() && !self.is_standby() && !self.keyspace.is_active()
     }
 
-    /// Whether this node may add what changes no data, such as a request for acknowledgements. A mark does not hold that.
+    /// Whether this node may append stream entries that change no data, such as acknowledgement requests.
+    /// These are allowed while writes are paused for a backup mark.
     pub(in crate::server) fn may_signal(&self) -> bool {
         self.replication.link().is_none()
             && !self.holds_stream()
@@ -364,20 +370,20 @@ impl Server {
             && self.routing.may_write()
     }
 
-    /// Whether writes are held, for a mark or with the whole stream.
+    /// Whether writes are paused, either for a backup mark or because the whole stream is paused.
     pub(in crate::server) fn holds_writes(&self) -> bool {
         self.gate.marking_until.is_some() || self.holds_stream()
     }
 
-    /// Whether the stream stands still. The reasons are a switchover, a request of a user, replicas that lag while memory is
-    /// short, and the end of the process. In the last case, writes after the last save would be lost.
+    /// Whether the stream is paused: during a switchover, at a user's request, when replicas lag while memory
+    /// is low, or during shutdown, when writes after the final save would be lost.
     fn holds_stream(&self) -> bool {
         let ends = matches!(self.ending, Ending::Draining(_) | Ending::Now { .. });
         self.gate.pauses_writes() || self.replication.failover().is_some() || ends
     }
 
-    /// Whether a command that is no write has to wait: `WATCH` at the end of a move, or a message from another node
-    /// (`KV PUBLISH`, `CLUSTER KV-PUBLISH`) while nothing can be added to the stream.
+    /// Whether a non-write command must wait: `WATCH` at the end of a slot migration, or a message from
+    /// another node (`KV PUBLISH`, `CLUSTER KV-PUBLISH`) while nothing can be appended to the stream.
     fn holds_command(&self, client: &Client, spec: &CommandSpec, args: Args<'_>) -> bool {
         let is_message = match spec.name {
             "watch" => return self.holds_watch(client, args),
@@ -388,18 +394,18 @@ impl Server {
         is_message && self.replication.link().is_none() && !self.may_originate()
     }
 
-    /// Whether this node follows a source, but has no data yet that clients could read.
+    /// Whether this node replicates from an external source but has no readable data yet.
     fn awaits_source(&self) -> bool {
         self.source().is_some() && self.routing.data() <= DataState::Syncing && self.keyspace.is_empty()
     }
 
-    /// The error for a client's write that finds no memory.
+    /// The error returned for a write when the node is out of memory.
     #[cold]
     pub(in crate::server) fn memory_refusal(&self) -> CommandError {
         let refusal = out_of_memory();
         if self.keyspace.is_active() && self.tunables.eviction_policy.is_some() {
             return CommandError::text(format!(
-                "{refusal} An active-active site evicts only strings that are no numbers."
+                "{refusal} An active-active site evicts only strings that are not numbers."
             ));
         }
         refusal
@@ -410,8 +416,8 @@ impl Server {
         self.tunables.max_staleness.is_some_and(|most| self.data_age_ms().is_some_and(|age| age > most))
     }
 
-    /// How many replicas have acknowledged recently, and how many must have (`min-replicas-to-write`). `None` if there
-    /// is no such requirement.
+    /// Returns the number of replicas that have acknowledged recently and the number required by
+    /// `min-replicas-to-write`, or `None` if there is no such requirement.
     pub(crate) fn good_replicas(&self) -> Option<(usize, usize)> {
         let (wanted, lag) = self.tunables.min_replicas.filter(|_| self.replication.link().is_none())?;
         let good = |feed: &Feed| feed.online() && self.millis_since(feed.acked_at) / 1000 <= lag;
@@ -448,7 +454,7 @@ fn may_show_data(spec: &CommandSpec) -> bool {
     !spec.flags.contains(Flags::PLAIN) || spec.runs_script()
 }
 
-/// Whether the request is well-formed, and the client has been let in.
+/// Checks that the client is admitted and authenticated, and that the request is well-formed.
 fn check_client(client: &Client, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
     if client.reserved && !client.user.is_peer() && !spec.flags.contains(Flags::NO_AUTH) {
         return Err(CommandError::text("ERR max number of clients reached"));
@@ -463,7 +469,8 @@ pub(in crate::server) fn not_logged_in() -> CommandError {
     CommandError::text("NOAUTH Authentication required.")
 }
 
-/// Whether the kind of user may run a command. Clients may run all but `KV`; the operator and nodes have lists.
+/// Whether this kind of user may run a command. Ordinary clients may run anything except `KV`, while the
+/// operator and peer nodes have allowlists.
 fn permitted(user: User, spec: &CommandSpec) -> bool {
     const CONNECTION: [&str; 6] = ["auth", "hello", "ping", "client", "quit", "reset"];
     match user {

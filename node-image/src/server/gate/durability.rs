@@ -1,14 +1,16 @@
-//! Replies that wait for other nodes, as `spec.replication.acknowledge` promises.
+//! Holds replies until writes have been replicated as `spec.replication.acknowledge` requires.
 //!
-//! Each reply is computed at some offset of the replication stream. It leaves when enough nodes have the stream up to that offset;
-//! the shard's config sets their number. So no client sees a write that could still be lost. Only the client that asked
-//! waits, and its replies stay in order.
+//! Each reply is computed at some offset in the replication stream, and is sent once the number of nodes
+//! required by the shard configuration have reached that offset. No client therefore sees a write that could
+//! still be lost. Only the requesting client waits, and its replies stay in order.
 //!
-//! A reply that shows data also needs the lease, at a moment after it was computed. So no other master can have
-//! acknowledged a write that it lacks. The clock is read once a tick, before the replies leave.
+//! A reply that exposes data also requires the lease to be valid at some point after the reply was computed.
+//! This guarantees that no other master has acknowledged a write that the reply misses. The clock is read
+//! once per tick, before replies are sent.
 //!
-//! Architecture invariant: an acknowledgement counts only if the replica is fed by this node and has accepted the same
-//! config. So every node that could help to elect another master either knows of this config, or was not counted.
+//! Architecture invariant: an acknowledgement counts only if the replica is directly attached to this node
+//! and has accepted the same configuration. Every node that could help elect another master therefore either
+//! knows this configuration or was not counted.
 
 use std::time::{Duration, Instant};
 
@@ -24,35 +26,36 @@ use crate::{notice, warning};
 /// How long a master without a lease holds replies, in milliseconds, if the config sets no timeout.
 const ISOLATED_MS: u64 = 1000;
 
-/// The progress of other nodes with the stream.
+/// Tracks replication progress and the replies that are waiting for it.
 #[derive(Debug, Default)]
 pub struct Durability {
     /// Clients with held replies.
     waiting: Vec<ClientKey>,
-    /// The offset up to which enough nodes have the stream.
+    /// The offset that enough nodes have reached.
     durable: u64,
-    /// The groups of nodes whose acknowledgements count, as the last config names them.
+    /// The groups of nodes whose acknowledgements count, according to the latest configuration.
     electorates: Vec<Electorate>,
-    /// The offset of the stream when these groups last changed.
+    /// The replication offset at which `electorates` last changed.
     settle_at: u64,
-    /// The offset after the barrier of the present epoch.
+    /// The offset just after the current epoch's barrier.
     barrier: u64,
     /// The epoch of the last barrier that this process wrote.
     led_under: Option<Epoch>,
-    /// Reads need no check before they run: the last tick found no reason, and the role has not changed since.
+    /// Reads can skip the admission check: the last tick found no reason to block them, and the role has not
+    /// changed since.
     admits_reads: bool,
-    /// The offset when this master last had its lease.
+    /// The offset at which this master last held its lease.
     led_until: u64,
-    /// Replies do not wait for now, because the replicas are too far behind (SemiSync).
+    /// SemiSync has temporarily stopped holding replies because the replicas are too far behind.
     degraded: bool,
-    /// While degraded: an offset, and when the stream was there. Replies wait again when the replicas reach this offset
-    /// within the timeout.
+    /// While degraded, a sample offset and the time it was taken. Replies are held again once the replicas
+    /// reach this offset within the timeout.
     probe: Option<(u64, Instant)>,
-    /// Since when too few replicas are attached to acknowledge a write.
+    /// When the number of attached replicas became too low to acknowledge a write.
     short_since: Option<Instant>,
-    /// How often SemiSync has degraded.
+    /// Number of times SemiSync has degraded.
     pub degradations: u64,
-    /// How many replies became errors because their outcome is unknown.
+    /// Number of replies replaced by errors because their outcome is unknown.
     pub uncertain: u64,
 }
 
@@ -62,7 +65,7 @@ impl Durability {
         self.waiting.len()
     }
 
-    /// The offset after the barrier of the present epoch.
+    /// The offset just after the current epoch's barrier.
     pub(in crate::server) fn barrier(&self) -> u64 {
         self.barrier
     }
@@ -78,11 +81,11 @@ impl Durability {
 pub(in crate::server) enum Prospect {
     /// The write can be acknowledged.
     Good,
-    /// The write cannot be acknowledged yet, but perhaps soon.
+    /// The write cannot be acknowledged yet, but that may change soon.
     Soon,
     /// There have been too few replicas for too long.
     Bad,
-    /// The lease of this master has been over for too long.
+    /// This master has been without a lease for too long.
     Isolated,
 }
 
@@ -93,12 +96,14 @@ impl Server {
         (self.routing.state() == NodeState::Master).then_some(config.acknowledge)
     }
 
-    /// Whether this node is a master whose reads need a lease, and has found that it has none.
+    /// Whether this node is a master that needs a lease for reads and has detected that its lease has
+    /// expired.
     pub(super) fn reads_lack_lease(&self) -> bool {
         self.lapsed_ms().is_some() && self.acknowledge_mode().is_some()
     }
 
-    /// Whether reads need a lease, and this node has stopped serving as the master, but has no data of a successor yet.
+    /// Whether reads require a lease and this node has stepped down as master but has not yet received data
+    /// from a successor.
     pub(in crate::server) fn is_former_master(&self) -> bool {
         self.routing.config().is_some_and(ShardConfig::holds_replies)
             && self.routing.state() != NodeState::Master
@@ -106,7 +111,7 @@ impl Server {
                 || self.gate.durability.led_under == Some(self.routing.write_epoch()))
     }
 
-    /// The safety of writes, for reports. `None` if replies do not wait for other nodes.
+    /// Durability status for the node report. `None` if replies do not wait for other nodes.
     #[must_use]
     pub fn durability_report(&self) -> Option<control::Durability> {
         self.acknowledge_mode().map(|_| control::Durability {
@@ -116,8 +121,8 @@ impl Server {
         })
     }
 
-    /// Called when a new config was accepted. All earlier writes must reach the nodes that it names. `was_master` says
-    /// whether this node was the serving master before.
+    /// Called after accepting a new configuration, whose nodes must receive all earlier writes. `was_master`
+    /// indicates whether this node was previously the serving master.
     pub(in crate::server) fn begin_settling(&mut self, was_master: bool) {
         self.gate.durability.admits_reads = false;
         if !was_master {
@@ -146,9 +151,9 @@ impl Server {
         }
     }
 
-    /// Updates the offset that enough nodes have reached, sends the replies that waited for it, and holds those of this
-    /// tick that must wait. This is also where the lease is checked, directly before replies leave: without a lease a
-    /// master acknowledges no write, and under `SemiSync` and `Quorum` it shows no data.
+    /// Updates the durable offset, releases the replies that it covers, and holds this tick's replies that
+    /// must wait. The lease is also checked here, immediately before replies are sent: a master without a
+    /// lease acknowledges no writes and, under `SemiSync` and `Quorum`, returns no data.
     pub(crate) fn hold_replies(&mut self) {
         if self.routing.state() != NodeState::Master {
             self.gate.durability.admits_reads = !self.is_former_master();
@@ -170,7 +175,7 @@ impl Server {
         self.release_held(durable);
         if durable < offset || lapsed {
             let dirty = mode.is_none() || self.tunables.dirty_reads;
-            // Not the time of the tick: a long command must not use up the wait of its reply.
+            // Do not use the tick's cached time, or a long command would use up its own reply's timeout.
             let now = Instant::now();
             self.clients.hold_queued(durable, dirty, now, &mut self.gate.durability.waiting);
         }
@@ -181,9 +186,9 @@ impl Server {
         }
     }
 
-    /// The offset up to which the copies on other nodes are sufficient.
+    /// The offset up to which the stream is sufficiently replicated.
     fn durable_now(&mut self, mode: Acknowledge, offset: u64) -> u64 {
-        // An offset that was safe once stays safe, whatever happens to the nodes.
+        // Once an offset is durable it stays durable, whatever happens to the nodes.
         let reached = Some(self.durable_offset()).filter(|reached| *reached >= self.gate.durability.barrier);
         let durable = reached.unwrap_or(0).max(self.gate.durability.durable);
         self.gate.durability.durable = durable;
@@ -195,8 +200,8 @@ impl Server {
         if self.gate.durability.degraded { u64::MAX } else { durable }
     }
 
-    /// Whether the replicas are fast enough again. They are if they have the whole stream, or if they reached an
-    /// earlier offset within the timeout. The second case is needed because there are always new writes.
+    /// Whether the replicas are keeping up again: they have either the whole stream, or reached an earlier
+    /// sample offset within the timeout. The latter is needed under continuous writes.
     fn keeps_up(&mut self, mode: Acknowledge, durable: u64, offset: u64) -> bool {
         let now = self.clock.instant;
         let (asked, since) = *self.gate.durability.probe.get_or_insert((offset, now));
@@ -220,8 +225,8 @@ impl Server {
         })
     }
 
-    /// Sends the held replies that were computed at an offset up to `durable`, unless they wait for the lease. They were
-    /// held before it was last checked, so that check counts for them.
+    /// Releases held replies computed at or before offset `durable`, unless they are waiting for the lease.
+    /// They were held before the latest lease check, so that check covers them.
     fn release_held(&mut self, durable: u64) {
         let lapsed = self.lapsed_ms().is_some();
         let mut waiting = std::mem::take(&mut self.gate.durability.waiting);
@@ -238,7 +243,7 @@ impl Server {
         self.gate.durability.waiting = waiting;
     }
 
-    /// Ends the wait of replies that have waited for too long.
+    /// Handles held replies that have timed out.
     pub(in crate::server) fn tend_held(&mut self) {
         self.retry_short();
         if self.gate.durability.waiting.is_empty() {
@@ -283,8 +288,8 @@ impl Server {
         }
     }
 
-    /// Called when this node stops serving as the master. Turns all held replies into errors, because nobody knows whether
-    /// their writes will be kept.
+    /// Called when this node steps down as master. Replaces all held replies with errors, because it is
+    /// unknown whether their writes will survive.
     pub(in crate::server) fn fail_held(&mut self, why: &str) {
         self.gate.durability.admits_reads = false;
         for key in std::mem::take(&mut self.gate.durability.waiting) {
@@ -292,7 +297,8 @@ impl Server {
         }
     }
 
-    /// Turns a client's held replies into errors: those from before `until`, or all.
+    /// Replaces a client's held replies with errors: those held before `until`, or all of them if it is
+    /// `None`.
     fn fail_client(&mut self, key: ClientKey, why: &str, until: Option<Instant>) {
         let error = format!("UNCERTAIN {why}: what this command wrote or read may be kept or lost");
         let Some(client) = self.clients.get_mut(key) else { return };
@@ -301,13 +307,13 @@ impl Server {
             None => client.doomed = true, // the replies cannot be separated
         }
         self.clients.queue_write(key);
-        // While its output was full, the client may have had requests that were not read. The errors are short, so it
-        // can continue.
+        // Requests may have gone unread while the client's output buffer was full. The errors are short, so
+        // reading can resume.
         self.clients.wake(key);
     }
 
-    /// Whether a write that runs now can be acknowledged. If it cannot, refusing it is better than leaving its outcome
-    /// unknown.
+    /// Whether a write executed now could be acknowledged. If not, rejecting it is better than leaving its
+    /// outcome unknown.
     #[inline]
     pub(super) fn prospect(&self) -> Prospect {
         if self.shard.isolated() {
@@ -338,14 +344,14 @@ impl Server {
         }
     }
 
-    /// Refuses writes that were held because there were too few replicas, if that has taken too long.
+    /// Rejects writes that have been held for too long because there are too few replicas.
     fn retry_short(&mut self) {
         if self.gate.durability.short_since.is_some() && self.prospect() == Prospect::Bad {
             self.retry_held();
         }
     }
 
-    /// Sends this node's offset to the master, if replies there wait for it.
+    /// Acknowledges this node's offset to the master, if the master holds replies for acknowledgements.
     pub(in crate::server) fn acknowledge_stream(&mut self) {
         let Some(config) = self.routing.config().filter(|config| config.holds_replies()) else { return };
         let Some(link) = self.replication.link().filter(|link| link.client().is_some()) else { return };
@@ -354,7 +360,7 @@ impl Server {
         }
     }
 
-    /// Records that the stream ends with the barrier of the present epoch.
+    /// Records that the current epoch's barrier has just been appended to the stream.
     pub(in crate::server) fn note_own_barrier(&mut self) {
         self.gate.durability.barrier = self.log.offset();
         self.gate.durability.led_under = self.routing.config().map(|config| config.epoch);

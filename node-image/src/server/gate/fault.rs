@@ -1,5 +1,5 @@
-//! Faults that a game day inflicts on this node (`KVFAULT`), if `spec.failover.gameDays` allows it. Each fault ends by
-//! itself, because the client that asked for it may be gone by then.
+//! Fault injection for game days (`KVFAULT`), if `spec.failover.gameDays` allows it. Every fault clears
+//! automatically, because the client that requested it may no longer be around.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -9,30 +9,30 @@ use rustix::process::{Signal, getpid, kill_process};
 use crate::server::Server;
 use crate::{notice, warning};
 
-/// The longest duration of a fault.
+/// Maximum duration of a fault.
 pub const LONGEST: Duration = Duration::from_secs(60);
 
 impl Server {
-    /// Ends the process like `kill -9`.
+    /// Terminates the process like `kill -9`.
     pub(crate) fn crash(&self) -> ! {
-        warning!("A game day kills this process");
+        warning!("A game day is killing this process");
         crate::log::flush();
         let _ = kill_process(getpid(), Signal::KILL);
-        // In a container, the first process ignores signals that it sends to itself.
+        // In a container, PID 1 ignores signals that it sends to itself.
         std::process::abort();
     }
 
     /// Stops the data thread for some time, as if it were stuck.
     pub(crate) fn freeze(&self, time: Duration) {
-        warning!("A game day freezes the data thread for {} ms", time.as_millis());
+        warning!("A game day is freezing the data thread for {} ms", time.as_millis());
         thread::sleep(time.min(LONGEST));
-        notice!("The data thread goes on");
+        notice!("The data thread has resumed");
     }
 
-    /// Cuts the connections between this node and the operator and other nodes, in both directions. Clients can still
+    /// Partitions this node from the operator and the other nodes, in both directions. Clients can still
     /// reach it.
     pub(crate) fn isolate(&mut self, time: Duration) {
-        warning!("A game day cuts this node off from its shard for {} ms", time.as_millis());
+        warning!("A game day is isolating this node from its shard for {} ms", time.as_millis());
         self.gate.cut_off_until = Some(Instant::now() + time.min(LONGEST));
         self.share_membership();
         self.ask_peers();
@@ -40,11 +40,11 @@ impl Server {
         self.drop_replicas();
     }
 
-    /// Ends the isolation when its time is over. Messages that were sent in the meantime arrive late, as in a network
-    /// that was repaired.
+    /// Ends the isolation once it expires. Messages sent in the meantime arrive late, as they would after a
+    /// network partition heals.
     pub(in crate::server) fn tend_fault(&mut self) {
         if self.gate.cut_off_until.is_some_and(|until| self.clock.instant >= until) {
-            notice!("This node is not cut off any more");
+            notice!("This node is no longer isolated");
             self.gate.cut_off_until = None;
             self.share_membership();
             self.ask_peers();

@@ -1,5 +1,5 @@
-//! The gate answers two questions: may this command run now (`admission.rs`), and may this reply leave
-//! (`durability.rs`)? Every rule that refuses, redirects or holds a request belongs here.
+//! The gate decides whether a command may run now (`admission.rs`) and whether a reply may be sent
+//! (`durability.rs`). Every rule that rejects, redirects or holds a request belongs here.
 
 pub(super) mod accounts;
 pub(super) mod admission;
@@ -13,22 +13,22 @@ use std::time::Instant;
 
 use pauses::{ClientPause, Pause};
 
-/// The reasons for which requests and replies are held.
+/// The conditions that currently hold back requests and replies.
 #[derive(Default)]
 pub(crate) struct Gate {
-    /// The present pause of writes for a switchover.
+    /// The active write pause for a switchover.
     pause: Option<Pause>,
     /// `CLIENT PAUSE`.
     client_pause: Option<ClientPause>,
-    /// Writes are held until replicas have received more of the data that is buffered for them.
+    /// Writes are paused until replicas have drained more of the data buffered for them.
     is_congested: bool,
-    /// Writes are held for a mark until this time.
+    /// Writes are paused for a backup mark until this time.
     marking_until: Option<Instant>,
-    /// A game day cuts this node off from its shard until this time.
+    /// A game day partitions this node from its shard until this time.
     cut_off_until: Option<Instant>,
-    /// Replies that wait for other nodes.
+    /// Replies waiting for replication.
     durability: durability::Durability,
-    /// Replies that wait until other masters have a message.
+    /// Replies waiting for a published message to reach the other masters.
     publishers: publishers::Publishers,
 }
 
@@ -53,13 +53,13 @@ impl Gate {
         self.marking_until
     }
 
-    /// Whether this node is cut off from the operator and the other nodes.
+    /// Whether this node is partitioned from the operator and the other nodes.
     #[inline]
     pub(super) fn is_cut_off(&self) -> bool {
         self.cut_off_until.is_some()
     }
 
-    /// Whether any pause holds writes.
+    /// Whether any write pause is in effect.
     #[inline]
     fn pauses_writes(&self) -> bool {
         self.pause.is_some() || self.client_pause.is_some() || self.is_congested

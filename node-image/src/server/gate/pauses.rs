@@ -1,18 +1,18 @@
-//! Pauses: times in which requests are held. The end of each pause runs the held requests again.
+//! Pauses, during which requests are held. Held requests are retried whenever a pause ends.
 
 use std::time::{Duration, Instant};
 
 use crate::notice;
 use crate::server::{Blocked, Ending, Server};
 
-/// A pause of writes for a switchover.
+/// A write pause for a switchover.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause {
-    /// When writes continue if there was no switchover.
+    /// When writes resume if the switchover has not happened.
     pub until: Instant,
 }
 
-/// A pause that a user has requested by `CLIENT PAUSE`.
+/// A pause requested with `CLIENT PAUSE`.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientPause {
     /// When the pause began.
@@ -24,19 +24,19 @@ pub struct ClientPause {
 }
 
 impl Server {
-    /// Holds writes until this time, or until the node's role changes.
+    /// Pauses writes until the given time, or until the node's role changes.
     pub(crate) fn hold_writes(&mut self, until: Instant) {
         self.gate.pause = Some(Pause { until });
     }
 
-    /// Ends a pause of writes. The held requests run again, or are redirected if there is a new master.
+    /// Ends the write pause. Held requests are retried, or redirected if there is a new master.
     pub(crate) fn release_writes(&mut self) {
         self.gate.pause = None;
         self.retry_held();
     }
 
-    /// `CLIENT PAUSE`: holds writes, or with `all` every command of clients. As in Redis, a running pause never becomes
-    /// shorter, and never holds less.
+    /// `CLIENT PAUSE`: pauses writes, or all client commands if `all` is set. As in Redis, an active pause is
+    /// never shortened or made less restrictive.
     pub(crate) fn pause_clients(&mut self, until: Instant, all: bool) {
         let running = self.gate.client_pause;
         self.gate.client_pause = Some(ClientPause {
@@ -46,13 +46,13 @@ impl Server {
         });
     }
 
-    /// Ends the pause of `CLIENT PAUSE`.
+    /// Ends a pause started by `CLIENT PAUSE`.
     pub(crate) fn unpause_clients(&mut self) {
         self.gate.client_pause = None;
         self.retry_held();
     }
 
-    /// The pause that `INFO` shows: its reason, whether it holds all commands, and the time that is left of it.
+    /// The pause reported by `INFO`: its reason, whether it applies to all commands, and the remaining time.
     pub(crate) fn pause_in_effect(&self) -> Option<(&'static str, bool, Duration)> {
         let ends = if let Ending::Draining(until) = self.ending { Some(until) } else { None };
         let pauses = [
@@ -66,7 +66,7 @@ impl Server {
         Some((reason, all, until.saturating_duration_since(self.clock.instant)))
     }
 
-    /// Runs held requests again. Those that still have to wait are held again.
+    /// Retries held requests. Any that still cannot run are held again.
     pub(crate) fn retry_held(&mut self) {
         for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Pause)) {
             self.unblock(key);
@@ -74,7 +74,7 @@ impl Server {
         self.review_waiting();
     }
 
-    /// Holds writes while replicas lag and memory is short.
+    /// Sets whether writes are paused because replicas are lagging and memory is low.
     #[inline]
     pub(in crate::server) fn set_congested(&mut self, is_congested: bool) {
         if std::mem::replace(&mut self.gate.is_congested, is_congested) && !is_congested {
@@ -82,17 +82,17 @@ impl Server {
         }
     }
 
-    /// Holds writes for a mark until this time, or lets them go on.
+    /// Pauses writes for a backup mark until the given time, or resumes them if it is `None`.
     pub(in crate::server) fn set_marking(&mut self, until: Option<Instant>) {
         if std::mem::replace(&mut self.gate.marking_until, until).is_some() && until.is_none() {
             self.retry_held();
         }
     }
 
-    /// Ends the pauses whose time is over.
+    /// Ends any pauses that have expired.
     pub(in crate::server) fn tend_pauses(&mut self) {
         if self.gate.pause.is_some_and(|pause| self.clock.instant >= pause.until) {
-            notice!("The switchover was not completed in time: writes go on here.");
+            notice!("The switchover was not completed in time: resuming writes on this node.");
             self.release_writes();
         }
         if self.gate.client_pause.is_some_and(|pause| self.clock.instant >= pause.until) {

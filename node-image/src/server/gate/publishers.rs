@@ -1,36 +1,39 @@
-//! Keeps the order of messages for subscribers that get them at another shard, as those of a proxy do.
+//! Preserves message order for subscribers on other shards, such as those connected through a proxy.
 //!
-//! The reply to a client that has published to such a subscriber waits until the other masters have the message. So whatever is
-//! published after that reply, at any master, arrives later. The client's next requests run meanwhile.
+//! When a client publishes to such a subscriber, its reply is held until the other masters have received the
+//! message. Anything published after that reply, on any master, is therefore delivered later. The client's
+//! subsequent requests keep running in the meantime.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::server::{ClientKey, Server};
 
-/// How long a reply waits for a master. Further replies do not wait for that one until it has caught up.
+/// Maximum time a reply waits for another master. After a timeout, replies stop waiting for that master until
+/// it has caught up.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The clients whose replies wait for the bus.
+/// Clients whose replies are waiting for the bus to confirm delivery.
 #[derive(Debug, Default)]
 pub(super) struct Publishers {
-    /// Those that have published in this tick, with their ids.
+    /// Clients that published during this tick, with their IDs.
     new: Vec<(ClientKey, u64)>,
-    /// Those of earlier ticks, the oldest first.
+    /// Clients from earlier ticks, oldest first.
     ticks: VecDeque<Tick>,
 }
 
 #[derive(Debug)]
 struct Tick {
-    /// The number by which the bus confirms the messages of the tick.
+    /// Sequence number that the bus uses to confirm this tick's messages.
     receipt: u64,
     since: Instant,
-    /// Each client, its id, and how many bytes of output it had got in all at the end of the tick.
+    /// Each client's key, ID and cumulative output size at the end of the tick.
     clients: Vec<(ClientKey, u64, u64)>,
 }
 
 impl Server {
-    /// Holds the client's replies of this tick until the other masters have the messages that were sent to them so far.
+    /// Holds the client's replies from this tick until the other masters have received all messages sent to
+    /// them so far.
     pub(in crate::server) fn hold_publisher(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get_mut(key) else { return };
         client.hold_output();

@@ -1,4 +1,4 @@
-//! Enforces the rules of ACL users, and logs denials (`ACL LOG`).
+//! Enforces ACL rules and records denials in `ACL LOG`.
 
 use std::sync::Arc;
 
@@ -9,25 +9,26 @@ use crate::server::{Client, ClientKey, Scope, Server, Transaction, User};
 /// Why a client's user may not run a command.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) enum Objection {
-    /// The user lacks the command, or something that the request names.
+    /// The user lacks permission for the command or for one of its arguments.
     Lacks(Denial),
-    /// This option of SORT could read any key.
+    /// The named SORT option could read arbitrary keys.
     Lookup(&'static str),
 }
 
-/// When a command is checked.
+/// The point at which a command's permissions are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum Moment {
-    /// When it arrives, or when the key arrives for which it has waited.
+    /// On arrival, or when the key that the command was blocked on becomes ready.
     Request,
-    /// When EXEC is about to run it.
+    /// Just before EXEC runs the command.
     Exec,
-    /// When a script calls it.
+    /// When a script calls the command.
     Script,
 }
 
 impl Client {
-    /// The user of the client, if anything is forbidden to it. Rules do not apply to the operator and to nodes.
+    /// The client's user, if it has any restrictions. ACL rules do not apply to the operator or to peer
+    /// nodes.
     #[inline]
     pub(crate) fn limited_user(&self) -> Option<&acl::User> {
         self.account.as_deref().filter(|user| user.is_limited() && !self.user.is_peer())
@@ -37,7 +38,7 @@ impl Client {
         self.session.as_ref()?.transaction.as_ref()
     }
 
-    /// Whether the client has subscribed to anything that this user may not hear.
+    /// Whether the client has a subscription that `user` is not allowed to have.
     fn hears_more_than(&self, user: &acl::User) -> bool {
         let Some(session) = &self.session else { return false };
         [Scope::Channel, Scope::Pattern, Scope::Shard].into_iter().any(|scope| {
@@ -48,7 +49,7 @@ impl Client {
 }
 
 impl Server {
-    /// What keeps a client's user from running a command.
+    /// Returns the reason, if any, why the client's user may not run a command.
     #[inline]
     pub(in crate::server) fn objection(
         &self,
@@ -60,13 +61,13 @@ impl Server {
         let request = self.request_of(client, spec, args);
         match user.check(&request) {
             Err(denial) => Some(Objection::Lacks(denial)),
-            // A queued SORT fails by itself at EXEC, and leaves the rest of the transaction alone.
+            // A queued SORT fails individually at EXEC, without aborting the rest of the transaction.
             Ok(()) if client.open_transaction().is_some() => None,
             Ok(()) => user.check_lookups(&request).err().map(Objection::Lookup),
         }
     }
 
-    /// A command as the rules see it. In a transaction, a queued SELECT decides its database.
+    /// Describes a command for the ACL check. In a transaction, a queued SELECT determines the database.
     pub(crate) fn request_of<'a>(
         &self,
         client: &Client,
@@ -77,7 +78,7 @@ impl Server {
         Request { spec, args, db, databases: self.settings.databases }
     }
 
-    /// Refuses and logs a command that a client's user may not run.
+    /// Checks that the client's user may run a command. A denial is logged and returned as an error.
     pub(in crate::server) fn permit(
         &mut self,
         key: ClientKey,
@@ -90,7 +91,7 @@ impl Server {
         }
     }
 
-    /// Logs that a command is refused. Returns the error for the client.
+    /// Logs a denied command and returns the error for the client.
     #[cold]
     pub(super) fn deny(
         &mut self,
@@ -100,8 +101,8 @@ impl Server {
         moment: Moment,
     ) -> CommandError {
         let denial = match objection {
-            // Libraries try subcommands of other servers at each login, which must not fill `ACL LOG`. `CLUSTER` has
-            // subcommands for other nodes that are not described.
+            // Client libraries try other servers' subcommands on every connection, which must not flood
+            // `ACL LOG`. `CLUSTER` is excluded because it has unlisted node-to-node subcommands.
             Objection::Lacks(_)
                 if spec.flags.contains(Flags::CONTAINER) && args.len() > 1 && spec.name != "cluster" =>
             {
@@ -114,7 +115,7 @@ impl Server {
             }
         };
         let Some(client) = self.clients.get_mut(key) else {
-            return CommandError::text("ERR the client is gone");
+            return CommandError::text("ERR the client has disconnected");
         };
         let (context, command) = match moment {
             Moment::Request if client.open_transaction().is_some() => (Context::Transaction, spec.full_name),
@@ -142,9 +143,10 @@ impl Server {
         self.refusals.note(refused, client.unwrap_or_default(), self.clock.unix_ms, most);
     }
 
-    /// Logs a client in, without a password, as the user that its verified certificate names. Returns false if there is no
-    /// such user, or if it is off: then the client stays what it was, and `ACL LOG` has an entry. The operator and nodes are no ACL
-    /// users, so no certificate logs in as them.
+    /// Authenticates a client, without a password, as the user named in its verified certificate. If that
+    /// user does not exist or is disabled, returns false, leaves the client unchanged and adds an entry to
+    /// `ACL LOG`. The operator and peer nodes are not ACL users, so a certificate cannot authenticate as
+    /// them.
     pub fn log_in_by_certificate(&mut self, key: ClientKey, name: &[u8]) -> bool {
         let Some(user) = self.users.get(name).filter(|user| user.is_on()) else {
             self.log_refusal(key, Refused::new(Reason::Certificate, Context::TopLevel, b"", name));
@@ -155,8 +157,9 @@ impl Server {
         true
     }
 
-    /// Gives all clients the present rights of their users. Closes those whose user was deleted, or has lost a channel to
-    /// which they subscribe. `asking` is the client that made the change; it gets its reply first.
+    /// Refreshes the permissions of all clients. Disconnects clients whose user was deleted or lost access to
+    /// a subscribed channel. `asking` is the client that made the change, which receives its reply before
+    /// being disconnected.
     pub(crate) fn renew_rights(&mut self, asking: Option<ClientKey>) {
         let is_present = |had: &Arc<acl::User>| {
             self.users.get(had.name().as_bytes()).is_some_and(|now| Arc::ptr_eq(now, had))
@@ -167,7 +170,7 @@ impl Server {
             let Some(client) = self.clients.get_mut(key) else { continue };
             let now = self.users.get(client.user_name().as_bytes()).cloned();
             let ends = now.as_ref().is_none_or(|now| client.hears_more_than(now));
-            // The rest of a running transaction has no rights if it has deleted its own user.
+            // If a transaction deletes its own user, its remaining commands have no permissions.
             client.account = now.or_else(|| Some(Arc::new(acl::User::new(client.user_name(), false))));
             if ends && asking == Some(key) {
                 self.close_when_answered(key);
@@ -178,7 +181,7 @@ impl Server {
         self.admit_if_open();
     }
 
-    /// If no password is needed any more, clients that have not logged in may go on, too.
+    /// Admits unauthenticated clients if a password is no longer required.
     pub(in crate::server) fn admit_if_open(&mut self) {
         if self.users.are_open() {
             for key in self.clients.keys_where(|client| client.user == User::Nobody) {

@@ -1,5 +1,5 @@
-//! The end of the process. Depending on its role, a node first switches over as master, waits until clients go elsewhere,
-//! or waits until its replicas have all data.
+//! Graceful shutdown. Depending on its role, a node first hands over the master role, waits for client
+//! traffic to move elsewhere, or waits for its replicas to catch up.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::{notice, warning};
 /// How long clients that are connected through this node may take to finish their requests.
 const CLOSING: Duration = Duration::from_millis(500);
 
-/// Why the data would not be there after a restart.
+/// A failure to persist the data at shutdown.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EndError {
     #[error(transparent)]
@@ -28,9 +28,9 @@ pub(crate) enum EndError {
 }
 
 impl Server {
-    /// Handles a signal to end the process. A master waits until another node has taken over, if one can. A node of a
-    /// cluster continues to answer while clients may still be sent to it. A second signal ends the wait. Directives can
-    /// change this.
+    /// Handles a termination signal. A master waits for another node to take over, if one can, and a cluster
+    /// node keeps serving while clients may still be routed to it. A second signal ends the wait. The
+    /// `shutdown-on-*` directives can override this behaviour.
     pub(in crate::server) fn terminate(&mut self, interrupt: bool) {
         let directive = if interrupt { "shutdown-on-sigint" } else { "shutdown-on-sigterm" };
         let says = |word: &str| self.config.settings.words(directive).iter().any(|said| said == word);
@@ -52,7 +52,8 @@ impl Server {
         }
     }
 
-    /// Saves the data of a node without an operator, and ends it: at once, or when its replicas have the whole stream.
+    /// Saves the data and shuts down an unmanaged node, either immediately or once its replicas have caught
+    /// up.
     fn end_unmanaged(&mut self, save: Option<bool>, now: bool, force: bool) {
         let drains = !now && self.may_drain();
         match if drains { self.drain(save) } else { self.save_at_the_end(save) } {
@@ -62,7 +63,8 @@ impl Server {
         }
     }
 
-    /// The option `SAFE`: whether this node is the master of a shard that has slots. The log then says so.
+    /// Implements the `SAFE` option. Returns true and logs a warning if this node is a master that owns
+    /// slots.
     pub(crate) fn is_unsafe_to_end(&self) -> bool {
         let routing = &self.routing;
         let own = routing.shards().find(|config| config.member(routing.id()).is_some());
@@ -76,8 +78,8 @@ impl Server {
         leads
     }
 
-    /// The option `FAILOVER`: a master of a cluster without an operator waits until a replica has taken its place.
-    /// Returns whether such a wait has begun now.
+    /// Implements the `FAILOVER` option: a master in an unmanaged cluster waits for a replica to take over.
+    /// Returns whether this call started the wait.
     pub(crate) fn await_successor(&mut self, save: Option<bool>, force: bool) -> bool {
         let begins = self.ending == Ending::No && self.offer_place();
         if begins {
@@ -89,41 +91,41 @@ impl Server {
         begins
     }
 
-    /// Called when a client asks the process to end. A master waits until another node has taken over, if one can.
-    /// Returns whether such a wait has begun now.
+    /// Called when a client requests a shutdown. A master waits for another node to take over, if one can.
+    /// Returns whether this call started the wait.
     pub(crate) fn leave(&mut self, save: Option<bool>) -> bool {
         self.go_on(save, Patience { linger: Duration::ZERO, ..self.tunables.patience })
     }
 
-    /// Begins to wait before the end, if there is a reason to. Returns false if there is none, or if the process is
-    /// already waiting.
+    /// Delays the shutdown if there is something to wait for. Returns false if there is not, or if a shutdown
+    /// is already in progress.
     fn go_on(&mut self, save: Option<bool>, patience: Patience) -> bool {
         let duty = self.duty();
         let lingers = !patience.linger.is_zero() && self.is_sought();
         let text = match duty {
             Duty::Lead => "waiting for a replica to take over",
-            Duty::Fill => "waiting for a replica to get the data, and to take over",
-            Duty::Alone | Duty::None if lingers => "answering until clients are sent elsewhere",
+            Duty::Fill => "waiting for a replica to sync and take over",
+            Duty::Alone | Duty::None if lingers => "serving until clients are routed elsewhere",
             Duty::Alone | Duty::None => return false,
         };
         if self.ending != Ending::No {
             return false;
         }
-        notice!("Asked to end: {text}...");
+        notice!("Shutdown requested: {text}...");
         self.ending = Ending::Leaving { leave: Leave::new(self.clock.instant, duty, patience), save };
         self.publish();
         true
     }
 
-    /// Called when the data could not be saved at a signal. The process continues, so that no data is lost. `SHUTDOWN
-    /// FORCE` ends it anyway.
+    /// Called when the save triggered by a signal fails. The process keeps running so that no data is lost.
+    /// `SHUTDOWN FORCE` overrides this.
     fn stay(&mut self, error: &EndError) {
         warning!("{error}");
         warning!("Error trying to save the DB, can't exit.");
         self.abort_ending();
     }
 
-    /// For a master without a cluster, whether replicas may lack some of its writes.
+    /// Whether this node is an unmanaged master that should wait for lagging replicas before it exits.
     pub(crate) fn may_drain(&self) -> bool {
         let waits = self.config.settings.number("shutdown-timeout") > 0;
         waits
@@ -132,8 +134,8 @@ impl Server {
             && self.lagging().next().is_some()
     }
 
-    /// The replicas that have not acknowledged the whole stream, and how many bytes they lack. Replicas that never
-    /// acknowledge are left out.
+    /// Replicas that have not acknowledged the whole stream, with their lag in bytes. Excludes replicas that
+    /// never send acknowledgements.
     fn lagging(&self) -> impl Iterator<Item = (&Client, u64)> {
         let offset = self.log.offset();
         let online = self.clients.feeds().filter(|(_, feed)| feed.online() && !feed.silent);
@@ -142,25 +144,25 @@ impl Server {
             .filter(|(_, lag)| *lag > 0)
     }
 
-    /// Whether the process is waiting to end.
+    /// Whether a shutdown is pending.
     pub(crate) fn is_ending(&self) -> bool {
         matches!(self.ending, Ending::Draining(_) | Ending::Leaving { .. })
     }
 
-    /// For how many milliseconds the process still waits for its replicas, if it does.
+    /// Milliseconds left to wait for replicas, if the shutdown is waiting for them.
     pub(crate) fn ends_in(&self) -> Option<u128> {
         let Ending::Draining(until) = self.ending else { return None };
         Some(until.saturating_duration_since(self.clock.instant).as_millis())
     }
 
-    /// Keeps a client waiting. It gets a reply only if the process does not end after all.
+    /// Blocks a client until shutdown. It gets a reply only if the shutdown is aborted.
     pub(crate) fn await_end(&mut self, key: ClientKey) {
         if let Some(client) = self.clients.get_mut(key) {
             client.blocked = Some(Blocked::Shutdown);
         }
     }
 
-    /// Ends the process after the data was saved, and logs how many replicas have the whole stream.
+    /// Shuts down without saving again, and logs how many replicas are in sync.
     pub(crate) fn end_now(&mut self) {
         let all = self.clients.feeds().filter(|(_, feed)| feed.online()).count();
         let mut lagging = 0;
@@ -174,9 +176,9 @@ impl Server {
         self.ending = Ending::Now { save: Some(false) };
     }
 
-    /// Begins to end the process: writes are held, the data is saved, and the replicas get the rest of the stream. So
-    /// they can continue from their offset, whether this node returns or another one leads.
-    /// Fails if the data cannot be saved. The process still continues to end.
+    /// Starts shutting down: pauses writes, saves the data and sends replicas the rest of the stream. They
+    /// can then do a partial resync, whether this node comes back or another node becomes master. Fails if
+    /// the data cannot be saved, but the shutdown remains in progress.
     pub(crate) fn drain(&mut self, save: Option<bool>) -> Result<(), EndError> {
         self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
         let seconds = self.config.settings.number("shutdown-timeout").min(24 * 3600);
@@ -184,7 +186,7 @@ impl Server {
         self.save_at_the_end(save)
     }
 
-    /// Ends the process when all replicas have the whole stream, or when the time is over.
+    /// Completes the shutdown once all replicas have caught up or the timeout expires.
     pub(crate) fn end_if_drained(&mut self) {
         let Ending::Draining(until) = self.ending else { return };
         if self.clock.instant >= until || self.lagging().next().is_none() {
@@ -208,8 +210,8 @@ impl Server {
         waits
     }
 
-    /// What the shard still needs this node for. A master in the middle of a switchover counts as leading: if it ended
-    /// now, the stream would be cut off, and held clients could not be redirected.
+    /// This node's remaining responsibility in its shard. A master in the middle of a switchover still counts
+    /// as the master: exiting now would cut off the stream, and paused clients could not be redirected.
     fn duty(&self) -> Duty {
         let others = self.routing.config().is_some_and(|config| config.members.len() > 1);
         match self.routing.state() {
@@ -222,26 +224,26 @@ impl Server {
         }
     }
 
-    /// Whether this node feeds a node of its shard that is not about to end, too. `is_fed` says which state of the feed
-    /// is enough.
+    /// Whether this node has a replica in its shard that is not shutting down too. `is_fed` selects the
+    /// replication states that qualify.
     fn has_successor(&self, is_fed: impl Fn(&Feed) -> bool) -> bool {
         let stays = |id| self.heard_of(id).is_none_or(|(report, _)| !report.leaving);
         self.clients.feeds().any(|(_, feed)| is_fed(feed) && feed.node.is_some_and(stays))
     }
 
-    /// Whether clients may still be sent here although other nodes of the cluster exist.
+    /// Whether clients may still be routed to this node even though the cluster has other nodes.
     fn is_sought(&self) -> bool {
         let others = self.routing.map().is_some_and(|map| map.addresses.len() > 1);
         others && self.routing.config().is_some() && self.routing.state() != NodeState::Joining
     }
 
-    /// Whether this node is about to end and clients should go elsewhere. They cannot go elsewhere while it still
-    /// leads.
+    /// Whether this node is shutting down and clients should connect elsewhere. False while it is still the
+    /// master, since clients have no alternative.
     pub(in crate::server) fn turns_away(&self) -> bool {
         matches!(&self.ending, Ending::Leaving { leave, .. } if leave.duty() == Duty::None)
     }
 
-    /// Ends the process when nobody needs this node any more, or when the time is over.
+    /// Completes the shutdown once this node is no longer needed or the timeout expires.
     pub(in crate::server) fn leave_if_done(&mut self, mut leave: Leave, save: Option<bool>) {
         let is_switching_over = self.replication.link().is_none() || self.replication.failover().is_some();
         let has_offered = self.routing.is_unmanaged() && leave.duty() == Duty::Lead;
@@ -253,16 +255,16 @@ impl Server {
         if !over {
             self.ending = Ending::Leaving { leave, save };
         } else if has_offered {
-            warning!("No replica has taken over in time");
+            warning!("No replica took over in time");
             self.end_unmanaged(save, false, leave.is_forced);
         } else {
             self.ending = Ending::Now { save };
         }
     }
 
-    /// Saves a snapshot before the process ends, if that was requested or if there are save points. Data that was
-    /// loaded only in part is not saved. An append-only file that was just turned on is completed, because a restart
-    /// would load what its directory held before.
+    /// Saves a final snapshot if one was requested or save points are configured. Partially loaded data is
+    /// not saved. A newly enabled AOF is completed first, because a restart would otherwise load the previous
+    /// contents of its directory.
     pub(crate) fn save_at_the_end(&mut self, asked: Option<bool>) -> Result<(), EndError> {
         // A snapshot that is still running must not replace a newer one.
         if let Some(job) = self.take_bgsave() {

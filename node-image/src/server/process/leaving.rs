@@ -1,20 +1,20 @@
-//! When a node may end after it was asked to. It waits until another node has taken over as master, if one can, and
-//! until clients are no longer sent to it.
+//! Decides when a node may exit after a shutdown request. The node waits until another node has taken over as
+//! master, if one can, and until clients are no longer routed to it.
 
 use std::time::{Duration, Instant};
 
-/// The shortest time for which a former master redirects its clients.
+/// Minimum time that a former master stays up to redirect its clients.
 const LEAST: Duration = Duration::from_millis(100);
 
 /// How long a master without a possible successor waits for one to return.
 const ALONE: Duration = Duration::from_secs(1);
 
-/// What the shard still needs this node for.
+/// A node's remaining responsibility in its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum Duty {
     /// The node is the master, and another node can take over.
     Lead,
-    /// The node is the master, and its possible successor is still copying the data.
+    /// The node is the master, and its potential successor is still in a full resync.
     Fill,
     /// The node is the master, and no other node can take over.
     Alone,
@@ -22,25 +22,25 @@ pub(in crate::server) enum Duty {
     None,
 }
 
-/// The time limits for a node that was asked to end.
+/// Shutdown timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Patience {
-    /// How long to wait until another node has taken over.
+    /// How long to wait for another node to take over.
     pub handover: Duration,
-    /// The time after which the process is killed, and with it everything that it holds.
+    /// Grace period after which the process is killed and its in-memory state is lost.
     pub grace: Duration,
-    /// How long clients may still be sent to this node.
+    /// How long clients may still be routed to this node.
     pub linger: Duration,
 }
 
-/// The state of a node that was asked to end, and is waiting.
+/// State of a pending shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leave {
     asked: Instant,
     patience: Patience,
-    /// The present duty, and since when.
+    /// The current duty and when it started.
     duty: (Duty, Instant),
-    /// Whether a node without an operator ends even if it cannot save.
+    /// Whether an unmanaged node exits even if saving fails.
     pub(super) is_forced: bool,
 }
 
@@ -54,7 +54,7 @@ impl Leave {
         self.duty.0
     }
 
-    /// Records the present duty. Returns whether the node may end now.
+    /// Records the current duty and returns whether the node may exit now.
     pub(in crate::server) fn is_over(&mut self, now: Instant, duty: Duty) -> bool {
         if self.duty.0 != duty {
             self.duty = (duty, now);
@@ -83,7 +83,7 @@ mod tests {
 
     const ELSEWHERE: Patience = Patience { grace: KUBERNETES.handover, linger: Duration::ZERO, ..KUBERNETES };
 
-    /// After how many milliseconds a node ends. `duties` contains its duties, and when each begins.
+    /// Returns the time in milliseconds until the node exits. `duties` lists each duty with its start time.
     fn ends_after(patience: Patience, duties: &[(u64, Duty)]) -> u64 {
         let start = Instant::now();
         let mut leave = Leave::new(start, duties[0].1, patience);
@@ -96,20 +96,20 @@ mod tests {
 
     #[test]
     fn a_node_goes_on_until_clients_are_sent_elsewhere() {
-        /// The duties of a node, and when it ends: on Kubernetes, and elsewhere.
+        /// A sequence of duties, and the expected exit times on Kubernetes and elsewhere.
         type Case = (&'static [(u64, Duty)], u64, u64);
         use Duty::{Alone, Fill, Lead, None};
         let cases: [Case; 9] = [
             (&[(0, None)], 2500, 100),
             (&[(0, Lead), (400, None)], 2900, 500),
-            // If the switchover fails, the node still ends.
+            // The node exits even if the switchover fails.
             (&[(0, Lead)], 10_000, 10_000),
             (&[(0, Lead), (9900, None)], 12_400, 10_000),
             // All nodes of the shard were stopped at the same time.
             (&[(0, Lead), (300, Alone)], 2500, 1300),
             (&[(0, Lead), (5000, Alone)], 6000, 6000),
             (&[(0, Lead), (5000, Alone), (5500, Lead), (6000, None)], 8500, 6100),
-            // A replica is copying the data for the first time, which can take long.
+            // A replica is doing its initial sync, which can take a long time.
             (&[(0, Fill), (20_000, Lead), (20_500, None)], 23_000, 10_000),
             (&[(0, Fill)], 25_000, 10_000),
         ];

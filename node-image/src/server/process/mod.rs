@@ -1,4 +1,4 @@
-//! The life of the process: its start, the service manager, what it asks of the system, and its end.
+//! Process lifecycle: startup, service manager integration, OS settings and shutdown.
 
 mod ending;
 pub(super) mod leaving;
@@ -16,17 +16,17 @@ use crate::persist::StateError;
 use crate::persist::state::hold_shared;
 use crate::server::{ClientKey, Ending, Server};
 
-/// What has changed about the process since its start.
+/// Process-level state that can change at runtime.
 #[derive(Default)]
 pub(crate) struct Process {
     score: oom::Score,
-    /// The snapshot file at the start. The state file holds the locks for it.
+    /// The snapshot path at startup. The state file holds the locks for it.
     first_snapshot: PathBuf,
-    /// The locks for another file that `dir` and `dbfilename` name now.
+    /// Locks for the current snapshot path, if `dir` or `dbfilename` has changed.
     _snapshot_locks: Vec<File>,
-    /// `DEBUG PAUSE-CRON`: no periodic work is done.
+    /// `DEBUG PAUSE-CRON`: periodic tasks are suspended.
     is_cron_paused: bool,
-    /// `DEBUG RESTART`: the program starts again, this long after its end.
+    /// `DEBUG RESTART`: the delay between shutdown and restart.
     restarts_after: Option<Duration>,
 }
 
@@ -38,7 +38,7 @@ impl Process {
 }
 
 impl Server {
-    /// Whether a directive such as `enable-debug-command` allows its subject to this client.
+    /// Whether a directive such as `enable-debug-command` enables its feature for this client.
     pub(crate) fn enables(&self, directive: &str, key: ClientKey) -> bool {
         match self.config.settings.text(directive) {
             "yes" => true,
@@ -47,21 +47,21 @@ impl Server {
         }
     }
 
-    /// Locks the snapshot file that these directives name. There are no new locks if the node has had them since its start.
-    /// Fails if another node in the directory uses the file.
+    /// Locks the snapshot file specified by `settings`. Returns no new locks if the node has held them since
+    /// startup. Fails if another node in the same directory uses the file.
     pub(crate) fn lock_snapshot(&self, settings: &Settings) -> Result<Vec<File>, StateError> {
         let (dir, name) = (Path::new(settings.text("dir")), settings.text("dbfilename"));
         let is_held = self.tunables.cluster_enabled || dir.join(name) == self.process.first_snapshot;
         if is_held { Ok(Vec::new()) } else { hold_shared(dir, name) }
     }
 
-    /// Keeps the result of [`Server::lock_snapshot`] in the place of the one before.
+    /// Stores the locks from [`Server::lock_snapshot`], releasing the previous ones.
     pub(crate) fn keep_snapshot_lock(&mut self, locks: Vec<File>) {
         self.process._snapshot_locks = locks;
     }
 
-    /// `DEBUG RESTART`: saves the data as `SHUTDOWN NOW` does, and ends. The client gets no reply.
-    /// Fails if the data cannot be saved. The node goes on then.
+    /// `DEBUG RESTART`: saves the data like `SHUTDOWN NOW` and shuts down without replying. If the data
+    /// cannot be saved, returns an error and the node keeps running.
     pub(crate) fn restart(&mut self, key: ClientKey, delay: Duration) -> Result<(), ending::EndError> {
         self.save_at_the_end(None)?;
         self.process.restarts_after = Some(delay);
@@ -70,18 +70,18 @@ impl Server {
         Ok(())
     }
 
-    /// After how long the program is to start again, once [`Server::run`] has returned. `None` if it is to end.
+    /// Delay before restarting once [`Server::run`] has returned, or `None` if the process should exit.
     #[must_use]
     pub fn restarts_after(&self) -> Option<Duration> {
         self.process.restarts_after
     }
 
-    /// Stops the periodic work, or lets it go on.
+    /// Pauses or resumes periodic tasks.
     pub(crate) fn pause_cron(&mut self, pauses: bool) {
         self.process.is_cron_paused = pauses;
     }
 
-    /// Whether the periodic work is stopped. A process that is about to end needs it in any case.
+    /// Whether periodic tasks are paused. They always run during shutdown, which depends on them.
     pub(in crate::server) fn is_cron_paused(&self) -> bool {
         self.process.is_cron_paused && self.ending == Ending::No
     }

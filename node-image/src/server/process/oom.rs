@@ -1,4 +1,4 @@
-//! `oom-score-adj`: tells the kernel how soon to end this process when memory is short.
+//! `oom-score-adj`: controls how likely the kernel's OOM killer is to pick this process.
 
 use std::io;
 
@@ -9,10 +9,10 @@ use crate::warning;
 
 const FILE: &str = "/proc/self/oom_score_adj";
 
-/// The kernel takes scores from the negative of this up to this.
+/// The kernel accepts scores in `-LIMIT..=LIMIT`.
 const LIMIT: i32 = 1000;
 
-/// Why the score stays as it was.
+/// Why the score could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScoreError {
     #[error("oom-score-adj-values takes three numbers, whose values must be between -2000 and 2000")]
@@ -21,7 +21,7 @@ pub(crate) enum ScoreError {
     System(#[from] io::Error),
 }
 
-/// The state of the adjustment.
+/// State of the OOM score adjustment.
 #[derive(Debug, Default)]
 pub(super) struct Score {
     /// The score before the adjustment; `None` while there is no adjustment.
@@ -65,20 +65,20 @@ impl Score {
 }
 
 impl Server {
-    /// Sets the score that these directives give the node's role.
-    /// Fails if the values are wrong, or the kernel refuses the score.
+    /// Applies the score that `settings` specifies for the node's role. Fails if the values are invalid or
+    /// the kernel rejects the score.
     pub(crate) fn set_oom_score(&mut self, settings: &Settings) -> Result<(), ScoreError> {
         self.process.score.set(settings, self.replication.link().is_some())
     }
 
-    /// Sets the score of the present directives. A failure is only logged.
+    /// Applies the score from the current settings. Failures are only logged.
     pub(crate) fn restore_oom_score(&mut self) {
         if let Err(error) = self.process.score.set(&self.config.settings, self.replication.link().is_some()) {
             warning!("{error}");
         }
     }
 
-    /// Periodic work: lets the score follow the node's role.
+    /// Called periodically to update the score after a role change.
     pub(in crate::server) fn tend_oom_score(&mut self) {
         let score = &self.process.score;
         if score.original.is_some() && score.as_replica != self.replication.link().is_some() {

@@ -1,4 +1,4 @@
-//! Informs the service manager: writes the process id to a file (`pidfile`), and tells systemd when the node is ready
+//! Service manager integration: writes the PID file (`pidfile`) and notifies systemd when the node is ready
 //! (`supervised`).
 
 use std::ffi::OsString;
@@ -12,8 +12,8 @@ use kv_core::directive::Settings;
 
 use crate::warning;
 
-/// Writes the process id file. This happens as soon as the node has its ports and its directory. Loading the data can
-/// take long, and service managers look for the file early.
+/// Writes the PID file. Called as soon as the node has bound its ports and locked its directory, because
+/// loading the data can take a long time and service managers look for the file early.
 pub(super) fn write_pid(settings: &Settings) {
     let file = settings.text("pidfile");
     if !file.is_empty()
@@ -32,27 +32,28 @@ pub(in crate::server) fn begin(settings: &Settings) {
     }
 }
 
-/// Whether a service manager wants to be told when the node is ready. The process must then stay in the foreground.
+/// Whether a service manager expects a readiness notification. If so, the process must stay in the
+/// foreground.
 #[must_use]
 pub fn is_supervised(settings: &Settings) -> bool {
     supervisor(settings).is_some()
 }
 
-/// The socket of the service manager.
+/// The service manager's notification socket.
 fn supervisor(settings: &Settings) -> Option<OsString> {
     let asked = ["systemd", "auto"].contains(&settings.text("supervised"));
     std::env::var_os("NOTIFY_SOCKET").filter(|socket| asked && !socket.is_empty())
 }
 
-/// Removes the process id file at the end of the process.
+/// Removes the PID file at shutdown.
 pub(in crate::server) fn end(settings: &Settings) {
     let file = settings.text("pidfile");
     if !file.is_empty() {
-        let _ = std::fs::remove_file(file); // as Redis does, whoever may have removed it
+        let _ = std::fs::remove_file(file); // like Redis, ignore a file that is already gone
     }
 }
 
-/// Sends a message in the protocol of `sd_notify(3)`. A name that begins with `@` is not a file.
+/// Sends an `sd_notify(3)` message. A name that starts with `@` is an abstract socket.
 fn tell(socket: &[u8]) -> io::Result<()> {
     let address = match socket.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,

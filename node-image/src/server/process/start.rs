@@ -1,4 +1,4 @@
-//! Starts the node up to its first tick, and applies changed directives.
+//! Node startup, up to the first event loop iteration. Also applies directive changes at runtime.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -46,7 +46,7 @@ use crate::{notice, warning};
 /// Why the node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The system provides no event queue, threads or signals.
+    /// A system resource, such as the event queue, a thread or a signal handler, could not be set up.
     #[error("cannot start: {0}")]
     System(#[from] io::Error),
     /// The log file cannot be opened.
@@ -54,13 +54,13 @@ pub enum StartError {
     Log {
         /// The file.
         file: String,
-        /// The error of the system.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// The configuration of users is not valid.
+    /// The user configuration is invalid.
     #[error("*** FATAL CONFIG FILE ERROR *** {0}")]
     Users(#[from] AclError),
-    /// A command cannot get its new name.
+    /// A command cannot be renamed.
     #[error("*** FATAL CONFIG FILE ERROR *** {0}")]
     Name(#[from] RenameError),
     /// The node cannot listen on its ports.
@@ -73,7 +73,7 @@ pub enum StartError {
     #[error(transparent)]
     State(#[from] StateError),
     /// The directory belongs to another node.
-    #[error("the directory (dir) is not this node's: {0}")]
+    #[error("the data directory (dir) does not belong to this node: {0}")]
     Foreign(#[from] Refusal),
     /// The data cannot be loaded.
     #[error("Fatal error loading the DB: {0}")]
@@ -81,11 +81,11 @@ pub enum StartError {
 }
 
 impl Server {
-    /// Starts a node up to its first tick: the data is loaded, and the ports are open.
+    /// Prepares a node to run its event loop, by opening its ports and loading its data.
     ///
     /// # Errors
-    /// If the node lacks anything that it needs. At most the state file was changed by then, and damaged files were
-    /// set aside.
+    /// Fails if a required resource is unavailable. By then, at most the state file has been changed and
+    /// damaged files have been set aside.
     pub fn start(mut config: Config) -> Result<Self, StartError> {
         let clock = Clock::now();
         let first_directives = config.settings.clone();
@@ -102,7 +102,7 @@ impl Server {
         let port = u16::try_from(config.settings.number("port")).unwrap_or_default();
         greet(&config, port);
         let given = given.unwrap_or_else(|error| {
-            warning!("Cannot read the directives of tiering: {error}. The operator sends them again");
+            warning!("Cannot read the stored tiering directives: {error}. The operator will send them again");
             BTreeMap::new()
         });
         let poll = Poll::new()?;
@@ -190,7 +190,8 @@ impl Server {
         Ok(server)
     }
 
-    /// Sets the role after a start. In a cluster the last config determines it, otherwise the directive `replicaof`.
+    /// Sets the initial role from the last shard configuration in a cluster, or from the `replicaof`
+    /// directive otherwise.
     fn take_first_role(&mut self) {
         let restored = !self.keyspace.is_empty();
         let data = if restored { DataState::Restored } else { DataState::Empty };
@@ -246,7 +247,8 @@ impl Server {
     }
 }
 
-/// Gives a managed node the tiering that its operator has set last. Returns the earlier values of these directives.
+/// Restores the tiering directives that the operator last set on a managed node. Returns the values that they
+/// replace.
 fn restore_tiering(config: &mut Config) -> io::Result<BTreeMap<&'static str, Value>> {
     if !config.is_managed() {
         return Ok(BTreeMap::new());
@@ -269,11 +271,11 @@ fn greet(config: &Config, port: u16) {
     notice!("Running mode={mode}, port={port}.");
     notice!("Port: {port} PID: {}", std::process::id());
     for name in config.settings.without_effect() {
-        warning!("The directive {name} is accepted, and has no effect");
+        warning!("The directive {name} is accepted but has no effect");
     }
 }
 
-/// Opens the state file. A node without a cluster may share its directory with others.
+/// Opens the state file. A standalone node may share its directory with other nodes.
 fn open_state(config: &Config) -> Result<NodeStateFile, StateError> {
     if config.settings.bool("cluster-enabled") {
         NodeStateFile::open(&config.dir())
@@ -305,20 +307,20 @@ fn serve_health(config: &Config, shared: &Arc<Shared>) -> io::Result<()> {
         .words("bind")
         .iter()
         .all(|name| ["127.0.0.1", "::1", "localhost"].iter().any(|own| name.contains(own)));
-    // The second address is needed on machines without IPv6. The first one covers both.
+    // The IPv6 wildcard also covers IPv4. The IPv4 address is a fallback for hosts without IPv6.
     let everywhere = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
     let addresses = if local { vec![Ipv4Addr::LOCALHOST.into()] } else { everywhere.to_vec() };
     let addresses: Vec<_> = addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
     health::serve(&addresses, Arc::clone(shared))
 }
 
-/// What a managed node does right after its start, as the end of a sentence.
+/// Describes a managed node's initial state, as the end of the startup log line.
 fn at_start(state: NodeState) -> &'static str {
     match state {
-        NodeState::Blank => "waits for its first role",
-        NodeState::Joining => "was the master, and waits for its new role",
+        NodeState::Blank => "is waiting for its first role",
+        NodeState::Joining => "was the master, and is waiting for its new role",
         NodeState::Master => "is the master",
-        NodeState::Fenced => "waits for the result of an election",
+        NodeState::Fenced => "is waiting for the result of an election",
         NodeState::Replica => "is a replica",
     }
 }
@@ -328,8 +330,8 @@ fn watch_signals(mailbox: Mailbox) -> io::Result<()> {
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT, SIGHUP, SIGALRM, SIGXFSZ])?;
     std::thread::Builder::new().name("kv-signals".into()).spawn(move || {
         for signal in signals.forever() {
-            // The other signals are ignored. A closed terminal must not end the server. If a file may not grow any
-            // more, the write that needs it fails with an error.
+            // Ignore the other signals. Closing the terminal must not stop the server, and a write that
+            // exceeds the file size limit should just return an error.
             if [SIGTERM, SIGINT].contains(&signal) {
                 mailbox.send(Event::Terminate { interrupt: signal == SIGINT });
             }

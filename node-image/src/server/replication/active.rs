@@ -1,4 +1,5 @@
-//! A master of an active-active site: its clients' writes, and its upkeep. [`super::peers`] serves the links.
+//! Client writes and background maintenance on the master of an active-active site. [`super::peers`] serves
+//! the cross-site replicators.
 
 use std::time::{Duration, Instant};
 
@@ -16,37 +17,39 @@ use crate::notice;
 use crate::resp::{Protocol, Reply};
 use crate::server::{Cause, Server};
 
-/// For how many milliseconds expired keys, tombstones and records of removals wait for a site that is away.
+/// How long expired keys, tombstones and removal records are retained for an unreachable site, in
+/// milliseconds.
 const LONGEST_WAIT_MS: u64 = 24 * 3600 * 1000;
 
-/// The same for expired keys while memory is short. A site that is in sync lags by less.
+/// Retention time for expired keys when memory is low. A site that is in sync lags by less than this.
 const SHORT_WAIT_MS: u64 = 5000;
 
-/// Records of removals take this fraction of `maxmemory` at most, or without it so many bytes.
+/// Removal records may use at most `maxmemory` divided by this, or `MOST_RESETS` bytes if there is no limit.
 const PART_FOR_RESETS: u64 = 16;
 const MOST_RESETS: u64 = 64 * 1024 * 1024;
 
-/// Tombstones take this fraction of `maxmemory` at most. Their age is checked once in so many milliseconds.
+/// Tombstones may use at most `maxmemory` divided by this. Their age is checked every `TOMBSTONES_PERIOD_MS`.
 const PART_FOR_TOMBSTONES: u64 = 32;
 const TOMBSTONES_PERIOD_MS: u64 = 10 * 60 * 1000;
 
-/// About how many keys or elements one step of a sweep visits.
+/// Approximate number of keys or elements visited per sweep step.
 const SWEEP: usize = 100;
 
-/// For how long steps follow in a period while they find something: usually, and while the records are beyond their bytes.
+/// Time budget per cycle for a sweep that keeps finding work. The urgent budget applies while removal records
+/// exceed their memory limit.
 const SWEEP_TIME: Duration = Duration::from_millis(2);
 const URGENT_SWEEP_TIME: Duration = Duration::from_millis(25);
 
-/// What a node knows of the active-active sites.
+/// A node's view of the active-active sites.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Sites {
     pub(in crate::server) writer: Site,
-    /// The operator has said that this is such a site.
+    /// The operator has configured this site as active-active.
     pub(super) is_wished: bool,
     pub(super) peers: Vec<String>,
     pub(super) heard: Heard,
     pub(super) merged_slots: u64,
-    /// The last command that wrote, which saves most look-ups of its row.
+    /// The last write command, cached to avoid most command table lookups.
     last: Option<(&'static CommandSpec, &'static Details)>,
 }
 
@@ -74,7 +77,8 @@ impl Sites {
         self.writer.awaits_primary = false;
     }
 
-    /// An empty site without peers may replace a lost one, and be about to get them. So it has heard all only once it has keys.
+    /// Whether this site has heard from all its peers. An empty site without peers may be replacing a lost
+    /// site and about to be given peers, so it qualifies only once it has keys.
     fn has_heard_all(&self, has_keys: bool) -> bool {
         match self.peers.as_slice() {
             [] => self.is_wished && has_keys,
@@ -82,7 +86,7 @@ impl Sites {
         }
     }
 
-    /// Up to when this site has the writes of all others; 0 if that is not known.
+    /// The time up to which this site has received the writes of all other sites, or 0 if unknown.
     pub(super) fn heard_ms(&self, now: u64) -> u64 {
         let times = self.peers.iter().map(|peer| self.heard.sites.get(peer).copied().unwrap_or(0));
         times.min().unwrap_or(if self.writer.awaits_primary { 0 } else { now })
@@ -90,19 +94,19 @@ impl Sites {
 }
 
 impl Server {
-    /// Whether the operator has made this a node of an active-active site.
+    /// Whether the operator has configured this node as part of an active-active site.
     pub(crate) fn is_active_site(&self) -> bool {
         self.replication.sites.is_wished
     }
 
-    /// How many slots were merged from a copy of another site since the node started.
+    /// Number of slots merged from another site's copy since the node started.
     pub(crate) fn merged_slots(&self) -> u64 {
         self.replication.sites.merged_slots
     }
 
-    /// Takes in the operator's directives.
+    /// Applies the operator's active-active directives.
     pub(super) fn take_active_wish(&mut self) {
-        // What the site has written without peers needs none of the new ones.
+        // Data written while the site had no peers does not depend on the new peers.
         self.mark_caught_up();
         self.replication.sites.take_wish(&self.config.settings);
         self.replication.reader.peers.retain(|peer, _| self.replication.sites.peers.contains(peer));
@@ -121,7 +125,8 @@ impl Server {
             !self.replication.sites.peers.is_empty() && self.slots_to_catch_up().is_some();
     }
 
-    /// Notes in the data that this shard has had the writes of all sites, if that is so. Failovers, restarts and moves keep that.
+    /// If this shard has caught up with all sites, records that in the data itself, so that it survives
+    /// failovers, restarts and slot migrations.
     pub(super) fn mark_caught_up(&mut self) {
         let has_all = self.replication.sites.has_heard_all(!self.keyspace.is_empty());
         if let Some(slots) = self.slots_to_catch_up().filter(|_| has_all && self.may_originate()) {
@@ -132,7 +137,8 @@ impl Server {
         self.review_caught_up();
     }
 
-    /// Makes the data active-active, if it is to be and is empty. Replicas follow their stream.
+    /// Switches an empty keyspace to active-active mode if the site is configured for it. Replicas switch
+    /// through the replication stream.
     fn activate(&mut self) {
         let leads = self.replication.link.is_none() && self.storage.loading().is_none();
         if self.is_active_site() && leads && !self.keyspace.is_active() && self.keyspace.is_empty() {
@@ -141,10 +147,10 @@ impl Server {
         }
     }
 
-    /// Called when this node leads under a new config.
+    /// Called when this node is the master in a new configuration.
     pub(super) fn lead_active_site(&mut self) {
         self.activate();
-        // What was heard may have been of other slots, or of data that a failover has lost.
+        // Earlier progress may refer to other slots, or to data lost in a failover.
         self.replication.sites.heard = Heard::default();
         self.review_caught_up();
         if self.is_active_site() && self.replication.reader.peers.is_empty() {
@@ -153,13 +159,13 @@ impl Server {
         }
     }
 
-    /// Fails if an active-active site does not run this write here, whatever its keys hold.
+    /// Fails if this write is not allowed at this active-active site, regardless of what its keys contain.
     #[cold]
     pub(in crate::server) fn check_merge(&self, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
         self.replication.sites.writer.check(table::details(spec), args)
     }
 
-    /// Adds what this master has written to the stream.
+    /// Appends the updates produced by this master's writes to the replication stream.
     pub(in crate::server) fn replicate_written(&mut self, cause: Cause) {
         if self.replication.sites.writer.written.is_empty() {
             return;
@@ -197,17 +203,17 @@ impl Server {
         }
     }
 
-    /// Applies updates that this node has made, which therefore cannot fail.
+    /// Applies locally generated updates, which cannot fail.
     pub(in crate::server) fn take_updates(&mut self, cause: Cause, updates: &Updates) {
         updates.iter().for_each(|(key, update)| _ = self.take_update(cause, key, update));
     }
 
-    /// Does some upkeep in the slots of this shard, and replicates it.
+    /// Runs a maintenance task on this shard's slots and replicates its changes.
     fn upkeep<R>(&mut self, work: impl FnOnce(&mut Site, &mut Ctx<'_>, &SlotSet) -> R) -> Option<R> {
         if !self.may_originate() {
             return None;
         }
-        // A node without an operator may have loaded the file of a site.
+        // An unmanaged node may have loaded a file written by an active-active site.
         let all = (!self.routing.is_managed()).then(SlotSet::all);
         let slots = all.as_ref().or_else(|| Some(&self.routing.config()?.slots))?;
         let (sites, now) = (&mut self.replication.sites, self.clock.unix_ms);
@@ -229,7 +235,8 @@ impl Server {
         Some(result)
     }
 
-    /// Removes some expired keys. Another site may have prolonged a key, so it stays hidden until all were heard beyond its time.
+    /// Removes a batch of expired keys. Another site may have extended a key's TTL, so the key is only hidden
+    /// until the writes of all sites have been received up to its expiry time.
     pub(in crate::server) fn expire_with_sites(&mut self, budget: usize) -> ExpirySearch {
         let is_short =
             self.memory_limit().is_some_and(|limit| self.counted_memory() > limit - limit / PART_FOR_RESETS);
@@ -238,7 +245,8 @@ impl Server {
         found.unwrap_or(ExpirySearch { round: true, ..ExpirySearch::default() })
     }
 
-    /// Periodic work: forgets the records of removals that no site needs, or that are beyond their bounds.
+    /// Called periodically to discard removal records that no site needs, or that exceed the age or memory
+    /// limit.
     pub(in crate::server) fn tend_active_site(&mut self) {
         self.activate();
         if !self.keyspace.is_active() {

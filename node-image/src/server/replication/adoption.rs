@@ -1,8 +1,9 @@
-//! Follows a running Redis or Valkey as the master of a shard (`spec.source`), until the user cuts over.
+//! Lets a shard's master replicate from a running Redis or Valkey server (`spec.source`) until the user cuts
+//! over.
 //!
-//! The master passes the source's stream to the replicas unchanged, and clients can read. The master has no epoch of
-//! its own in the stream: it writes no barrier and no data. So any node of the shard can follow the source in its
-//! place.
+//! The master forwards the source's stream to its replicas unchanged, and clients can read. The master writes
+//! no barrier and no data, so the stream carries no epoch of its own, and any node in the shard can take over
+//! replicating from the source.
 
 use std::time::{Duration, Instant};
 
@@ -17,29 +18,29 @@ use crate::source::{HELD, News, Seen, Watch, Watched};
 use crate::tls::Identity;
 use crate::{notice, warning};
 
-/// The data is considered complete only until this long before the source's writers continue.
+/// Safety margin: the data stops counting as complete this long before the source's write pause expires.
 const MARGIN: Duration = Duration::from_secs(3);
 
-/// The pause after a cut-over that failed.
+/// Retry delay after a failed cutover.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The state of a master that follows a source.
+/// State of a master that replicates from a source.
 #[derive(Debug)]
 pub struct Adoption {
     source: Source,
     watched: Watched,
     watch: Watch,
     seen: Option<Seen>,
-    /// What is wrong according to the watch, which observes the source.
+    /// The problem last reported by the thread that monitors the source.
     problem: Option<String>,
-    /// Why the last cut-over failed, and when.
+    /// Why and when the last cutover failed.
     failed: Option<(String, Instant)>,
     cut_over: Option<CutOver>,
-    /// No cut-over begins before this time.
+    /// Earliest time for the next cutover attempt.
     retry_at: Instant,
 }
 
-/// A cut-over that is running.
+/// A cutover in progress.
 #[derive(Debug)]
 struct CutOver {
     until: Instant,
@@ -48,14 +49,14 @@ struct CutOver {
 }
 
 impl Adoption {
-    /// The source that is followed.
+    /// The source being replicated.
     pub(in crate::server) fn source(&self) -> &Source {
         &self.source
     }
 
-    /// Ends a cut-over that failed. The source's writers can continue.
+    /// Aborts a failed cutover and lets writes resume on the source.
     fn give_up(&mut self, problem: String, now: Instant) {
-        warning!("No cut-over from {}: {problem}", self.source);
+        warning!("Cutover from {} failed: {problem}", self.source);
         self.cut_over = None;
         self.failed = Some((problem, now));
         self.retry_at = now + RETRY;
@@ -64,7 +65,7 @@ impl Adoption {
 }
 
 impl Server {
-    /// Begins to follow a source.
+    /// Starts replicating from a source.
     pub(in crate::server) fn follow_source(&mut self, source: Source) {
         let address = (source.host.clone(), source.port);
         if self.replication.adoption.as_ref().is_none_or(|adoption| adoption.source != source) {
@@ -94,12 +95,12 @@ impl Server {
         }
     }
 
-    /// Stops following the source, if there is one. `complete` says that the cut-over succeeded, so all of its data is
-    /// here.
+    /// Stops replicating from the source, if any. `complete` means that the cutover succeeded and all of the
+    /// source's data has arrived.
     pub(in crate::server) fn leave_source(&mut self, complete: bool) {
         let Some(adoption) = self.replication.adoption.take() else { return };
         if complete {
-            notice!("Cut over from {}: it is followed no more", adoption.source);
+            notice!("Cut over from {}: no longer replicating from it", adoption.source);
             adoption.watch.end();
         }
     }
@@ -113,19 +114,19 @@ impl Server {
         }
     }
 
-    /// The TLS identity of this node for the source, if the source uses TLS.
+    /// The TLS identity that this node presents to the source, if the source uses TLS.
     pub(super) fn source_identity(&self, source: &Source) -> Option<Identity> {
         source.tls.as_ref().map(|_| Identity::to_source(&self.config.settings))
     }
 
-    /// The source that this master follows. `None` if it leads a shard of its own.
+    /// The source that this master replicates from, or `None` if the shard is independent.
     pub(crate) fn source(&self) -> Option<&Source> {
         self.replication.adoption.as_ref()?;
         let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master)?;
         config.source.as_ref()
     }
 
-    /// Handles a report of the watch.
+    /// Handles a report from the thread that monitors the source.
     pub(in crate::server) fn on_source(&mut self, of: &Source, news: News) {
         let now = self.clock.instant;
         let Some(adoption) = self.replication.adoption.as_mut().filter(|adoption| adoption.source == *of)
@@ -144,9 +145,8 @@ impl Server {
         }
     }
 
-    /// `KV CUTOVER`: holds the source's writers, and finds out where its stream ends. [`Server::check_cut_over`] then
-    /// checks whether all of it is here.
-    /// Fails if this node follows no source.
+    /// `KV CUTOVER`: pauses writes on the source and fetches its final offset. [`Server::check_cut_over`]
+    /// then verifies that the whole stream has arrived. Fails if this node has no source.
     pub(crate) fn begin_cut_over(&mut self) -> Result<(), Refusal> {
         if self.source().is_none() {
             return Err(Refusal::NoSource);
@@ -157,19 +157,21 @@ impl Server {
             && adoption.cut_over.is_none()
             && now >= adoption.retry_at
         {
-            notice!("Cut-over from {} begins", adoption.source);
+            notice!("Starting cutover from {}", adoption.source);
             adoption.cut_over = Some(CutOver { until: now + HELD - MARGIN, end: None });
             adoption.watch.cut_over(adoption.source.writers);
         }
         Ok(())
     }
 
-    /// Whether all keys are in the slots of this shard. That is not known during a change of key groups.
+    /// Whether all keys are known to be in this shard's slots. This cannot be determined while key groups are
+    /// changing.
     fn has_only_own_keys(&self) -> bool {
         self.check_groups_agreed().is_ok() && self.stray_keys().is_none()
     }
 
-    /// Says that keys are outside the slots of this shard, if any are. No client could read them after a cut-over.
+    /// Returns an error message if any keys are outside this shard's slots. No client could read those keys
+    /// after a cutover.
     fn stray_keys(&self) -> Option<String> {
         self.check_groups_agreed().ok()?;
         let slots = &self.routing.config()?.slots;
@@ -178,15 +180,17 @@ impl Server {
         let (keys, are) = if count == 1 { ("key", "is") } else { ("keys", "are") };
         (count > 0).then(|| {
             format!(
-                "{count} {keys} of it {are} outside the slots {slots} of this shard, where no client would look: if the \
-                 slots in spec.source.masters are wrong, create a new KvCluster with empty volumes, since a shard keeps its \
-                 first slots; if the server is wrong, name the right one; give spec.keyGroups the groups that the source has; if all \
-                 that is right, delete these keys at the source"
+                "{count} {keys} from the source {are} outside the slots {slots} of this shard and would \
+                 be unreachable: if the slots in spec.source.masters are wrong, create a new KvCluster \
+                 with empty volumes, since a shard keeps its initial slots; if the server is wrong, \
+                 specify the correct one; make sure that spec.keyGroups matches the source's key groups; \
+                 otherwise, delete these keys at the source"
             )
         })
     }
 
-    /// Whether all data of the source is here, all of it is this shard's, and the source's writers are still held.
+    /// Whether all of the source's data has arrived and belongs to this shard, and writes on the source are
+    /// still paused.
     fn is_complete(&self) -> bool {
         let cut_over = self.replication.adoption.as_ref().and_then(|adoption| adoption.cut_over.as_ref());
         let streams = self.replication.link.as_ref().is_some_and(|link| link.client().is_some());
@@ -199,7 +203,7 @@ impl Server {
             && self.has_only_own_keys()
     }
 
-    /// Refuses a config without the source while data of the source is still missing.
+    /// Rejects a configuration that removes the source while some of the source's data is still missing.
     ///
     /// # Errors
     /// [`Refusal::Incomplete`]
@@ -214,7 +218,7 @@ impl Server {
         }
     }
 
-    /// Periodic work: reacts to a changed password, and ends a cut-over that cannot succeed.
+    /// Called periodically to pick up a changed password and to abort a cutover that cannot succeed.
     pub(in crate::server) fn tend_adoption(&mut self) {
         let Some(watched) = self.replication.adoption.as_ref().map(|adoption| self.watched(&adoption.source))
         else {
@@ -224,12 +228,12 @@ impl Server {
         let Some(adoption) = &mut self.replication.adoption else { return };
         if let Some(problem) = strays.filter(|_| adoption.cut_over.is_some()) {
             adoption.give_up(problem, now);
-            adoption.failed = None; // reports tell of such keys for as long as there are any
+            adoption.failed = None; // stray keys are reported anyway for as long as they exist
         }
         if adoption.watched != watched {
             if adoption.cut_over.is_some() {
-                // A new login would release the writers.
-                adoption.give_up("how to log in to it changed meanwhile".to_owned(), now);
+                // Reconnecting would lift the source's write pause.
+                adoption.give_up("its connection settings changed during the cutover".to_owned(), now);
             }
             adoption.watched.clone_from(&watched);
             adoption.watch.go(watched);
@@ -241,7 +245,7 @@ impl Server {
         adoption.failed.take_if(|(_, since)| stale(*since));
     }
 
-    /// The progress with the source, for reports; `None` if this node follows none.
+    /// Progress of replication from the source, for the node report. `None` if there is no source.
     pub(in crate::server) fn source_report(&self) -> Option<Following> {
         self.source()?;
         let adoption = self.replication.adoption.as_ref()?;

@@ -1,6 +1,6 @@
-//! Makes room for a parent's data if it does not fit into memory together with the old data: the old data is freed
-//! first. The files keep it until the new data is complete. If that fails, the old data is loaded from the files again.
-//! Only a volume with values on it that has no room for both loses its files first.
+//! Frees the old data before a full resync if it does not fit in memory alongside the upstream's data. The
+//! files on disk keep the old data until the new data is complete, and are reloaded if the resync fails. They
+//! are deleted up front only if a tiering volume has no space for both datasets.
 
 use kv_core::control::DataState;
 
@@ -9,11 +9,12 @@ use crate::server::{Ending, Server};
 use crate::{memory, notice, warning};
 
 impl Server {
-    /// Takes the data out, so that it can be freed. Until there is new data, nothing is saved, because that would
-    /// replace the files of the old data.
+    /// Detaches the keyspace so that it can be freed. Saving is suspended until new data has been loaded,
+    /// because it would overwrite the files that hold the old data.
     pub(super) fn give_way(&mut self, needed: u64, free: u64) -> Keyspace {
         notice!(
-            "The parent's data take {needed} bytes, and {free} are free: the old data are freed before they are loaded"
+            "The upstream's data needs {needed} bytes, but only {free} are free: freeing the old data \
+             before loading"
         );
         self.drop_replicas();
         self.give_up_saving();
@@ -25,13 +26,13 @@ impl Server {
         self.keyspace.take_all()
     }
 
-    /// Called when a full synchronisation has failed. If the old data was freed for it, loads it from the files. No
-    /// clients are served during this time.
+    /// Called after a failed full resync. If the old data was freed for the resync, reloads it from disk. No
+    /// clients are served in the meantime.
     pub(super) fn bring_back(&mut self) {
         if !std::mem::take(&mut self.replication.is_away) {
             return;
         }
-        notice!("The parent's data did not arrive: loading what the files hold");
+        notice!("The upstream's data did not arrive: reloading the previous data from disk");
         memory::give_back();
         self.close_aof();
         self.log.adopt(String::new(), 0);
@@ -42,7 +43,7 @@ impl Server {
                 let is_empty = self.keyspace.is_empty();
                 self.routing.set_data(if is_empty { DataState::Empty } else { DataState::Restored });
             }
-            // The process ends. The next start will report the error again.
+            // Exit. The next startup will report the error again.
             Err(error) => {
                 warning!("{error}");
                 self.ending = Ending::Now { save: Some(false) };

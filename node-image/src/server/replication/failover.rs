@@ -1,7 +1,8 @@
-//! `FAILOVER`: a master without an operator switches over to one of its replicas, without losing a write.
+//! `FAILOVER`: switches an unmanaged master over to one of its replicas without losing writes.
 //!
-//! Writes are held until the replica has the whole stream. Then this node follows the replica, and asks it by `PSYNC
-//! ... FAILOVER` to continue as the master. Source: "FAILOVER" of Redis. Redis servers can be on either side.
+//! Writes are paused until the replica has caught up. This node then attaches to the replica and sends
+//! `PSYNC ... FAILOVER` to promote it. Source: the Redis "FAILOVER" command. Either side can be a Redis
+//! server.
 
 use std::time::{Duration, Instant};
 
@@ -10,20 +11,20 @@ use crate::replication::Feed;
 use crate::server::{ClientKey, Server};
 use crate::{notice, warning};
 
-/// A switchover that is running.
+/// A switchover in progress.
 #[derive(Debug)]
 pub struct Failover {
-    /// Host and port of the replica that will be the master. `None` means the first one that has the whole stream.
+    /// Host and port of the replica to promote. `None` selects the first replica to catch up.
     target: Option<(String, u16)>,
-    /// At the deadline, the target becomes the master even if it lacks data.
+    /// Promote the target at the deadline even if it has not caught up.
     force: bool,
     /// When the switchover is cancelled, or forced.
     deadline: Option<Instant>,
-    /// A replica was chosen, and this node has asked it to lead.
+    /// A replica has been chosen and asked to become master.
     asked: bool,
 }
 
-/// The shortest time that the chosen replica gets to answer.
+/// Minimum timeout for the chosen replica's reply.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 impl Failover {
@@ -37,7 +38,7 @@ impl Failover {
         }
     }
 
-    /// Whether a replica was chosen and asked.
+    /// Whether a replica has been chosen and asked to become master.
     #[must_use]
     pub fn in_progress(&self) -> bool {
         self.asked
@@ -109,14 +110,14 @@ impl Server {
         Ok(())
     }
 
-    /// Called when a replica asks to become the master. It does when it has the whole stream, unless that takes longer
-    /// than `time`. Returns whether the switchover has begun.
+    /// Called when a replica asks to become master. It is promoted once it has caught up, unless that takes
+    /// longer than `time`. Returns whether the switchover was started.
     pub(crate) fn change_places(&mut self, target: (String, u16), time: Duration) -> bool {
         let feed = self.find_replica(&target).filter(|feed| feed.online());
         if self.replication.failover.is_some() || self.replication.link.is_some() || feed.is_none() {
             return false;
         }
-        notice!("The replica {} asks to be the master.", shown(Some(&target)));
+        notice!("Replica {} asked to become the master.", shown(Some(&target)));
         self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
         let deadline = self.clock.instant.checked_add(time);
         self.replication.failover =
@@ -124,7 +125,7 @@ impl Server {
         true
     }
 
-    /// The feed of the replica that listens at this address.
+    /// Finds the connected replica that listens on this address.
     pub(crate) fn find_replica(&self, (host, port): &(String, u16)) -> Option<&Feed> {
         let is = |(client, feed): &(&crate::server::Client, &Feed)| {
             let named = feed.address == *host || client.peer.ip().to_string() == *host;
@@ -134,14 +135,14 @@ impl Server {
         self.clients.feeds().find(is).map(|(_, feed)| feed)
     }
 
-    /// Continues the switchover: chooses a replica as soon as one has the whole stream.
+    /// Advances the switchover, choosing a replica as soon as one has caught up.
     pub(crate) fn tend_failover(&mut self) {
         let Some(failover) = &self.replication.failover else { return };
         let now = self.clock.instant;
         let over = failover.deadline.is_some_and(|deadline| now >= deadline);
         if failover.asked {
             if over {
-                self.abort_failover("The target of the failover did not answer in time");
+                self.abort_failover("The failover target did not reply in time");
             }
             return;
         }
@@ -168,8 +169,8 @@ impl Server {
             shown(Some(&chosen)),
             if over { "forced" } else { "synced" }
         );
-        // In a cluster, the replica itself has asked for the switchover, and with a time limit. So the deadline stays: the
-        // replica must not take over later.
+        // In a cluster, the replica requested the switchover with its own time limit. Keep that deadline,
+        // because the replica must not take over after it.
         let bounded = self.routing.is_unmanaged();
         if let Some(failover) = &mut self.replication.failover {
             failover.asked = true;
@@ -180,8 +181,8 @@ impl Server {
         self.follow(chosen, None);
     }
 
-    /// The chosen replica is the master now, and this node follows it. In a cluster, held clients are redirected only
-    /// when the replica has announced its slots.
+    /// Called once the chosen replica is the master and this node is replicating from it. In a cluster,
+    /// paused clients are not redirected until the new master has announced its slots.
     pub(crate) fn complete_failover(&mut self) {
         if self.routing.is_unmanaged_master() {
             return;
@@ -189,7 +190,8 @@ impl Server {
         if self.replication.failover.take().is_some() {
             notice!("Failover completed.");
             self.release_waits();
-            // Sentinel pauses writes for its failover, and closes their clients afterwards. They must get no error first.
+            // Sentinel pauses writes during its failover and then disconnects the clients. They must not
+            // receive an error before that.
             if !self.holds_writes() {
                 self.retry_held();
             }
@@ -198,9 +200,10 @@ impl Server {
 
     /// Called when the chosen replica refused, or the connection to it failed.
     pub(crate) fn failover_refused(&mut self, why: &str) {
-        // The first answer was lost. The replica is already the master, so it only has to be followed.
+        // The first reply was lost. The target is already the master, so this node only needs to replicate
+        // from it.
         if why.contains("PSYNC FAILOVER can't be sent to a master") {
-            warning!("The failover's target is a master already");
+            warning!("The failover target is already a master");
             return self.complete_failover();
         }
         if self.replication.failover.as_ref().is_some_and(Failover::in_progress)
@@ -223,7 +226,9 @@ impl Server {
     pub(crate) fn take_over(&mut self, replid: &str, offset: u64) -> CommandResult {
         let refuse = |text: &'static str| Err(CommandError::text(text));
         if self.routing.is_managed() {
-            return refuse("ERR FAILOVER is not valid for a node of a KvCluster: its operator decides");
+            return refuse(
+                "ERR FAILOVER is not valid for a node of a KvCluster: failovers are managed by its operator",
+            );
         }
         if self.replication.link.is_none() {
             return refuse("ERR PSYNC FAILOVER can't be sent to a master.");
@@ -233,7 +238,7 @@ impl Server {
         }
         if !self.may_take_over() {
             return refuse(
-                "ERR PSYNC FAILOVER was not asked for by CLUSTER FAILOVER, or that is too long ago.",
+                "ERR PSYNC FAILOVER was not requested by CLUSTER FAILOVER, or the request has expired.",
             );
         }
         warning!("Failover request received for replid {replid}.");

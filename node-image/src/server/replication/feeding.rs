@@ -1,4 +1,4 @@
-//! Feeds replicas: answers PSYNC, and sends snapshots and the stream.
+//! Serves replicas: answers PSYNC and sends snapshots and the replication stream.
 
 use std::io::{ErrorKind, Write};
 use std::sync::Arc;
@@ -11,19 +11,20 @@ use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, Syn
 use crate::server::{ClientKey, Kind, Server};
 use crate::{notice, warning};
 
-/// So many bytes of a snapshot may wait in a replica's buffer before they count against it. Writes add to them while the snapshot pauses.
+/// Number of snapshot bytes that may be buffered for a replica without counting towards its output limit.
+/// Client writes add to the buffer even while the snapshot is paused.
 const SNAPSHOT_AHEAD: usize = 4 * 1024 * 1024;
 
-/// How long writes are held for a replica that receives nothing, while memory is short.
+/// How long writes stay paused for a stalled replica when memory is low.
 const STUCK: Duration = Duration::from_secs(10);
 
-/// The most bytes that can be on their way to a replica, in the buffers of both sockets.
+/// Upper bound on the bytes in flight to a replica, in the socket buffers at both ends.
 const ON_ITS_WAY: u64 = 16 * 1024 * 1024;
 
-/// The most bytes of the stream to keep for a replica that is away, if `client-output-buffer-limit` sets no limit.
+/// Maximum backlog retained for a disconnected replica if `client-output-buffer-limit` sets no limit.
 const MOST_KEPT: u64 = 256 * 1024 * 1024;
 
-/// If there is much data, this fraction of its size may be kept of the stream.
+/// For large datasets, the retained backlog may grow to the dataset size divided by this.
 const PART_KEPT: u64 = 16;
 
 fn is_node_without_snapshot((_, feed): (&crate::server::Client, &Feed)) -> bool {
@@ -31,8 +32,7 @@ fn is_node_without_snapshot((_, feed): (&crate::server::Client, &Feed)) -> bool 
 }
 
 impl Server {
-    /// Answers PSYNC. The replica continues from its offset if that is possible. Otherwise a full synchronisation
-    /// begins.
+    /// Answers PSYNC with a partial resync if possible, and otherwise starts a full resync.
     pub(crate) fn resync(&mut self, key: ClientKey, replid: &str, offset: u64) {
         if self
             .clients
@@ -40,7 +40,7 @@ impl Server {
             .and_then(|client| client.feed())
             .is_some_and(|feed| feed.state != FeedState::Handshake)
         {
-            return; // it has asked already
+            return; // duplicate request
         }
         self.log.record();
         let deadline = self.clock.instant + self.tunables.resync_wait;
@@ -59,7 +59,7 @@ impl Server {
                 self.reply(key).simple(&reply);
                 notice!("Partial resynchronization request from {peer} accepted, offset {position}.");
             }
-            // A replica that changed its parent may be ahead of this node, which will catch up in a moment.
+            // A replica that has switched upstreams may be ahead of this node, which will catch up shortly.
             ResyncVerdict::Ahead(offset) if self.replication.link.is_some() => {
                 if !matches!(feed.state, FeedState::Ahead { .. }) {
                     feed.state = FeedState::Ahead { replid: replid.to_owned(), offset, deadline };
@@ -68,7 +68,7 @@ impl Server {
             _ if self.replication.link.is_some()
                 && self.replication.link.as_ref().is_some_and(|link| link.client().is_none()) =>
             {
-                // The data of this node may be about to be replaced or continued. The replica asks again.
+                // This node's own data may be about to be replaced or extended. The replica will retry.
                 self.reply(key).error("NOMASTERLINK Can't SYNC while not connected with my master");
             }
             _ if feed.libraries_only || feed.stream_only => {
@@ -95,7 +95,7 @@ impl Server {
         }
     }
 
-    /// Answers SYNC, as before Redis 2.8: sends a snapshot and then the stream, without announcing them.
+    /// Answers the pre-2.8 SYNC command: sends a snapshot and then the stream, without a `+FULLRESYNC` line.
     pub(crate) fn sync_silently(&mut self, key: ClientKey) {
         if let Some(feed) = self.clients.make_replica(key, self.clock.instant) {
             feed.silent = true;
@@ -103,7 +103,7 @@ impl Server {
         self.resync(key, "?", 0);
     }
 
-    /// Answers the replicas that were ahead of this node when it has caught up, or when their time is over.
+    /// Replies to replicas that were ahead of this node, once it has caught up or their deadline has passed.
     fn answer_ahead(&mut self) {
         let now = self.clock.instant;
         let mut answers = Vec::new();
@@ -125,7 +125,7 @@ impl Server {
         }
     }
 
-    /// Sends data to every replica that can receive it, and closes replicas that are too far behind.
+    /// Sends data to every replica that can receive it, and disconnects replicas that are too far behind.
     pub(in crate::server) fn feed_replicas(&mut self) {
         let keys = SmallVec::<[_; 8]>::from_slice(self.clients.replicas());
         let kept = self.needed_by_nodes(&keys).min(self.needed_by_reader());
@@ -149,21 +149,22 @@ impl Server {
         self.log.trim(needed);
     }
 
-    /// The bytes of the backlog that statistics count as the output of replicas: those beyond its size, if there is a replica.
+    /// Backlog memory that the statistics attribute to replica output buffers: the excess over the configured
+    /// size, if any replica is connected.
     pub(crate) fn backlog_for_replicas(&self) -> usize {
         self.clients.feeds().next().map_or(0, |_| self.log.history().backlog.surplus())
     }
 
-    /// The first position of the stream that nodes of this shard still need. This includes nodes that were fed until a
-    /// moment ago: they may only be restarting, and should not need a full synchronisation. A node that lacks more than
-    /// the limit for slow replicas is ignored. If memory is short, all absent nodes are.
+    /// The oldest stream position that this shard's nodes still need. Recently disconnected nodes are
+    /// included, since they may just be restarting and should not need a full resync. A node that lags by
+    /// more than the replica output limit is ignored, as are all disconnected nodes when memory is low.
     fn needed_by_nodes(&mut self, replicas: &[ClientKey]) -> u64 {
         let now = self.clock.instant;
         let limit = self.tunables.replica_output;
         let most = [limit.hard, limit.soft].into_iter().filter(|most| *most > 0).min().unwrap_or(MOST_KEPT);
         let data = self.keyspace.data_bytes() as u64;
-        // With more data, more is saved by avoiding a full synchronisation, and the node takes longer to load its data.
-        // But a replica that lacks more than the hard limit would be closed as soon as it is back.
+        // The larger the dataset, the more a full resync costs and the longer a restart takes. However, a
+        // replica that lags by more than the hard limit would be disconnected as soon as it returned.
         let hard = if limit.hard > 0 { limit.hard } else { u64::MAX };
         let most = most.max(data / PART_KEPT).min(hard);
         let end = self.log.offset();
@@ -172,12 +173,12 @@ impl Server {
         let feeds = replicas.iter().filter_map(|key| self.clients.get(*key)?.feed());
         for feed in feeds.filter(|feed| feed.state == FeedState::Online) {
             if let Some(node) = feed.node {
-                // If the replica's machine crashes, it has the data that was on its disk. If that is far behind, only
-                // its acknowledgement counts.
+                // After a host crash, the replica has only what it had synced to disk. If that offset is too
+                // far behind, use the acknowledged offset instead.
                 let on_disk = feed.synced > 0 && is_near(feed.synced);
                 let kept = if on_disk { feed.synced } else { feed.acked };
                 self.log.absent().note(node, kept, now);
-                // If the replica ends now, the bytes on their way to it are lost with the connection.
+                // If the replica exits now, the bytes in flight are lost with the connection.
                 needed = needed.min(feed.acked.max(feed.position.saturating_sub(ON_ITS_WAY)));
             }
         }
@@ -185,16 +186,16 @@ impl Server {
         needed = self.log.absent().needed(now, data, is_wanted).map_or(needed, |absent| absent.min(needed));
         if end.saturating_sub(needed) > self.tunables.backlog as u64 && self.is_short_of_memory() {
             if self.log.absent().give_up(now) {
-                notice!("Memory is short: nothing more is kept for replicas that are away");
+                notice!("Memory is low: no longer retaining backlog for disconnected replicas");
             }
             return u64::MAX;
         }
         needed
     }
 
-    /// Removes the part of the backlog that nobody needs while there is no replica. `kept` is the first position that
-    /// absent nodes need. A master without replicas for a long time (`repl-backlog-ttl`) keeps nothing. A replica keeps
-    /// its backlog, because it may be promoted.
+    /// Trims the backlog while no replica is connected. `kept` is the oldest position that disconnected nodes
+    /// need. A master that has had no replicas for `repl-backlog-ttl` frees the whole backlog. A replica
+    /// keeps its backlog, because it may be promoted.
     fn trim_unread_backlog(&mut self, kept: u64) {
         let since = *self.replication.unread_since.get_or_insert(self.clock.instant);
         let idle = self.clock.instant.saturating_duration_since(since);
@@ -212,11 +213,11 @@ impl Server {
         let limit = OutputLimit { hard: at_least(limit.hard), soft: at_least(limit.soft), ..limit };
         let Some(client) = self.clients.get_mut(key) else { return };
         if client.doomed {
-            return; // the history may be another one than it was fed
+            return; // the history may have changed since the replica attached
         }
         let Kind::Replica(feed) = &mut client.kind else { return };
-        // Pages that clients change are added to a snapshot even if the replica does not read it. So the unread
-        // snapshot counts, too.
+        // Pages modified by clients are added to the snapshot even if the replica is not reading, so unsent
+        // snapshot bytes also count.
         let unread = (client.output.len() - client.written).saturating_sub(SNAPSHOT_AHEAD) as u64;
         let behind = self.log.history().backlog.end().saturating_sub(feed.position) + unread;
         if feed.needs_backlog() && client.slowness.exceeds(&limit, behind, self.clock.instant) {
@@ -236,7 +237,10 @@ impl Server {
         let mut blocked = false;
         while feed.position < self.log.history().backlog.end() {
             let Some(bytes) = self.log.history().backlog.read(feed.position) else {
-                warning!("Replica {} needs bytes that are gone from the backlog: closing it.", client.peer);
+                warning!(
+                    "Replica {} needs bytes that are no longer in the backlog: closing it.",
+                    client.peer
+                );
                 return self.clients.doom(key);
             };
             match client.stream.write(bytes) {
@@ -255,8 +259,8 @@ impl Server {
         self.watch_write(key, blocked);
     }
 
-    /// Begins a snapshot for all replicas that wait for one, unless another snapshot is running or more replicas may
-    /// come.
+    /// Starts a snapshot for all waiting replicas, unless another snapshot is running or more replicas are
+    /// expected.
     fn begin_snapshot(&mut self, keys: &[ClientKey]) {
         if self.replication.walks_for_reader() && self.clients.feeds().any(is_node_without_snapshot) {
             self.give_up_reader_snapshot("a replica needs a snapshot");
@@ -265,7 +269,7 @@ impl Server {
             return;
         }
         let mut sinks = Vec::new();
-        // Replicas of different dialects need snapshots of their own if any fields expire.
+        // If any hash fields have a TTL, each RDB dialect needs its own snapshot.
         let mut dialect = None;
         let (mut since, mut by_file) = (None, false);
         for &key in keys {
@@ -288,8 +292,8 @@ impl Server {
         }
         notice!("Starting a snapshot for {} replica(s) at offset {}", sinks.len(), self.log.offset());
         self.stats.replica_snapshots += 1;
-        // For replicas that receive the stream from here on, it must first select a database. A relay adds nothing to
-        // the stream; its snapshot contains the selected database.
+        // The stream must start with a SELECT for replicas that join here. A relay cannot add to the stream,
+        // so it relies on the selected database recorded in its snapshot.
         if self.replication.link.is_none() {
             self.log.set_stream_db(None);
         }
@@ -302,17 +306,17 @@ impl Server {
         self.keyspace.set_dialect(self.tunables.dialect);
     }
 
-    /// Whether a snapshot of this node is recent enough for a replica that has waited since `since`. A former master
-    /// may discard acknowledged writes in favour of the snapshot. So this node, if it is a relay, must have all data
+    /// Whether this node's data is recent enough for a replica that has been waiting since `since`. A former
+    /// master may discard acknowledged writes in favour of the snapshot, so a relay must have all the data
     /// that its master had at that time.
     fn may_copy_to(&self, feed: &Feed, since: Instant) -> bool {
         feed.node.is_none() || self.data_age_ms().is_none_or(|age| age <= self.millis_since(since))
     }
 
-    /// How long to wait for more replicas. If their number is not configured, no longer than another snapshot would
-    /// take.
+    /// How long to wait for more replicas. Unless a replica count is configured, the wait is capped at the
+    /// estimated duration of another snapshot.
     fn gathering_time(&self) -> Duration {
-        /// How many bytes of memory are sent per millisecond.
+        /// Estimated snapshot speed, in bytes of memory per millisecond.
         const PACE: u64 = 200_000;
         let settings = &self.config.settings;
         let most = Duration::from_secs(settings.number("repl-diskless-sync-delay"));
@@ -322,7 +326,7 @@ impl Server {
         most.min(Duration::from_millis(self.keyspace.used_memory() as u64 / PACE))
     }
 
-    /// Begins a snapshot that is sent while it is being made.
+    /// Starts a diskless snapshot.
     fn begin_stream(&mut self, sinks: Vec<ClientKey>) {
         let mark = crate::replication::random_hex(&mut self.random);
         for &key in &sinks {
@@ -332,7 +336,7 @@ impl Server {
         self.replication.sync_job = Some(SyncJob::stream(&mut self.keyspace, &aux, sinks, mark));
     }
 
-    /// Begins a snapshot that is written to a file first.
+    /// Starts a disk-based snapshot.
     fn begin_file(&mut self, sinks: Vec<ClientKey>) {
         let (aux, options) = (self.snapshot_aux(), self.save_options());
         let path = self.config.dir().join("replicas.rdb");
@@ -345,13 +349,14 @@ impl Server {
                 self.replication.sync_job = Some(job);
             }
             Err(error) => {
-                warning!("No snapshot for replicas: {error}");
+                warning!("Cannot start a snapshot for replicas: {error}");
                 sinks.into_iter().for_each(|key| self.clients.doom(key));
             }
         }
     }
 
-    /// Tells a replica which history its snapshot belongs to. `head` is the line before the snapshot.
+    /// Sends a replica the replication ID and offset of its snapshot. `head` is the header line that precedes
+    /// the snapshot.
     fn announce_snapshot(&mut self, key: ClientKey, state: FeedState, head: &str) {
         let now = self.clock.instant;
         let Some(client) = self.clients.get_mut(key) else { return };
@@ -367,9 +372,10 @@ impl Server {
         self.clients.queue_write(key);
     }
 
-    /// Continues the snapshot for replicas. Also holds writes if memory is short while replicas lack much of the data.
-    /// Each write would add to the buffers for them, and to a snapshot that has not reached its page yet. Writes also wait
-    /// while a snapshot keeps eviction from making room for them, and while the disk lags behind the values that leave memory.
+    /// Advances the snapshot for replicas and applies backpressure. Writes are paused if memory is low while
+    /// a replica is far behind, because each write would grow the replica's buffers and copy any page that
+    /// the snapshot has not reached yet. Writes are also paused while a snapshot prevents eviction from
+    /// freeing memory, and while the disk cannot keep up with spilling.
     pub(in crate::server) fn tend_sync(&mut self) {
         self.step_sync_job();
         if self.replication.reader_snapshot.is_some() {
@@ -384,7 +390,8 @@ impl Server {
         self.set_congested(is_congested || self.awaits_disk());
     }
 
-    /// Whether much memory is used for this replica alone, or soon will be: while a snapshot waits for it, writes copy their pages.
+    /// Whether this replica alone accounts for a lot of memory, or soon will: while it stalls a snapshot,
+    /// writes copy the pages that they modify.
     fn lacks_much(&self, client: &crate::server::Client, feed: &Feed) -> bool {
         let backlog = &self.log.history().backlog;
         let stream = if feed.needs_backlog() { backlog.end().saturating_sub(feed.position) } else { 0 };
@@ -394,14 +401,15 @@ impl Server {
             || stream > self.tunables.backlog.max(SNAPSHOT_AHEAD) as u64
     }
 
-    /// Closes replicas that have received nothing for long, so that writes need not wait for them.
+    /// Disconnects replicas that have been stalled for too long, so that writes can resume.
     fn drop_stuck_replicas(&mut self) {
         let now = self.clock.instant;
         let is_stuck = |key: &ClientKey| {
             let client = self.clients.get(*key);
             client.and_then(|client| Some((client, client.feed()?))).is_some_and(|(client, feed)| {
                 let silence = now.saturating_duration_since(feed.acked_at);
-                // Whoever asked by SYNC acknowledges nothing, but a snapshot shows whether it reads.
+                // A SYNC replica sends no acknowledgements, so its progress is only visible during the
+                // snapshot.
                 let is_heard = !feed.silent || feed.state == FeedState::Snapshot;
                 is_heard && silence > STUCK && self.lacks_much(client, feed)
             })
@@ -409,13 +417,13 @@ impl Server {
         let stuck: Vec<_> = self.clients.replicas().iter().copied().filter(is_stuck).collect();
         for key in stuck {
             if let Some(client) = self.clients.get(key) {
-                warning!("Memory is short, and replica {} takes nothing: closing it.", client.peer);
+                warning!("Memory is low and replica {} is not reading: closing it.", client.peer);
             }
             self.clients.doom(key);
         }
     }
 
-    /// Continues the snapshot for replicas, if the receivers keep up.
+    /// Advances the snapshot for replicas if they are keeping up.
     fn step_sync_job(&mut self) {
         let Some(mut job) = self.replication.sync_job.take() else { return };
         job.sinks.retain(|&key| {
@@ -434,19 +442,19 @@ impl Server {
                 self.replication.sync_job = Some(job);
             }
             Ok(Progress::End(bytes)) => {
-                notice!("Snapshot for {} replica(s) made", job.sinks.len());
+                notice!("Snapshot for {} replica(s) completed", job.sinks.len());
                 for &key in &job.sinks {
                     self.send_snapshot(key, &bytes);
                     self.snapshot_sent(key, FeedState::Loading);
                 }
             }
             Ok(Progress::File(file, len)) => {
-                notice!("Snapshot for {} replica(s) made: {len} bytes", job.sinks.len());
+                notice!("Snapshot for {} replica(s) completed: {len} bytes", job.sinks.len());
                 let file = Arc::new(file);
                 job.sinks.iter().for_each(|&key| self.send_file(key, &file, len));
             }
             Err(error) => {
-                warning!("The snapshot for replicas was given up: {error}. They ask again.");
+                warning!("The snapshot for replicas was aborted: {error}. The replicas will retry.");
                 let sinks = std::mem::take(&mut job.sinks);
                 job.abort(&mut self.keyspace);
                 sinks.into_iter().for_each(|key| self.clients.doom(key));
@@ -461,13 +469,13 @@ impl Server {
         }
     }
 
-    /// Called when the whole snapshot was sent to the replica.
+    /// Called once the whole snapshot has been sent to the replica.
     fn snapshot_sent(&mut self, key: ClientKey, then: FeedState) {
         let now = self.clock.instant;
         let Some(client) = self.clients.get_mut(key) else { return };
         let Kind::Replica(feed) = &mut client.kind else { return };
         feed.acked_at = now;
-        // A replica that asked by SYNC sends nothing, not even a confirmation that it has loaded the snapshot.
+        // A SYNC replica never sends anything, not even to confirm that it has loaded the snapshot.
         feed.state = if feed.silent { FeedState::Online } else { then };
         client.closing |= feed.snapshot_only;
     }
@@ -479,7 +487,7 @@ impl Server {
         self.send_snapshot(key, format!("${len}\r\n").as_bytes());
     }
 
-    /// Sends the next piece of a replica's file.
+    /// Sends the next chunk of a replica's snapshot file.
     fn feed_file(&mut self, key: ClientKey) {
         const PIECE: usize = 256 * 1024;
         let Some(client) = self.clients.get_mut(key) else { return };
@@ -504,12 +512,13 @@ impl Server {
         self.clients.queue_write(key);
     }
 
-    /// Whether a receiver keeps up with the snapshot. Its socket has the reserve: here it would be copied again, and leave the processor's caches.
+    /// Whether a receiver is keeping up with the snapshot. Buffering is left to the socket: data buffered
+    /// here would be copied again and fall out of the CPU caches.
     fn has_room(&self, key: ClientKey) -> bool {
         self.clients.get(key).is_none_or(|client| client.pending() == 0)
     }
 
-    /// Whether the snapshot can continue now. Otherwise it waits for its receivers or the disk.
+    /// Whether the snapshot can make progress now, rather than waiting for its receivers or the disk.
     pub(in crate::server) fn sync_job_can_step(&self) -> bool {
         self.replication
             .sync_job
@@ -518,7 +527,7 @@ impl Server {
             || self.replication.reader_snapshot.as_ref().is_some_and(|snapshot| snapshot.can_step())
     }
 
-    /// Closes all replicas, because the history was replaced or renamed. They will ask again.
+    /// Disconnects all replicas after the history was replaced or its ID changed. They will reconnect.
     pub(crate) fn drop_replicas(&mut self) {
         self.abort_sync_job();
         for key in self.clients.replicas().to_vec() {
@@ -530,9 +539,9 @@ impl Server {
         }
     }
 
-    /// Gives up the snapshot that is being made for replicas, or for the reader of the stream.
+    /// Aborts any snapshot in progress for replicas or for a stream reader.
     pub(in crate::server) fn abort_sync_job(&mut self) {
-        self.give_up_reader_snapshot("its node has changed its role or its files");
+        self.give_up_reader_snapshot("the node's role or files have changed");
         if let Some(job) = self.replication.sync_job.take() {
             job.abort(&mut self.keyspace);
         }

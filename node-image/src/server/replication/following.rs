@@ -1,4 +1,5 @@
-//! Follows a parent: connects to it, applies its stream, and handles the loss of the connection.
+//! The replica side of replication: connects to the upstream (`parent` in identifiers), applies its stream
+//! and handles disconnections.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -13,12 +14,12 @@ use crate::server::{Event, Kind, Server, User, WARM};
 use crate::tls::{Identity, Socket};
 use crate::{notice, verbose, warning};
 
-/// The pause after a failed attempt.
+/// Retry delay after a failed connection attempt.
 const RETRY: Duration = Duration::from_millis(200);
 const ACK_EVERY: Duration = Duration::from_secs(1);
 
 impl Server {
-    /// Begins to follow a parent.
+    /// Starts replicating from an upstream.
     pub(crate) fn follow(&mut self, address: (String, u16), parent: Option<NodeId>) {
         if let Some(link) = &self.replication.link
             && link.parent == parent
@@ -31,7 +32,8 @@ impl Server {
         self.replication.link_generation += 1;
         self.replication.link =
             Some(ParentLink::new(address, parent, self.replication.link_generation, self.clock.instant));
-        // Until a switchover is complete this node may become the master again, and has no other one to send clients to.
+        // Until a switchover completes, this node may become the master again, and there is no other master
+        // to redirect clients to.
         if self.replication.failover.is_none() {
             self.release_waits();
         }
@@ -39,14 +41,14 @@ impl Server {
         self.attach_if_due();
     }
 
-    /// Stops following a parent. The node continues with a history of its own.
+    /// Stops replicating and starts a new replication history.
     pub(crate) fn follow_nobody(&mut self) {
         if self.replication.link.is_none() {
             return;
         }
         self.drop_link();
         self.replication.link = None;
-        // If a part of the data was refused, the history has no id, and the append-only file does not contain the data.
+        // If part of the stream was rejected, the history has no ID and the AOF does not match the data.
         let is_torn = self.log.history().replid.is_empty();
         self.log.fork(&mut self.random);
         if is_torn {
@@ -54,10 +56,11 @@ impl Server {
         }
         self.drop_replicas();
         crate::log::set_role(b'M');
-        notice!("Following nobody; replication id is now {}", self.log.history().replid);
+        notice!("Stopped replicating; replication id is now {}", self.log.history().replid);
     }
 
-    /// Ends the connection or the present attempt. The link stays, and connects again later.
+    /// Closes the connection or cancels the current attempt. The link remains configured and reconnects
+    /// later.
     pub(crate) fn drop_link(&mut self) {
         self.routing.end_sync();
         let (now, retry_at) = (self.clock.instant, self.clock.instant + RETRY);
@@ -68,7 +71,8 @@ impl Server {
         match std::mem::replace(&mut link.stage, Stage::Idle { retry_at }) {
             Stage::Streaming(key) => {
                 if let Some(client) = self.clients.get_mut(key) {
-                    // This client is no longer the parent, so closing it must not count as a loss of the link.
+                    // This client no longer represents the upstream, so closing it must not count as a lost
+                    // link.
                     client.kind = Kind::Normal;
                     self.clients.doom(key);
                 }
@@ -81,19 +85,19 @@ impl Server {
         }
     }
 
-    /// Handles a parent whose data does not fit on this node, or which cannot complete a snapshot. The next attempt
-    /// begins after a pause. See [`ParentLink::hold_back`] for `chance`.
+    /// Backs off from an upstream whose data this node cannot apply, or which failed to complete a snapshot.
+    /// See [`ParentLink::hold_back`] for `chance`.
     pub(in crate::server) fn refuse_parent(&mut self, text: String, chance: bool) {
         let now = self.clock.instant;
         if let Some(link) = &mut self.replication.link {
             let wait = link.hold_back(now, chance).as_secs();
-            warning!("{text}. A full synchronisation is tried in {wait} s.");
+            warning!("{text}. A full resync will be attempted in {wait} s.");
         }
         self.stats.last_link_error = text;
     }
 
     pub(in crate::server) fn on_link_lost(&mut self, why: &str) {
-        warning!("Link to the parent lost: {why}");
+        warning!("Link to the upstream lost: {why}");
         let retry_at = self.clock.instant + Duration::from_millis(20);
         let now = self.clock.instant;
         if let Some(link) = &mut self.replication.link {
@@ -102,9 +106,9 @@ impl Server {
         }
     }
 
-    /// Reads and applies all data that has arrived from the parent so far.
+    /// Reads and applies all data received from the upstream so far.
     pub(crate) fn drain_link(&mut self) {
-        /// The limit is for a parent that never stops sending.
+        /// Bounds the loop in case the upstream never stops sending.
         const MOST_READS: usize = 1024;
         let Some(key) = self.replication.link.as_ref().and_then(ParentLink::client) else { return };
         self.execute_input(key);
@@ -116,7 +120,8 @@ impl Server {
         }
     }
 
-    /// Begins an attempt now, unless one is running. Called when there is news about the parent.
+    /// Starts a connection attempt immediately, unless one is in progress. Called when there is new
+    /// information about the upstream.
     pub(crate) fn attach_now(&mut self) {
         let now = self.clock.instant;
         if let Some(Stage::Idle { retry_at }) = self.replication.link.as_mut().map(|link| &mut link.stage) {
@@ -125,7 +130,8 @@ impl Server {
         self.attach_if_due();
     }
 
-    /// Begins an attempt if one is due. A fenced node does not follow anybody until a new config names its parent.
+    /// Starts a connection attempt if one is due. A fenced node does not replicate until a new configuration
+    /// assigns it an upstream.
     pub(super) fn attach_if_due(&mut self) {
         let Some(link) = &self.replication.link else { return };
         let Stage::Idle { retry_at } = link.stage else { return };
@@ -142,7 +148,7 @@ impl Server {
         link.stage = match started {
             Ok(attach) => Stage::Attaching(attach),
             Err(error) => {
-                warning!("Cannot start a thread to attach to the parent: {error}");
+                warning!("Cannot start a thread to attach to the upstream: {error}");
                 Stage::Idle { retry_at: self.clock.instant + RETRY }
             }
         };
@@ -177,7 +183,8 @@ impl Server {
                 .any(|key| self.clients.get(*key).is_some_and(|one| one.feed().is_some_and(Feed::online))),
             port: self.announced_port(),
             announce_ip: self.announced_ip(),
-            // Without recording, the offset does not describe the data. So no other node can continue this history.
+            // If the stream was not recorded, the offset does not reflect the data, so a partial resync is
+            // impossible.
             history: match self.log.history() {
                 history if history.is_recorded() => (history.replid.clone(), history.offset()),
                 _ => (String::new(), 0),
@@ -190,8 +197,8 @@ impl Server {
         }
     }
 
-    /// The directives that tell the parent how clients reach this node. In a cluster without an operator, the cluster's
-    /// directives count as well.
+    /// Names of the directives that set the client address announced to the upstream. In an unmanaged
+    /// cluster, the `cluster-announce-*` directives also apply.
     fn announcements(&self, what: &str) -> impl Iterator<Item = String> {
         let by_cluster = self.routing.is_unmanaged().then_some("cluster");
         ["replica"].into_iter().chain(by_cluster).map(move |whose| format!("{whose}-announce-{what}"))
@@ -225,11 +232,11 @@ impl Server {
                     link.stage = Stage::Syncing(attach);
                 }
                 self.routing.begin_sync();
-                notice!("Full synchronisation with the parent begins");
+                notice!("Starting a full resync with the upstream");
             }
             Outcome::Crowded { needed, free, taker } => {
                 let old = self.give_way(needed, free);
-                drop(taker.send(old)); // if nobody takes them, they are freed here
+                drop(taker.send(old)); // if the receiver is gone, the data is freed here
             }
             Outcome::Unfit(text) => {
                 self.routing.end_sync();
@@ -243,13 +250,13 @@ impl Server {
                 link.stage = Stage::Idle { retry_at: self.clock.instant + RETRY };
                 self.bring_back();
                 if syncing {
-                    let text = format!("The full synchronisation with the parent failed: {text}");
+                    let text = format!("The full resync with the upstream failed: {text}");
                     return self.refuse_parent(text, true);
                 }
                 self.failover_refused(&text);
-                verbose!("Attaching to the parent failed: {text}");
+                verbose!("Attaching to the upstream failed: {text}");
                 if self.stats.last_link_error != text {
-                    warning!("Attaching to the parent failed: {text}");
+                    warning!("Attaching to the upstream failed: {text}");
                     self.stats.last_link_error = text;
                 }
             }
@@ -263,7 +270,7 @@ impl Server {
                 }
                 self.stats.partial_syncs += 1;
                 self.note_discarded(Some(0));
-                notice!("Partial resynchronisation with the parent at offset {}", self.log.offset());
+                notice!("Partial resync with the upstream at offset {}", self.log.offset());
                 self.stream_from(stream, leftover);
             }
             Outcome::Loaded {
@@ -277,7 +284,7 @@ impl Server {
                 functions,
                 previous,
             } => {
-                // The epochs of a source belong to another cluster.
+                // An external source's epochs belong to a different cluster.
                 let write_epoch = if self.replication.adoption.is_some() { Epoch(0) } else { write_epoch };
                 self.note_discarded(self.log.history().beyond(&replid, offset, previous.as_ref()));
                 self.take_libraries(&functions);
@@ -288,12 +295,12 @@ impl Server {
         }
     }
 
-    /// Records how many bytes this node discarded when it began to follow its master; `None` if that is not known. The
-    /// first value is reported until the node follows another master, or discards more.
+    /// Records how many bytes this node discarded when it attached to its master, or `None` if unknown. The
+    /// first value is reported until the master changes or the node discards more.
     fn note_discarded(&mut self, bytes: Option<u64>) {
         if let Some(bytes) = bytes.filter(|bytes| *bytes > 0) {
             self.stats.discarded_bytes += bytes;
-            warning!("Discarded {bytes} bytes of the stream that the master had never got");
+            warning!("Discarded {bytes} bytes of the stream that the master never received");
         }
         let Some(config) = self.routing.config() else { return };
         let present = Discarded { master: config.master, epoch: config.epoch, bytes };
@@ -311,7 +318,7 @@ impl Server {
         stream_db: Option<usize>,
         write_epoch: Epoch,
     ) {
-        notice!("Full synchronisation with the parent done: {} keys at offset {offset}", keyspace.total());
+        notice!("Full resync with the upstream done: {} keys at offset {offset}", keyspace.total());
         self.drop_replicas();
         self.keyspace.replace_all(keyspace);
         self.log.adopt(replid, offset);
@@ -322,16 +329,16 @@ impl Server {
         self.routing.restore_write_epoch(write_epoch);
         self.restart_aof();
         if std::mem::take(&mut self.replication.is_away) {
-            self.apply_persistence_settings(); // they may have changed while there was nothing to be saved
+            self.apply_persistence_settings(); // the settings may have changed while saving was suspended
         }
     }
 
-    /// Resets the offsets of clients. They belong to another history, and the present one may be shorter.
+    /// Resets the clients' offsets, which refer to the old history and may be beyond the end of the new one.
     pub(super) fn forget_offsets(&mut self) {
         self.clients.iter_mut().for_each(|(_, client)| (client.write_offset, client.read_offset) = (0, 0));
     }
 
-    /// Turns the connection to the parent into a client, which receives the stream.
+    /// Registers the upstream connection as a client, through which the stream is received.
     fn stream_from(&mut self, stream: TcpStream, leftover: Vec<u8>) {
         let peer = stream.peer_addr().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
         let ready = stream.set_nonblocking(true).is_ok();
@@ -355,12 +362,12 @@ impl Server {
         self.complete_failover();
     }
 
-    /// Sends the offset of this node to the parent.
+    /// Acknowledges this node's offset to the upstream.
     pub(in crate::server) fn send_ack(&mut self) {
         self.send_ack_with(&[]);
     }
 
-    /// Like [`Server::send_ack`], with further pairs of a name and a number.
+    /// Like [`Server::send_ack`], with additional name/number pairs.
     pub(super) fn send_ack_with(&mut self, pairs: &[&[u8]]) {
         let Some(key) = self.replication.link.as_ref().and_then(ParentLink::client) else { return };
         let (offset, spills) = (self.log.offset(), self.spills());
@@ -384,26 +391,28 @@ impl Server {
         self.clients.queue_write(key);
     }
 
-    /// Periodic work of a replica: connects to the parent, sends acknowledgements, and notices a silent parent.
+    /// Periodic replica tasks: connects to the upstream, sends acknowledgements and detects an unresponsive
+    /// upstream.
     pub(in crate::server) fn tend_link(&mut self) {
         self.attach_if_due();
         self.send_uses();
         let Some(link) = &self.replication.link else { return };
         let Some(key) = link.client() else { return };
-        // The parent's silence says nothing while this node waits for its own disk.
+        // Do not time out the upstream while this node is waiting for its own disk.
         let silence = self.clock.instant.saturating_duration_since(link.heard);
         if silence > self.tunables.repl_timeout && !self.awaits_disk() {
             warning!("MASTER timeout: no data nor PING received...");
             return self.clients.doom(key);
         }
-        // A parent should notice a replica that takes nothing.
+        // Withhold acknowledgements while stalled, so that the upstream notices.
         let is_stalled = self.throttles_streams() && self.stats.acked_offset == self.log.offset();
         if !is_stalled && self.clock.instant.saturating_duration_since(self.stats.last_ack) >= ACK_EVERY {
             self.send_ack();
         }
     }
 
-    /// Follows the parent that the config names, at its address in the map, if that is known.
+    /// Replicates from the upstream in the shard configuration, using its address from the cluster map if
+    /// known.
     pub(crate) fn follow_configured_parent(&mut self) {
         let id = self.routing.id();
         let Some(parent) = self.routing.config().and_then(|config| config.member(id)?.parent) else { return };
@@ -416,7 +425,7 @@ impl Server {
         }
     }
 
-    /// Closes the link for good, without becoming a master.
+    /// Removes the link permanently, without becoming a master.
     pub(in crate::server) fn forget_parent(&mut self) {
         self.drop_link();
         self.replication.link = None;

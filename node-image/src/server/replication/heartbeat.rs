@@ -1,11 +1,11 @@
-//! Signs of life between this node and its replicas.
+//! Keepalives between this node and its replicas.
 
 use std::time::Duration;
 
 use crate::server::{Client, ClientKey, Server};
 
 impl Server {
-    /// Sends the heartbeat in the replication stream.
+    /// Appends a PING to the replication stream if one is due.
     pub(in crate::server) fn beat(&mut self) {
         let due = self.clock.instant.saturating_duration_since(self.replication.last_ping)
             >= self.tunables.ping_period;
@@ -15,7 +15,7 @@ impl Server {
         }
     }
 
-    /// Sends a sign of life to replicas that wait for a snapshot.
+    /// Sends a keepalive to replicas that are waiting for a snapshot.
     pub(in crate::server) fn keep_waiting_replicas(&mut self) {
         const EVERY: Duration = Duration::from_secs(1);
         if self.clock.instant.saturating_duration_since(self.replication.last_line) < EVERY {
@@ -26,7 +26,7 @@ impl Server {
             let Some(client) = self.clients.get_mut(key) else { continue };
             let waits = client.feed_mut().filter(|feed| feed.is_waiting());
             if let Some(feed) = waits {
-                feed.acked_at = self.clock.instant; // it cannot say anything either
+                feed.acked_at = self.clock.instant; // a waiting replica cannot send acknowledgements
                 client.output.push(b'\n');
                 self.clients.queue_write(key);
             }

@@ -1,5 +1,6 @@
-//! The data thread's part of replication: following a parent or a source, and feeding replicas. `shard/` decides whom
-//! to follow. The parts that need no server, such as backlog and handshake, are in [`crate::replication`].
+//! The data thread's side of replication: replicating from an upstream or an external source, and serving
+//! replicas. `shard/` chooses the upstream. Components that do not depend on the server, such as the backlog
+//! and the handshake, are in [`crate::replication`].
 
 mod active;
 mod adoption;
@@ -21,36 +22,36 @@ use std::time::Instant;
 use super::Clock;
 use crate::replication::{ParentLink, Stage, SyncJob};
 
-/// The link to the parent, and the work for replicas.
+/// Replication state: the link to the upstream and the work in progress for replicas.
 pub(crate) struct Replication {
-    /// The link to the parent, if this node is a replica.
+    /// The link to the upstream, if this node is a replica.
     link: Option<ParentLink>,
-    /// The number of the last attempt to connect to a parent.
+    /// Sequence number of the latest attempt to connect to an upstream.
     link_generation: u64,
-    /// How much of the stream this node has discarded to follow its present master.
+    /// How much of the stream this node discarded when it attached to its current master.
     discarded: Option<kv_core::control::Discarded>,
-    /// The source that this master follows (`spec.source`).
+    /// The external source that this master replicates from (`spec.source`).
     adoption: Option<adoption::Adoption>,
-    /// The `FAILOVER` that is running.
+    /// The `FAILOVER` in progress.
     failover: Option<failover::Failover>,
-    /// The old data was freed to make room for the parent's data, which has not arrived yet.
+    /// The old data was freed for a full resync that has not completed yet.
     is_away: bool,
-    /// How recent the data of this replica is.
+    /// Tracks how stale this replica's data is.
     freshness: staleness::Freshness,
-    /// The snapshot that is being made for replicas.
+    /// The snapshot in progress for replicas.
     sync_job: Option<SyncJob>,
     /// When the last heartbeat was added to the stream.
     last_ping: Instant,
-    /// When replicas that wait for a snapshot last got a sign of life.
+    /// When a keepalive was last sent to replicas waiting for a snapshot.
     last_line: Instant,
-    /// Since when there has been no replica.
+    /// When the last replica disconnected.
     unread_since: Option<Instant>,
     uses: uses::Uses,
-    /// What is known of the program that reads the stream.
+    /// State of the stream readers (`kv-backup` and cross-site replicators).
     reader: reader::Reader,
-    /// The snapshot that is being made for that program.
+    /// The snapshot in progress for a stream reader.
     reader_snapshot: Option<Box<reader_snapshot::ReaderSnapshot>>,
-    /// The shard's role among the sites.
+    /// The shard's role in cross-site replication.
     site: sites::Site,
     pub(super) sites: active::Sites,
 }
@@ -112,18 +113,18 @@ impl Replication {
         self.sync_job.as_ref()
     }
 
-    /// Whether a snapshot is being made for the reader of the stream.
+    /// Whether a snapshot is in progress for a stream reader.
     #[inline]
     pub(super) fn walks_for_reader(&self) -> bool {
         self.reader_snapshot.as_ref().is_some_and(|snapshot| snapshot.is_walking())
     }
 
-    /// Whether the parent's snapshot is being loaded while clients can read the old data.
+    /// Whether the upstream's snapshot is being loaded while clients can still read the old data.
     pub(crate) fn loads_beside(&self) -> bool {
         !self.is_away && self.link.as_ref().is_some_and(|link| matches!(link.stage, Stage::Syncing(_)))
     }
 
-    /// Records that bytes of the stream have arrived. Returns whether this node has a parent.
+    /// Records that stream data has arrived. Returns whether this node has an upstream.
     #[inline]
     pub(super) fn hear_parent(&mut self, now: Instant) -> bool {
         let Some(link) = &mut self.link else { return false };
@@ -132,7 +133,7 @@ impl Replication {
         true
     }
 
-    /// Stops reporting the discarded part of the stream, because this node leads now.
+    /// Stops reporting discarded stream bytes, because this node is now the master.
     pub(super) fn forget_discarded(&mut self) {
         self.discarded = None;
     }

@@ -1,4 +1,5 @@
-//! What a master of an active-active site does for the links: see [`kv_crdt::protocol`].
+//! Handles requests from cross-site replicators on the master of an active-active site. See
+//! [`kv_crdt::protocol`].
 
 use std::time::{Duration, Instant};
 
@@ -14,19 +15,21 @@ use crate::server::gate::admission::out_of_memory;
 use crate::server::{Cause, Refusal, Server};
 use crate::warning;
 
-/// No further slot is added to an answer of so many bytes, or after so much time.
+/// Size and time limits after which no more slots are added to a reply.
 const COPY_BYTES: usize = 1024 * 1024;
 const COPY_TIME: Duration = Duration::from_millis(2);
 
-/// A longer copy is the only one in its answer. So the link knows which slot it is that does not arrive.
+/// A slot copy larger than this is sent in its own reply, so that the replicator can tell which slot failed
+/// to transfer.
 const LONG_COPY: usize = 16 * COPY_BYTES;
 
-/// The keys of so many updates are loaded into the processor's caches together. They are taken to be of the first database.
+/// Number of updates whose keys are prefetched into the CPU caches in one batch. The keys are assumed to be
+/// in database 0.
 const WARMED: usize = 32;
 
-/// What the link of another site asks for.
+/// Requests from another site's replicator.
 impl Server {
-    /// `STATE`, for all links.
+    /// `STATE`, used by both local and remote replicators.
     pub(crate) fn active_state(&mut self) -> Result<State, CommandError> {
         let (status, term) = (self.site_status()?, self.term()?);
         let (sites, readers) = (&self.replication.sites, &self.replication.reader.peers);
@@ -48,11 +51,11 @@ impl Server {
         Ok(digest(format!("{} {} {}", self.log.history().replid, config.epoch, config.slots).as_bytes()))
     }
 
-    /// The state, for a site that may read this one.
+    /// Returns the state if `peer` is allowed to read from this site.
     fn state_for(&mut self, peer: &str) -> Result<State, CommandError> {
         if !self.replication.sites.peers.iter().any(|known| known == peer) {
             return Err(CommandError::text(
-                "NOPEER spec.sites.peers of this cluster does not name that site",
+                "NOPEER spec.sites.peers of this cluster does not list that site",
             ));
         }
         self.active_state()
@@ -70,7 +73,7 @@ impl Server {
         Ok((state, bytes))
     }
 
-    /// `SITESYNC CONTEXTS`. Returns the slot before which the contexts end, unless they are the last.
+    /// `SITESYNC CONTEXTS`. Also returns the slot to continue from, unless this is the last page.
     pub(crate) fn contexts_for(
         &mut self,
         peer: &str,
@@ -92,7 +95,7 @@ impl Server {
         slots.map(|slot| (slot, active::context(&self.keyspace, slot)))
     }
 
-    /// `SITESYNC COPY`. Slots that the other site has in full count as covered, and have no copy.
+    /// `SITESYNC COPY`. Slots for which the other site is up to date count as covered, but are not copied.
     pub(crate) fn copies_for(
         &mut self,
         peer: &str,
@@ -123,17 +126,20 @@ fn moved() -> CommandError {
     CommandError::text("TRYAGAIN these slots are moving")
 }
 
-/// What the link of this site asks for.
+/// Requests from this site's own replicator.
 impl Server {
-    /// Fails unless this master may add to its stream now, and is what the link takes it for.
+    /// Fails unless this master may append to its stream now and is still in the term that the replicator
+    /// expects.
     fn check_term(&mut self, term: &str) -> CommandResult {
         self.stream_head()?;
         self.check_groups_agreed()?;
         if self.term()? != term {
-            return Err(CommandError::text("STALE this shard has another master or other slots by now"));
+            return Err(CommandError::text("STALE this shard's master or slots have changed"));
         }
         if !self.keyspace.is_active() {
-            return Err(CommandError::text("ERR this shard had keys before it was to be active-active"));
+            return Err(CommandError::text(
+                "ERR this shard already had keys when active-active mode was enabled",
+            ));
         }
         if !self.may_originate() || self.may_be_replaced() {
             return Err(CommandError::text("TRYAGAIN writes are held"));
@@ -146,9 +152,10 @@ impl Server {
         if is_own && !self.holds_slot(slot) && !self.is_passing(slot) { Ok(()) } else { Err(moved()) }
     }
 
-    /// `KV SITE UPDATE`, with keys and updates in turn. Returns the slots that are behind.
+    /// `KV SITE UPDATE`, with alternating keys and updates. Returns the slots that are behind.
     ///
-    /// A full node leaves the slots behind that would grow, and goes on with the others. So removals still reach it.
+    /// When memory is full, the node skips the slots that would grow, reports them as behind and applies the
+    /// rest, so deletions still get through.
     pub(crate) fn take_peer_updates(&mut self, term: &str, words: &[&[u8]]) -> Result<SlotSet, CommandError> {
         self.check_term(term)?;
         let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::Syntax) };
@@ -178,7 +185,10 @@ impl Server {
                     Admission::Apply => server
                         .take_peer_update(key, update)
                         .inspect_err(|why| {
-                            warning!("A write of another site fails, so its slot is merged anew: {why}")
+                            warning!(
+                                "Failed to apply a write from another site, so its slot will be merged \
+                                 again: {why}"
+                            )
                         })
                         .is_err(),
                 };
@@ -217,7 +227,9 @@ impl Server {
                 return Err(out_of_memory());
             }
             if !copy.fits(&active::context(&self.keyspace, copy.slot)) {
-                return Err(CommandError::text("STALE this shard has lost writes since it asked"));
+                return Err(CommandError::text(
+                    "STALE this shard has lost writes since the copy was requested",
+                ));
             }
             let updates = active::merge(&self.keyspace, &copy)?;
             self.replication.sites.merged_slots += u64::from(!updates.is_empty());
@@ -243,7 +255,9 @@ impl Server {
     pub(crate) fn take_functions(&mut self, term: &str, payload: &[u8]) -> CommandResult {
         self.check_term(term)?;
         if self.replication.sites.writer.is_primary() {
-            return Err(CommandError::text("ERR this site is the primary, whose functions count"));
+            return Err(CommandError::text(
+                "ERR this site is the primary, so its functions cannot be replaced by another site's",
+            ));
         }
         let words: [&[u8]; 4] = [b"FUNCTION", b"RESTORE", payload, b"FLUSH"];
         change_libraries(&mut self.functions, Args::new(&words), None)?;

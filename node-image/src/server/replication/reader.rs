@@ -1,5 +1,6 @@
-//! Serves the readers of the stream: `kv-backup`, and the link of a standby site. A reader has no feed, so it counts for nothing that
-//! replicas count for. It gets only what a failover keeps, and a limited share of the backlog.
+//! Serves the stream readers: `kv-backup` and a standby site's replicator. A reader is not registered as a
+//! replica, so it never counts as one. It receives only confirmed data, which would survive a failover, and
+//! only a limited amount of backlog is retained for it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,13 +16,13 @@ use crate::keyspace::Keyspace;
 use crate::replication::History;
 use crate::server::{Refusal, Server};
 
-/// The most bytes of the stream that are kept for the reader, unless the data is large.
+/// Maximum backlog retained for a reader, unless the dataset is large.
 const MOST_KEPT: u64 = 64 * 1024 * 1024;
 
-/// With much data, this fraction of its size may be kept of the stream.
+/// For large datasets, the retained backlog may grow to the dataset size divided by this.
 const PART_KEPT: u64 = 16;
 
-/// Who reads.
+/// The kind of reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Backup,
@@ -29,7 +30,8 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    /// For how long the stream is kept for a reader that does not ask. The network between sites fails for longer than a pod does.
+    /// How long the backlog is retained for an idle reader. Network outages between sites last longer than
+    /// pod outages.
     const fn patience(self) -> Duration {
         Duration::from_secs(if matches!(self, Self::Backup) { 300 } else { 3600 })
     }
@@ -41,32 +43,32 @@ impl std::fmt::Display for Purpose {
     }
 }
 
-/// What a master knows of the readers.
+/// A master's state for its stream readers.
 #[derive(Debug, Default)]
 pub(super) struct Reader {
     for_backup: Option<Wanted>,
     for_site: Option<Wanted>,
-    /// The last request of each other active-active site.
+    /// The last request from each active-active peer site.
     pub(super) peers: BTreeMap<String, Wanted>,
     /// The offset up to which replicas were asked to acknowledge the stream.
     asked: u64,
-    /// Since when the reader has found this master without replicas.
+    /// When a read first found this master without replicas.
     alone_since: Option<Instant>,
-    /// The id of the last mark, and the offset after the last change of data before it.
+    /// ID of the last mark, and the offset just after the last data change that preceded it.
     mark: Option<(u64, u64)>,
 }
 
-/// The last request for the stream.
+/// A reader's most recent request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted {
-    /// From here on the reader would ask again after a restart.
+    /// The offset from which the reader would resume after a restart.
     pub(super) kept: u64,
     offset: u64,
     at: Instant,
 }
 
 impl Reader {
-    /// Whether a reader has asked for the stream lately.
+    /// Whether any reader has requested the stream recently.
     pub(super) fn is_known(&self) -> bool {
         self.for_backup.is_some() || self.for_site.is_some()
     }
@@ -78,7 +80,8 @@ impl Reader {
         }
     }
 
-    /// Confirmed bytes from an offset of a history on. The stream is kept from `kept` on.
+    /// Returns confirmed bytes starting at the given replication ID and offset, and retains the backlog from
+    /// `kept` onwards.
     fn read(
         &mut self,
         purpose: Purpose,
@@ -102,7 +105,8 @@ impl Reader {
         bytes
     }
 
-    /// Notes that the last read for a site was that of this peer. The stream is kept for the slowest that has reached `first`.
+    /// Attributes the latest site read to `peer`. The backlog is retained for the slowest peer that has
+    /// reached `first`.
     fn note_peer(&mut self, peer: &str, first: u64, now: Instant) {
         self.peers.retain(|_, one| {
             one.offset >= first && now.saturating_duration_since(one.at) <= Purpose::Site.patience()
@@ -114,7 +118,8 @@ impl Reader {
         }
     }
 
-    /// Keeps the stream from `offset` on, and what the reader has asked for before while that is within the limit.
+    /// Retains the backlog from `offset` onwards. Any earlier position that the reader asked to keep is also
+    /// retained while it is within the limit.
     fn keep(&mut self, purpose: Purpose, offset: u64, at: Instant) {
         let wanted = self.wanted(purpose);
         *wanted = Some(Wanted { kept: wanted.map_or(offset, |wanted| wanted.kept), offset, at });
@@ -124,7 +129,7 @@ impl Reader {
         *self.wanted(purpose) = None;
     }
 
-    /// The earliest offset, from `first` on, at which a reader would go on.
+    /// The earliest offset at or after `first` from which a reader could resume.
     fn needed(&mut self, purpose: Purpose, first: u64, now: Instant) -> Option<u64> {
         let wanted = self.wanted(purpose);
         wanted.take_if(|wanted| now.saturating_duration_since(wanted.at) > purpose.patience());
@@ -133,27 +138,29 @@ impl Reader {
     }
 }
 
-/// The earliest offset that may be kept for readers of a stream with this end.
+/// The earliest offset that may be retained for readers when the stream ends at `end`.
 fn first_to_keep(end: u64, keyspace: &Keyspace) -> u64 {
     end.saturating_sub(MOST_KEPT.max(keyspace.used_memory() as u64 / PART_KEPT))
 }
 
 impl Server {
-    /// The config of this node, if it is a master that nobody can have replaced, and has data of its own.
+    /// Returns the shard configuration if this node is a master with a valid lease and is not replicating
+    /// from an external source.
     fn config_for_reader(&mut self) -> Result<&ShardConfig, Refusal> {
         self.watch_lease();
         let leads = self.routing.state() == NodeState::Master && self.lapsed_ms().is_none();
         self.routing.config().filter(|config| leads && config.source.is_none()).ok_or(Refusal::NotMaster)
     }
 
-    /// The map of the cluster, with the config that this master has accepted.
+    /// The cluster map, updated with the configuration that this master has accepted.
     pub(crate) fn map_for_reader(&mut self) -> Result<ClusterMap, Refusal> {
         let leads = self.routing.state() == NodeState::Master && self.lapsed_ms().is_none();
         let map = self.routing.map().filter(|_| leads).ok_or(Refusal::NotMaster)?;
         Ok(ClusterMap { shards: self.routing.shards().cloned().collect(), ..map.clone() })
     }
 
-    /// The state of the stream, and confirmed bytes from `offset` on. There are none if the reader cannot go on here.
+    /// Returns the stream's state and the confirmed bytes starting at `offset`. No bytes are returned if the
+    /// reader cannot resume from there.
     pub(crate) fn read_stream(
         &mut self,
         replid: &str,
@@ -165,7 +172,7 @@ impl Server {
         Ok((head, bytes))
     }
 
-    /// The state of the stream. Replicas are asked to confirm the rest of it.
+    /// Returns the stream's state, and asks replicas to acknowledge any unconfirmed part.
     pub(super) fn stream_head(&mut self) -> Result<Head, Refusal> {
         let config = self.config_for_reader()?;
         let (epoch, members, acknowledge) = (config.epoch, config.members.len(), config.acknowledge);
@@ -205,7 +212,8 @@ impl Server {
         self.replication.reader.keep(purpose, offset, self.clock.instant);
     }
 
-    /// The offset up to which a failover keeps the stream. Nothing counts before the barrier of this epoch does.
+    /// The offset up to which the stream would survive a failover. Nothing is confirmed until the current
+    /// epoch's barrier is.
     fn confirmed_offset(&mut self, members: usize, acknowledge: Acknowledge) -> u64 {
         if let (Acknowledge::Quorum { .. }, Some(durability)) = (acknowledge, self.durability_report()) {
             return durability.durable;
@@ -223,7 +231,8 @@ impl Server {
         if offset < self.gate.durability().barrier() { 0 } else { offset }
     }
 
-    /// Whether as many replicas acknowledge the stream as make a majority with this master, or all that it is to feed.
+    /// Whether the replicas that are sending acknowledgements either form a majority together with this
+    /// master, or include all of its configured direct replicas.
     pub(super) fn has_replicas(&self, config: &ShardConfig) -> bool {
         let to_feed = config.members.iter().filter(|member| member.parent == Some(config.master)).count();
         let feeds = self.clients.feeds().filter(|(_, feed)| feed.online() && feed.node.is_some());
@@ -231,7 +240,7 @@ impl Server {
             >= to_feed.min(config.members.len() / 2)
     }
 
-    /// The first position of the stream that is kept for the readers.
+    /// The oldest stream position retained for readers.
     #[inline]
     pub(super) fn needed_by_reader(&mut self) -> u64 {
         if !self.replication.reader.is_known() {
@@ -254,8 +263,8 @@ impl Server {
         needed.filter(|_| !is_extra || !self.is_short_of_memory()).unwrap_or(u64::MAX)
     }
 
-    /// The present state of the shard. Writes are held for so long, or until [`Server::release_mark`], so that all shards are in their
-    /// marked states at one instant.
+    /// Takes a mark: a record of the shard's current state. Writes are paused for `hold` or until
+    /// [`Server::release_mark`], so that there is an instant at which all shards are in their marked states.
     pub(crate) fn mark_stream(&mut self, id: u64, hold: Duration) -> Result<Mark, CommandError> {
         let slots = self.config_for_reader()?.slots.clone();
         self.check_groups_agreed()?;
@@ -276,7 +285,7 @@ impl Server {
         })
     }
 
-    /// Lets writes go on after a mark. Returns whether the shard's data is still as it was then.
+    /// Resumes writes after a mark. Returns whether the shard's data is unchanged since the mark.
     pub(crate) fn release_mark(&mut self, id: u64) -> bool {
         let Some((_, data_offset)) = self.replication.reader.mark.take_if(|(last, _)| *last == id) else {
             return false;

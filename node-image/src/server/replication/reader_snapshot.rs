@@ -1,5 +1,5 @@
-//! A snapshot for the reader of the stream, which fetches it piece by piece. It needs no disk, and is given up before it can hold writes
-//! or keep a replica waiting.
+//! A diskless snapshot that a stream reader fetches piece by piece. It is aborted rather than allowed to
+//! pause writes or delay a replica.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,24 +15,24 @@ use crate::replication::{Progress, SyncJob, random_hex};
 use crate::server::Server;
 use crate::{notice, warning};
 
-/// If more bytes wait for the reader, only pages that clients change are added.
+/// Once this many bytes are buffered for the reader, only pages modified by clients are added.
 const AHEAD: usize = 2 * 1024 * 1024;
 
-/// The most bytes in one answer. Clients wait while they are copied.
+/// Maximum number of bytes per reply. Clients are blocked while the bytes are copied.
 const PIECE: usize = 256 * 1024;
 
-/// If more bytes than this wait while memory is short, the snapshot is given up.
+/// The snapshot is aborted if more bytes than this are buffered while memory is low.
 const MOST_WHEN_SHORT: usize = 4 * AHEAD;
 
-/// The snapshot is given up if the reader does not ask for so long.
+/// The snapshot is aborted if the reader is idle for this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The snapshot, and what the reader has not fetched of it.
+/// A snapshot and the bytes that the reader has not fetched yet.
 #[derive(Debug)]
 pub(super) struct ReaderSnapshot {
     id: String,
     purpose: Purpose,
-    /// `None` after the last byte; an error if the snapshot was given up.
+    /// `Ok(None)` once the snapshot has been fully generated, or an error if it was aborted.
     job: Result<Option<SyncJob>, String>,
     bytes: VecDeque<u8>,
     asked_at: Instant,
@@ -47,10 +47,10 @@ impl ReaderSnapshot {
         matches!(&self.job, Ok(Some(job)) if job.can_step()) && self.bytes.len() < AHEAD
     }
 
-    /// Whether the snapshot ends with the next bytes, and these bytes. There may be none yet.
+    /// Returns whether this is the last piece, and the piece itself, which may be empty.
     fn next_piece(&mut self, now: Instant) -> Result<(bool, Vec<u8>), CommandError> {
         if let Err(why) = &self.job {
-            return Err(CommandError::text(format!("ERR the snapshot was given up: {why}")));
+            return Err(CommandError::text(format!("ERR the snapshot was aborted: {why}")));
         }
         self.asked_at = now;
         let first = self.bytes.as_slices().0;
@@ -73,7 +73,7 @@ impl ReaderSnapshot {
     }
 
     fn give_up(&mut self, keyspace: &mut Keyspace, why: &str) {
-        warning!("The snapshot for {} was given up: {why}", self.purpose);
+        warning!("The snapshot for {} was aborted: {why}", self.purpose);
         self.bytes = VecDeque::new();
         if let Ok(Some(job)) = std::mem::replace(&mut self.job, Err(why.to_owned())) {
             job.abort(keyspace);
@@ -82,12 +82,14 @@ impl ReaderSnapshot {
 }
 
 impl Server {
-    /// Begins a snapshot in place of an earlier one. Fails while this node lacks the shard's data, or makes another snapshot.
+    /// Starts a backup snapshot, replacing any earlier reader snapshot. Fails if this node does not have the
+    /// shard's data or is taking another snapshot.
     pub(crate) fn begin_reader_snapshot(&mut self) -> Result<SnapshotStart, CommandError> {
         self.begin_snapshot_for(Purpose::Backup, None)
     }
 
-    /// The same for any reader, and with `slots` only of these. A standby site waits for a backup, or each would end the other's for ever.
+    /// Starts a snapshot for any kind of reader, optionally restricted to `slots`. A standby site must wait
+    /// for a running backup, or the two would keep aborting each other's snapshots.
     pub(super) fn begin_snapshot_for(
         &mut self,
         purpose: Purpose,
@@ -95,17 +97,17 @@ impl Server {
     ) -> Result<SnapshotStart, CommandError> {
         let running = self.replication.reader_snapshot.as_ref().filter(|snapshot| snapshot.job.is_ok());
         if purpose == Purpose::Site && running.is_some_and(|snapshot| snapshot.purpose == Purpose::Backup) {
-            return Err(CommandError::text("TRYAGAIN this node makes a snapshot for a backup"));
+            return Err(CommandError::text("TRYAGAIN this node is taking a snapshot for a backup"));
         }
-        self.give_up_reader_snapshot("another one was asked for");
+        self.give_up_reader_snapshot("another snapshot was requested");
         if !self.routing.may_feed() || self.log.history().replid.is_empty() {
             return Err(CommandError::text("TRYAGAIN this node does not have the data of its shard"));
         }
         if self.is_walking() {
-            return Err(CommandError::text("TRYAGAIN this node makes another snapshot"));
+            return Err(CommandError::text("TRYAGAIN this node is taking another snapshot"));
         }
         self.log.record();
-        // The data goes to other clusters, which have no use for the record of the sites.
+        // Omit the site record, which is of no use to the other clusters that load this data.
         let (id, aux) =
             (random_hex(&mut self.random), Aux { functions: self.functions.texts(), ..self.snapshot_aux() });
         let job = SyncJob::stream(&mut self.keyspace, &aux, Vec::new(), String::new());
@@ -136,7 +138,7 @@ impl Server {
         Ok((is_last, bytes))
     }
 
-    /// Ends the snapshot with this id, if there is one.
+    /// Cancels the snapshot with this ID, if it exists.
     pub(crate) fn cancel_reader_snapshot(&mut self, id: &str) {
         let snapshot = self.replication.reader_snapshot.take_if(|snapshot| snapshot.id == id);
         if let Some(Ok(Some(job))) = snapshot.map(|snapshot| snapshot.job) {
@@ -147,7 +149,7 @@ impl Server {
     pub(super) fn step_reader_snapshot(&mut self) {
         let Some(snapshot) = &mut self.replication.reader_snapshot else { return };
         if self.clock.instant.saturating_duration_since(snapshot.asked_at) > PATIENCE {
-            self.give_up_reader_snapshot("nobody has fetched it");
+            self.give_up_reader_snapshot("the reader stopped fetching it");
             self.replication.reader_snapshot = None;
             return;
         }
@@ -158,13 +160,11 @@ impl Server {
         if snapshot.bytes.len() > MOST_WHEN_SHORT
             && (self.is_short_of_memory() || self.eviction_awaits_snapshot())
         {
-            self.give_up_reader_snapshot(
-                "memory is short, and its reader takes it more slowly than clients write",
-            );
+            self.give_up_reader_snapshot("memory is low and the reader cannot keep up with client writes");
         }
     }
 
-    /// Ends the snapshot, unless it is complete. The reader learns why.
+    /// Aborts the snapshot unless it is complete. The reader receives the reason on its next request.
     pub(in crate::server) fn give_up_reader_snapshot(&mut self, why: &str) {
         if let Some(snapshot) = self.replication.reader_snapshot.as_mut().filter(|one| one.is_walking()) {
             snapshot.give_up(&mut self.keyspace, why);

@@ -1,17 +1,17 @@
-//! What a replica may send once it has asked for the stream. From then on its connection carries only snapshot and
-//! stream, so a reply would be taken for a part of them.
+//! Restricts what a replica may send once it has requested the stream. From then on, its connection carries
+//! only the snapshot and the stream, so any reply would be mistaken for replication data.
 
 use crate::command::{Args, CommandSpec, as_asked};
 use crate::replication::FeedState;
 use crate::server::{ClientKey, Server};
 use crate::{names, warning};
 
-/// The commands that may have no reply: acknowledgements, and repeated requests for the stream.
+/// Commands that can run without a reply: acknowledgements and repeated sync requests.
 const SILENT: [&str; 3] = ["replconf", "psync", "sync"];
 
 impl Server {
-    /// Runs a request of a replica, like [`Server::dispatch`]. After the handshake, a request that has a reply closes the
-    /// connection instead.
+    /// Like [`Server::dispatch`], for a request from a replica. After the handshake, any request that
+    /// produces a reply closes the connection instead.
     #[cold]
     pub(in crate::server) fn dispatch_of_replica(
         &mut self,
@@ -26,7 +26,8 @@ impl Server {
             return self.dispatch(key, spec, &words);
         }
         if self.is_busy() && spec.is_none() {
-            // While a script runs long, requests come without their command, and those of replicas wait.
+            // During a long-running script, requests are dispatched without a `spec`, and requests from
+            // replicas wait.
             if client.table().lookup(Args::new(&words).at(0)).is_some() {
                 return self.dispatch(key, spec, &words);
             }
@@ -39,7 +40,7 @@ impl Server {
         let name = spec.map_or("unknown", |spec| as_asked(spec, Args::new(&words)).full_name);
         if let Some(client) = self.clients.get_mut(key) {
             client.output.truncate(before);
-            // The first words are those of Valkey, which alerts on logs look for.
+            // The message starts with Valkey's wording, because log alerts look for it.
             warning!(
                 "Replica generated a reply to command '{name}', disconnecting it: {} must use another connection for commands",
                 client.peer

@@ -1,7 +1,8 @@
-//! The master's part in `spec.sites`: it keeps the shard's [`Record`], and applies what the link brings from the primary.
+//! The master's side of `spec.sites`: maintains the shard's site [`Record`] and applies the batches that the
+//! cross-site replicator fetches from the primary site.
 //!
-//! The record travels in the stream as the argument of a `PING`, which any Redis accepts, and in snapshots as an auxiliary field. So
-//! replicas and files have it exactly as far as they have the data.
+//! The record is stored in the stream as the argument of a `PING`, which any Redis accepts, and in snapshots
+//! as an auxiliary field. It is therefore always consistent with the data in replicas and files.
 
 use kv_core::backup::stream::SnapshotStart;
 use kv_core::control::digest;
@@ -20,22 +21,23 @@ use crate::server::gate::admission::out_of_memory;
 use crate::server::{Cause, Refusal, Server, Side};
 use crate::{notice, warning};
 
-/// A standby evicts nothing, and its primary may be full. So it takes this fraction more than `maxmemory`.
+/// A standby does not evict and its primary may be full, so it may exceed `maxmemory` by `maxmemory` divided
+/// by this.
 const PART_BEYOND: u64 = 8;
 
-/// How many nodes besides the masters the other site is told of.
+/// Maximum number of non-master addresses advertised to the other site.
 const OTHERS: usize = 16;
 
-/// What a node knows of the sites.
+/// A node's cross-site replication state.
 #[derive(Debug, Default)]
 pub(super) struct Site {
     wish: Option<Wish>,
     record: Option<Record>,
-    /// All sites take writes.
+    /// All sites accept writes (active-active).
     is_active: bool,
-    /// Follows from these three. Each write asks for it.
+    /// Derived from the three fields above, and cached because every write checks it.
     refuses_writes: bool,
-    /// The operator has said that there are no sites any more, and the record is yet to be removed.
+    /// The operator has removed the site configuration, but the record has not been removed yet.
     is_detached: bool,
     /// See [`Status::staged`] and [`Status::applied`].
     staged: u64,
@@ -64,7 +66,7 @@ fn error(why: impl std::fmt::Display) -> CommandError {
     CommandError::text(format!("ERR {why}"))
 }
 
-/// The words of a command, and its bytes.
+/// A command's arguments and its raw bytes.
 type Command<'a> = (Vec<&'a [u8]>, &'a [u8]);
 
 fn commands(bytes: &[u8]) -> Result<Vec<Command<'_>>, CommandError> {
@@ -82,51 +84,52 @@ fn commands(bytes: &[u8]) -> Result<Vec<Command<'_>>, CommandError> {
     Ok(all)
 }
 
-/// What all nodes do.
+/// Methods used on all nodes.
 impl Server {
-    /// Whether the shard's data is not its own to change: clients cannot write, and no key expires or is evicted here.
+    /// Whether the shard is a read-only standby: clients cannot write, and keys are neither expired nor
+    /// evicted locally.
     #[inline(always)]
     pub(crate) fn is_standby(&self) -> bool {
         self.replication.site.refuses_writes
     }
 
-    /// The error for a write at a standby.
+    /// The error returned for a write on a standby.
     #[cold]
     pub(in crate::server) fn standby_refusal(&self) -> CommandError {
         CommandError::text(match &self.replication.site.record {
             Some(record) if record.stage.role == SiteRole::Demoted => {
-                "READONLY This site is switching over, and takes no more writes: write to the other site"
+                "READONLY This site is switching over and no longer accepts writes: write to the other site"
             }
             _ => "READONLY This site is a standby: write to the primary site",
         })
     }
 
-    /// The record of the shard.
+    /// The shard's site record.
     pub(crate) fn site_record(&self) -> Option<&Record> {
         self.replication.site.record.as_ref()
     }
 
-    /// Takes in the operator's directives. Only a word that is newer than the record ends it.
+    /// Applies the operator's site directives. The record is only removed by directives that arrive after it.
     pub(crate) fn take_site_wish(&mut self) {
         self.take_active_wish();
         self.replication.site.take_wish(&self.config.settings, self.replication.sites.is_wished);
     }
 
-    /// The record as it stands in streams and snapshots; `None` if there is none.
+    /// The record serialised for streams and snapshots, or `None` if there is no record.
     pub(in crate::server) fn site_text(&self) -> Option<Text> {
         self.site_record().map(|record| text_of(Some(record)).into())
     }
 
-    /// The record in such a text, if it is one of this cluster. The inner `None` ends the record.
+    /// Parses a serialised record. Returns `None` unless the text is a record for this cluster, and
+    /// `Some(None)` if it removes the record.
     fn read_site_text(&self, text: &[u8]) -> Option<Option<Record>> {
         let record = serde_json::from_slice::<Option<Record>>(text.strip_prefix(SITE_RECORD)?);
-        let record =
-            record.inspect_err(|why| warning!("The record of the sites is not understood: {why}")).ok()?;
+        let record = record.inspect_err(|why| warning!("Cannot parse the site record: {why}")).ok()?;
         let own = &self.routing.identity()?.uid;
         record.as_ref().is_none_or(|record| record.uid == *own).then_some(record)
     }
 
-    /// Takes the record from a `PING` of the parent's stream or of the append-only file, if it has one.
+    /// Applies the record, if any, carried by a `PING` in the replication stream or the AOF.
     pub(in crate::server) fn note_site_command(&mut self, args: Args<'_>) {
         if args.len() == 2
             && args.is(0, "ping")
@@ -136,7 +139,7 @@ impl Server {
         }
     }
 
-    /// Replaces the record by that among the texts of a snapshot.
+    /// Replaces the record with the one found among a snapshot's `texts`.
     pub(in crate::server) fn take_site_record(&mut self, texts: &[Text]) {
         let record = texts.iter().find_map(|text| self.read_site_text(text));
         self.replication.site.set(record.flatten());
@@ -167,16 +170,16 @@ fn text_of(record: Option<&Record>) -> Vec<u8> {
     [SITE_RECORD, &serde_json::to_vec(&record).unwrap_or_default()].concat()
 }
 
-/// What a master does.
+/// Methods used only on a master.
 impl Server {
-    /// Changes the record, here and in the stream.
+    /// Updates the record locally and appends it to the stream.
     fn write_site_record(&mut self, record: Option<Record>) {
         self.append_beat(&[b"PING", &text_of(record.as_ref())]);
         self.replication.site.set(record);
     }
 
-    /// Called when this node leads under a new config. A slot that has left loses its position: should it come back, its keys would be
-    /// newer than that.
+    /// Called when this node is the master in a new configuration. Drops the positions of slots that have
+    /// migrated away, because their keys would be newer than those positions if they came back.
     pub(in crate::server) fn lead_site(&mut self) {
         self.lead_active_site();
         let slots = self.routing.config().map(|config| config.slots.clone()).unwrap_or_default();
@@ -191,17 +194,17 @@ impl Server {
             (self.log.offset(), self.log.offset());
     }
 
-    /// Periodic work: removes the record of a cluster that has no `spec.sites` any more.
+    /// Called periodically to remove the record once `spec.sites` has been removed.
     pub(in crate::server) fn tend_site(&mut self) {
         if self.replication.site.is_detached && self.may_originate() {
-            notice!("spec.sites is removed: this shard takes writes, and belongs to no site");
+            notice!("spec.sites was removed: this shard accepts writes and no longer belongs to a site");
             self.write_site_record(None);
             self.replication.reader.forget(Purpose::Site);
             self.stats.dirty += 1;
         }
     }
 
-    /// `STATUS`, for both links.
+    /// `STATUS`, used by the replicators of both sites.
     pub(crate) fn site_status(&mut self) -> Result<Status, CommandError> {
         let (wish, head) = (self.site_wish()?.clone(), self.stream_head()?);
         self.check_groups_agreed()?;
@@ -251,7 +254,8 @@ impl Server {
         Ok(start)
     }
 
-    /// What the record's rules need to know. Fails unless this master may add to its stream now.
+    /// Collects the local state that the record's rules depend on. Fails unless this master may append to its
+    /// stream now.
     fn site_local(&mut self) -> Result<Local, CommandError> {
         let status = self.site_status()?;
         if !self.may_originate() || self.may_be_replaced() {
@@ -287,14 +291,15 @@ impl Server {
             SiteRole::Standby => self.replication.reader.forget(Purpose::Site),
             SiteRole::Demoted => {}
         }
-        // The target of a move has got the stage before, and must not get the slots with that.
+        // A migration target has already received the old stage and must not take over the slots with it.
         self.drop_exports("the role of the site has changed");
         self.write_site_record(Some(record));
         self.log.note_data();
         self.stats.dirty += 1;
         self.replication.site.staged = self.log.offset();
         self.review_waiting();
-        // A shard that forgot this in a power cut could take writes beside the other site.
+        // If a power failure lost this change, the shard could accept writes at the same time as the other
+        // site.
         if self.log.file().is_open() {
             self.flush_aof();
             self.log.file_mut().complete().map_err(error)?;
@@ -302,8 +307,9 @@ impl Server {
         Ok(())
     }
 
-    /// Fails if slots cannot begin to move now. The standby relies on a demoted shard to keep its slots, so that none takes writes again.
-    /// And slots that came to it now would get the position for the way back, whatever keys they have.
+    /// Fails if a slot migration cannot start now. The standby relies on a demoted shard keeping its slots,
+    /// so that none of them becomes writable again. Also, slots that migrated in now would be assigned the
+    /// failback position regardless of their keys.
     pub(in crate::server) fn check_site_moves(&self) -> CommandResult {
         match self.site_record().map(|record| record.stage.role) {
             Some(SiteRole::Demoted) => Err(CommandError::text("TRYAGAIN the sites are switching over")),
@@ -311,7 +317,7 @@ impl Server {
         }
     }
 
-    /// Takes in the record of a shard from which these slots come, if this text is one.
+    /// If `text` is a site record, inherits it from the shard that `slots` are migrating from.
     pub(in crate::server) fn inherit_site(&mut self, text: &[u8], slots: &SlotSet) {
         let life = self.random.u32(1..);
         let Some((Some(theirs), config)) = self.read_site_text(text).zip(self.routing.config()) else {
@@ -323,10 +329,11 @@ impl Server {
         self.replication.site.staged = self.log.offset();
     }
 
-    /// The record, if this is a master of the standby of an epoch, and may add to its stream now.
+    /// Returns the record if this node is a standby master in the given site epoch and may append to its
+    /// stream now.
     fn standby_record(&mut self, epoch: u64) -> Result<(Record, Local), CommandError> {
         let local = self.site_local()?;
-        let record = self.site_record().ok_or_else(|| error("this shard is no standby yet"))?;
+        let record = self.site_record().ok_or_else(|| error("this shard is not a standby yet"))?;
         record.check_standby(epoch).map_err(error)?;
         Ok((record.clone(), local))
     }
@@ -345,7 +352,7 @@ impl Server {
         record.note_loss(loss);
         if self.site_record() != Some(&record) {
             warning!("Shard {} of the primary has lost data: its slots are no longer copied", loss.shard);
-            // The target of a move has got the record before.
+            // A migration target has already received the old record.
             self.drop_exports("the primary has lost data");
             self.write_site_record(Some(record));
             self.stats.dirty += 1;
@@ -364,12 +371,13 @@ impl Server {
         Ok(())
     }
 
-    /// `KV SITE APPLY`. If a command fails, the slots count as copied in part, and the link copies them anew.
+    /// `KV SITE APPLY`. If a command fails, the slots are marked as partially copied, and the replicator
+    /// copies them again.
     pub(crate) fn apply_batch(&mut self, batch: &Batch, bytes: &[u8]) -> CommandResult {
         let (mut record, local) = self.standby_record(batch.epoch)?;
         record.check_batch(batch, &local.slots).map_err(error)?;
         if batch.groups != self.routing.groups().groups {
-            return Err(error("this shard has other key groups"));
+            return Err(error("this shard has different key groups"));
         }
         if self.slots_held_until().is_some() && batch.slots.iter().any(|slot| self.holds_slot(slot)) {
             return Err(CommandError::text("TRYAGAIN these slots are moving"));
@@ -377,7 +385,7 @@ impl Server {
         let commands = commands(bytes)?;
         self.check_batch_room(&commands)?;
         if self.is_exporting() && commands.iter().any(|(words, _)| self.spans_slots(Args::new(words))) {
-            self.drop_exports("a command of the primary has keys of several slots");
+            self.drop_exports("a command from the primary has keys in several slots");
         }
         let mut outcome = Ok(());
         self.atomically(|server| {
@@ -401,12 +409,14 @@ impl Server {
         }
         self.replication.site.applied = self.log.offset();
         outcome.map_err(|why| {
-            warning!("A command of the primary cannot be applied, so its slots are copied anew: {why}");
-            error("a command of the primary cannot be applied; the log of this node names it")
+            warning!(
+                "A command from the primary cannot be applied, so its slots will be copied again: {why}"
+            );
+            error("a command from the primary cannot be applied; see this node's log for details")
         })
     }
 
-    /// Whether there is no room for the writes of another site.
+    /// Whether memory is too full to accept writes from another site.
     pub(super) fn is_full_for_sites(&mut self) -> bool {
         self.make_room();
         let most = self.memory_limit().map_or(u64::MAX, |limit| limit.saturating_add(limit / PART_BEYOND));

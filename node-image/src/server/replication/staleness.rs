@@ -1,9 +1,9 @@
-//! The age of a replica's data (`replica-max-staleness`).
+//! Tracks the staleness of a replica's data (`replica-max-staleness`).
 //!
-//! A managed node asks the master for its report several times per second. When the node reaches the offset in such a
-//! report, it has all data that the master had when it was asked. So the age is known across relays, without additional
-//! data in the stream, and without comparing the clocks of two machines. A replica without an operator uses the time
-//! when its parent's stream last sent anything. The parent does so every `repl-ping-replica-period`.
+//! A managed node polls the master for its report several times per second. Once the node reaches the offset
+//! in a report, it has all the data that the master had at the time of that poll. This works across relays,
+//! adds nothing to the stream and never compares the clocks of two hosts. An unmanaged replica instead uses
+//! the last time it received stream data from its upstream, which pings every `repl-ping-replica-period`.
 
 use std::collections::VecDeque;
 
@@ -13,20 +13,20 @@ use kv_core::shard::Role;
 use crate::peers::clock_ms;
 use crate::server::Server;
 
-/// How many reports are remembered whose offset was not reached yet.
+/// Maximum number of retained reports whose offset has not been reached yet.
 const MOST: usize = 64;
 
-/// The reports of the master. Times are those of [`clock_ms`].
+/// Offsets reported by the master. Timestamps come from [`clock_ms`].
 #[derive(Debug, Default)]
 pub(in crate::server) struct Freshness {
-    /// When the master was asked for the last report whose offset was reached; 0 for never.
+    /// Poll time of the latest report whose offset has been reached, or 0 if there is none.
     as_of: u64,
-    /// Later reports: when the master was asked, and the offset that it reported.
+    /// Newer reports, as pairs of poll time and offset.
     ahead: VecDeque<(u64, u64)>,
 }
 
 impl Freshness {
-    /// Adds a report of the master. `reached` is the present offset of this node.
+    /// Records a report from the master. `reached` is this node's current offset.
     fn note(&mut self, asked: u64, offset: u64, reached: u64) {
         self.as_of = self.as_of(reached);
         self.ahead.push_back((asked, offset));
@@ -44,7 +44,7 @@ impl Freshness {
 }
 
 impl Server {
-    /// Handles the report of another node.
+    /// Handles a report from another node.
     pub(in crate::server) fn note_freshness(&mut self, report: &NodeReport, asked: u64) {
         let Some(config) = self.routing.config() else { return };
         let leads = config.master == report.id && report.state == NodeState::Master;
@@ -53,7 +53,7 @@ impl Server {
         }
     }
 
-    /// For how many milliseconds the master may have had data that this replica lacks. `None` for a master.
+    /// Upper bound on how far this replica lags behind the master, in milliseconds. `None` on a master.
     #[must_use]
     pub fn data_age_ms(&self) -> Option<u64> {
         if self.routing.is_managed() {

@@ -1,7 +1,8 @@
-//! Tells the master which keys are read at its replicas. Otherwise LRU and LFU would evict just these keys as unused.
+//! Reports keys read on replicas to the master, whose LRU or LFU policy would otherwise evict exactly those
+//! keys as unused.
 //!
-//! A replica collects the keys, and adds a pair `KV-USED:db:key count` for each to an acknowledgement. A node that does not know
-//! this name skips the pair.
+//! A replica collects the keys and appends one `KV-USED:db:key count` pair per key to an acknowledgement.
+//! Nodes that do not recognise the name ignore the pair.
 
 use foldhash::HashMap;
 
@@ -12,22 +13,23 @@ use crate::server::{ClientKey, Server};
 
 const PREFIX: &[u8] = b"KV-USED:";
 
-/// Keys are sent early when their names have this many bytes. A longer key is left out.
+/// Collected keys are flushed early once their names total this many bytes. Longer keys are not reported.
 const MOST_BYTES: usize = 64 << 10;
 
-/// While this many bytes wait for the parent, it is told of no keys.
+/// No keys are reported while this many bytes are queued for the upstream.
 const MOST_UNSENT: usize = 4 << 20;
 
-/// The most uses of a key that count between two acknowledgements. The counter of LFU is logarithmic, so more would add little.
+/// Maximum number of accesses counted per key between two acknowledgements. The LFU counter is logarithmic,
+/// so more would add little.
 const MOST_USES: u8 = 32;
 
-/// The reads that are no use of their key, at a master either.
+/// Read commands that do not count as a key access, even on a master.
 const NO_USE: [&str; 7] = ["exists", "type", "ttl", "pttl", "expiretime", "pexpiretime", "object"];
 
-/// The keys that were read since the parent was last told.
+/// Keys read since the last report to the upstream.
 #[derive(Debug, Default)]
 pub(super) struct Uses {
-    /// How often each key was used, by its name in an acknowledgement.
+    /// Access counts, keyed by the name used in the acknowledgement.
     counts: HashMap<Box<[u8]>, u8>,
     bytes: usize,
     name: Vec<u8>,
@@ -49,7 +51,7 @@ impl Uses {
 }
 
 impl Server {
-    /// Notes the keys of a command that a client runs at this replica.
+    /// Records the keys read by a client command on this replica.
     pub(in crate::server) fn note_uses(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) {
         if self.keyspace.tracking() != Tracking::Off
             && let Some(client) =
@@ -74,7 +76,7 @@ impl Server {
         }
     }
 
-    /// Tells the parent of the keys that were read, and forgets them.
+    /// Sends the collected key accesses to the upstream and clears them.
     pub(super) fn send_uses(&mut self) {
         if self.replication.uses.counts.is_empty() {
             return;
@@ -90,12 +92,13 @@ impl Server {
         }
     }
 
-    /// Takes a pair of a replica's acknowledgement. If it names a key, the key counts as used here, and at this node's parent.
+    /// Handles a pair from a replica's acknowledgement. If it names a key, the access is recorded locally and
+    /// forwarded to this node's upstream.
     pub(crate) fn hear_use(&mut self, name: &[u8], count: u64) {
         let Some((db, key)) = key_of(name) else { return };
         let count = u8::try_from(count).unwrap_or(u8::MAX).min(MOST_USES);
         let at = At { db, now: self.clock.unix_ms };
-        // A look at an expired key would remove it, and nothing here would replicate that.
+        // Accessing an expired key would delete it, and this path would not replicate the deletion.
         if self.keyspace.peek(at, key).is_none() {
             return;
         }

@@ -1,4 +1,5 @@
-//! The key groups of this node, and its part in a change of them. See [`kv_core::key_groups::protocol`].
+//! This node's key groups, and its part in the protocol for changing them. See
+//! [`kv_core::key_groups::protocol`].
 
 use std::time::{Duration, Instant};
 
@@ -13,21 +14,22 @@ use crate::keyspace::At;
 use crate::notice;
 use crate::server::{Refusal, Server};
 
-/// How long keys are checked at a time. Clients have to wait during this time.
+/// Time slice for scanning keys. Clients are blocked for this long.
 const SLICE: Duration = Duration::from_micros(250);
 
-/// How many keys are checked between two looks at the clock.
+/// Number of keys scanned between clock checks.
 const BATCH: usize = 64;
 
-/// After a count the node rests this many times as long as the count took, and at least for [`LEAST_REST`].
+/// After a count, the node waits for this multiple of the count's duration, and at least [`LEAST_REST`],
+/// before repeating it.
 const REST: u32 = 20;
 const LEAST_REST: Duration = Duration::from_secs(1);
 
-/// The counts of keys that are in the way of other groups.
+/// Counts of the keys that conflict with proposed key groups.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     running: Option<Counting>,
-    /// The last complete count, and when the same one may begin again.
+    /// The last completed count, and the earliest time at which it may be repeated.
     last: Option<(Count, Instant)>,
 }
 
@@ -39,13 +41,13 @@ struct Counting {
     took: Duration,
 }
 
-/// The error for a request that has to wait for the end of a change.
+/// The error for a request that cannot run until a key group change completes.
 pub(crate) fn groups_change() -> CommandError {
     CommandError::text("TRYAGAIN The key groups of the cluster are being changed")
 }
 
 impl Server {
-    /// `KV GROUPS`: carries out an order. Fails if a new state cannot be stored; nothing has changed then.
+    /// `KV GROUPS`: executes an order. Fails without changing anything if the new state cannot be persisted.
     pub(crate) fn order_groups(&mut self, order: Order) -> Result<Report, Refusal> {
         if let Some(state) = order.state
             && self.routing.take_groups(state)?
@@ -70,13 +72,13 @@ impl Server {
             self.review_across_slots();
         }
         if !self.is_single_shard() && self.routing.groups().other().is_some() {
-            // A key that a client knows to be missing may soon be created on another shard.
+            // A key that a client has cached as missing may soon be created on another shard.
             self.invalidate_all();
         }
         self.retry_held();
     }
 
-    /// The slot of a key of a command. Channels and cursors are no keys, and belong to no group.
+    /// The slot of a command's key. Channels and cursors are not keys, so key groups do not apply to them.
     pub(in crate::server) fn slot_of(&self, spec: &CommandSpec, key: &[u8]) -> Slot {
         if spec.has_keys() { self.keyspace.groups().slot(key) } else { key_slot(key) }
     }
@@ -91,30 +93,33 @@ impl Server {
         (!is_in_the_way).then(|| self.slot_of(spec, key))
     }
 
-    /// Fails while keys are listed under slots that are no longer theirs.
+    /// Fails while keys are still being moved from their old slots.
     pub(crate) fn check_regrouped(&self) -> CommandResult {
         if self.keyspace.is_regrouping() { Err(groups_change()) } else { Ok(()) }
     }
 
-    /// Fails while other nodes may have keys in other slots than this one. Slots then neither move nor are deleted.
+    /// Fails while nodes may disagree on which slot a key belongs to. Slots must not be migrated or deleted
+    /// during that time.
     pub(in crate::server) fn check_groups_agreed(&self) -> CommandResult {
         self.check_regrouped()?;
         self.routing.groups().other().map_or(Ok(()), |_| Err(groups_change()))
     }
 
-    /// Fails if the master that asks for slots has other groups. It would not find the keys of these slots.
+    /// Fails if the target of a slot migration has different key groups, because it would not find the
+    /// migrated keys.
     pub(crate) fn check_same_groups(&self, theirs: &KeyGroups) -> CommandResult {
         let own = &self.routing.groups().groups;
         if own == theirs {
             return Ok(());
         }
         Err(CommandError::text(format!(
-            "ERR the source of these slots has the key groups {own}, and their target has {theirs}: run an operator that \
-             knows spec.keyGroups"
+            "ERR the source of these slots has the key groups {own}, but their target has {theirs}: run \
+             an operator that supports spec.keyGroups"
         )))
     }
 
-    /// The config of a master whose keys stay where they are, so that a count misses none.
+    /// Returns the configuration if this node is a master and no keys are being migrated or regrouped, so
+    /// that a count cannot miss any.
     fn config_for_count(&self) -> Option<&ShardConfig> {
         let is_still =
             !self.is_exporting() && self.shard.imports().is_empty() && !self.keyspace.is_regrouping();
@@ -141,12 +146,12 @@ impl Server {
         }
     }
 
-    /// Whether keys are being counted, or put into their new slots.
+    /// Whether keys are being counted or moved to their new slots.
     pub(in crate::server) fn has_group_work(&self) -> bool {
         self.keyspace.is_regrouping() || self.shard.counts.running.is_some()
     }
 
-    /// Continues that work for a short time.
+    /// Runs one time slice of counting or regrouping.
     pub(in crate::server) fn step_groups(&mut self) {
         let began = Instant::now();
         while self.keyspace.is_regrouping() && began.elapsed() < SLICE {
@@ -161,7 +166,8 @@ impl Server {
         while running.db < self.keyspace.databases() && began.elapsed() < SLICE {
             let at = At { db: running.db, now: self.clock.unix_ms };
             running.cursor = self.keyspace.scan(at, running.cursor, BATCH, |entry| {
-                // A source that has these groups sends keys that are outside the shard until they are in force.
+                // A source that already uses these groups sends keys that hash outside this shard until the
+                // groups take effect.
                 let is_awaited = || config.source.is_some() && config.slots.contains(groups.slot(entry.key));
                 if present.is_in_the_way(groups, &config.slots, entry.key) && !is_awaited() {
                     let of = [groups.group(entry.key), present.group(entry.key)].into_iter().flatten();

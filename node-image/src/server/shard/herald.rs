@@ -1,4 +1,5 @@
-//! Tells the nodes of other shards who leads this one, in case no operator does. Clients may ask any node.
+//! Announces this shard's master to the nodes of other shards when no operator does, since clients may query
+//! any node.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -12,20 +13,21 @@ use crate::outside::{Address, connect};
 use crate::server::{Event, Server};
 use crate::warning;
 
-/// How long to wait for an operator, which would notify all nodes within this time.
+/// How long to wait for an operator, which would normally notify all nodes within this time.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The time limit for the answer of a node.
+/// Timeout for a node's reply.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How many threads share a round. In each thread, a dead node delays the nodes after it.
+/// Number of threads per announcement round. A dead node delays the nodes queued behind it on the same
+/// thread.
 const THREADS: usize = 16;
 
-/// The nodes that know the present config.
+/// Tracks which nodes have been notified of the current configuration.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Herald {
     epoch: Epoch,
-    /// Since when this node has waited: for an operator, or after the last round.
+    /// Start of the current wait, either for an operator or after the last round.
     since: Option<Instant>,
     notified: BTreeSet<NodeId>,
     /// A round is running.
@@ -33,7 +35,7 @@ pub(in crate::server) struct Herald {
 }
 
 impl Server {
-    /// Periodic work.
+    /// Called periodically to start an announcement round when one is due.
     pub(in crate::server) fn tend_herald(&mut self) {
         let serves =
             self.routing.state() == NodeState::Master && !self.shard.isolated && self.may_originate();
@@ -70,15 +72,15 @@ impl Server {
         }
     }
 
-    /// The part of the map that other shards should get. `None` if the map already contains the present config: then it
-    /// came from an operator, which has notified all nodes.
+    /// The partial map to announce to other shards. Returns `None` if the map already contains the current
+    /// configuration, since it then came from an operator, which has notified all nodes.
     fn unannounced(&self) -> Option<ClusterMap> {
         let (config, map) = self.routing.config().zip(self.routing.map())?;
         map.shards.iter().find(|known| known.shard == config.shard && known.epoch < config.epoch)?;
         let members = || config.members.iter().map(|member| member.id);
         let failed = |id: &NodeId| self.hearing(*id).is_some_and(|hearing| hearing.failed);
         let mut shown = config.clone();
-        // The map of an operator does not show these slots yet either. The next master might not know that they belong
+        // Hide these slots, as the operator's map still does: the next master might not know that they belong
         // to its shard.
         for taken in std::mem::take(&mut shown.taken) {
             shown.slots = shown.slots.without(&taken.slots);
@@ -91,7 +93,7 @@ impl Server {
         })
     }
 
-    /// Handles the end of a round. The nodes with these ids know the config now.
+    /// Handles the end of a round. `ids` lists the nodes that received the configuration.
     pub(in crate::server) fn on_notified(&mut self, epoch: Epoch, ids: Vec<NodeId>) {
         self.shard.herald.runs = false;
         if epoch == self.shard.herald.epoch {

@@ -1,5 +1,5 @@
-//! The lease of a master, and the part of the voters: which nodes this node has heard, and which master it is bound to.
-//! See [`kv_core::lease`].
+//! The master's lease, from both the master's and the voters' side: which peers this node has heard from, and
+//! which master it is bound to. See [`kv_core::lease`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,59 +19,61 @@ use crate::propose::{self, Proposal, Proposed};
 use crate::server::{Event, Server};
 use crate::{notice, warning};
 
-/// The pause between the elections of two nodes in order, in milliseconds.
+/// Stagger between the election timeouts of consecutive nodes, in milliseconds.
 const TURN_MS: u64 = 500;
 
-/// How long a node waits for the operator before it acts itself, in milliseconds.
+/// How long a node waits for the operator before acting on its own, in milliseconds.
 const ALONE_MS: u64 = 1000;
 
-/// How long a request to lead stays valid, in milliseconds. This is the same time as in Redis.
+/// How long a manual failover request stays valid, in milliseconds. Same as in Redis.
 const WISH_STANDS_MS: u64 = 5000;
 
-/// What this node knows of the others in its shard. Times are those of [`clock_ms`].
+/// Lease state and this node's view of its shard peers. Timestamps come from [`clock_ms`].
 #[derive(Debug, Default)]
 pub struct Lease {
     peers: Peers,
-    /// For each voter of the present config that has answered: when it was last asked.
+    /// For each voter in the current configuration, the send time of the last request that it answered.
     granted: BTreeMap<NodeId, u64>,
-    /// The time from which the operator's last grant counts.
+    /// Start time of the operator's latest grant.
     witness: Option<u64>,
-    /// Until when this node may acknowledge writes as the master.
+    /// Lease expiry: the master may acknowledge writes until this time.
     until: u64,
-    /// Since when this node may not acknowledge writes; `None` if it may.
+    /// When the lease lapsed, or `None` if this node may acknowledge writes.
     lapsed_since: Option<u64>,
-    /// When the master of the present config last asked this node, or when this node was last the master itself. After
-    /// a start this is unknown. Then the node waits as if the master had just asked.
+    /// When the current master last polled this node, or when this node was last the master itself. The time
+    /// is unknown after a restart, so the node assumes that it has just been polled.
     heard_master: u64,
-    /// This node has overslept: when it had last heard its master before, and until when it therefore does not vote.
+    /// Set after this node has stalled: when it last heard from its master before the stall, and the time
+    /// until which it refuses to vote.
     overslept: Option<(u64, u64)>,
-    /// The last report of each other node, and when the node was asked.
+    /// Each peer's latest report and the time it was requested.
     reports: BTreeMap<NodeId, (NodeReport, u64)>,
-    /// Why nodes did not answer the last time. Nodes that answered are missing here.
+    /// Why each unresponsive peer failed its last poll. Peers that replied have no entry.
     troubles: BTreeMap<NodeId, Trouble>,
-    /// Since when this node has followed a master that may have data which this node lost at its restart.
+    /// When this node started catching up with a master that may have data which this node lost in its
+    /// restart.
     catching_up: Option<u64>,
-    /// Whether an election that this node began is running.
+    /// Whether an election started by this node is in progress.
     proposing: bool,
-    /// When this node may begin its next election.
+    /// Earliest time at which this node may start another election.
     propose_at: u64,
-    /// What the last election waited for.
+    /// Why the last election could not proceed.
     waited_for: String,
-    /// When this replica was asked to lead (`CLUSTER FAILOVER`), or this master to switch over (`SENTINEL FAILOVER`), and
-    /// its role at that time. The request ends when the role changes.
+    /// The node's role and the time when a manual failover was requested, either on a replica
+    /// (`CLUSTER FAILOVER`) or on a master (`SENTINEL FAILOVER`). A role change clears the request.
     asked: Option<(Role, u64)>,
-    /// Since when the master has said that it will stop, or was asked to switch over.
+    /// When the master first reported that it is shutting down or has been asked to switch over.
     leaving_since: Option<u64>,
     /// When this node accepted a config with a new master.
     changed: Option<u64>,
-    /// When this node first accepted writes in its present term as master, in milliseconds since 1970.
+    /// When this node first accepted writes in its current term as master, in Unix milliseconds.
     serving_since: Option<u64>,
-    /// The last change of master that this node proposed.
+    /// The last failover or switchover that this node proposed.
     election: Option<Box<Election>>,
 }
 
 impl Lease {
-    /// A lease without any answers.
+    /// Creates the initial state, with no grants.
     pub(crate) fn new() -> Self {
         Self { heard_master: clock_ms(), ..Self::default() }
     }
@@ -83,12 +85,12 @@ fn report_epoch(report: &NodeReport) -> Epoch {
 }
 
 impl Server {
-    /// Begins to ask the other members of the shard, at their addresses in the map.
+    /// Starts polling the other shard members at their addresses in the cluster map.
     pub(crate) fn ask_peers(&mut self) {
         let (Some(config), Some(identity)) = (self.routing.config(), self.routing.identity()) else { return };
         let me = self.routing.id();
         let interval = Duration::from_millis(config.failover.ask_every_ms());
-        // After it has stepped down, this node must not count as a master that binds others.
+        // Once this node has stepped down, its polls must not bind other nodes to a lease.
         let epoch = if self.routing.is_fenced() { Epoch(0) } else { config.epoch };
         let target = |id: NodeId| Target {
             address: self.address(id),
@@ -108,11 +110,11 @@ impl Server {
         let beating = self.shared.heartbeats.ask(&targets);
         let asking = self.shard.lease.peers.ask(targets, move |answer| mailbox.send(Event::Peer(answer)));
         if let Err(error) = asking.and(beating) {
-            warning!("Cannot start a thread to ask other nodes: {error}");
+            warning!("Cannot start a thread to poll other nodes: {error}");
         }
     }
 
-    /// Tells the threads for heartbeats whom they may grant a lease.
+    /// Tells the heartbeat threads which master they may grant a lease to.
     pub(in crate::server) fn share_membership(&self) {
         let config = self.routing.config().map(|config| (config.epoch, config.master));
         self.shared.heartbeats.set_membership(Membership {
@@ -123,7 +125,8 @@ impl Server {
         });
     }
 
-    /// Runs `change` while no other thread grants a lease. Whatever promises an epoch or accepts a config must run so.
+    /// Runs `change` with lease grants suspended on all other threads. Any code that promises an epoch or
+    /// accepts a configuration must run inside this call.
     pub(crate) fn without_grants<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> T {
         self.shared.heartbeats.stop_granting();
         let outcome = change(self);
@@ -131,12 +134,12 @@ impl Server {
         outcome
     }
 
-    /// Whether this node's promises let it grant a lease under this epoch.
+    /// Whether this node's promises allow it to grant a lease in `epoch`.
     fn may_grant(&self, epoch: Epoch) -> bool {
         self.routing.promised() == epoch || self.routing.is_renewing()
     }
 
-    /// When this node last heard its master: by a question, a heartbeat, or the stream.
+    /// When this node last heard from its master, through a poll, a heartbeat or the replication stream.
     fn heard_master(&self) -> u64 {
         let master = self.routing.config().map(|config| config.master);
         let link = self.replication.link().filter(|link| link.parent == master && link.client().is_some());
@@ -145,19 +148,21 @@ impl Server {
         self.granted_ms().max(streamed)
     }
 
-    /// When this node last granted its master a lease, or has to assume so.
+    /// When this node last granted its master a lease, or must assume that it did.
     fn granted_ms(&self) -> u64 {
         self.shard.lease.heard_master.max(self.shared.heartbeats.granted_ms())
     }
 
-    /// When the master was last known to serve: this node heard it, or it reported so itself.
+    /// When the master was last known to be serving, either from contact with this node or from its own
+    /// report.
     fn master_seen(&self, master: NodeId) -> u64 {
         let said = self.heard_of(master).filter(|(report, _)| report.state == NodeState::Master);
         self.heard_master().max(said.map_or(0, |(_, asked)| *asked))
     }
 
-    /// Called when a tick begins later than it was due. A voter that overslept may have missed its master, or was stopped
-    /// together with it. So it listens for two more rounds before it votes; once for each silence, or a slow node never would.
+    /// Called when a tick starts late. A stalled voter may have missed its master's messages, or may have
+    /// been suspended along with the master, so it waits two more polling rounds before voting. This happens
+    /// only once per loss of contact; otherwise a slow node would never vote.
     pub(in crate::server) fn note_lateness(&mut self, late_ms: u64) {
         let Some(round_ms) = self.routing.config().map(|config| config.failover.ask_every_ms()) else {
             return;
@@ -170,8 +175,8 @@ impl Server {
         }
     }
 
-    /// How much longer than usual the other nodes may take to confirm a write: `kv-busy-after` if one of them is busy, or
-    /// was a moment ago.
+    /// Extra time allowed for peers to acknowledge a write: `kv-busy-after` if any of them is or was recently
+    /// busy.
     pub(in crate::server) fn patience_with_busy_nodes(&self) -> Duration {
         let Some(config) = self.routing.config() else { return Duration::ZERO };
         let heartbeats = &self.shared.heartbeats;
@@ -180,26 +185,26 @@ impl Server {
         if busy.any(is_recent) { heartbeats.activity.busy_after() } else { Duration::ZERO }
     }
 
-    /// The last report of another node, and when that node was asked.
+    /// A peer's latest report and the time it was requested.
     pub(crate) fn heard_of(&self, id: NodeId) -> Option<&(NodeReport, u64)> {
         self.shard.lease.reports.get(&id)
     }
 
-    /// Why another node did not answer the last time; `None` if it did.
+    /// Why the last poll of a peer failed, or `None` if it succeeded.
     pub(super) fn trouble(&self, id: NodeId) -> Option<Trouble> {
         self.shard.lease.troubles.get(&id).copied()
     }
 
-    /// Where another node of a managed cluster is, with the login that nodes share with the operator.
+    /// Address of another node in a managed cluster, with the credentials that nodes share with the operator.
     pub(in crate::server) fn address(&self, id: NodeId) -> Address {
         let password = self.config.control_password.clone().unwrap_or_default().into();
         let login = Some(Login { user: Some(control::USER.into()), password });
         Address { hosts: self.routing.addresses(id), login, tls: self.peer_identity() }
     }
 
-    /// `CLUSTER FAILOVER`: asks for this replica to become the master. The operator switches over to it. Without an
-    /// operator, the nodes do.
-    /// Fails if this node is not a replica, or if it does not hear its master and `force` is not set.
+    /// `CLUSTER FAILOVER`: requests a switchover to this replica. The operator performs it, or the nodes do
+    /// if no operator is running. Fails if this node is not a replica, or if its replication link is down and
+    /// `force` is not set.
     pub(crate) fn ask_to_lead(&mut self, force: bool) -> Result<(), CommandError> {
         if self.routing.state() != NodeState::Replica {
             return Err(CommandError::text("ERR You should send CLUSTER FAILOVER to a replica"));
@@ -210,16 +215,16 @@ impl Server {
                 "ERR Master is down or failed, please use CLUSTER FAILOVER FORCE",
             ));
         }
-        notice!("Asked to lead in place of the master.");
+        notice!("Asked to take over as master.");
         self.shard.lease.asked = Some((Role::Replica, clock_ms()));
         Ok(())
     }
 
-    /// `SENTINEL FAILOVER`: asks for another master. If this node is a replica, it asks to lead itself.
-    /// Fails if no replica is known that could lead, or if the last change was too recent.
+    /// `SENTINEL FAILOVER`: requests a new master. A replica nominates itself. Fails if no suitable replica
+    /// is known, or if the master changed too recently.
     pub(crate) fn ask_for_another_master(&mut self) -> Result<(), CommandError> {
-        // Clients have to follow each change. So there is only one at a time, and not more often than a lost master is
-        // replaced.
+        // Clients have to follow every switchover, so allow only one at a time, and no more often than a
+        // failed master would be replaced.
         let patience = self.routing.config().map_or(0, |config| config.failover.down_after_ms);
         let just_changed =
             self.shard.lease.changed.is_some_and(|at| clock_ms().saturating_sub(at) < patience);
@@ -237,7 +242,7 @@ impl Server {
         Ok(())
     }
 
-    /// Whether this replica was recently asked to lead, and does not lead yet.
+    /// Whether this replica has a recent, pending request to become master.
     pub(super) fn asked_to_lead(&self) -> bool {
         self.asked_as(Role::Replica).is_some()
     }
@@ -254,7 +259,7 @@ impl Server {
         (stands && clock_ms().saturating_sub(since) < WISH_STANDS_MS).then_some(since)
     }
 
-    /// Whether the master should be replaced, and the operator has not done it in time.
+    /// Whether a switchover is needed and the operator has not performed it in time.
     fn is_left_alone(&self, now: u64, rank: usize) -> bool {
         let after = |since: u64, wait: u64| now.saturating_sub(since) >= ALONE_MS + wait;
         let asked = self.asked_as(Role::Replica);
@@ -263,15 +268,15 @@ impl Server {
             || self.shard.lease.leaving_since.is_some_and(|since| after(since, turn))
     }
 
-    /// Begins an election in three cases: there is a newer config, which the election will find; the master has been
-    /// silent for too long; or the master wants to stop. Each wait is long enough for an operator to act first, because
-    /// the operator sees more. Nodes with a lower number also act earlier.
+    /// Starts an election if a peer has a newer configuration (which the election will discover), if the
+    /// master has been unresponsive for too long, or if the master wants to step down. The delays let the
+    /// operator act first, since it has more information. Nodes with lower ordinals act earlier.
     fn propose_if_due(&mut self) {
         let now = clock_ms();
         let serves = self.routing.state() == NodeState::Master;
         if serves {
-            // The master counts as heard by itself. If it steps down, an election waits as long as against a silent
-            // master.
+            // A master counts as having heard from itself, so after it steps down, an election waits as long
+            // as it would for an unresponsive master.
             self.shard.lease.heard_master = now;
         }
         let may = !self.shard.lease.proposing && !self.gate.is_cut_off();
@@ -284,7 +289,7 @@ impl Server {
         };
         let outdated = self.shard.lease.reports.values().any(newer);
         let unserved_ms = now.saturating_sub(self.master_seen(config.master));
-        // A master also begins an election when another one was elected while it was frozen or cut off.
+        // A master also starts an election if another master was elected while it was frozen or partitioned.
         let due = outdated || !serves && (unserved_ms >= patience || self.is_left_alone(now, rank));
         if now < self.shard.lease.propose_at || !due {
             return;
@@ -313,7 +318,7 @@ impl Server {
         }
     }
 
-    /// Handles the result of an election that this node began.
+    /// Handles the result of an election started by this node.
     pub(in crate::server) fn on_proposed(&mut self, outcome: Proposed, election: Option<Box<Election>>) {
         self.shard.lease.proposing = false;
         self.shard.lease.election = election.or(self.shard.lease.election.take());
@@ -333,8 +338,8 @@ impl Server {
         self.shard.lease.waited_for = text;
     }
 
-    /// Called when a new config was accepted. `was_master` says whether this node was the serving master before. Then its
-    /// voters are still bound by the lease that they granted.
+    /// Called after accepting a new configuration. `was_master` indicates whether this node was already the
+    /// serving master, in which case its voters are still bound by the lease that they granted.
     pub(super) fn renew_lease(&mut self, was_master: bool, before: Option<lease::Failover>) {
         let same = before == self.routing.config().map(|config| config.failover);
         if !was_master || !same {
@@ -361,7 +366,7 @@ impl Server {
         self.shard.lease.changed = Some(clock_ms());
     }
 
-    /// Handles the answer of another node, or the lack of one.
+    /// Handles a peer's reply, or its failure to reply.
     pub(in crate::server) fn on_peer(&mut self, answer: Answer) {
         if self.gate.is_cut_off() {
             return;
@@ -392,11 +397,11 @@ impl Server {
         self.count_lease();
     }
 
-    /// Called when this node begins to receive the stream. At its restart it may have lost data that it had
-    /// acknowledged. So its data counts as restored until it has everything that its master had at some moment since
-    /// then.
+    /// Called when this node starts receiving the stream. It may have lost acknowledged data in a restart, so
+    /// its data remains `Restored` until it has everything that the master had at some point after that.
     pub(in crate::server) fn begin_catching_up(&mut self) {
-        // A source is not affected, because the restored data is an earlier state of its data.
+        // This does not apply to an external source, because the restored data is simply an earlier state of
+        // the source's data.
         let of_node = self.routing.is_managed() && self.replication.adoption().is_none();
         if of_node && self.routing.data() == DataState::Restored {
             self.shard.lease.catching_up = Some(clock_ms());
@@ -405,7 +410,7 @@ impl Server {
         }
     }
 
-    /// How many milliseconds ago a client last used keys of several slots together, according to the previous master.
+    /// Milliseconds since a client last made a cross-slot request, according to the previous master.
     pub(in crate::server) fn reported_across_slots_ms(&self) -> Option<u64> {
         let told = self.shard.lease.reports.values().filter_map(|(report, asked_ms)| {
             let ago_ms = report.single_server?.across_slots_ms?;
@@ -426,8 +431,8 @@ impl Server {
                 && config.epoch == report_epoch(report)
         });
         let streams = self.replication.link().is_some_and(|link| link.client().is_some());
-        // With steady writes this node never has the very latest offset. So it must only reach an offset that the
-        // master reported after `since`.
+        // Under continuous writes this node never has the very latest offset, so it only needs to reach one
+        // that the master reported after `since`.
         let has_all = self.replication.freshness().as_of(self.log.offset()) >= since;
         if of_master && streams && has_all {
             self.shard.lease.catching_up = None;
@@ -435,7 +440,8 @@ impl Server {
         }
     }
 
-    /// A node that asks this one is running, even if its machine refuses connections. This counts until it answers.
+    /// Records a failed poll. A peer that has contacted this node is running even if its host refuses
+    /// connections, and that status is kept until the peer replies.
     fn note_trouble(&mut self, id: NodeId, trouble: Trouble) {
         let known = self.shard.lease.troubles.entry(id).or_insert(trouble);
         if (*known, trouble) != (Trouble::Rejected, Trouble::Ended) {
@@ -443,7 +449,8 @@ impl Server {
         }
     }
 
-    /// `KV PING`: another node is running. If it is the master of the present config, the master counts as heard.
+    /// `KV PING`: records that a peer is running. A ping from the current master also counts as contact with
+    /// the master.
     pub(crate) fn hear_peer(&mut self, from: NodeId, epoch: Epoch) {
         if let Some(trouble) =
             self.shard.lease.troubles.get_mut(&from).filter(|known| **known == Trouble::Ended)
@@ -457,8 +464,8 @@ impl Server {
         }
     }
 
-    /// `KV REPORT run-id epoch clock`: the operator grants the lease to the master with this run id and epoch, counted
-    /// from `clock`.
+    /// `KV REPORT run-id epoch clock`: the operator grants a lease, starting at `clock`, to the master with
+    /// this run ID and epoch.
     pub(crate) fn hear_witness(&mut self, run_id: &str, epoch: Epoch, clock: u64) {
         let present = self.routing.config().map(|config| config.epoch);
         if run_id == self.run_id && present == Some(epoch) && clock <= clock_ms() {
@@ -467,8 +474,8 @@ impl Server {
         }
     }
 
-    /// How long this node has not heard its master, if it is still bound to it by a lease. A promise to another
-    /// candidate does not end the lease, because the master relies on it.
+    /// Time since this node last heard from its master, if it is still bound by that master's lease. A
+    /// promise to another candidate does not end the lease, because the master relies on it.
     pub(crate) fn bound_to_master(&self) -> Option<u64> {
         let config = self.routing.config()?;
         let silent = match self.routing.state() {
@@ -488,7 +495,8 @@ impl Server {
         }
     }
 
-    /// The end of the lease by all answers and heartbeats so far; `None` unless this node is the master.
+    /// Computes the lease expiry from all poll and heartbeat replies so far. `None` unless this node is the
+    /// master.
     #[cold]
     fn lease_until(&self) -> Option<u64> {
         let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master)?;
@@ -503,21 +511,21 @@ impl Server {
     /// Whether this master may acknowledge writes now.
     pub(super) fn holds_lease(&self) -> bool {
         let lasts = |until: u64| until == u64::MAX || clock_ms() < until;
-        // Heartbeats may have renewed the lease since it was last counted.
+        // Heartbeats may have renewed the lease since its expiry was last computed.
         lasts(self.shard.lease.until) || self.lease_until().is_some_and(lasts)
     }
 
-    /// Whether this master has had a lease under the present epoch, but has none now.
+    /// Whether this master held a lease in the current epoch that has since expired.
     pub(crate) fn lease_is_over(&self) -> bool {
         self.shard.lease.until > 0 && !self.holds_lease()
     }
 
-    /// For how many milliseconds this master has had no lease; `None` if it has one.
+    /// Milliseconds since this master's lease lapsed, or `None` if it holds the lease.
     pub(in crate::server) fn lapsed_ms(&self) -> Option<u64> {
         self.shard.lease.lapsed_since.map(|since| clock_ms().saturating_sub(since))
     }
 
-    /// Checks whether the lease has ended, or has returned.
+    /// Detects whether the lease has expired or been regained.
     pub(in crate::server) fn watch_lease(&mut self) {
         if self.routing.state() != NodeState::Master || !self.routing.is_managed() {
             self.shard.lease.lapsed_since = None;
@@ -541,12 +549,14 @@ impl Server {
         }
     }
 
-    /// When this node first accepted writes as the present master, and the last change of master that it proposed.
+    /// When this node first accepted writes as the current master, and the last failover or switchover that
+    /// it proposed.
     pub(super) fn election_report(&self) -> (Option<u64>, Option<Box<Election>>) {
         (self.shard.lease.serving_since, self.shard.lease.election.clone())
     }
 
-    /// Periodic work: begins elections, and marks this master as isolated if it has had no lease for too long.
+    /// Called periodically. Starts elections, and marks this master as isolated if it has been without a
+    /// lease for too long.
     pub(in crate::server) fn tend_lease(&mut self) {
         self.propose_if_due();
         self.note_service();
@@ -556,10 +566,13 @@ impl Server {
         self.shard.isolated = self.lapsed_ms().is_some_and(|lapsed| lapsed >= most);
         match (before, self.shard.isolated) {
             (false, true) => {
-                warning!("This master reaches too few nodes of its shard: it refuses writes until it does");
+                warning!(
+                    "This master reaches too few nodes of its shard: rejecting writes until enough are \
+                     reachable"
+                );
                 self.retry_held();
             }
-            (true, false) => notice!("This master is not isolated any more"),
+            (true, false) => notice!("This master is no longer isolated"),
             _ => {}
         }
     }

@@ -1,5 +1,5 @@
-//! `MIGRATE`: moves keys to another server. The client that asked waits. Other clients can continue, but writes to
-//! these keys are held until the keys have been removed here, or are known to stay.
+//! `MIGRATE`: moves keys to another server. Only the calling client blocks, but writes to the affected keys
+//! are held until the keys have been deleted locally or are known to stay.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
@@ -13,10 +13,10 @@ use crate::persist::rdb::dump;
 use crate::resp::encode;
 use crate::server::{Blocked, Cause, ClientKey, Event, Server};
 
-/// The most servers to which keys are sent at the same time.
+/// Maximum number of concurrent target servers.
 const MOST_TARGETS: usize = 64;
 
-/// How long an unused connection to a target is kept.
+/// How long an idle connection to a target is cached.
 const KEPT: Duration = Duration::from_secs(10);
 
 /// A client's `MIGRATE` request.
@@ -37,7 +37,7 @@ pub(crate) struct Migrate<'a> {
 pub(crate) struct Migrations {
     couriers: BTreeMap<(String, u16), (Courier, Instant)>,
     under_way: BTreeMap<u64, Migration>,
-    /// Keys that nobody may change, by database.
+    /// Keys locked against writes, by database.
     locked: BTreeMap<usize, HashSet<Box<[u8]>>>,
     next_id: u64,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Migrations {
 #[derive(Debug)]
 struct Migration {
     client: ClientKey,
-    /// The id of the client. Its key may belong to another client by the end.
+    /// The client's ID. Its `ClientKey` may have been reused by the time the migration completes.
     client_id: u64,
     db: usize,
     keys: Vec<Box<[u8]>>,
@@ -54,7 +54,7 @@ struct Migration {
 }
 
 impl Migrations {
-    /// Whether no keys are on their way.
+    /// Whether no migration is in progress.
     pub(crate) fn is_idle(&self) -> bool {
         self.under_way.is_empty()
     }
@@ -72,7 +72,7 @@ impl Migrations {
             return false;
         }
         let mut keys = spec.keys.indices(args).peekable();
-        // In any database: a transaction can select another one, and MOVE and COPY write there.
+        // Check all databases: a transaction can select a different one, and MOVE and COPY can write to one.
         keys.peek().is_none()
             || keys.any(|at| self.locked.values().any(|locked| locked.contains(args.at(at))))
     }
@@ -92,13 +92,13 @@ impl Migrations {
 }
 
 impl Server {
-    /// The number of servers to which MIGRATE keeps its connection for the next keys.
+    /// Number of target servers for which MIGRATE has a cached connection.
     pub(crate) fn migration_targets(&self) -> usize {
         self.shard.migrations.couriers.len()
     }
 
-    /// Sends keys to another server. The client gets its reply when they have arrived.
-    /// Fails if no thread can be started.
+    /// Sends keys to another server and replies to the client once they have arrived. Fails if a thread
+    /// cannot be spawned.
     pub(crate) fn migrate(&mut self, key: ClientKey, asked: Migrate<'_>) -> CommandResult {
         let Some(client) = self.clients.get(key) else { return Ok(()) };
         let (db, client_id) = (client.db, client.id);
@@ -107,7 +107,7 @@ impl Server {
         let name: &[u8] = if self.tunables.cluster_enabled { b"RESTORE-ASKING" } else { b"RESTORE" };
         for key in &asked.keys {
             let Some(entry) = self.keyspace.peek(at, key) else { continue };
-            // The expiry is sent as an absolute time, because the transfer may take long.
+            // The expiry is sent as an absolute time, because the transfer may be slow.
             let (time, payload) = (
                 entry.expire_at.to_string(),
                 self.keyspace
@@ -153,7 +153,7 @@ impl Server {
         }
         if self.shard.migrations.couriers.len() >= MOST_TARGETS {
             return Err(CommandError::text(format!(
-                "ERR keys go to {MOST_TARGETS} other servers already; try again in {} s",
+                "ERR keys are already being migrated to {MOST_TARGETS} other servers; try again in {} s",
                 KEPT.as_secs()
             )));
         }
@@ -167,16 +167,17 @@ impl Server {
         Ok(())
     }
 
-    /// Handles the target's answer.
+    /// Handles the target's reply.
     pub(in crate::server) fn on_migrated(&mut self, receipt: Receipt) {
         if let Some(migration) = self.shard.migrations.under_way.get_mut(&receipt.id) {
             migration.receipt = Some(receipt);
         }
         self.settle_migrations();
-        self.heed_replicas(); // the next MIGRATE may follow at once
+        self.heed_replicas(); // the next MIGRATE may follow immediately
     }
 
-    /// Ends the migrations that have an answer. If writes are held, the keys stay locked until they are not.
+    /// Completes migrations whose target has replied. If writes are paused, the keys stay locked until they
+    /// resume.
     pub(super) fn settle_migrations(&mut self) {
         let over: Vec<u64> = self
             .shard
@@ -204,7 +205,7 @@ impl Server {
                 self.delete_migrated(db, &gone);
             } else if !gone.is_empty() {
                 let text =
-                    "ERR this node is no master any more: the keys are at the target, and here as well";
+                    "ERR this node is no longer a master: the keys now exist both here and on the target";
                 error.get_or_insert(text.to_owned());
             }
             self.retry_held();
@@ -240,7 +241,7 @@ impl Server {
         }
     }
 
-    /// Periodic work: closes connections that are no longer used.
+    /// Called periodically to close idle connections.
     pub(in crate::server) fn tend_migrations(&mut self) {
         self.settle_migrations();
         let now = self.clock.instant;

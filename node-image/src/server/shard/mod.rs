@@ -1,5 +1,5 @@
-//! The place of this node in its shard and cluster: promises, config, map, role, lease, and the slots and keys that
-//! move. Code that reacts to a new config or map belongs here.
+//! This node's membership in its shard and cluster: promises, shard configuration, cluster map, role, lease,
+//! and slot and key migrations. Code that reacts to a new configuration or map belongs here.
 
 pub(super) mod groups;
 mod herald;
@@ -15,18 +15,18 @@ use kv_core::terms::TermHistory;
 
 use crate::persist::terms::TermLog;
 
-/// The lease of this node, and its dealings with other shards.
+/// This node's lease and its interactions with other shards.
 #[derive(Default)]
 pub(crate) struct Shard {
     /// The lease, and the reports of the other nodes in the shard.
     lease: lease::Lease,
-    /// This master has had no lease for too long.
+    /// This master has been without a lease for too long.
     isolated: bool,
     herald: herald::Herald,
     terms: TermLog,
-    /// The counts of keys that are in the way of other key groups.
+    /// Counts of the keys that conflict with proposed key groups.
     counts: groups::Counts,
-    /// Slots that are moving from or to another shard.
+    /// Slot migrations to or from other shards.
     moves: moves::Moves,
     /// Keys that are being sent to other servers.
     migrations: migrate::Migrations,

@@ -1,4 +1,5 @@
-//! The state of the other nodes in the shard, as this node sees it, and as they report it. See [`kv_core::opinion`].
+//! This node's view of the health of its shard peers, and the views that they report. See
+//! [`kv_core::opinion`].
 
 use kv_core::id::NodeId;
 use kv_core::opinion::{Opinion, Trouble};
@@ -6,16 +7,16 @@ use kv_core::opinion::{Opinion, Trouble};
 use crate::peers::clock_ms;
 use crate::server::Server;
 
-/// The state of another node in the shard, as this node sees it.
+/// This node's view of a shard peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hearing {
-    /// Whether this node takes it for down.
+    /// Whether this node considers the peer down.
     pub down: bool,
-    /// Whether a quorum takes it for down.
+    /// Whether a quorum considers the peer down.
     pub failed: bool,
-    /// The milliseconds since its last answer, or since this node first knew of it.
+    /// Milliseconds since the peer's last reply, or since this node first learned of it.
     pub silent_ms: u64,
-    /// Why it did not answer the last time.
+    /// Why the last poll failed.
     pub trouble: Option<Trouble>,
 }
 

@@ -1,4 +1,4 @@
-//! Applies the role that the shard's config gives this node, and builds the node's report.
+//! Applies the role assigned by the shard configuration, and builds the node report.
 
 use kv_core::control::{DataState, FedReplica, Link, NodeReport, NodeState};
 use kv_core::id::Epoch;
@@ -9,18 +9,20 @@ use crate::peers::clock_ms;
 use crate::server::{Ending, Kind, Server};
 use crate::warning;
 
-/// The beginning of a barrier, which is an argument of GETACK. The cluster's UID and the epoch follow. With the UID,
-/// barriers of a source that belongs to another cluster are ignored.
+/// Prefix of a barrier, which is sent as the argument of GETACK. It is followed by the cluster UID and the
+/// epoch. The UID allows barriers from a source in another cluster to be ignored.
 const BARRIER: &str = "kv-epoch:";
 
-/// After how many milliseconds a pause of clients is reported. Short pauses by failover tools are not.
+/// Minimum duration of a client pause before it is reported, in milliseconds. This filters out the short
+/// pauses used by failover tools.
 const LONG_PAUSE_MS: u64 = 5000;
 
 impl Server {
-    /// Called after a promise. If the promised epoch may have another master, the node stops serving and following.
+    /// Called after a promise. If the promised epoch may have a different master, the node stops serving and
+    /// replicating.
     pub(crate) fn after_promise(&mut self) {
         if self.routing.is_fenced() {
-            // Data of the parent that has arrived already is still applied.
+            // Data already received from the upstream is still applied.
             self.release_waits();
             self.fail_held("this node stepped down");
             self.drain_link();
@@ -31,10 +33,10 @@ impl Server {
         }
     }
 
-    /// Applies the role in a new config.
+    /// Applies the role from a new configuration.
     ///
-    /// `was_master` says whether this node was the serving master before. `before` contains the earlier settings for
-    /// failover.
+    /// `was_master` indicates whether this node was previously the serving master. `before` holds the
+    /// previous failover settings.
     pub(crate) fn take_role(&mut self, was_master: bool, before: Option<Failover>) {
         let (role, id) = (self.routing.role(), self.routing.id());
         let source = self.routing.config().and_then(|config| config.source.clone());
@@ -55,7 +57,7 @@ impl Server {
             Some(Role::Replica) => {
                 self.leave_source(false);
                 if self.replication.link().is_none() && self.routing.data() == DataState::Restored {
-                    self.log.resume(self.storage.restored_db()); // it may have been the master before it ended
+                    self.log.resume(self.storage.restored_db()); // it may have been the master before the restart
                 }
                 self.follow_configured_parent();
                 self.attach_now();
@@ -65,7 +67,7 @@ impl Server {
                 self.leave_source(false);
                 self.forget_parent();
                 self.drop_replicas();
-                warning!("This node ({id}) is no member of its shard any more");
+                warning!("This node ({id}) is no longer a member of its shard");
             }
         }
         self.drop_foreign_replicas();
@@ -81,11 +83,13 @@ impl Server {
         self.release_writes();
     }
 
-    /// Writes a barrier into the stream. A node that has the barrier has everything that its master had at the
-    /// beginning of this epoch, so its data belongs to this epoch. No write is acknowledged before enough nodes have
-    /// the barrier. A master that keeps its role under a new epoch writes one, too. Otherwise a rival that was elected
-    /// in the meantime, but never led, could have the newest barrier. To any Redis, the barrier looks like a request
-    /// for an acknowledgement.
+    /// Writes a barrier to the stream. A node that has the barrier has everything that its master had at the
+    /// start of this epoch, so its data belongs to this epoch. No write is acknowledged until enough nodes
+    /// have the barrier.
+    ///
+    /// A master that keeps its role in a new epoch also writes one. Otherwise, a rival that was elected in
+    /// the meantime but never served could have the newest barrier. To Redis, the barrier looks like an
+    /// acknowledgement request.
     fn begin_epoch(&mut self) {
         let Some((uid, epoch)) = self.routing.config().map(|config| (&config.uid.0, config.epoch)) else {
             return;
@@ -97,7 +101,7 @@ impl Server {
         self.note_write_epoch(epoch);
     }
 
-    /// Records the epoch of a barrier in the parent's stream, if `argument` is one.
+    /// If `argument` from the replication stream is a barrier, records its epoch.
     pub(in crate::server) fn note_barrier(&mut self, argument: &[u8]) {
         let text = std::str::from_utf8(argument).unwrap_or_default();
         let Some((uid, epoch)) = text.strip_prefix(BARRIER).and_then(|barrier| barrier.rsplit_once(':'))
@@ -110,7 +114,7 @@ impl Server {
         }
     }
 
-    /// Called after a new map. The parent may have another address.
+    /// Called after receiving a new cluster map, in which the upstream's address may have changed.
     pub(crate) fn after_map(&mut self) {
         if self.routing.role() == Some(Role::Replica) && !self.routing.is_fenced() {
             self.follow_configured_parent();
@@ -126,7 +130,7 @@ impl Server {
         self.tend_sentinel();
     }
 
-    /// Closes replicas that have another parent in the present config.
+    /// Disconnects replicas that the current configuration assigns to a different upstream.
     fn drop_foreign_replicas(&mut self) {
         let (id, config) = (self.routing.id(), self.routing.config().cloned());
         let Some(config) = config else { return };
@@ -137,21 +141,21 @@ impl Server {
         gone.into_iter().for_each(|key| self.clients.doom(key));
     }
 
-    /// Records the epoch of the last barrier in the data, also in the append-only file.
+    /// Records the epoch of the latest barrier, both in memory and in the AOF.
     fn note_write_epoch(&mut self, epoch: Epoch) {
         if self.routing.note_write_epoch(epoch) {
             self.log.note_write_epoch(epoch);
         }
     }
 
-    /// Whether this node answers requests for keys of its shard, or can redirect them to the right node.
+    /// Whether this node can serve requests for its shard's keys or redirect them to the right node.
     #[must_use]
     pub fn can_serve(&self) -> bool {
         let has_role = !matches!(self.routing.state(), NodeState::Blank | NodeState::Joining);
         (has_role || !self.routing.is_managed()) && !self.shard.isolated && self.storage.loading().is_none()
     }
 
-    /// The report of this node. `None` if it has no operator.
+    /// Builds the node report. Returns `None` on an unmanaged node.
     #[must_use]
     pub fn report(&self) -> Option<NodeReport> {
         let identity = self.routing.identity()?;

@@ -1,7 +1,8 @@
-//! The place of a node in its shard, and its knowledge of the cluster: identity, promises, config, map.
+//! A node's shard membership and view of the cluster: identity, promises, shard configuration and cluster
+//! map.
 //!
-//! Architecture invariant: a promise and a config are on the disk before anybody is told of them. A node that promised
-//! an epoch refuses everything older.
+//! Architecture invariant: promises and configurations are persisted before they are acknowledged or
+//! reported. A node that has promised an epoch rejects anything from an older one.
 
 mod addresses;
 
@@ -21,7 +22,7 @@ use crate::server::connections::entrance::Side;
 use crate::unmanaged::StoredRoster;
 use crate::unmanaged::roster::Roster;
 
-/// Why a node refuses a request of the operator. The first word of the text is the code of the error.
+/// Why a node rejects a request from the operator. The first word of the message is the error code.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
     /// The node has promised a newer epoch.
@@ -32,16 +33,16 @@ pub enum Refusal {
         /// The epoch that the node has promised.
         promised: Epoch,
     },
-    /// The node has accepted another config with the same epoch.
+    /// The node has accepted a different configuration for the same epoch.
     #[error("STALEEPOCH this node accepted another config under epoch {0}")]
     Conflict(Epoch),
-    /// The future master has restarted, and may have lost data that the election relied on.
-    #[error("STALEEPOCH this node started again, and was not asked since whether it leads under epoch {0}")]
+    /// The designated master has restarted and may have lost data that the election relied on.
+    #[error("STALEEPOCH this node has restarted and has not been asked since to become master in epoch {0}")]
     Unasked(Epoch),
-    /// The node has heard its master recently, so it does not vote against it.
-    #[error("STICKY this node heard its master {silent_ms} ms ago and does not vote against it")]
+    /// The node has heard from its master recently, so it will not vote against it.
+    #[error("STICKY this node heard from its master {silent_ms} ms ago and does not vote against it")]
     Sticky {
-        /// How long ago it heard its master.
+        /// Time since the node last heard from its master.
         silent_ms: u64,
     },
     /// The message is for another cluster or shard.
@@ -53,23 +54,24 @@ pub enum Refusal {
         shard: u16,
     },
     /// The node is not managed.
-    #[error("ERR this node was not started for a cluster (kv-cluster-uid)")]
+    #[error("ERR this node was not started as part of a cluster (kv-cluster-uid)")]
     Unmanaged,
     /// The config is not valid.
     #[error("ERR invalid config: {0}")]
     Invalid(#[from] InvalidConfig),
-    /// The promise could not be written to the disk.
+    /// The promise could not be persisted.
     #[error("ERR {0}")]
     State(#[from] StateError),
-    /// The node follows no source.
-    #[error("ERR this node follows no source (spec.source)")]
+    /// The node is not replicating from an external source.
+    #[error("ERR this node is not replicating from a source (spec.source)")]
     NoSource,
-    /// The config ends the following of a source, but the node still lacks some of its data.
-    #[error("ERR this node does not have all of {0}, and goes on to follow it")]
+    /// The configuration removes the source, but the node is still missing some of its data.
+    #[error("ERR this node does not have all of the data from {0} yet, and continues to replicate from it")]
     Incomplete(String),
-    /// The config gives slots away, but not all of their data was sent.
+    /// The configuration hands over slots whose data has not been fully sent.
     #[error(
-        "ERR the slots {0} cannot be given away: not all that was written to them was sent, with writes held since"
+        "ERR the slots {0} cannot be handed over: writes to them must be paused and all their data sent \
+         first"
     )]
     NotSent(SlotSet),
     /// The config adds slots, but not all of their data has arrived.
@@ -92,17 +94,17 @@ impl From<Unmoved> for Refusal {
 /// Where a slot is served, as seen from this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// This node.
+    /// On this node.
     Here,
-    /// Nowhere yet. An election is running.
+    /// Nowhere yet, because an election is in progress.
     Hold,
-    /// Nowhere for a moment. The slot is moving from one shard to another.
+    /// Temporarily nowhere, because the slot is being handed over between shards.
     Between,
-    /// At another node, or nowhere. This is the error for the client (MOVED or CLUSTERDOWN).
+    /// On another node, or nowhere. Contains the error for the client (MOVED or CLUSTERDOWN).
     Elsewhere(String),
 }
 
-/// The addresses that clients are told to connect to (`cluster-preferred-endpoint-type`).
+/// The kind of address advertised to clients (`cluster-preferred-endpoint-type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EndpointType {
     /// IP addresses.
@@ -116,7 +118,7 @@ pub enum EndpointType {
     Arrival,
 }
 
-/// The place of a node in its shard, and its knowledge of the cluster.
+/// A node's shard membership and view of the cluster.
 #[derive(Debug)]
 pub struct Routing {
     file: NodeStateFile,
@@ -127,24 +129,26 @@ pub struct Routing {
     map_digest: String,
     /// The slots of each shard, as far as this node knows.
     known: Owners,
-    /// The owner of each slot, so that requests find it quickly.
+    /// Slot-to-shard lookup table for routing requests.
     owners: Vec<Option<u16>>,
-    /// The slots of this node's shard. Unlike `owners`, they stay in the processor's caches.
+    /// The slots owned by this node's shard. Unlike `owners`, this set is small enough to stay in the CPU
+    /// caches.
     own: SlotSet,
-    /// Whether this node's shard has all slots.
+    /// Whether this node's shard owns all slots.
     has_all: bool,
-    /// The address over which the present client came, and its text. Only set if clients are told this address.
+    /// The local address that the current client connected to, and its string form. Set only if that address
+    /// is advertised to clients.
     arrival: Option<(IpAddr, String)>,
-    /// The address of this node at which the present client came.
+    /// The local address that the current client connected to.
     entered_at: IpAddr,
     endpoint_type: EndpointType,
     data: DataState,
-    /// The state of the old data while a full synchronisation is running.
+    /// State of the old data while a full resync is in progress.
     before_sync: DataState,
     /// The write epoch: the epoch of the last barrier that the data contains.
     write_epoch: Epoch,
     cluster_enabled: bool,
-    /// In a cluster without an operator, what the nodes know of each other. The map is derived from it.
+    /// Membership information in an unmanaged cluster, from which the map is derived.
     pub(crate) stored: StoredRoster,
 }
 
@@ -160,11 +164,11 @@ pub struct Identity {
 }
 
 impl Routing {
-    /// The state of a node that has just started. The directory may come from an earlier cluster, whose volume was
-    /// kept. It is accepted if this node had the same name there.
+    /// Creates the routing state at startup. The directory may be a retained volume from an earlier cluster,
+    /// and is accepted if this node had the same name in that cluster.
     ///
     /// # Errors
-    /// If the directory belongs to a node of another cluster or shard, or cannot be written.
+    /// Fails if the directory belongs to a node in another cluster or shard, or cannot be written.
     pub fn new(
         mut file: NodeStateFile,
         identity: Option<Identity>,
@@ -181,7 +185,7 @@ impl Routing {
                 return Err(Refusal::WrongCluster { uid, shard: known.shard.unwrap_or_default() });
             }
             if !same_cluster {
-                crate::notice!("Takes over the data of {} in a cluster that there was before", identity.name);
+                crate::notice!("Taking over the data of {} from a previous cluster", identity.name);
                 file.update(|state| {
                     state.uid = Some(identity.uid.clone());
                     if let Some(config) = &mut state.config {
@@ -234,24 +238,24 @@ impl Routing {
         self.file.get().id
     }
 
-    /// Why promises cannot be stored on the disk, or `None` if they can.
+    /// The error that prevents promises from being persisted, if any.
     #[must_use]
     pub fn disk_error(&self) -> Option<&str> {
         self.file.error()
     }
 
-    /// Periodic work: tries a failed write again.
+    /// Called periodically to retry a failed write.
     pub fn tend(&mut self, now: Instant) {
         self.file.tend(now);
     }
 
-    /// The identity with which the node was started. `None` if it has no operator.
+    /// The identity with which the node was started, or `None` if it is unmanaged.
     #[must_use]
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
 
-    /// Whether the node belongs to a cluster with an operator.
+    /// Whether the node belongs to an operator-managed cluster.
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.identity.is_some()
@@ -269,13 +273,13 @@ impl Routing {
         self.file.get().config.as_ref()
     }
 
-    /// The key groups, and how far a change of them is.
+    /// The key groups and the progress of any pending change.
     #[inline]
     pub(crate) fn groups(&self) -> &Groups {
         self.file.groups()
     }
 
-    /// Stores a state of the key groups, unless the node has a newer one. Returns whether it did.
+    /// Persists a key group state unless the node has a newer one. Returns whether it was stored.
     pub(crate) fn take_groups(&mut self, next: Groups) -> Result<bool, StateError> {
         let takes = self.groups().gives_way_to(&next, self.config().is_some());
         if takes {
@@ -296,13 +300,13 @@ impl Routing {
         self.data
     }
 
-    /// Whether the node holds data. Old data counts while newer data is arriving.
+    /// Whether the node has data. During a full resync, the old data still counts.
     fn has_data(&self) -> bool {
         let held = if self.data == DataState::Syncing { self.before_sync } else { self.data };
         held != DataState::Empty
     }
 
-    /// Called when a full synchronisation begins.
+    /// Called when a full resync starts.
     pub fn begin_sync(&mut self) {
         if self.data != DataState::Syncing {
             self.before_sync = self.data;
@@ -310,14 +314,14 @@ impl Routing {
         self.data = DataState::Syncing;
     }
 
-    /// Called when a full synchronisation fails. The old data is still there, and keeps its state.
+    /// Called when a full resync fails. The old data is intact, so its previous state is restored.
     pub fn end_sync(&mut self) {
         if self.data == DataState::Syncing {
             self.data = self.before_sync;
         }
     }
 
-    /// Called when the old data was deleted during a full synchronisation.
+    /// Called when the old data is deleted during a full resync.
     pub fn lose_data(&mut self) {
         self.before_sync = DataState::Empty;
     }
@@ -327,19 +331,19 @@ impl Routing {
         self.data = data;
     }
 
-    /// The map of the cluster.
+    /// The cluster map.
     #[must_use]
     pub fn map(&self) -> Option<&ClusterMap> {
         self.map.as_ref()
     }
 
-    /// The digest of the map's text.
+    /// Digest of the serialised map.
     #[must_use]
     pub fn map_digest(&self) -> &str {
         &self.map_digest
     }
 
-    /// The promises and the config of the node. Without an operator, they have no effect.
+    /// The node's promises and configuration. They have no effect on an unmanaged node.
     pub(crate) fn standing(&self) -> Standing<'_> {
         Standing {
             id: self.id(),
@@ -362,31 +366,32 @@ impl Routing {
         self.file.get().renewing
     }
 
-    /// Whether the node has promised an epoch newer than its config's, and that epoch may have another master.
+    /// Whether the node has promised an epoch that is newer than its configuration and may have a different
+    /// master.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.standing().is_fenced()
     }
 
-    /// The present state of the node.
+    /// The node's current state.
     #[must_use]
     pub fn state(&self) -> NodeState {
         self.standing().state()
     }
 
-    /// Whether promises allow writes on this node.
+    /// Whether this node's promises allow it to accept writes.
     #[must_use]
     pub fn may_write(&self) -> bool {
         !self.is_managed() || self.state() == NodeState::Master
     }
 
-    /// Whether this node may feed replicas. It may not before it knows that its own data is valid.
+    /// Whether this node may serve replicas, which requires knowing that its own data is valid.
     #[must_use]
     pub fn may_feed(&self) -> bool {
         matches!(self.state(), NodeState::Master | NodeState::Replica) && self.data == DataState::Live
     }
 
-    /// Whether the present config names this node as the parent of `child`.
+    /// Whether the current configuration makes this node the upstream of `child`.
     #[must_use]
     pub fn feeds(&self, child: NodeId) -> bool {
         self.config()
@@ -394,7 +399,7 @@ impl Routing {
             .is_some_and(|member| member.parent == Some(self.id()))
     }
 
-    /// The identity that a managed node sends to its parent.
+    /// The identity that a managed node sends to its upstream.
     #[must_use]
     pub fn peer(&self) -> Option<(ClusterUid, u16, NodeId, Epoch)> {
         let identity = self.identity.as_ref()?;
@@ -402,7 +407,7 @@ impl Routing {
         Some((identity.uid.clone(), identity.shard, self.id(), epoch))
     }
 
-    /// Refuses messages that are for another cluster or shard.
+    /// Rejects messages addressed to another cluster or shard.
     ///
     /// # Errors
     /// [`Refusal::Unmanaged`], [`Refusal::WrongCluster`]
@@ -422,11 +427,11 @@ impl Routing {
         })
     }
 
-    /// Promises `epoch`. With `renewal` the config of that epoch must keep the master. The same promise can be
-    /// repeated.
+    /// Promises `epoch`. If `renewal` is set, that epoch's configuration must keep the same master. Repeating
+    /// a promise is allowed.
     ///
     /// # Errors
-    /// If the node has promised a newer epoch, or if the promise cannot be written.
+    /// Fails if the node has promised a newer epoch or the promise cannot be persisted.
     pub fn promise(&mut self, epoch: Epoch, renewal: bool) -> Result<(), Refusal> {
         let promise = self.standing().promise(epoch, renewal);
         let promise = promise.map_err(|promised| Refusal::StaleEpoch { asked: epoch, promised })?;
@@ -436,11 +441,11 @@ impl Routing {
         Ok(())
     }
 
-    /// Accepts a config. Returns false if it was accepted before.
+    /// Accepts a configuration. Returns false if it had already been accepted.
     ///
     /// # Errors
-    /// If the node has promised a newer epoch or has accepted another config with the same epoch. Also if the config is
-    /// not valid, or cannot be written.
+    /// Fails if the node has promised a newer epoch or accepted a different configuration for the same epoch,
+    /// or if the configuration is invalid or cannot be persisted.
     pub fn accept(&mut self, config: ShardConfig) -> Result<bool, Refusal> {
         self.check_target(&config.uid, config.shard)?;
         config.validate()?;
@@ -476,10 +481,10 @@ impl Routing {
         self.write_epoch = epoch;
     }
 
-    /// Accepts the map of the operator. For each shard, the config with the highest epoch is kept.
+    /// Accepts a map from the operator, keeping the highest-epoch configuration for each shard.
     ///
     /// # Errors
-    /// If the map belongs to another cluster.
+    /// Fails if the map belongs to another cluster.
     pub fn set_map(&mut self, mut map: ClusterMap, digest: String) -> Result<(), Refusal> {
         let identity = self.identity.as_ref().ok_or(Refusal::Unmanaged)?;
         if map.uid != identity.uid {
@@ -495,11 +500,11 @@ impl Routing {
         Ok(())
     }
 
-    /// Adds what the masters of other shards report about these, in case no operator does. Returns whether anything is
-    /// new.
+    /// Merges a partial map that another shard's master announces when no operator does. Returns whether
+    /// anything changed.
     ///
     /// # Errors
-    /// If the report belongs to another cluster, or if a config is not valid.
+    /// Fails if the map belongs to another cluster or contains an invalid configuration.
     pub fn learn(&mut self, part: ClusterMap) -> Result<bool, Refusal> {
         let identity = self.identity.as_ref().ok_or(Refusal::Unmanaged)?;
         if part.uid != identity.uid {
@@ -523,13 +528,13 @@ impl Routing {
         if news {
             self.file.keep_map(&map);
             self.map = Some(map);
-            self.map_digest = String::new(); // of an operator's map, which this is not
+            self.map_digest = String::new(); // the map no longer matches the operator's
             self.rebuild_owners();
         }
         Ok(news)
     }
 
-    /// The configs of all shards. That of this node's shard is the one that it accepted.
+    /// The configurations of all shards. For this node's own shard, the one that it has accepted is used.
     pub fn shards(&self) -> impl Iterator<Item = &ShardConfig> {
         known_shards(self.config(), self.map.as_ref())
     }
@@ -542,12 +547,12 @@ impl Routing {
         self.config().into_iter().chain(told).max_by_key(|config| config.epoch)
     }
 
-    /// Writes the roster to the disk, with the id that it gives this node.
+    /// Persists the roster and the ID that it assigns to this node.
     pub(crate) fn store_roster(&mut self, roster: Roster) -> Result<(), StateError> {
         self.file.update(|state| (state.id, state.roster) = (roster.me(), Some(roster)))
     }
 
-    /// Sets the map that follows from the roster.
+    /// Sets the map derived from the roster.
     pub(crate) fn show_map(&mut self, map: Option<ClusterMap>) {
         self.map = map;
         self.rebuild_owners();
@@ -568,8 +573,8 @@ impl Routing {
         self.has_all = self.own.len() == usize::from(SLOT_COUNT) && !self.is_between();
     }
 
-    /// Whether the node has an operator, and its shard has all slots. Clients then need not know that there is a
-    /// cluster. There may be other shards without slots.
+    /// Whether the node is managed and its shard owns all slots, so that clients need not be cluster-aware.
+    /// Other shards without slots may exist.
     #[must_use]
     pub fn has_all_slots(&self) -> bool {
         self.has_all
@@ -588,7 +593,7 @@ impl Routing {
         own.map(|config| self.shown(config.shard)).unwrap_or_default()
     }
 
-    /// Whether this node's shard has slots that no node serves for a moment.
+    /// Whether this shard has slots that are temporarily unserved during a handover.
     #[must_use]
     pub fn is_between(&self) -> bool {
         !self.known.between().is_empty() || self.has_given_slots()
@@ -600,7 +605,7 @@ impl Routing {
         self.owners.get(usize::from(slot)).copied().flatten()
     }
 
-    /// Where a request for a slot can be served. A redirection names an address on `side`.
+    /// Determines where a request for a slot can be served. Redirections use the address for `side`.
     #[must_use]
     pub fn route(&self, slot: Slot, writes: bool, readonly: bool, side: Side) -> Route {
         if !self.cluster_enabled {
@@ -618,7 +623,7 @@ impl Routing {
             Some(_) => match self.state() {
                 NodeState::Master if self.known.between().contains(slot) => Route::Between,
                 NodeState::Master => Route::Here,
-                // Clients can read from a replica while a new master is elected.
+                // Clients can keep reading from a replica during an election.
                 NodeState::Replica | NodeState::Fenced
                     if readonly && !writes && self.has_data() && !self.is_master_of_config() =>
                 {
@@ -634,7 +639,7 @@ impl Routing {
         self.config().is_some_and(|config| config.master == self.id())
     }
 
-    /// The redirection to the master of this shard.
+    /// Builds a redirection to this shard's master.
     #[must_use]
     pub fn to_master(&self, slot: Slot, side: Side) -> Route {
         self.moved(slot, self.newest_own().map(|config| config.master), side)
@@ -652,9 +657,9 @@ impl Routing {
     }
 }
 
-/// Whether the node had this name in an earlier cluster with this config. If the config no longer contains the node,
-/// its name must differ from those of other members only in the number at the end. Without a config there was no
-/// cluster whose data could be taken by mistake.
+/// Whether the node had this name in the earlier cluster described by `config`. If the node is no longer a
+/// member, its name must match the members' names except for the ordinal. Without a configuration, there was
+/// no earlier cluster whose data could be adopted by mistake.
 fn had_name(config: Option<&ShardConfig>, id: NodeId, name: &str) -> bool {
     let shard = |name: &str| name.rsplit_once('-').map(|(shard, _)| shard.to_owned());
     let Some(config) = config else { return true };

@@ -1,5 +1,6 @@
-//! Keeps the resident memory near the used memory: returns free pages to the system, and compacts the data. Both run in slices
-//! between commands. Near a limit they also run in proportion to what commands allocate, so that no load outruns them.
+//! Keeps resident memory close to used memory by returning free pages to the OS (a purge) and by
+//! defragmenting the heap (`compaction` in identifiers). Both run in time slices between commands. Near a
+//! memory limit, they also run in proportion to what commands allocate, so that no workload can outpace them.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -12,30 +13,33 @@ use crate::keyspace;
 use crate::memory::{self, Reading, SpareBuffers, Waste};
 use crate::server::Server;
 
-/// The bytes of data that are visited between two looks at the clock.
+/// Bytes of data visited between clock checks.
 const STEP: usize = 128 * 1024;
-/// The time for compaction in each tick.
+/// Defragmentation time slice per tick.
 const SLICE: Duration = Duration::from_micros(200);
-/// The time that is left to clients after a slice, if there are any.
+/// Pause after each slice, if any clients are active.
 const REST: Duration = Duration::from_micros(600);
-/// After this time without a write the node is calm.
+/// The node counts as calm after this long without a write.
 const CALM: Duration = Duration::from_millis(200);
-/// The longest that a command waits for compaction.
+/// Maximum time that defragmentation may delay a command.
 const LONGEST: Duration = Duration::from_millis(20);
-/// For how long the figure of the container is trusted. In between it is estimated from the resident memory.
+/// How long a reading of the container's free memory is cached. In between, the value is estimated from the
+/// resident size.
 const TRUSTED: Duration = Duration::from_secs(1);
-/// For how much growth of the heap it is trusted at most. A running process can get a limit, or a lower one.
+/// Maximum heap growth before the reading is refreshed, because a limit can be set or lowered while the
+/// process is running.
 const TRUSTED_GROWTH: u64 = 8 << 20;
-/// For how long a spare buffer of the stream stays unused at least. That spans a sync and its acknowledgement.
+/// Minimum idle time before a spare stream buffer is freed. It is long enough to cover an fsync and its
+/// acknowledgement.
 const SPARED: Duration = Duration::from_secs(2);
 
 enum Job {
-    /// `gained` is the result of the compaction before it, if there was one.
+    /// `gained` is the result of the preceding defragmentation pass, if any.
     Purge {
         slabs: Box<dyn Iterator<Item = ()> + Send>,
         gained: Option<u64>,
     },
-    /// The end of a purge that takes long.
+    /// The final phase of a long purge, which runs on a separate thread.
     Trim {
         thread: JoinHandle<()>,
         gained: Option<u64>,
@@ -52,7 +56,7 @@ impl Job {
     }
 }
 
-/// What the container left at one moment.
+/// A reading of the container's free memory.
 #[derive(Clone, Copy)]
 struct Container {
     at: Instant,
@@ -61,16 +65,16 @@ struct Container {
     grown: u64,
 }
 
-/// The state of compaction, and the limits that follow from the last look at the memory.
+/// Defragmentation state, and the limits derived from the last memory check.
 #[derive(Default)]
 pub(crate) struct Compaction {
     job: Option<Job>,
     waste: Waste,
     container: Option<Container>,
-    /// The growth of the heap after the last look, and the value at which the next one is due.
+    /// Cumulative heap growth at the last check, and the value that triggers the next check.
     grown: u64,
     due: u64,
-    /// The count of changes, and since when it has been the same.
+    /// The change counter and the time it last changed.
     written: Option<(u64, Instant)>,
     rest: Rest,
     /// When unused spare buffers were last freed.
@@ -83,18 +87,18 @@ pub(crate) struct Compaction {
     pub(crate) is_exhausted: bool,
     /// See [`Reading::room_for_clients`].
     pub(crate) room_for_clients: Option<u64>,
-    /// The blocks that were moved, and the time that was spent.
+    /// Total blocks moved and time spent.
     pub(crate) moved: u64,
     pub(crate) time: Duration,
 }
 
 impl Compaction {
-    /// Whether data is being moved.
+    /// Whether a defragmentation pass is running.
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.job, Some(Job::Compact { .. }))
     }
 
-    /// What the container left at the last look; `None` if it has no limit.
+    /// The container's free memory at the last check, or `None` if it has no limit.
     pub(crate) fn container_free(&self) -> Option<u64> {
         self.container?.free
     }
@@ -112,7 +116,7 @@ impl Compaction {
 }
 
 impl Server {
-    /// Looks at the memory if the heap has grown by some.
+    /// Runs a memory check if the heap has grown enough since the last one.
     #[inline(always)]
     pub(in crate::server) fn watch_memory(&mut self) {
         if HEAP.grown() >= self.storage.compaction.due {
@@ -120,7 +124,7 @@ impl Server {
         }
     }
 
-    /// Looks at the memory: begins or hurries the work that is due, and sets the limits.
+    /// Checks memory usage, starts or accelerates any work that is due, and updates the limits.
     #[cold]
     pub(in crate::server) fn tend_memory(&mut self) {
         let mut now = self.read_memory();
@@ -128,7 +132,7 @@ impl Server {
         self.begin_job(&now);
         let growth = HEAP.grown() - self.storage.compaction.grown;
         if self.is_compacting() && now.is_tight() {
-            // So a pass over all data ends before the heap has grown by the tolerance.
+            // This rate completes a full pass before the heap grows by the tolerance.
             let bytes = growth.saturating_mul(now.used / now.tolerance() + 1);
             self.compact(bytes.div_ceil(STEP as u64), LONGEST);
             now = self.read_memory();
@@ -178,9 +182,11 @@ impl Server {
     }
 
     fn begin_job(&mut self, now: &Reading) {
-        // During a full synchronisation the parent's data looks like waste, and the old data is about to go.
+        // During a full resync, the incoming data looks like fragmentation, and the old data is about to be
+        // freed.
         let is_syncing = self.replication.link().is_some_and(|link| link.state() == LinkState::Syncing);
-        // While there is room, no pass begins during a snapshot: a replica may wait for it, and its buffers look like waste.
+        // Unless memory is tight, do not start a pass during a snapshot: a replica may be waiting for the
+        // snapshot, and its buffers look like fragmentation.
         let gives_way = self.is_walking() && !now.is_tight();
         let state = &mut self.storage.compaction;
         if state.job.is_some() {
@@ -193,23 +199,23 @@ impl Server {
         }
     }
 
-    /// Whether a purge or a compaction has begun and not ended.
+    /// Whether a purge or defragmentation pass is in progress.
     pub(in crate::server) fn is_compacting(&self) -> bool {
         self.storage.compaction.job.is_some()
     }
 
-    /// Whether its next slice is due.
+    /// Whether the current job's next time slice is due.
     pub(in crate::server) fn can_compact(&self) -> bool {
         self.is_compacting() && self.storage.compaction.rest.is_over(self.clock.instant)
     }
 
-    /// The work of one tick.
+    /// Runs one tick's worth of purging or defragmentation.
     pub(in crate::server) fn step_compaction(&mut self) {
         self.watch_memory();
         if self.can_compact() {
             let grown = HEAP.grown();
             self.compact(u64::MAX, SLICE);
-            // What compaction itself allocates is no reason to hurry.
+            // Allocations made by defragmentation itself must not make it speed up.
             let state = &mut self.storage.compaction;
             state.rest.begin(self.stats.commands, REST);
             state.grown += HEAP.grown() - grown;
@@ -217,7 +223,7 @@ impl Server {
         }
     }
 
-    /// Does some steps of the job, and of the one that follows it.
+    /// Runs up to `steps` steps of the current job and any follow-up job.
     fn compact(&mut self, steps: u64, longest: Duration) {
         let began = Instant::now();
         for _ in 0..steps {
@@ -250,7 +256,8 @@ impl Server {
         self.note_delay("active-defrag-cycle", began.elapsed());
     }
 
-    /// Returns the free pages between the largest blocks: on a thread if there are many.
+    /// Returns the free pages between the largest blocks to the OS, using a separate thread if there are
+    /// many.
     fn trim(&mut self, gained: Option<u64>) {
         let now = self.read_memory();
         if self.storage.compaction.waste.needs_long_purge(&now)
@@ -268,7 +275,8 @@ impl Server {
         let state = &mut self.storage.compaction;
         state.job = None;
         state.waste.purged(&now, gained);
-        // At once, or steady writes would make the next purge due before a compaction could begin.
+        // Start immediately. Otherwise, continuous writes would trigger the next purge before defragmentation
+        // could start.
         self.begin_job(&now);
     }
 }

@@ -1,7 +1,8 @@
-//! A node of a cluster whose files are damaged sets them aside and starts empty, if the master of its shard has all that they held.
+//! Recovery from damaged files at startup. A cluster node sets the files aside and starts empty, provided
+//! that its shard's master has all of their data.
 //!
-//! Otherwise it does not start. An empty node that answers would let an election go on without the writes that only it had. The
-//! node keeps its id and its promises in any case.
+//! Otherwise the node refuses to start, because an empty voter could let an election succeed without the
+//! writes that only this node had. The node keeps its ID and promises either way.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,21 +20,22 @@ use crate::persist::rdb::{RdbError, RdbErrorKind};
 use crate::server::{LoadError, Server, StartError};
 use crate::warning;
 
-/// How long another node may take to answer.
+/// Timeout for requests to other nodes.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What an error says of a file.
+/// What a load error indicates about a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Finding {
     Damaged,
     Missing,
-    /// The file is damaged, or of a newer release.
+    /// The file is damaged, or was written by a newer release.
     Unsupported,
-    /// A command was refused: it is damaged, or does not fit this release or its directives.
+    /// A command was rejected: it is either corrupt, or incompatible with this release or its directives.
     Refused,
 }
 
-/// The file that an error is about; `None` if a copy from the master would fare no better.
+/// Returns the file that caused an error, and the diagnosis. `None` if a resync from the master would not
+/// help.
 fn finding(error: &LoadError) -> Option<(&Path, Finding)> {
     let of_io = |error: &io::Error| match error.kind() {
         io::ErrorKind::NotFound => Some(Finding::Missing),
@@ -68,21 +70,22 @@ fn finding(error: &LoadError) -> Option<(&Path, Finding)> {
     Some((path.as_path(), finding))
 }
 
-/// The master of the newest config, if its data is that of this config. It has every write that a node with the config `own` has
-/// acknowledged, since nodes acknowledge only under their master's present config.
+/// Returns the master of the newest config, if its data has reached that config's epoch. Such a master has
+/// every write acknowledged by a node with the config `own`, because nodes acknowledge only under their
+/// master's current config.
 fn master_with_data<'a>(own: &ShardConfig, reports: &'a [NodeReport]) -> Option<&'a NodeReport> {
     let of_shard = || reports.iter().filter(|report| (&report.uid, report.shard) == (&own.uid, own.shard));
     let configs = of_shard().filter_map(|report| report.config.as_ref());
     let newest = configs.max_by_key(|config| config.epoch).filter(|newest| newest.epoch >= own.epoch)?;
     of_shard().find(|report| report.id == newest.master).filter(|master| match newest.source {
-        // A master that follows a source writes no barrier.
+        // A master that replicates from an external source writes no barrier.
         Some(_) => master.data >= DataState::Restored,
         None => master.write_epoch >= newest.epoch,
     })
 }
 
 impl Server {
-    /// Loads the files. A node of a cluster starts without damaged ones where that loses nothing.
+    /// Loads the data files. A cluster node sets damaged files aside if doing so loses no data.
     pub(in crate::server) fn load_or_set_aside(&mut self) -> Result<(), StartError> {
         let Some(config) = self.routing.config().filter(|_| self.routing.is_managed()).cloned() else {
             return Ok(self.load()?);
@@ -108,8 +111,8 @@ impl Server {
         warning!("{error}");
         let Some(master) = master else {
             return Err(StartError::System(io::Error::other(format!(
-                "{what}, and no master answers with the shard's data: bring the master back, restore the file, or give up its \
-                 data by deleting this node's volume"
+                "{what}, and no reachable master has the shard's data: bring the master back, restore the \
+                 file, or discard its data by deleting this node's volume"
             ))));
         };
         // Without the AOF, the next start would load one of the older files, so those go first.
@@ -122,16 +125,16 @@ impl Server {
             .map_err(|error| io::Error::other(format!("{what}, and cannot be set aside: {error}")))?;
         values.iter().for_each(aof::ValuesDir::release);
         let fate = kept.map_or_else(
-            || "were deleted, as the disk has no room to keep them".to_owned(),
+            || "were deleted because there is not enough disk space to keep them".to_owned(),
             |folder| format!("are now in {}", folder.display()),
         );
-        let text = format!("{what}; the node copies the data of {}, and its old files {fate}", master.name);
+        let text = format!("{what}; the node resyncs from {}, and its old files {fate}", master.name);
         warning!("{text}");
         self.storage.damage = Some(text);
         Ok(self.load()?)
     }
 
-    /// Whether the append-only file matches its checksums.
+    /// Whether the AOF matches its checksums.
     fn is_log_intact(&self) -> bool {
         let (databases, tracking) = (self.keyspace.databases(), self.tunables.tracking);
         let options = LoadOptions { databases, tracking, truncate: false };
@@ -142,7 +145,7 @@ impl Server {
         matches!(outcome, Ok(_) | Err(aof::LoadError::Commands { source: ReplayError::Torn, .. }))
     }
 
-    /// The reports of the other nodes of the shard that answer.
+    /// Collects reports from the other reachable nodes in the shard.
     fn gather_reports(&self, config: &ShardConfig) -> Vec<NodeReport> {
         let configs = std::iter::once(config).chain(self.routing.newest_own());
         let ids: BTreeSet<_> = configs.flat_map(ShardConfig::voters).map(|voter| voter.id).collect();

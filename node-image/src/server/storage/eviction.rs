@@ -1,4 +1,4 @@
-//! `maxmemory`: evicts keys when the data takes too much memory, or refuses writes.
+//! `maxmemory` enforcement: evicts keys or rejects writes when the data uses too much memory.
 
 use std::time::{Duration, Instant};
 
@@ -7,11 +7,11 @@ use crate::keyspace::{Keyspace, Policy};
 use crate::server::write_log::Log;
 use crate::server::{Cause, Clients, Server};
 
-/// How many keys are evicted at a time, beyond those that make up for the last writes. The others follow in the next ticks, and
-/// writes continue in between.
+/// Number of keys evicted per batch, beyond those needed to offset recent writes. The rest are evicted in
+/// later ticks, while writes continue.
 const MOST: usize = 256;
 
-/// The longest that a command waits until the last writes are made up for.
+/// Maximum time that a command waits for eviction to offset recent writes.
 const LONGEST: Duration = Duration::from_millis(50);
 
 /// The state of eviction.
@@ -20,13 +20,13 @@ pub(in crate::server) struct Eviction {
     pool: crate::keyspace::Pool,
     /// More keys must be evicted in the next ticks.
     unfinished: bool,
-    /// The memory that unfinished eviction has come down to. Writes must not raise it again.
+    /// The lowest memory usage reached by the ongoing eviction. Writes must not push usage back above it.
     reached: u64,
-    /// Since when more than `maxmemory` has been used.
+    /// When usage first exceeded `maxmemory`.
     over_since: Option<Instant>,
 }
 
-/// Bytes of the data, and of everything stored beside it: for clients, the backlog and the append-only file.
+/// Bytes used by the dataset, client buffers, the backlog and the AOF buffer.
 pub(super) fn used_memory(keyspace: &Keyspace, clients: &Clients, log: &Log) -> u64 {
     let clients = clients.totals().normal() + clients.totals().replicas;
     (keyspace.used_memory() + clients + log.history().backlog.memory() + log.file().buffered()) as u64
@@ -44,14 +44,14 @@ impl Server {
         (self.keyspace.used_memory() + beside) as u64 - self.uncounted_clients()
     }
 
-    /// With tiering, the buffers of clients make values go to the disk, but never keys. A cold key frees so little that a burst of
-    /// replies would cost all of them.
+    /// With tiering, client buffers can cause values to spill, but never cause eviction. Evicting a cold key
+    /// frees so little memory that a burst of replies would evict every key.
     pub(super) fn uncounted_clients(&self) -> u64 {
         if self.spills() { self.clients.totals().normal() as u64 } else { 0 }
     }
 
-    /// The part that does not count, as in Redis (`mem_not_counted_for_evict`). It grows when replicas or the disk are
-    /// slow. It also grows with each eviction, so counting it could lead to the eviction of all keys.
+    /// Memory that does not count towards `maxmemory` (`mem_not_counted_for_evict` in Redis). It grows when
+    /// replicas or the disk are slow. It also grows with each eviction, so counting it could evict every key.
     pub(crate) fn uncounted_memory(&self) -> u64 {
         self.memory_for_replicas() + self.uncounted_clients() + self.log.file().buffered() as u64
     }
@@ -60,7 +60,7 @@ impl Server {
         (self.clients.totals().replicas + self.log.history().backlog.surplus()) as u64
     }
 
-    /// The limit that is in force: `maxmemory`, or less if the process would be too large otherwise.
+    /// The effective limit: `maxmemory`, or less if the process would otherwise grow too large.
     #[inline(always)]
     pub(crate) fn memory_limit(&self) -> Option<u64> {
         let max = self.tunables.maxmemory;
@@ -72,13 +72,13 @@ impl Server {
         self.memory_limit().is_some_and(|limit| self.counted_memory() > limit)
     }
 
-    /// For how long more than `maxmemory` has been used.
+    /// How long usage has been above `maxmemory`.
     pub(crate) fn over_maxmemory_for(&self) -> Duration {
         let since = self.storage.eviction.over_since;
         since.map_or(Duration::ZERO, |since| self.clock.instant.saturating_duration_since(since))
     }
 
-    /// Updates the time for which more than `maxmemory` has been used.
+    /// Tracks the time spent above `maxmemory`.
     pub(in crate::server) fn time_excess(&mut self) {
         if self.is_over_maxmemory() {
             self.storage.eviction.over_since.get_or_insert(self.clock.instant);
@@ -88,14 +88,14 @@ impl Server {
         }
     }
 
-    /// Whether a command that needs more memory must be refused.
+    /// Whether commands that need more memory must be rejected.
     #[inline(always)]
     pub(in crate::server) fn out_of_memory(&self) -> bool {
         self.storage.compaction.is_exhausted
             || (!self.storage.eviction.unfinished && self.is_over_maxmemory() && !self.can_spill())
     }
 
-    /// Whether the process has no more memory to give, whatever `maxmemory` says.
+    /// Whether the process is out of memory, regardless of `maxmemory`.
     pub(in crate::server) fn is_memory_exhausted(&self) -> bool {
         self.storage.compaction.is_exhausted
     }
@@ -114,8 +114,8 @@ impl Server {
         self.storage.eviction.unfinished
     }
 
-    /// Whether eviction must wait, and writes with it. While a snapshot is made, the first change of a page copies all of it. So evicting a key can take
-    /// far more memory than it frees.
+    /// Whether eviction, and therefore writes, must wait for a snapshot. During a snapshot, the first change
+    /// to a page copies the whole page, so evicting a key can use far more memory than it frees.
     pub(in crate::server) fn eviction_awaits_snapshot(&self) -> bool {
         let evicts = || {
             self.replication.link().is_none()
@@ -174,7 +174,7 @@ impl Server {
                 return;
             };
             self.note_eviction(db, &key);
-            // The key has made room on the disk, too.
+            // Evicting the key also freed disk space.
             let can_spill = self.is_tiered() && {
                 self.spill_if_behind();
                 self.can_spill()
@@ -194,7 +194,7 @@ impl Server {
         self.storage.eviction.unfinished = true;
     }
 
-    /// Counts and replicates the eviction of a key, and tells of it.
+    /// Counts and replicates an eviction, and publishes its keyspace event.
     pub(in crate::server) fn note_eviction(&mut self, db: usize, key: &[u8]) {
         self.stats.evicted += 1;
         if self.keyspace.is_active() {
@@ -208,7 +208,8 @@ impl Server {
         }
     }
 
-    /// Applies changed directives. Another policy may need other records of use, and prefers other keys.
+    /// Applies changed directives. A different policy may need different access statistics, and picks
+    /// different keys.
     pub(in crate::server) fn retune_eviction(&mut self) {
         self.keyspace.track(self.tunables.tracking);
         self.keyspace.set_lazily(self.tunables.lazily);
@@ -216,8 +217,8 @@ impl Server {
         self.keyspace.tune(self.tunables.data);
         self.storage.eviction.pool = crate::keyspace::Pool::default();
         self.storage.eviction.reached = self.counted_memory();
-        self.storage.compaction.ceiling = None; // until the next look at the memory
-        // A lower `maxmemory` takes effect at once, not only at the next write.
+        self.storage.compaction.ceiling = None; // until the next memory check
+        // A lower `maxmemory` takes effect immediately, without waiting for the next write.
         self.storage.eviction.unfinished =
             self.tunables.eviction_policy.is_some() && self.is_over_maxmemory();
     }

@@ -1,34 +1,34 @@
-//! The search for expired keys.
+//! Active expiry.
 //!
-//! In each period of `hz` the search may take a part of the processor's time, which `active-expire-effort` sets. It
-//! runs in slices of less than a millisecond, with a turn of the event loop between them. It stops when only few of the
-//! checked keys had expired, because few are left then.
+//! In each `hz` period, the scan for expired keys may use a share of CPU time set by `active-expire-effort`.
+//! It runs in sub-millisecond slices, with an event loop iteration between them. It stops once only a small
+//! fraction of the sampled keys have expired, which indicates that few are left.
 
 use std::time::{Duration, Instant};
 
 use crate::keyspace::ExpirySearch;
 use crate::server::Server;
 
-/// The longest time for one slice.
+/// Maximum duration of a time slice.
 const SLICE: Duration = Duration::from_micros(500);
 
-/// How many keys are checked between two looks at the clock.
+/// Number of keys sampled between clock checks.
 const STEP: usize = 100;
 
-/// The state of the search in the present period.
+/// Active expiry state for the current period.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Pace {
-    /// The time that is left in this period.
+    /// Remaining time budget for this period.
     left: Duration,
-    /// The search should continue.
+    /// Whether the scan should continue.
     goes_on: bool,
-    /// The search is switched off by `DEBUG SET-ACTIVE-EXPIRE 0`.
+    /// Active expiry is disabled by `DEBUG SET-ACTIVE-EXPIRE 0`.
     off: bool,
 }
 
 impl Pace {
     fn begin(&mut self, period: Duration, effort: u32) {
-        // As in Redis, a quarter of the time, and up to 18 % more.
+        // As in Redis: 25% of the period, plus up to 18% depending on the effort.
         self.left = period * (25 + 2 * effort.saturating_sub(1)) / 100;
         self.goes_on = true;
     }
@@ -38,8 +38,8 @@ impl Pace {
         self.goes_on && !self.left.is_zero() && !self.off
     }
 
-    /// Runs one slice. The search ends when at most `stale` percent of the checked keys had expired. Returns what was
-    /// found.
+    /// Runs one slice and returns its counts. The scan stops once at most `stale` percent of the sampled keys
+    /// have expired.
     fn slice(
         &mut self,
         stale: usize,
@@ -72,18 +72,18 @@ impl Server {
         }
     }
 
-    /// Switches the search on or off. Without it, expired keys are removed only when a command uses them.
+    /// Enables or disables active expiry. When it is disabled, expired keys are only removed on access.
     pub(crate) fn look_for_expired(&mut self, looks: bool) {
         self.storage.expiry.off = !looks;
     }
 
-    /// Whether the search should continue in this period.
+    /// Whether active expiry has more to do in this period.
     pub(in crate::server) fn is_expiring(&self) -> bool {
         let may_remove = || self.may_remove_keys() || (self.keyspace.is_active() && self.may_originate());
         self.storage.expiry.is_due() && may_remove() && !self.keyspace.tuning().imports
     }
 
-    /// Searches for expired keys for a short time, and removes them.
+    /// Runs one time slice of active expiry.
     pub(in crate::server) fn expire_slice(&mut self) {
         if !self.is_expiring() {
             return;
@@ -123,7 +123,7 @@ mod tests {
 
     const PERIOD: Duration = Duration::from_millis(100);
 
-    /// The durations of the slices in one period. Each step of the search takes `step`, and returns `found`.
+    /// Returns the slice durations for one period, where each scan step takes `step` and returns `found`.
     fn period(effort: u32, step: Duration, found: ExpirySearch) -> Vec<Duration> {
         let start = Instant::now();
         let now = Cell::new(start);
@@ -155,7 +155,7 @@ mod tests {
             let wanted = PERIOD * share / 100;
             assert!(total >= wanted && total < wanted + Duration::from_micros(30), "{total:?}");
         }
-        // A long step is the last one of its period.
+        // One long step uses up the budget for the whole period.
         assert_eq!(period(1, Duration::from_millis(60), many).len(), 1);
     }
 

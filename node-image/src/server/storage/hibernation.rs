@@ -1,6 +1,7 @@
-//! Puts all data on the disk before a cluster hibernates (`KV PERSIST`), whatever the directives say.
+//! Persists all data before a cluster hibernates (`KV PERSIST`), regardless of the persistence settings.
 //!
-//! `appendonly` may change while no node runs. So a node that ends names the file that has its data, and its next start loads that one.
+//! `appendonly` may change while the nodes are stopped. At shutdown, a node therefore records which file
+//! holds its data, and loads that file at the next startup.
 
 use std::path::{Path, PathBuf};
 
@@ -10,12 +11,12 @@ use crate::persist::aof::AofError;
 use crate::server::{Ending, Server};
 use crate::warning;
 
-/// The file that says where the data is, and its two contents.
+/// Name of the marker file that records where the data is, and its two possible contents.
 const MARKER: &str = "hibernated";
 const IN_AOF: &str = "aof";
 const IN_SNAPSHOT: &str = "rdb";
 
-/// Why the data is not on the disk.
+/// Why the data could not be persisted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PersistError {
     #[error(transparent)]
@@ -25,9 +26,9 @@ pub(crate) enum PersistError {
 }
 
 impl Server {
-    /// Syncs the append-only file, or begins a snapshot if there is none. Returns the offset if all data is on the disk by now. From
-    /// now on the process also saves what it lacks there when it ends.
-    /// Fails if the disk refuses. The next call tries again.
+    /// Syncs the AOF, or starts an RDB snapshot if there is no AOF. Returns the offset once all data is on
+    /// disk. From this call on, any unsaved data is also saved at shutdown. Fails on an I/O error, and the
+    /// next call retries.
     pub(crate) fn persist(&mut self) -> Result<Option<u64>, PersistError> {
         if !std::mem::replace(&mut self.storage.persists_at_end, true) {
             self.storage.has_snapshot_for_hibernation = !self.log.file().is_open()
@@ -48,8 +49,8 @@ impl Server {
         self.storage.persistence.error().map_or(Ok(None), |error| Err(PersistError::Snapshot(error.into())))
     }
 
-    /// Takes back [`Server::persist`], unless the process is ending. The snapshot goes if nothing would renew it: a later start would
-    /// bring back old keys.
+    /// Reverts [`Server::persist`], unless the process is shutting down. The snapshot is deleted if nothing
+    /// would refresh it, because a later restart would resurrect old keys.
     pub(crate) fn cancel_persist(&mut self) {
         if self.ending != Ending::No || !std::mem::take(&mut self.storage.persists_at_end) {
             return;
@@ -63,12 +64,12 @@ impl Server {
         }
     }
 
-    /// Whether the end of the process needs a snapshot because of [`Server::persist`].
+    /// Whether [`Server::persist`] requires a snapshot at shutdown.
     pub(in crate::server) fn owes_snapshot(&self) -> bool {
         self.storage.persists_at_end && !self.log.file().is_open() && !self.is_in_snapshot()
     }
 
-    /// Tells the next start which file has the data, after [`Server::persist`].
+    /// After [`Server::persist`], records which file the next startup should load.
     pub(in crate::server) fn mark_persisted(&self) {
         if !self.storage.persists_at_end {
             return;
@@ -79,7 +80,7 @@ impl Server {
         }
     }
 
-    /// Whether the start loads the append-only file, and not the snapshot.
+    /// Whether startup should load the AOF rather than the RDB snapshot.
     pub(super) fn loads_aof(&self) -> bool {
         match std::fs::read_to_string(self.marker()).as_deref() {
             Ok(IN_AOF) => true,
@@ -88,9 +89,9 @@ impl Server {
         }
     }
 
-    /// Called when the data is loaded. Later starts go by the directives.
+    /// Called once the data has been loaded. Later startups follow the directives again.
     pub(super) fn forget_persisted(&mut self) {
-        // Without an append-only file, the marker stays for as long as the snapshot is needed.
+        // Without an AOF, the marker is kept for as long as the snapshot is needed.
         self.storage.has_woken_from_snapshot =
             self.marker().exists() && !self.loads_aof() && !self.config.settings.bool("appendonly");
         if !self.storage.has_woken_from_snapshot {
@@ -98,10 +99,10 @@ impl Server {
         }
     }
 
-    /// Removes the snapshot of a hibernation once the shard serves, unless the node is to keep snapshots. Nothing would renew it, and
-    /// a later start would bring back old keys.
+    /// Removes the hibernation snapshot once the shard is serving, unless the node is meant to keep
+    /// snapshots. Nothing would refresh it, so a later restart would resurrect old keys.
     pub(super) fn drop_spent_snapshot(&mut self) {
-        // Save points come with the operator's directives.
+        // Save points are not known until the operator's directives have arrived.
         let is_awake = self.routing.data() == DataState::Live && !self.config_digest.is_empty();
         if !self.storage.has_woken_from_snapshot || !is_awake {
             return;
@@ -119,10 +120,11 @@ impl Server {
     }
 }
 
-/// Freeing the blocks of a large file can outlast a lease. That happens when it is closed, so another thread closes it.
+/// Unlinks a file and closes it on another thread. Its blocks are freed on close, which for a large file can
+/// take longer than a lease.
 fn remove(file: &Path) {
     let open = std::fs::File::open(file);
-    // A folder that is read-only refuses even the removal of what is not there.
+    // In a read-only directory, even removing a nonexistent file fails.
     if open.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
         return;
     }

@@ -1,12 +1,14 @@
-//! `import-mode`: a tool copies the data of another server here, and that server decides when keys are gone.
+//! `import-mode`: an external tool is copying another server's data to this node, and that server controls
+//! key expiry.
 
 use crate::command::{CommandSpec, Flags};
 use crate::keyspace::ExpiryMode;
 use crate::server::{ClientKey, Server};
 
 impl Server {
-    /// Under `import-mode`, chooses what a master does with expired keys during a client's command. The source of the
-    /// import sees them. They are hidden from other clients, and removed only before one of those writes them.
+    /// Sets how a master in `import-mode` treats expired keys during a command. They remain visible to the
+    /// import source. They are hidden from other clients, and deleted only when one of those clients writes
+    /// to them.
     #[cold]
     pub(in crate::server) fn adapt_expiry(&mut self, key: ClientKey, spec: &CommandSpec) {
         if !self.keyspace.tuning().imports || self.replication.link().is_some() {

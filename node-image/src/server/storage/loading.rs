@@ -1,4 +1,4 @@
-//! Loads the files at the start. Clients are told to wait.
+//! Loads the data files at startup. Clients receive a LOADING error in the meantime.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -28,7 +28,7 @@ pub enum LoadError {
     Open {
         /// The file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
     /// A snapshot is damaged.
@@ -39,23 +39,23 @@ pub enum LoadError {
         /// The error in the snapshot.
         error: RdbError,
     },
-    /// A snapshot cannot be added to the present data.
+    /// A snapshot conflicts with the existing data.
     #[error(
-        "the snapshot does not fit the present data: {0}; MERGE replaces keys and libraries of the same name"
+        "the snapshot conflicts with existing data: {0}; MERGE replaces keys and libraries of the same name"
     )]
     Conflict(String),
-    /// The process was asked to end before everything was loaded.
-    #[error("stopped while data were being loaded; the files are as they were")]
+    /// Shutdown was requested before loading finished.
+    #[error("stopped while loading data; the files are unchanged")]
     Stopped,
-    /// The append-only file is damaged.
+    /// The AOF is damaged.
     #[error(transparent)]
     Log(#[from] aof::LoadError),
-    /// The append-only file cannot be created or continued.
+    /// The AOF cannot be created or reopened.
     #[error(transparent)]
     Resume(#[from] AofError),
 }
 
-/// Files that are being loaded.
+/// Progress of loading the data files.
 #[derive(Clone, Copy, Debug)]
 pub struct Loading {
     /// When loading began.
@@ -66,22 +66,21 @@ pub struct Loading {
     pub loaded_bytes: u64,
 }
 
-/// Renames an old append-only file whose data is in new files now. Otherwise somebody might load it later, when it is
-/// outdated.
+/// Renames a single-file AOF after its conversion, so that its stale data cannot be loaded later.
 fn put_away(single: &Path) {
     let mut name = single.as_os_str().to_owned();
     name.push(".old");
     match std::fs::rename(single, &name) {
-        Ok(()) => notice!("{} was taken over, and is {} now", single.display(), name.display()),
+        Ok(()) => notice!("{} was converted, and renamed to {}", single.display(), name.display()),
         Err(error) => {
-            warning!("{} was taken over; remove it, as it cannot be renamed: {error}", single.display())
+            warning!("{} was converted; remove it, as it cannot be renamed: {error}", single.display())
         }
     }
 }
 
 impl Server {
-    /// Loads the files, see [`Server::load_files`]. Clients that connect in the meantime are told to wait.
-    /// Fails if the files cannot be loaded, or if the process is asked to end before they are.
+    /// Loads the data files; see [`Server::load_files`]. Clients receive a LOADING error in the meantime.
+    /// Fails if the files cannot be loaded, or if shutdown is requested first.
     pub(in crate::server) fn load(&mut self) -> Result<(), LoadError> {
         let loads_aof = self.loads_aof();
         if let Some(ownership) = self.storage.value_ownership() {
@@ -89,7 +88,7 @@ impl Server {
         }
         let began = Clock::now();
         self.storage.loading = Some(Loading { began, total_bytes: self.bytes_on_disk(), loaded_bytes: 0 });
-        // As in Valkey, what has expired in an append-only file is left to active expiry, and is counted there.
+        // As in Valkey, expired keys in an AOF are left for active expiration to remove and count.
         let removes = self.starts_as_master() && !self.config.settings.bool("appendonly");
         let outcome = self.load_files().map(|()| if removes { self.remove_expired() } else { 0 });
         self.storage.loading = None;
@@ -107,23 +106,25 @@ impl Server {
         Ok(())
     }
 
-    /// Whether the directives alone say that this node takes writes after its start. A node of a cluster learns that later.
+    /// Whether the directives alone make this node a master at startup. A cluster node learns its role later.
     fn starts_as_master(&self) -> bool {
         let follows = matches!(self.config.settings.get("replicaof"), Some(Value::HostPort(Some(_))));
         !self.tunables.cluster_enabled && !self.routing.is_managed() && !follows
     }
 
-    /// Removes the keys and fields of loaded data that have expired, and replicates that. Only a master may. Returns
-    /// how many keys are gone. They do not count as `expired_keys`, since they have not expired here.
+    /// Removes expired keys and fields from the loaded data, and replicates the deletions. Must only be
+    /// called on a master. Returns the number of keys removed. These are not counted in `expired_keys`, since
+    /// they did not expire in this process.
     fn remove_expired(&mut self) -> u64 {
-        /// How many keys are checked between two turns for the clients.
+        /// Number of keys to check before serving clients again.
         const STEP: usize = 10_000;
         if self.tunables.data.imports || self.keyspace.is_active() {
             return 0;
         }
         let (now, keys) = (Clock::now().unix_ms, self.keyspace.total());
         let counted = (self.stats.expired, self.stats.expired_fields);
-        // A removal can move other keys to pages that were visited already. So only a whole round that finds nothing is the last.
+        // A removal can move other keys to pages that were already visited, so repeat until a full scan finds
+        // nothing.
         let mut at_last_round = None;
         loop {
             self.keyspace.set_expiry_mode(ExpiryMode::Delete);
@@ -161,7 +162,7 @@ impl Server {
         }
     }
 
-    /// Loads the append-only file if it is enabled and exists, otherwise the snapshot.
+    /// Loads the AOF if it is enabled and exists, or the RDB snapshot otherwise.
     pub(in crate::server) fn load_files(&mut self) -> Result<(), LoadError> {
         if !self.loads_aof() {
             return self.load_dump();
@@ -192,7 +193,7 @@ impl Server {
             ownership.confirm().map_err(aof::LoadError::from)?;
         }
         if let Some(cut) = &loaded.cut {
-            warning!("{}: a torn tail of {} bytes was cut off", cut.path.display(), cut.bytes);
+            warning!("{}: a torn tail of {} bytes was truncated", cut.path.display(), cut.bytes);
         }
         notice!(
             "DB loaded from append only file: {} keys, {} commands",
@@ -207,13 +208,13 @@ impl Server {
         Ok(())
     }
 
-    /// Loads the append-only file of a server before Redis 7.0. Returns its path, if there is one.
+    /// Loads a single-file AOF, as written before Redis 7.0. Returns its path if it exists.
     fn load_single_aof(&mut self, options: LoadOptions) -> Result<Option<PathBuf>, LoadError> {
         let (path, mut db) = (self.log.file().location().single(), 0);
         let loaded = aof::load_single(&path, options, |step| self.load_step(step, &mut db))?;
         let Some((commands, cut)) = loaded else { return Ok(None) };
         if let Some(cut) = cut {
-            warning!("{}: a torn tail of {} bytes was cut off", cut.path.display(), cut.bytes);
+            warning!("{}: a torn tail of {} bytes was truncated", cut.path.display(), cut.bytes);
         }
         notice!("DB loaded from {}: {} keys, {commands} commands", path.display(), self.keyspace.total());
         Ok(Some(path))
@@ -238,7 +239,7 @@ impl Server {
         }
     }
 
-    /// Runs a command of the append-only file.
+    /// Replays a command from the AOF.
     fn replay(&mut self, args: Args<'_>, db: &mut usize) -> Result<(), String> {
         match beside_data(args) {
             None => self.execute_silently(*db, args),
@@ -254,8 +255,8 @@ impl Server {
         }
     }
 
-    /// Replaces the data by the contents of the snapshot file. No clients are served during this time.
-    /// Fails if the file cannot be read. The data is then unchanged.
+    /// Replaces the data with the contents of the RDB file, blocking all clients. If the file cannot be read,
+    /// this fails and leaves the data unchanged.
     pub(crate) fn reload(&mut self) -> Result<(), LoadError> {
         let (keyspace, libraries) = self.read_snapshot()?;
         self.keyspace.replace_all(keyspace);
@@ -265,13 +266,13 @@ impl Server {
         Ok(())
     }
 
-    /// Adds the contents of the snapshot file to the data. With `replaces` they may have keys and libraries that exist.
-    /// Fails if the file cannot be read, or if one of its keys or libraries exists and `replaces` is not set.
-    /// The data is then unchanged.
+    /// Merges the RDB file into the current data. Existing keys and libraries are overwritten if `replaces`
+    /// is set, and are a conflict otherwise. On a conflict or read error, this fails and leaves the data
+    /// unchanged.
     pub(crate) fn add_snapshot(&mut self, replaces: bool) -> Result<(), LoadError> {
         let (loaded, mut libraries) = self.read_snapshot()?;
         if self.keyspace.is_active() {
-            return Err(LoadError::Conflict("no other site would get these keys".to_owned()));
+            return Err(LoadError::Conflict("these keys would not be replicated to other sites".to_owned()));
         }
         libraries.retain(|text| !text.starts_with(rdb::SITE_RECORD));
         let now = self.clock.unix_ms;
@@ -301,11 +302,11 @@ impl Server {
     }
 
     pub(in crate::server) fn blank(&self) -> Blank {
-        // Cold keys must not join a keyspace that has no disk yet.
+        // Cold keys must not be added to a keyspace that has no disk tier yet.
         Blank { groups: self.keyspace.groups().clone(), tier: self.keyspace.tier().and(self.tier()) }
     }
 
-    /// The keys and the libraries of the snapshot file.
+    /// Reads the keys and function libraries from the RDB file.
     fn read_snapshot(&self) -> Result<(Keyspace, Vec<Text>), LoadError> {
         let path = self.storage.persistence.dump.clone();
         let opened = File::open(&path).map_err(|error| LoadError::Open { path: path.clone(), error })?;
@@ -316,8 +317,8 @@ impl Server {
         Ok((loaded.keyspace, loaded.aux.functions))
     }
 
-    /// Replaces the data by the contents of the append-only file, if there is one.
-    /// Fails if the file cannot be read. The data is then unchanged.
+    /// Replaces the data with the contents of the AOF, if there is one. If the AOF cannot be read, this fails
+    /// and leaves the data unchanged.
     pub(crate) fn reload_aof(&mut self) -> Result<(), LoadError> {
         self.flush_aof();
         let location = self.log.file().location().clone();
@@ -367,11 +368,11 @@ impl Server {
         Ok(())
     }
 
-    /// Called after some bytes of the files were read. Serves clients as far as that is possible without the data.
-    /// Fails if the process is asked to end.
+    /// Called periodically during loading. Serves the requests that need no data. Fails if shutdown is
+    /// requested.
     fn serve_while_loading(&mut self, bytes: usize) -> Result<(), String> {
         self.shared.beat();
-        let Some(loading) = &mut self.storage.loading else { return Ok(()) }; // in the middle of something else
+        let Some(loading) = &mut self.storage.loading else { return Ok(()) }; // not at startup: another operation is in progress
         loading.loaded_bytes += bytes as u64;
         self.clock = Clock::now();
         let mut ready = Events::with_capacity(64);
@@ -383,7 +384,7 @@ impl Server {
         while let Ok(event) = self.events.try_recv() {
             match event {
                 Event::Terminate { .. } => {
-                    notice!("Received SIGTERM while data are loaded: exiting");
+                    notice!("Received SIGTERM while loading data: exiting");
                     self.ending = Ending::Now { save: Some(false) };
                 }
                 Event::Arrived(stream, peer) => self.greet(
@@ -406,7 +407,7 @@ impl Server {
         self.io_threads.deliver();
         match self.ending {
             Ending::No => Ok(()),
-            _ => Err("the process is to end".into()),
+            _ => Err("the process is shutting down".into()),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Keys that clients of a writable replica have given a time to live. The master does not know of that, so the replica
-//! removes them itself.
+//! Tracks keys whose TTL was set by a client of a writable replica. The master is unaware of those TTLs, so
+//! the replica expires the keys itself.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -8,24 +8,26 @@ use crate::command::{Args, CommandSpec};
 use crate::keyspace::{At, ExpiryMode, Keyspace};
 use crate::server::{ClientKey, Server};
 
-/// How many of the keys are checked in one period of `hz`.
+/// Number of keys checked per `hz` period.
 const CHECKED: usize = 1000;
 
 /// A database and a key.
 type Name = (usize, Box<[u8]>);
 
-/// The keys, and how far they were checked.
+/// The tracked keys and the sweep position.
 #[derive(Debug, Default)]
 pub(super) struct LocalKeys {
-    /// Each key with the time that it was given here. With another time it is the master's again.
+    /// Each key with its locally set expiry time. If the time changes, the master is responsible for the key
+    /// again.
     names: BTreeMap<Name, u64>,
     last: Option<Name>,
-    /// The keys of the write that runs, with their times before it.
+    /// The keys of the write in progress, with their previous expiry times.
     named: Vec<(Name, u64)>,
 }
 
 impl LocalKeys {
-    /// Calls `visit` for those of the next `count` keys that still have their time, and forgets the others.
+    /// Checks the next `count` keys. Calls `visit` for those whose expiry time is unchanged, and stops
+    /// tracking the rest.
     fn sweep(&mut self, keyspace: &mut Keyspace, count: usize, visit: impl Fn(&mut Keyspace, &Name)) {
         let from = self.last.take().map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.names.range((from, Bound::Unbounded)).take(count);
@@ -42,18 +44,18 @@ impl LocalKeys {
     }
 }
 
-/// When a key expires; 0 if it does not, or is missing.
+/// A key's expiry time, or 0 if it has none or does not exist.
 fn expiry(keyspace: &Keyspace, (db, key): &Name) -> u64 {
     keyspace.peek(At { db: *db, now: 0 }, key).map_or(0, |entry| entry.expire_at)
 }
 
 impl Server {
-    /// The number of keys that this node removes itself although it is a replica.
+    /// Number of keys that this replica expires locally.
     pub(crate) fn local_expiring_keys(&self) -> usize {
         self.storage.local_keys.names.len()
     }
 
-    /// Records when the keys of a write expire, before a replica runs it for a client.
+    /// Records the expiry times of a write's keys before a replica runs the write for a client.
     #[cold]
     pub(in crate::server) fn begin_local_write(
         &mut self,
@@ -71,20 +73,22 @@ impl Server {
         }
     }
 
-    /// Remembers the keys to which that write has given a time. Those that it only read stay the master's.
+    /// Starts tracking the keys whose TTL the write has set. Keys that it only read are still expired by the
+    /// master.
     #[cold]
     pub(in crate::server) fn end_local_write(&mut self) {
         let local = &mut self.storage.local_keys;
         for (name, before) in std::mem::take(&mut local.named) {
             let time = expiry(&self.keyspace, &name);
             if time != 0 && time != before && local.names.insert(name, time).is_none() {
-                // Keys that are gone are forgotten faster than new ones come.
+                // Sweep two entries per insertion, so that stale entries are dropped faster than new ones
+                // arrive.
                 local.sweep(&mut self.keyspace, 2, |_, _| {});
             }
         }
     }
 
-    /// Removes some of these keys if they have expired. A master has no use for the list.
+    /// Removes a batch of tracked keys that have expired. A master does not need the list and clears it.
     pub(super) fn expire_local_keys(&mut self) {
         if self.replication.link().is_none() {
             self.storage.local_keys = LocalKeys::default();

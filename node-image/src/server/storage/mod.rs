@@ -1,5 +1,5 @@
-//! The upkeep of the data: saving and loading snapshots, eviction, expiry, compaction, and values on disk. This module decides
-//! when such work runs. The files themselves are in `persist/`.
+//! Data maintenance: saving and loading snapshots, eviction, expiration, defragmentation and tiering. This
+//! module schedules the work; the file handling is in `persist/`.
 
 mod compaction;
 mod damage;
@@ -22,19 +22,19 @@ use crate::config::Config;
 
 /// The progress of saving, loading, eviction and expiry.
 pub(crate) struct Storage {
-    /// Snapshots on the disk.
+    /// RDB snapshot state.
     persistence: persistence::Persistence,
-    /// The files that are being loaded, before the first tick.
+    /// Loading progress. Only set during startup.
     loading: Option<Loading>,
     /// The database that was selected in the stream when the loaded snapshot was made.
     restored_db: usize,
-    /// Which file was damaged at the start, and what became of the files.
+    /// Describes the file found damaged at startup, and what was done with the old files.
     damage: Option<String>,
-    /// Whether the process puts all data on the disk when it ends, whatever the directives say.
+    /// Whether to persist all data at shutdown, regardless of the directives.
     persists_at_end: bool,
-    /// Whether there would be no snapshot but for a hibernation that has begun.
+    /// Whether the snapshot exists only because hibernation has started.
     has_snapshot_for_hibernation: bool,
-    /// Whether the snapshot that was loaded is that of a hibernation, and is still needed.
+    /// Whether the loaded snapshot was written for hibernation, and is still needed.
     has_woken_from_snapshot: bool,
     eviction: eviction::Eviction,
     expiry: expiry::Pace,

@@ -1,4 +1,4 @@
-//! Saves snapshots to the disk. The append-only file is in `write_log/file.rs`.
+//! Saves RDB snapshots. The AOF is handled in `write_log/file.rs`.
 
 use std::fmt::{Display, Write as _};
 use std::path::PathBuf;
@@ -13,17 +13,17 @@ use crate::{notice, warning};
 /// How many bytes of a snapshot are serialised at a time.
 pub(in crate::server) const STEP_BYTES: usize = 64 * 1024;
 
-/// The pause before the next snapshot after one that failed or was cancelled, in milliseconds.
+/// Delay before the next snapshot after a failure or cancellation, in milliseconds.
 const AFTER_FAILURE_MS: u64 = 5000;
 
-/// The snapshot file, and the snapshots that are saved there.
+/// State of RDB persistence.
 #[derive(Debug)]
 pub struct Persistence {
     pub(in crate::server) dump: PathBuf,
     save: Option<BackgroundSave>,
-    /// The counter of changes when the last snapshot began.
+    /// The change counter when the last snapshot started.
     dirty_at_start: u64,
-    /// The history and the offset of the last snapshot that began, and of the last one that was saved.
+    /// Replication ID and offset of the last snapshot started, and of the last one completed.
     begun_at: (String, u64),
     saved_at: Option<(String, u64)>,
     last_save: u64,
@@ -35,15 +35,15 @@ pub struct Persistence {
     saves: Runs,
     /// BGSAVE SCHEDULE: a snapshot should begin as soon as possible.
     scheduled: bool,
-    /// How many keys the last load has brought, and how many more had expired.
+    /// Number of keys loaded by the last load, and the number skipped as expired.
     keys_loaded: u64,
     keys_expired: u64,
 }
 
-/// The durations and the number of the runs of a background job.
+/// Run counts and durations for a background job.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Runs {
-    /// When the present run began.
+    /// When the current run started.
     began: Option<Instant>,
     /// The duration of the last run in seconds.
     pub last_seconds: Option<u64>,
@@ -70,29 +70,29 @@ impl Runs {
     }
 }
 
-/// A duration in the form of INFO.
+/// Converts a duration for INFO, where -1 means none.
 pub(in crate::server) fn told(seconds: Option<u64>) -> i64 {
     seconds.and_then(|seconds| i64::try_from(seconds).ok()).unwrap_or(-1)
 }
 
-/// A status in the form of INFO.
+/// Formats a status for INFO.
 pub(in crate::server) fn status(failed: bool) -> &'static str {
     if failed { "err" } else { "ok" }
 }
 
-/// The result of a request for a snapshot.
+/// Result of requesting a background save.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bgsave {
     /// The snapshot has begun.
     Started,
-    /// Another snapshot to the file is running.
+    /// Another background save is already running.
     Running,
-    /// The append-only file is being rewritten, or a snapshot for replicas is running.
+    /// An AOF rewrite or a snapshot for replicas is in progress.
     Busy,
 }
 
 impl Persistence {
-    /// The memory that `BGSAVE` takes because clients write faster than the disk.
+    /// Extra memory that `BGSAVE` uses because clients are writing faster than the disk.
     pub(in crate::server) fn excess(&self) -> usize {
         self.save.as_ref().map_or(0, BackgroundSave::excess)
     }
@@ -120,7 +120,7 @@ impl Persistence {
         self.saved_at.is_some()
     }
 
-    /// Goes on as if this process had neither saved a snapshot nor been asked for one.
+    /// Resets the state as if no snapshot had been saved or requested.
     pub(super) fn forget_saves(&mut self) {
         (self.saved_at, self.save_error, self.scheduled) = (None, None, false);
     }
@@ -130,27 +130,27 @@ impl Persistence {
         self.save_error.as_deref()
     }
 
-    /// Whether a snapshot to a file is observing the keyspace.
+    /// Whether a background save is scanning the keyspace.
     pub(in crate::server) fn walking(&self) -> bool {
         self.save.as_ref().is_some_and(BackgroundSave::walking)
     }
 
-    /// Whether work on the snapshot can continue now.
+    /// Whether the snapshot can make progress now.
     pub(in crate::server) fn can_step(&self) -> bool {
         self.save.as_ref().is_some_and(BackgroundSave::can_step)
     }
 
-    /// Called when the files were loaded.
+    /// Called after the files have been loaded.
     pub(in crate::server) fn loaded(&mut self, now: Clock) {
         (self.last_save, self.last_save_at) = (now.unix_ms / 1000, now.instant);
     }
 
-    /// Records how many keys a load has brought, and how many more had expired.
+    /// Records the number of keys loaded and the number skipped as expired.
     pub(super) fn count_loaded(&mut self, keys: u64, expired: u64) {
         (self.keys_loaded, self.keys_expired) = (keys, expired);
     }
 
-    /// Writes its lines of INFO.
+    /// Writes the RDB fields of INFO.
     pub(crate) fn describe(&self, now: Instant, text: &mut String) {
         let saves = &self.saves;
         let mut line = |name: &str, value: &dyn Display| _ = write!(text, "{name}:{value}\r\n");
@@ -159,7 +159,7 @@ impl Persistence {
         line("rdb_last_bgsave_time_sec", &told(saves.last_seconds));
         line("rdb_current_bgsave_time_sec", &told(saves.current(now)));
         line("rdb_saves", &saves.completed);
-        // Snapshots are made without a fork, so no memory is copied on write.
+        // Snapshots do not fork, so there is no copy-on-write memory.
         line("rdb_last_cow_size", &0);
         line("rdb_last_load_keys_expired", &self.keys_expired);
         line("rdb_last_load_keys_loaded", &self.keys_loaded);
@@ -170,7 +170,7 @@ fn dump_path(config: &Config) -> PathBuf {
     config.dir().join(config.settings.text("dbfilename"))
 }
 
-/// How snapshots are written. `sync_often` is the name of the directive that has the file synced as it grows.
+/// Builds the snapshot options. `sync_often` names the directive that enables incremental fsync.
 fn save_options(config: &Config, sync_often: &str) -> SaveOptions {
     let settings = &config.settings;
     let format = Format { compress: settings.bool("rdbcompression"), checksum: settings.bool("rdbchecksum") };
@@ -195,8 +195,8 @@ impl Server {
         }
     }
 
-    /// The database that is selected in the stream. If nothing was written since the files were loaded, it is the one
-    /// in these files.
+    /// The database selected in the stream. If nothing has been written since loading, this is the database
+    /// recorded in the loaded files.
     fn stream_db(&self) -> Option<usize> {
         self.log
             .history()
@@ -204,10 +204,11 @@ impl Server {
             .or_else(|| self.log.history().is_unchanged().then_some(self.storage.restored_db))
     }
 
-    /// How the base of the append-only file is written.
+    /// Options for writing the AOF base file.
     pub(in crate::server) fn base_options(&self) -> SaveOptions {
         let mut options = save_options(&self.config, "aof-rewrite-incremental-fsync");
-        // Beside the values on disk a base is small, and writes and restarts wait for it.
+        // With tiering, the base is small compared with the cold values, and writes and restarts wait for it,
+        // so skip compression.
         options.format.compress &= !self.config.settings.bool("kv-tiering");
         options
     }
@@ -216,7 +217,7 @@ impl Server {
         save_options(&self.config, "rdb-save-incremental-fsync")
     }
 
-    /// Saves a snapshot. Clients have to wait.
+    /// Saves a snapshot synchronously, blocking clients.
     pub(crate) fn save_now(&mut self) -> Result<(), SaveError> {
         self.note_snapshot_begin();
         self.storage.persistence.saves.begin(Instant::now());
@@ -231,7 +232,7 @@ impl Server {
         self.storage.persistence.begun_at = (self.log.history().replid.clone(), self.log.offset());
     }
 
-    /// Whether the snapshot file has the whole stream.
+    /// Whether the snapshot file is up to date with the replication stream.
     pub(super) fn is_in_snapshot(&self) -> bool {
         let saved = self.storage.persistence.saved_at.as_ref();
         saved.is_some_and(|(replid, offset)| {
@@ -239,7 +240,7 @@ impl Server {
         })
     }
 
-    /// Whether the last write of one of the node's files failed, also where clients may still write.
+    /// Whether the last write to any of the node's files failed, even if clients may still write.
     pub(in crate::server) fn is_disk_failing(&self) -> bool {
         self.log.file().error().is_some()
             || self.storage.persistence.save_error.is_some()
@@ -247,7 +248,7 @@ impl Server {
             || self.tiering_write_error().is_some()
     }
 
-    /// Why writes must be refused because of the disk, if they must be.
+    /// The disk error that requires writes to be rejected, if any.
     pub(crate) fn disk_error(&self) -> Option<String> {
         if let Some(error) = self.log.file().error() {
             return Some(format!(
@@ -256,7 +257,8 @@ impl Server {
         }
         if let Some(error) = self.tiering_write_error() {
             return Some(format!(
-                "Errors writing values to the disk: {error}. Writes are refused until it takes them again."
+                "Errors writing values to the disk: {error}. Writes are refused until the disk is \
+                 writable again."
             ));
         }
         let stops = self.tunables.stop_writes_on_bgsave_error && !self.tunables.save_points.is_empty();
@@ -266,8 +268,7 @@ impl Server {
         ))
     }
 
-    /// Begins a background snapshot.
-    /// Fails if the disk refuses.
+    /// Starts a background save. Fails on an I/O error.
     pub(crate) fn start_bgsave(&mut self) -> Result<Bgsave, SaveError> {
         if self.is_saving() {
             return Ok(Bgsave::Running);
@@ -297,17 +298,17 @@ impl Server {
         self.storage.persistence.save.is_some()
     }
 
-    /// Whether a snapshot is being made, for the file or for replicas.
+    /// Whether a background save or a snapshot for replicas is in progress.
     pub(crate) fn makes_snapshot(&self) -> bool {
         self.is_saving() || self.replication.sync_job().is_some()
     }
 
-    /// Requests a snapshot, which begins as soon as possible.
+    /// Schedules a background save to start as soon as possible.
     pub(crate) fn schedule_bgsave(&mut self) {
         self.storage.persistence.scheduled = true;
     }
 
-    /// Cancels the running snapshot, or else the requested one. Returns the text for the client.
+    /// Cancels the running background save, or else the scheduled one. Returns the reply for the client.
     pub(crate) fn cancel_bgsave(&mut self) -> Option<&'static str> {
         if let Some(job) = self.take_bgsave() {
             job.cancel(&mut self.keyspace);
@@ -317,7 +318,8 @@ impl Server {
             .then_some("Scheduled background saving cancelled")
     }
 
-    /// Makes way for other work that must observe the keyspace now. A snapshot that does so begins again afterwards.
+    /// Yields to other work that needs to observe the keyspace now. A background save that is still scanning
+    /// is cancelled and rescheduled.
     pub(in crate::server) fn postpone_bgsave(&mut self) {
         if self.storage.persistence.walking() {
             self.cancel_bgsave();
@@ -329,7 +331,7 @@ impl Server {
     pub(in crate::server) fn take_bgsave(&mut self) -> Option<BackgroundSave> {
         let job = self.storage.persistence.save.take()?;
         self.storage.persistence.saves.end(self.clock.instant, false);
-        // The snapshot did not fail, but save points should not begin another one at once.
+        // The snapshot did not fail, but save points should not trigger another one immediately.
         self.storage.persistence.save_failed_at = Some(self.clock.instant);
         notice!("Background saving cancelled");
         Some(job)
@@ -367,7 +369,7 @@ impl Server {
         self.storage.persistence.last_save
     }
 
-    /// Whether a snapshot is observing the keyspace. Writes may take longer then.
+    /// Whether any snapshot is scanning the keyspace, which can slow down writes.
     pub(in crate::server) fn is_walking(&self) -> bool {
         self.storage.persistence.walking()
             || self.log.file().is_walking()
@@ -375,7 +377,7 @@ impl Server {
             || self.replication.walks_for_reader()
     }
 
-    /// Continues to write snapshots and the append-only file.
+    /// Advances any background save and AOF rewrite.
     pub(in crate::server) fn step_persistence(&mut self) {
         if self.keyspace.take_flushed() && !self.tunables.save_points.is_empty() {
             self.save_after_flush();
@@ -392,9 +394,9 @@ impl Server {
         self.step_rewrite();
     }
 
-    /// Saves after `FLUSHALL`. Otherwise a crash would bring the deleted data back, up to an hour later. A snapshot without
-    /// keys takes only a moment, and is on the disk before the reply leaves. A managed node does not wait for the disk,
-    /// because its lease runs meanwhile.
+    /// Saves after `FLUSHALL`, since a crash up to an hour later would otherwise resurrect the deleted data.
+    /// An empty snapshot is quick, so it is written before the reply is sent. A managed node saves in the
+    /// background instead, because its lease could expire while it waits for the disk.
     #[cold]
     fn save_after_flush(&mut self) {
         let is_idle = !self.is_saving() && !self.replication.is_away();
@@ -402,11 +404,11 @@ impl Server {
         if !is_brief {
             self.storage.persistence.scheduled = true;
         } else if let Err(error) = self.save_now() {
-            self.storage.persistence.save_error = Some(error.to_string()); // which also has it tried again
+            self.storage.persistence.save_error = Some(error.to_string()); // this also triggers a retry
         }
     }
 
-    /// Periodic work: begins snapshots and rewrites that are due.
+    /// Called periodically to start snapshots and rewrites that are due.
     pub(in crate::server) fn tend_persistence(&mut self) {
         if self.replication.is_away() {
             return;
@@ -414,20 +416,20 @@ impl Server {
         self.drop_spent_snapshot();
         let changes = self.stats.dirty - self.stats.dirty_at_save;
         let seconds = self.millis_since(self.storage.persistence.last_save_at) / 1000;
-        // After an error writes may be refused. Then there are no new changes that could make a snapshot due.
+        // After an error, writes may be rejected, so there would be no new changes to trigger a save point.
         let failed = self.storage.persistence.save_error.is_some();
         let due = |&(after, least): &(u64, u64)| failed || (changes >= least.max(1) && seconds >= after);
         let wanted = self.storage.persistence.scheduled || self.tunables.save_points.iter().any(due);
         let failed_at = self.storage.persistence.save_failed_at;
         let may_begin = failed_at.is_none_or(|at| self.millis_since(at) >= AFTER_FAILURE_MS);
         if wanted && may_begin && !self.is_volume_crowded() {
-            // An error is recorded, and the snapshot is tried again later.
+            // Any error is recorded, and the save is retried later.
             let _ = self.start_bgsave();
         }
         self.time_rewrite();
     }
 
-    /// Applies changes of `appendonly`, `appendfsync` and the name of the snapshot file.
+    /// Applies changes to `appendonly`, `appendfsync` and the snapshot file name.
     pub(in crate::server) fn apply_persistence_settings(&mut self) {
         self.storage.persistence.dump = dump_path(&self.config);
         self.apply_aof_settings();

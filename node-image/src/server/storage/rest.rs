@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 #[derive(Debug, Default)]
 pub(super) struct Rest {
-    /// The count of commands at the end of the last slice.
+    /// The command count at the end of the last slice.
     commands: u64,
     until: Option<Instant>,
 }
 
 impl Rest {
-    /// Called after a slice. There is no pause unless a command has run since the slice before.
+    /// Called after each slice. Pauses only if a command has run since the previous slice.
     pub(super) fn begin(&mut self, commands: u64, length: Duration) {
         self.until =
             (std::mem::replace(&mut self.commands, commands) != commands).then(|| Instant::now() + length);

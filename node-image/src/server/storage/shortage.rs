@@ -1,20 +1,20 @@
-//! Whether memory is so short that nothing more should be kept for replicas.
+//! Detects when memory is too low to keep buffering data for replicas.
 
 use std::time::{Duration, Instant};
 
 use crate::memory;
 use crate::server::Server;
 
-/// Memory is short if the system has fewer free bytes than this. The value is low, because closing a replica costs more
-/// than buffering data for it: the replica then needs a snapshot while clients write.
+/// The low-memory threshold in free bytes. It is small because disconnecting a replica costs more than
+/// buffering for it: the replica would need a full resync under write load.
 const SPARE: u64 = 16 << 20;
 
-/// The last result of the check for short memory.
+/// The cached result of the last low-memory check.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Shortage {
-    /// The bytes that were free.
+    /// Free bytes at the last check.
     free: u64,
-    /// The time of the check, and the offset of the stream at that time.
+    /// The time and replication offset of the last check.
     seen: Option<(Instant, u64)>,
 }
 
@@ -22,8 +22,8 @@ impl Shortage {
     /// How long a result is valid.
     const FOR: Duration = Duration::from_millis(100);
 
-    /// A result is valid until this part of the free memory was written, or an eighth of [`SPARE`]. During a snapshot a write copies a
-    /// page, which has some dozen times its size.
+    /// A result expires once writes reach free memory divided by this value, or an eighth of [`SPARE`] if
+    /// that is larger. During a snapshot, each write copies a page dozens of times its size.
     const WRITTEN_PART: u64 = 128;
 
     fn holds(&self, now: Instant, offset: u64) -> bool {
@@ -33,7 +33,7 @@ impl Shortage {
 }
 
 impl Server {
-    /// Whether memory is so short that everything dispensable should be freed.
+    /// Whether memory is so low that everything non-essential should be freed.
     pub(in crate::server) fn is_short_of_memory(&mut self) -> bool {
         let (now, offset) = (self.clock.instant, self.log.offset());
         if !self.storage.shortage.holds(now, offset) {

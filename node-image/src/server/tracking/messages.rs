@@ -1,30 +1,31 @@
-//! Sends invalidations to the connection that gets them.
+//! Delivers invalidation messages to a tracking client or its redirect target.
 
 use crate::resp::{Protocol, Reply};
 use crate::server::execution::pubsub::send;
 use crate::server::{Client, ClientKey, Kind, Server};
 
-/// The channel of invalidations in RESP2.
+/// The RESP2 invalidation channel.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
-/// A connection with more unwritten bytes than this gets no invalidations. When it has caught up, its client is told to
-/// drop all keys. So a client that does not read cannot fill the memory, whatever its output limit is.
+/// Invalidations are dropped for a connection with more pending output than this. Once it catches up, the
+/// client is told to flush its whole cache. A client that does not read therefore cannot exhaust memory,
+/// regardless of its output limit.
 const MOST_PENDING: usize = 16 * 1024 * 1024;
 
 impl Client {
-    /// Whether messages may be added to the output. That of nodes and of the operator is for other purposes.
+    /// Whether this connection can receive invalidations. Peer and operator connections cannot.
     pub(crate) fn takes_invalidations(&self) -> bool {
         matches!(self.kind, Kind::Normal) && !self.user.is_peer() && !self.sentinel
     }
 
-    /// The protocol of the client itself, also while a script uses its connection.
+    /// The client's own protocol version, even while a script is using its connection.
     fn own_protocol(&self) -> Protocol {
         self.session.as_ref().and_then(|session| session.speaks).unwrap_or(self.protocol)
     }
 }
 
 impl Server {
-    /// Tells the client with this id to drop these keys from its cache, or all keys.
+    /// Tells client `id` to invalidate `keys`, or its whole cache if `keys` is `None`.
     pub(super) fn send_invalidation(&mut self, id: u64, keys: Option<&[&[u8]]>) {
         let Some(target) = self.receiver(id) else { return };
         let Some(client) = self.clients.get(target) else { return };
@@ -43,7 +44,7 @@ impl Server {
             reply.bulk(b"message");
             reply.bulk(CHANNEL);
         } else {
-            return; // the client would take the message for a reply
+            return; // the client would mistake the message for a reply
         }
         match keys {
             Some(keys) => {
@@ -54,7 +55,8 @@ impl Server {
         self.send_frame(target, &frame);
     }
 
-    /// The connection that gets the messages for the client with this id. If it has gone, the client is told so.
+    /// The connection that receives invalidations for client `id`. If the redirect target is gone, the client
+    /// is notified.
     fn receiver(&mut self, id: u64) -> Option<ClientKey> {
         let key = *self.tracking.clients.get(&id)?;
         let client = self.clients.get(key)?;
@@ -64,7 +66,7 @@ impl Server {
         if let Some(client) =
             self.clients.get_mut(target).filter(|client| client.id == other && is_open(client))
         {
-            // The message waits for other nodes as long as the replies do whose values it is about.
+            // The message must wait for replication as long as the replies that it invalidates.
             client.read_offset = client.read_offset.max(read);
             client.write_offset = client.write_offset.max(written);
             return Some(target);
@@ -83,7 +85,7 @@ impl Server {
         None
     }
 
-    /// Adds a message to a client's output: behind the reply of its transaction or script, if one is running.
+    /// Appends a message to a client's output, after the reply to any running transaction or script.
     fn send_frame(&mut self, key: ClientKey, frame: &[u8]) {
         self.finish_reply(key);
         let later = self.is_executing(key);

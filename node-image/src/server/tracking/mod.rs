@@ -1,8 +1,10 @@
-//! Client-side caching (`CLIENT TRACKING`): tells clients when keys that they may have cached are no longer valid.
+//! Client-side caching (`CLIENT TRACKING`): notifies clients when keys that they may have cached become
+//! invalid.
 //!
-//! The keyspace lists what changes, whatever the cause. The list is read before and after each command of a client, and
-//! at the end of each tick. A message joins the output behind all earlier replies, so it never overtakes the value that
-//! it is about. As in Redis, keys of the same name in different databases count as one.
+//! The keyspace records every changed key, regardless of the cause. That list is drained before and after
+//! each client command and at the end of each tick. An invalidation is queued after all earlier replies, so
+//! it never overtakes the value that it invalidates. As in Redis, keys with the same name in different
+//! databases are treated as one key.
 
 mod messages;
 mod prefixes;
@@ -18,28 +20,29 @@ use crate::command::{Args, CommandResult, CommandSpec, Flags};
 use crate::keyspace::Changes;
 use crate::server::{Client, ClientKey, Server};
 
-/// How many keys beyond `tracking-table-max-keys` are given up at a time, besides as many as a command has added.
+/// Number of keys evicted at a time from a table that exceeds `tracking-table-max-keys`, in addition to the
+/// number that the command added.
 const SHED: usize = 100;
 
 /// How this node learns of changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Supply {
-    /// It may not learn of them: it has no link to its parent, or another node may lead by now.
+    /// The node may miss changes: its upstream link is down, or another node may have become master.
     #[default]
     Cut,
     Leading,
-    /// From the parent. The number is the generation of the link.
+    /// From the upstream, over the link with this generation number.
     Following(u64),
 }
 
-/// The clients that cache keys, and the keys that they may have.
+/// Tracking clients and the keys that they may have cached.
 #[derive(Debug, Default)]
 pub(crate) struct Tracking {
-    /// The clients by their ids.
+    /// Tracking clients by ID.
     clients: BTreeMap<u64, ClientKey>,
     readers: readers::Readers,
     prefixes: prefixes::Prefixes,
-    /// The ids of clients that have missed messages, because they did not read.
+    /// IDs of clients that have missed messages because they were not reading.
     behind: BTreeSet<u64>,
     supply: Supply,
     /// The slots of this node's shard.
@@ -47,39 +50,39 @@ pub(crate) struct Tracking {
 }
 
 impl Tracking {
-    /// Whether any client caches keys.
+    /// Whether any client has tracking enabled.
     #[inline]
     pub(in crate::server) fn is_used(&self) -> bool {
         !self.clients.is_empty()
     }
 
-    /// The number of clients that cache keys.
+    /// Number of clients with tracking enabled.
     pub(crate) fn clients(&self) -> usize {
         self.clients.len()
     }
 
-    /// The numbers of tracked keys, of their readers, and of prefixes.
+    /// Total numbers of tracked keys, key readers and prefixes.
     pub(crate) fn totals(&self) -> (usize, usize, usize) {
         (self.readers.keys(), self.readers.items(), self.prefixes.len())
     }
 }
 
 impl Client {
-    /// What the client has asked to be told, if it caches keys.
+    /// The client's tracking state, if tracking is enabled.
     #[must_use]
     pub fn tracker(&self) -> Option<&Tracker> {
         self.session.as_ref()?.tracker.as_deref()
     }
 
-    /// What the client has asked to be told, if it caches keys.
+    /// The client's tracking state, if tracking is enabled.
     pub fn tracker_mut(&mut self) -> Option<&mut Tracker> {
         self.session.as_mut()?.tracker.as_deref_mut()
     }
 }
 
 impl Server {
-    /// `CLIENT TRACKING ON`: begins to track keys for a client, or changes its options.
-    /// Fails if prefixes overlap or are too large.
+    /// `CLIENT TRACKING ON`: enables tracking for a client or updates its options. Fails if the prefixes
+    /// overlap or are too large.
     pub(crate) fn begin_tracking(&mut self, key: ClientKey, wishes: &Wishes<'_>) -> CommandResult {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let (id, most) = (client.id, self.tunables.query_buffer);
@@ -99,7 +102,7 @@ impl Server {
         Ok(())
     }
 
-    /// Ends the tracking for a client, if there is any.
+    /// Disables tracking for a client, if it is enabled.
     pub(crate) fn end_tracking(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get_mut(key) else { return };
         let Some(tracker) = client.session.as_mut().and_then(|session| session.tracker.take()) else {
@@ -121,7 +124,7 @@ impl Server {
         let Some(client) = self.clients.get(key) else { return };
         let (id, caches) = (client.id, client.tracker().is_some_and(Tracker::caches_reads));
         self.invalidate_changed(Some(id));
-        // The commands within a script are tracked themselves.
+        // The commands that a script calls are tracked individually.
         if caches && spec.flags.contains(Flags::READONLY) && spec.has_keys() && !spec.runs_script() {
             let Tracking { readers, clients, .. } = &mut self.tracking;
             for index in spec.keys.indices(args) {
@@ -133,7 +136,7 @@ impl Server {
 
     /// Invalidates the keys that have changed since the last call. `by` is the id of the client that changed them.
     pub(in crate::server) fn invalidate_changed(&mut self, by: Option<u64>) {
-        // Without a list, the keyspace is a new one that was loaded from files.
+        // No change list means that the keyspace has just been loaded from files.
         let changes = self.keyspace.take_changes().unwrap_or(Changes { keys: Vec::new(), all: true });
         if changes.all {
             self.keyspace.list_changes(self.tracking.is_used());
@@ -145,7 +148,7 @@ impl Server {
         }
     }
 
-    /// Tells the readers of a key to drop it, and forgets them.
+    /// Sends an invalidation to a key's readers and stops tracking the key.
     fn tell_readers(&mut self, name: &[u8], by: Option<u64>) {
         for id in self.tracking.readers.take(name) {
             let hears = |it: &Tracker| it.mode != Mode::Broadcast && !(it.no_loop && by == Some(id));
@@ -165,7 +168,7 @@ impl Server {
         ids.into_iter().for_each(|id| self.send_invalidation(id, None));
     }
 
-    /// Gives up at most `count` keys while there are more than `tracking-table-max-keys`.
+    /// Evicts up to `count` keys from the tracking table while it exceeds `tracking-table-max-keys`.
     fn shed_keys(&mut self, count: usize) {
         for _ in 0..count {
             if !self.tracks_too_many() {
@@ -176,7 +179,7 @@ impl Server {
         }
     }
 
-    /// Whether keys are still to be given up.
+    /// Whether the tracking table exceeds its limit.
     pub(in crate::server) fn tracks_too_many(&self) -> bool {
         self.tracking.readers.exceed(self.tunables.tracked_keys)
     }
@@ -187,7 +190,7 @@ impl Server {
         let supply = self.supply();
         let before = std::mem::replace(&mut self.tracking.supply, supply);
         if before != supply && before != Supply::Cut {
-            self.invalidate_all(); // nobody may tell the clients of the next changes
+            self.invalidate_all(); // clients might not be notified of later changes
         }
         self.shed_keys(10 * SHED);
         for (written, listeners) in self.tracking.prefixes.take_written() {
@@ -221,9 +224,11 @@ impl Server {
         (0..SLOT_COUNT).filter(|slot| self.routing.owner(*slot) == Some(shard)).collect()
     }
 
-    /// Called after a change of slots. Invalidates the keys of slots that have left, whether these keys exist or not.
+    /// Called when slot ownership changes. Invalidates tracked keys in slots that have moved away, whether or
+    /// not the keys exist.
     pub(crate) fn invalidate_foreign_keys(&mut self) {
-        /// To search more tracked keys would hold the data thread, so all are invalidated then.
+        /// Scanning more tracked keys than this would stall the data thread, so everything is invalidated
+        /// instead.
         const MOST_SEARCHED: usize = 50_000;
         if !self.tracking.is_used() {
             return;
@@ -240,7 +245,7 @@ impl Server {
         {
             self.tell_readers(&name, None);
         }
-        // The keys of clients with prefixes are not known.
+        // The keys cached by broadcast clients are unknown.
         let listens = |id: &u64| self.tracker(*id).is_some_and(|tracker| tracker.mode == Mode::Broadcast);
         let ids: Vec<u64> = self.tracking.clients.keys().copied().filter(listens).collect();
         ids.into_iter().for_each(|id| self.send_invalidation(id, None));

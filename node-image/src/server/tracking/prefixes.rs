@@ -1,4 +1,4 @@
-//! Which clients hear of all keys that begin with a prefix (`BCAST`), and the keys that they are still to be told.
+//! Broadcast tracking (`BCAST`): the clients registered for each key prefix, and their pending invalidations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -12,7 +12,7 @@ pub(super) type Written = BTreeMap<Box<[u8]>, Option<u64>>;
 /// The listeners of each prefix.
 #[derive(Debug, Default)]
 pub(super) struct Prefixes {
-    /// The ids of each prefix are in order.
+    /// Sorted client IDs for each prefix.
     listeners: BTreeMap<Arc<[u8]>, SmallVec<[u64; 2]>>,
     written: BTreeMap<Arc<[u8]>, Written>,
 }
@@ -23,7 +23,7 @@ impl Prefixes {
         self.listeners.len()
     }
 
-    /// Adds a listener. Returns the one copy of the prefix that all its listeners share.
+    /// Adds a listener. Returns the interned prefix, which all its listeners share.
     pub(super) fn add(&mut self, prefix: Arc<[u8]>, id: u64) -> Arc<[u8]> {
         let entry = self.listeners.entry(prefix);
         let shared = Arc::clone(entry.key());
@@ -45,9 +45,9 @@ impl Prefixes {
         }
     }
 
-    /// Records a changed key for each prefix that it begins with.
+    /// Records a changed key under every matching prefix.
     pub(super) fn note(&mut self, key: &[u8], by: Option<u64>) {
-        // All prefixes that are still to be found are prefixes of `rest`.
+        // Invariant: every remaining match is a prefix of `rest`.
         let mut rest = Some(key);
         while let Some(end) = rest
             && let Some((prefix, _)) =
@@ -64,7 +64,8 @@ impl Prefixes {
         }
     }
 
-    /// The keys that were recorded since the last call, by prefix, and the listeners of that prefix.
+    /// Takes the keys recorded since the last call, grouped by prefix and paired with that prefix's
+    /// listeners.
     pub(super) fn take_written(&mut self) -> Vec<(Written, Vec<u64>)> {
         let listeners = |prefix: &[u8]| self.listeners.get(prefix).into_iter().flatten().copied().collect();
         let written = std::mem::take(&mut self.written);
@@ -72,7 +73,8 @@ impl Prefixes {
     }
 }
 
-/// A member of `prefixes` that begins with `new`, or with which `new` begins. No two members may overlap like that.
+/// Finds a member of `prefixes` that starts with `new` or is a prefix of it. The members must not overlap
+/// each other.
 pub(super) fn overlap<'a>(prefixes: &'a BTreeSet<Arc<[u8]>>, new: &[u8]) -> Option<&'a [u8]> {
     let before = prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(new))).next_back();
     let after = prefixes.range::<[u8], _>((Bound::Included(new), Bound::Unbounded)).next();

@@ -1,19 +1,20 @@
-//! Which clients may have a key in their caches, because they have read it.
+//! Tracks which clients have read each key and may therefore have cached it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// A name counts as one more key for each of so many bytes, so that the limit on keys also bounds the memory.
+/// Every this many bytes of a key name count as one additional key, so that the key limit also bounds memory
+/// usage.
 const BYTES_OF_A_KEY: usize = 1024;
 
-/// The ids of the readers of each key. A tree grows without pauses, and its keys can be given up in turn.
+/// Reader IDs for each key. A tree grows without rehashing pauses and allows round-robin eviction.
 #[derive(Debug, Default)]
 pub(super) struct Readers {
-    /// The ids are sorted. Some may belong to clients that have gone.
+    /// The IDs are sorted. Some may belong to disconnected clients.
     keys: BTreeMap<Box<[u8]>, Vec<u64>>,
     items: usize,
     weight: usize,
-    /// The key that was given up last.
+    /// The most recently evicted key.
     hand: Box<[u8]>,
 }
 
@@ -27,12 +28,12 @@ impl Readers {
         self.keys.len()
     }
 
-    /// The number of readers of all keys together.
+    /// Total number of readers across all keys.
     pub(super) fn items(&self) -> usize {
         self.items
     }
 
-    /// Adds a reader. Before the list of a key grows, it loses the ids for which `exists` is false.
+    /// Adds a reader. Before a key's list is reallocated, IDs for which `exists` is false are pruned.
     pub(super) fn add(&mut self, key: &[u8], id: u64, exists: impl Fn(u64) -> bool) {
         let Some(ids) = self.keys.get_mut(key) else {
             self.keys.insert(key.into(), vec![id]);
@@ -64,7 +65,7 @@ impl Readers {
         most > 0 && self.weight > most
     }
 
-    /// The next key to give up. All keys have their turn in the order of their names.
+    /// The next key to evict, cycling through the keys in name order.
     pub(super) fn next_in_turn(&mut self) -> Option<Box<[u8]>> {
         let mut later = self.keys.range::<[u8], _>((Bound::Excluded(&*self.hand), Bound::Unbounded));
         let (key, _) = later.next().or_else(|| self.keys.first_key_value())?;
@@ -77,12 +78,12 @@ impl Readers {
         self.keys.keys().filter(|key| wanted(key)).cloned().collect()
     }
 
-    /// Forgets all keys. Many are freed on a separate thread.
+    /// Removes all keys. A large table is freed on a separate thread.
     pub(super) fn clear(&mut self) {
         const MANY: usize = 10_000;
         let old = std::mem::take(self);
         if old.keys() > MANY {
-            // Without a thread the closure is dropped here, and the keys with it.
+            // If the thread cannot be spawned, the closure and the keys are dropped here.
             let _ = std::thread::Builder::new().name("kv-lazy-free".into()).spawn(move || drop(old));
         }
     }

@@ -1,4 +1,4 @@
-//! What one client has asked to be told (`CLIENT TRACKING`).
+//! Per-client `CLIENT TRACKING` options and state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,22 +7,22 @@ use super::prefixes::overlap;
 use crate::command::CommandError;
 use crate::server::ClientKey;
 
-/// The memory of a prefix that has one listener, besides its bytes.
+/// Memory overhead of a prefix with one listener, excluding the prefix bytes.
 const OVERHEAD: usize = 128;
-/// What a prefix takes of each listener: a reference into the node's table.
+/// Per-listener memory cost of a prefix: a reference into the shared table.
 const REFERENCE: usize = 24;
 
-/// The keys that a client hears of.
+/// Which keys a client receives invalidations for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// All keys that it has read.
+    /// All keys that the client has read.
     #[default]
     Reads,
-    /// The keys that it has read directly after `CLIENT CACHING YES`.
+    /// Only keys read immediately after `CLIENT CACHING YES`.
     OptIn,
-    /// The keys that it has read, except directly after `CLIENT CACHING NO`.
+    /// All keys read, except immediately after `CLIENT CACHING NO`.
     OptOut,
-    /// All keys that begin with one of its prefixes.
+    /// All keys that match one of the client's prefixes.
     Broadcast,
 }
 
@@ -38,26 +38,26 @@ pub(super) enum Exception {
 /// The options of `CLIENT TRACKING ON`.
 #[derive(Debug, Default)]
 pub struct Wishes<'a> {
-    /// The keys to hear of.
+    /// Which keys to track.
     pub mode: Mode,
-    /// The id and the key of the client that gets the messages instead.
+    /// ID and key of the client that invalidations are redirected to.
     pub redirect: Option<(u64, ClientKey)>,
-    /// The client does not hear of its own writes.
+    /// Skip invalidations caused by the client's own writes.
     pub no_loop: bool,
     /// The prefixes to add.
     pub prefixes: Vec<&'a [u8]>,
 }
 
-/// The state of a client that caches keys.
+/// State of a client with tracking enabled.
 #[derive(Debug, Default)]
 pub struct Tracker {
-    /// The keys to hear of.
+    /// Which keys to track.
     pub mode: Mode,
-    /// The id and the key of the client that gets the messages instead.
+    /// ID and key of the client that invalidations are redirected to.
     pub redirect: Option<(u64, ClientKey)>,
-    /// A message found that this client has gone.
+    /// The redirect target was found to have disconnected.
     pub is_broken: bool,
-    /// The client does not hear of its own writes.
+    /// Skip invalidations caused by the client's own writes.
     pub no_loop: bool,
     pub(super) prefixes: BTreeSet<Arc<[u8]>>,
     pub(super) exception: Exception,
@@ -65,9 +65,9 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Takes the options of `CLIENT TRACKING ON`. The prefixes may take `most` bytes. `listen` gets each new one, and returns the
-    /// copy to keep.
-    /// Fails if prefixes overlap or are too large. Nothing changes then.
+    /// Applies the options of `CLIENT TRACKING ON`. The prefixes may use up to `most` bytes. `listen` is
+    /// called with each new prefix and returns the copy to store. Fails without changing anything if the
+    /// prefixes overlap or are too large.
     pub(super) fn adopt(
         &mut self,
         wishes: &Wishes<'_>,
@@ -108,18 +108,20 @@ impl Tracker {
         self.prefixes.iter().map(AsRef::as_ref)
     }
 
-    /// Bytes that the prefixes take if no other client has them. Limits go by this.
+    /// Memory that the prefixes would use if they were not shared with other clients. Limits are based on
+    /// this value.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The part of [`Tracker::bytes`] in the node's table, which all clients share. As in Valkey, `tot-mem` leaves it out.
+    /// The portion of [`Tracker::bytes`] that is in the table shared by all clients. As in Valkey, `tot-mem`
+    /// excludes it.
     pub(in crate::server) fn shared_bytes(&self) -> usize {
         self.bytes.saturating_sub(self.prefixes.len() * REFERENCE)
     }
 
-    /// `CLIENT CACHING`: the next command is an exception from the mode. Within a transaction the rest of it is.
+    /// `CLIENT CACHING`: overrides the mode for the next command, or for the rest of the current transaction.
     pub fn make_exception(&mut self, in_transaction: bool) {
         self.exception = if in_transaction { Exception::Present } else { Exception::Next };
     }
@@ -130,8 +132,8 @@ impl Tracker {
         self.exception != Exception::None
     }
 
-    /// Called before each request outside of a transaction. `name` is its command. `CLIENT` and `ASKING` only prepare
-    /// another command, so an exception waits for that one.
+    /// Called before each request outside a transaction, with the command's name. `CLIENT` and `ASKING` only
+    /// set up the next command, so they do not consume a `CLIENT CACHING` override.
     pub(in crate::server) fn begin_request(&mut self, name: &str) {
         self.exception = match self.exception {
             Exception::Next if matches!(name, "client" | "asking") => Exception::Next,
@@ -140,7 +142,7 @@ impl Tracker {
         };
     }
 
-    /// Whether the client caches what the present command reads.
+    /// Whether the client caches the keys that the current command reads.
     pub(super) fn caches_reads(&self) -> bool {
         match self.mode {
             Mode::Reads => true,

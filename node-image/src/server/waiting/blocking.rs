@@ -1,8 +1,9 @@
-//! Clients that wait for a key: BLPOP and similar commands.
+//! Clients blocked on keys by BLPOP and similar commands.
 //!
-//! The command of such a client is stored. It runs again when one of its keys was written: directly after the command
-//! or transaction that wrote the key, before any other command, and in the order in which the clients came. So the
-//! effect, the reply and the replicated command are the same as if the client had sent the command at that moment.
+//! The blocked command is stored and re-executed when one of its keys is written. This happens right after
+//! the writing command or transaction, before any other command, and in the order in which the clients
+//! blocked. The effect, the reply and the replicated command are therefore the same as if the client had sent
+//! the command at that moment.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -14,17 +15,17 @@ use crate::server::gate::admission::{Verdict, cluster_down};
 use crate::server::gate::rights::Moment;
 use crate::server::{Blocked, Client, ClientKey, Clock, Server};
 
-/// The memory of an entry in a queue, besides the bytes of names and arguments.
+/// Memory overhead of a queue entry, excluding key names and arguments.
 const ENTRY_OVERHEAD: usize = 128;
 
-/// The error for waiting clients when this node stops being a master.
+/// The error sent to blocked clients when this node stops being a master.
 pub(super) const UNBLOCKED: &str =
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
 
-/// A command that waits for a key.
+/// A command that is blocked on keys.
 #[derive(Debug)]
 pub struct Waiting {
-    /// The position in the order of all waiting clients.
+    /// Arrival order among all blocked clients.
     serial: u64,
     spec: &'static CommandSpec,
     handler: DataHandler,
@@ -32,9 +33,9 @@ pub struct Waiting {
     db: usize,
     /// The keys, and the conditions under which the command runs again.
     wait: Wait,
-    /// When the wait ends; `None` for never.
+    /// When the wait times out, or `None` to wait indefinitely.
     deadline: Option<Instant>,
-    /// When the wait ends or the command runs again, whichever comes first.
+    /// The timeout or the next retry, whichever comes first.
     alarm: Option<Instant>,
 }
 
@@ -43,11 +44,11 @@ impl Waiting {
         self.args.iter().map(AsRef::as_ref).collect()
     }
 
-    /// The arguments, with the key that was written moved before the other keys. The command must take from it first,
-    /// even if others have elements by now.
+    /// Returns the arguments with the written key moved ahead of the other keys. The command must pop from
+    /// that key first, even if others have elements by now.
     fn args_for(&self, arrived: &[u8]) -> Vec<&[u8]> {
         let mut args = self.args();
-        // A command on streams reads all keys that have new entries, and each key has its own ID.
+        // Stream commands read every key that has new entries, and each key is paired with its own ID.
         if self.wait.keys.len() > 1 && self.spec.keys != KeySpec::Streams {
             let keys = || self.spec.keys.indices(Args::new(&args));
             let place = keys().find(|&index| args.get(index) == Some(&arrived));
@@ -60,7 +61,7 @@ impl Waiting {
         args
     }
 
-    /// Whether the present value of this key is a reason to run the command again.
+    /// Whether the key's current value warrants re-executing the command.
     fn concerns(&self, key: &[u8], value: Option<ValueRef<'_>>) -> bool {
         match value {
             Some(ValueRef::Stream(stream)) if !self.wait.past.is_empty() => {
@@ -71,7 +72,7 @@ impl Waiting {
         }
     }
 
-    /// Bytes that the command takes, including its entries in queues.
+    /// Memory used by the command, including its queue entries.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let args: usize = self.args.iter().map(|arg| arg.len() + size_of::<Box<[u8]>>()).sum();
@@ -80,16 +81,16 @@ impl Waiting {
     }
 }
 
-/// The clients that wait for one key.
+/// The clients blocked on one key.
 #[derive(Debug, Default)]
 struct Queue {
-    /// The clients by their position in the order.
+    /// Clients in arrival order.
     clients: BTreeMap<u64, ClientKey>,
-    /// How many of them must be told when the key is removed.
+    /// Number of clients that must be notified if the key is deleted.
     need_key: usize,
 }
 
-/// All waiting clients, by key and in order.
+/// All blocked clients, by key and in arrival order.
 #[derive(Debug, Default)]
 pub struct Queues {
     keys: HashMap<(usize, Box<[u8]>), Queue>,
@@ -98,27 +99,27 @@ pub struct Queues {
 }
 
 impl Queues {
-    /// Number of keys that clients wait for.
+    /// Number of keys that clients are blocked on.
     pub(crate) fn keys(&self) -> usize {
         self.keys.len()
     }
 
-    /// The number of keys whose removal some client must be told of.
+    /// Number of keys with a client that must be notified of their deletion.
     pub(crate) fn needed_keys(&self) -> usize {
         self.keys.values().filter(|queue| queue.need_key > 0).count()
     }
 
-    /// The number of clients whose wait is limited.
+    /// Number of blocked clients with a timeout.
     pub(crate) fn deadlines(&self) -> usize {
         self.deadlines.len()
     }
 
-    /// When the next wait ends.
+    /// The earliest deadline.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// The first client behind position `serial` in the queue of a key, and its position.
+    /// The first client after position `serial` in a key's queue, with its position.
     fn next(&self, key: &(usize, Box<[u8]>), serial: u64) -> Option<(u64, ClientKey)> {
         let mut later = self.keys.get(key)?.clients.range(serial + 1..);
         later.next().map(|(serial, client)| (*serial, *client))
@@ -126,7 +127,7 @@ impl Queues {
 }
 
 impl Server {
-    /// Makes a client wait whose command found nothing.
+    /// Blocks a client whose command found no data.
     pub(in crate::server) fn wait_for_keys(
         &mut self,
         key: ClientKey,
@@ -152,7 +153,7 @@ impl Server {
         self.wait_on(key, Waiting { serial, spec, handler, args, db, wait, deadline, alarm: None });
     }
 
-    /// Runs the commands that wait for keys which were written.
+    /// Re-executes the commands blocked on keys that have been written.
     #[inline]
     pub(in crate::server) fn serve_waiting(&mut self) {
         while self.keyspace.has_arrivals() {
@@ -189,8 +190,8 @@ impl Server {
         }
     }
 
-    /// Runs a waiting command for the key that was written. If there is still nothing for it, the client continues to
-    /// wait.
+    /// Re-executes a blocked command after a key was written. If there is still no data for it, the client
+    /// stays blocked.
     fn run_again(&mut self, key: ClientKey, waiting: Waiting, arrived: &[u8]) {
         let args = waiting.args_for(arrived);
         let args = Args::new(&args);
@@ -274,7 +275,7 @@ impl Server {
         self.tidy_session(key);
     }
 
-    /// Ends a client's wait for a key. Returns whether the client was waiting.
+    /// Unblocks a client that is blocked on keys. Returns whether it was blocked.
     pub(in crate::server) fn end_key_wait(&mut self, key: ClientKey) -> bool {
         let session = self.clients.get_mut(key).and_then(|client| client.session.as_mut());
         let Some(waiting) = session.and_then(|session| session.waiting.take()) else { return false };
@@ -283,7 +284,7 @@ impl Server {
         true
     }
 
-    /// Ends the waits whose time is over, with an empty reply, and runs the commands that have asked to be retried.
+    /// Sends a null reply to clients that have timed out, and re-executes commands that requested a retry.
     pub(in crate::server) fn end_late_waits(&mut self) {
         while let Some((deadline, key)) = self.waits.queues.deadlines.first().copied()
             && deadline <= self.clock.instant
@@ -300,22 +301,22 @@ impl Server {
         }
     }
 
-    /// Whether an empty reply could be stale, because another master may have got the key.
+    /// Whether a null reply could be stale because the key may have been written on another master.
     fn waits_at_former_master(&self, key: ClientKey) -> bool {
         let waits = |client: &Client| client.blocked == Some(Blocked::Keys);
         let client = self.clients.get(key).filter(|client| waits(client));
         client.is_some_and(|client| !client.takes_stale_reads(&self.tunables)) && self.is_former_master()
     }
 
-    /// Ends a client's wait with an empty reply. Returns whether the client was waiting.
+    /// Unblocks a client with a null reply. Returns whether it was blocked.
     pub(super) fn answer_nothing(&mut self, key: ClientKey) -> bool {
         let client = self.clients.get(key).filter(|_| self.counts_costs());
         let waiting = client.and_then(|client| client.session.as_ref()?.waiting.as_ref());
         let meter = waiting.and_then(|waiting| self.meter_for(key, waiting.spec, Args::new(&waiting.args())));
         let waited = self.end_key_wait(key);
         if waited {
-            // Another client may have taken the element. The reply would show that, so it waits until this is
-            // confirmed.
+            // Another client may have popped the element. The reply would reveal that write, so it must wait
+            // until the write is durable.
             self.note_read(key);
             self.reply(key).nil_array();
             meter.into_iter().for_each(|meter| self.charge(key, meter));
@@ -323,8 +324,8 @@ impl Server {
         waited
     }
 
-    /// Called when the node's role or its slots changed, or when writes are no longer held. Sends away clients whose
-    /// keys are served elsewhere now, and runs the commands of the others if their keys were written in the meantime.
+    /// Called when the node's role or slots change, or when writes resume. Redirects blocked clients whose
+    /// keys are now served elsewhere, and retries the others if their keys were written in the meantime.
     pub(in crate::server) fn review_waiting(&mut self) {
         let mut waiting: Vec<_> = self
             .waits
@@ -343,7 +344,7 @@ impl Server {
         self.keyspace.recall_arrivals();
     }
 
-    /// The error for a client whose key is not served here, or `None` if it is.
+    /// The error for a blocked client whose key is no longer served here, or `None` if it still is.
     fn is_misplaced(&self, key: ClientKey) -> Option<CommandError> {
         let client = self.clients.get(key)?;
         let waiting = client.session.as_ref()?.waiting.as_ref()?;
@@ -360,9 +361,9 @@ impl Server {
         }
     }
 
-    /// Ends the wait of a client whose key is served elsewhere. A client that follows redirections gets the error. Any
-    /// other client is closed without a reply when another node leads, as happens with Sentinel. Most libraries then
-    /// connect again, while an error would end a worker.
+    /// Unblocks a client whose key is served elsewhere. A client that follows redirections gets the error.
+    /// When another node has become master, any other client is disconnected without a reply, as with
+    /// Sentinel. Most libraries then reconnect, whereas an error would terminate a worker.
     fn send_away(&mut self, key: ClientKey, error: &CommandError) {
         self.end_key_wait(key);
         let error = error.to_string();
@@ -375,7 +376,7 @@ impl Server {
         }
     }
 
-    /// Sends an error to a waiting client. The error shows no data, so it leaves at once.
+    /// Sends an error to a blocked client. The error exposes no data, so it does not wait for replication.
     pub(in crate::server) fn tell(&mut self, key: ClientKey, error: &str) {
         let start = self.clients.get(key).map_or(0, |client| client.output.len());
         self.reply(key).error(error);
@@ -384,7 +385,7 @@ impl Server {
         }
     }
 
-    /// Ends a wait with an error whose code is `UNBLOCKED`. The statistics count the command as rejected.
+    /// Sends an `UNBLOCKED` error and counts the blocked command as rejected.
     pub(super) fn interrupt(&mut self, key: ClientKey, error: &str) {
         if let Some(client) = self.clients.get(key) {
             self.tally.interrupted(client.last_command, "UNBLOCKED");
@@ -399,8 +400,8 @@ impl Server {
         }
     }
 
-    /// Called when a node without a cluster begins to follow another one. Waiting clients are closed, unless they
-    /// follow redirections.
+    /// Called when a standalone node becomes a replica. Blocked clients are disconnected unless they follow
+    /// redirections.
     pub(super) fn release_waiting(&mut self) {
         for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Keys)) {
             if self.clients.get(key).is_some_and(|client| client.follows_redirects) {

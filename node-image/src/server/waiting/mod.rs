@@ -1,5 +1,5 @@
-//! Commands that wait by design: for a key (BLPOP), for replicas (WAIT), or for the stream (WAITOFFSET). Requests that
-//! may not run yet are held by `gate/`.
+//! Blocking commands, which wait for a key (BLPOP), for replicas (WAIT) or for a replication offset
+//! (WAITOFFSET). Requests that are not allowed to run yet are held by `gate/` instead.
 
 pub(super) mod blocking;
 mod offsets;
@@ -7,12 +7,12 @@ mod wait;
 
 use super::ClientKey;
 
-/// The clients that wait.
+/// Blocked clients.
 #[derive(Default)]
 pub(crate) struct Waits {
-    /// Clients that wait for keys.
+    /// Clients blocked on keys.
     queues: blocking::Queues,
-    /// Clients that wait because of WAIT, WAITAOF or WAITOFFSET. Some may have stopped waiting.
+    /// Clients blocked in WAIT, WAITAOF or WAITOFFSET. May contain stale entries.
     clients: Vec<ClientKey>,
 }
 

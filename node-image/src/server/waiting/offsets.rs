@@ -1,7 +1,7 @@
-//! `WAITOFFSET`: lets a client read its own writes, or those of another client, at a replica.
+//! `WAITOFFSET`: lets a client read its own or another client's writes from a replica.
 //!
-//! The client gets the offset of the write from the master (`INFO replication`), and waits at the replica until it has
-//! reached that offset. Later reads over the same connection are at least as recent.
+//! The client obtains the write's offset from the master (`INFO replication`) and waits until the replica has
+//! reached it. Later reads on the same connection are at least that recent.
 
 use std::time::Duration;
 
@@ -9,9 +9,10 @@ use crate::replication::Mark;
 use crate::server::{Blocked, ClientKey, Server};
 
 impl Server {
-    /// Replies to a client when this node has everything up to `mark`, or when the time is over.
+    /// Replies to a client once this node has reached `mark` or the timeout expires.
     pub(crate) fn wait_for_offset(&mut self, key: ClientKey, mark: Mark, timeout_ms: u64) {
-        // A master gets no data from others, and a transaction cannot wait. So both reply at once.
+        // A master receives no replicated data and a transaction cannot block, so reply immediately in both
+        // cases.
         let at_once = self.replication.link().is_none() || self.is_executing(key);
         if self.answer_offset(key, &mark, at_once) {
             return;
@@ -21,7 +22,7 @@ impl Server {
         self.wait(key, Blocked::Offset { mark, deadline });
     }
 
-    /// Replies if the mark is reached, or if the time is `over`. Returns whether there was a reply.
+    /// Replies if the mark has been reached or the wait has timed out (`over`). Returns whether it replied.
     pub(super) fn answer_offset(&mut self, key: ClientKey, mark: &Mark, over: bool) -> bool {
         let reached = self.log.history().holds(mark);
         if reached || over {

@@ -1,11 +1,11 @@
-//! Clients that wait for replicas (WAIT), or for the stream (WAITOFFSET).
+//! Clients waiting for replicas (WAIT) or for a replication offset (WAITOFFSET).
 
 use std::time::{Duration, Instant};
 
 use super::blocking::UNBLOCKED;
 use crate::server::{Blocked, ClientKey, Server};
 
-/// The offset, the number of replicas, and whether the data must be on disks. See [`Blocked::Wait`].
+/// The offset, the number of replicas, and whether the data must be on disk. See [`Blocked::Wait`].
 type Wait = (u64, usize, Option<bool>);
 
 impl Server {
@@ -20,13 +20,13 @@ impl Server {
         self.clients.feeds().filter(|(_, feed)| feed.online() && feed.synced >= offset).count()
     }
 
-    /// Whether this node has synced `offset` to its append-only file.
+    /// Whether this node has synced its AOF up to `offset`.
     fn has_on_disk(&self, offset: u64) -> bool {
         self.log.file().synced().is_some_and(|synced| synced >= offset)
     }
 
-    /// Replies to WAIT or WAITAOF if the condition is fulfilled or the time is `over`. Returns whether there was a
-    /// reply.
+    /// Replies to WAIT or WAITAOF if the condition is met or the wait has timed out (`over`). Returns whether
+    /// it replied.
     fn answer_wait(&mut self, key: ClientKey, (offset, replicas, on_disk): Wait, over: bool) -> bool {
         if on_disk == Some(true) && self.log.file().synced().is_none() {
             self.unblock(key);
@@ -70,7 +70,7 @@ impl Server {
         self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
     }
 
-    /// Makes a client wait. Its further requests do not run until then.
+    /// Blocks a client. Its subsequent requests do not run until it is unblocked.
     pub(crate) fn wait(&mut self, key: ClientKey, why: Blocked) {
         if let Some(client) = self.clients.get_mut(key) {
             client.blocked = Some(why);
@@ -102,8 +102,8 @@ impl Server {
         self.waits.clients = waiting;
     }
 
-    /// `CLIENT UNBLOCK`: ends a client's wait as after its timeout, or with an error. Returns whether the client was
-    /// waiting.
+    /// `CLIENT UNBLOCK`: unblocks a client as if it had timed out, or with an error. Returns whether it was
+    /// blocked.
     pub(crate) fn end_wait(&mut self, key: ClientKey, error: bool) -> bool {
         match self.clients.get(key).and_then(|client| client.blocked) {
             None | Some(Blocked::Pause | Blocked::Migrate | Blocked::Card { .. } | Blocked::Shutdown) => {
@@ -127,11 +127,11 @@ impl Server {
         true
     }
 
-    /// Called when this node stops being the master, or is about to. Ends waits for acknowledgements, which would never
-    /// arrive.
+    /// Called when this node steps down as master or is about to. Unblocks clients waiting for
+    /// acknowledgements that would never arrive.
     pub(crate) fn release_waits(&mut self) {
         if !self.tunables.cluster_enabled {
-            self.release_waiting(); // in a cluster they are sent where their keys are
+            self.release_waiting(); // in a cluster, they are redirected instead
         }
         let waits = |client: &crate::server::Client| matches!(client.blocked, Some(Blocked::Wait { .. }));
         let clients = &self.clients;
@@ -152,7 +152,7 @@ impl Server {
     }
 }
 
-/// Whether the time of a wait is over.
+/// Whether the deadline has passed.
 fn is_over(deadline: Option<Instant>, now: Instant) -> bool {
     deadline.is_some_and(|deadline| now >= deadline)
 }

@@ -1,4 +1,4 @@
-//! The append-only file of a node: when it is opened, made durable, rewritten and closed.
+//! The AOF lifecycle: decides when the AOF is opened, synced, rewritten and closed.
 
 use std::fmt::{Display, Write as _};
 use std::fs::File;
@@ -19,18 +19,20 @@ use crate::server::storage::persistence::{Runs, STEP_BYTES, status, told};
 use crate::server::{Clock, Kind, Server};
 use crate::{notice, warning};
 
-/// A base is short-lived if the rewrite before it began less than this ago.
+/// A base is considered short-lived if the previous rewrite started within this period.
 const SHORT_LIFE: Duration = Duration::from_secs(60);
-/// Such a base is not compressed if the volume has room for so many times the data. It, its successor and their growth need four.
+/// A short-lived base is not compressed if free space is at least this multiple of the data size. The base,
+/// its successor and their growth need four times the data size.
 const AMPLE: u64 = 8;
 
-/// The append-only file, if it is on, and what is known of its rewrites.
+/// The AOF, if enabled, and its rewrite state.
 #[derive(Debug)]
 pub struct LogFile {
     pub(super) aof: Option<Aof>,
-    /// Files that `BGREWRITEAOF` writes while `appendonly` is off. They get the data of one moment, and no later writes.
+    /// The one-off AOF that `BGREWRITEAOF` writes while `appendonly` is off. Later writes are not appended to
+    /// it.
     single: Option<Aof>,
-    /// The lock that keeps other nodes in the same directory from the files. Taken when they are first used.
+    /// Prevents other nodes in the same directory from using these files. Acquired on first use.
     lock: Option<File>,
     location: AofLocation,
     policy: FsyncPolicy,
@@ -39,24 +41,25 @@ pub struct LogFile {
     rewritten_at: Option<Instant>,
     /// `BGREWRITEAOF` was requested while a snapshot was running.
     rewrite_scheduled: bool,
-    /// A rewrite is due, and waits until the present file is synced.
+    /// A rewrite is due, and is waiting for the current file to be synced.
     rewrite_due: bool,
     /// Whether the last flush failed.
     failing: bool,
-    /// The offset up to which the file is on the disk.
+    /// The replication offset up to which the AOF is durable.
     synced: u64,
-    /// `appendonly` was changed within a transaction. That takes effect after it.
+    /// `appendonly` was changed inside a transaction, and takes effect when the transaction ends.
     switch_due: bool,
-    /// The file was turned on while the node ran, and its first base is not complete.
+    /// The AOF was enabled at runtime, and its first base is not complete yet.
     is_first: bool,
-    /// With `aof-timestamp-enabled`, the last timestamp in the present file, or 0.
+    /// With `aof-timestamp-enabled`, the last timestamp in the current file, or 0.
     stamped: Option<i64>,
 }
 
-/// The append-only file was turned on, but a restart would not find the present data in it.
+/// The AOF was enabled, but does not contain the current data yet.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the first append-only file in {} could not be written, so a restart would lose data; make room there, turn appendonly off, or use SHUTDOWN FORCE",
+    "the initial AOF in {} could not be written, so a restart would lose data; free disk space, turn \
+     appendonly off, or use SHUTDOWN FORCE",
     .0.display()
 )]
 pub(crate) struct Unfinished(PathBuf);
@@ -75,7 +78,7 @@ fn policy(config: &Config) -> FsyncPolicy {
 }
 
 impl LogFile {
-    /// Whether the file was turned on while the node ran, and a restart would not find the data in it yet.
+    /// Whether the AOF was enabled at runtime and its first base is not complete yet.
     pub(in crate::server) fn is_first(&self) -> bool {
         self.is_first
     }
@@ -99,8 +102,8 @@ impl LogFile {
         }
     }
 
-    /// Records the time of the following commands, once in a second (`aof-timestamp-enabled`). Tools cut the file at such
-    /// a line, so this must not be called within a transaction.
+    /// Appends a timestamp annotation, at most once per second (`aof-timestamp-enabled`). Tools truncate the
+    /// file at these annotations, so this must not be called inside a transaction.
     #[inline]
     pub(super) fn stamp(&mut self) {
         if let (Some(stamped), Some(aof)) = (&mut self.stamped, &mut self.aof) {
@@ -111,19 +114,19 @@ impl LogFile {
         }
     }
 
-    /// Counts the start of a rewrite. The commands that follow go to a new file, which has named no time yet.
+    /// Records the start of a rewrite. Subsequent commands go to a new file, which has no timestamp yet.
     fn begin_rewrite(&mut self, now: Instant) {
         self.rewrites.begin(now);
         self.rewritten_at = Some(now);
         self.stamped = self.stamped.map(|_| 0);
     }
 
-    /// Whether files are being written in the present directory.
+    /// Whether an AOF is being written in the current directory.
     pub(crate) fn is_in_use(&self) -> bool {
         self.rewritten().is_some()
     }
 
-    /// Has a rewrite begin at the next periodic work.
+    /// Schedules a rewrite for the next cron run.
     pub(crate) fn schedule_rewrite(&mut self) {
         self.rewrite_scheduled = true;
     }
@@ -142,7 +145,7 @@ impl LogFile {
         }
     }
 
-    /// Records that the stream continues at this offset of this history.
+    /// Records the replication ID and offset from which the stream continues.
     pub(super) fn append_history(&mut self, replid: &str, offset: u64) {
         if let Some(aof) = &mut self.aof {
             aof.append_history(replid, offset);
@@ -159,47 +162,47 @@ impl LogFile {
         self.policy
     }
 
-    /// Whether the append-only file is enabled.
+    /// Whether the AOF is enabled.
     pub(crate) fn is_open(&self) -> bool {
         self.aof.is_some()
     }
 
-    /// How many bytes are not written yet.
+    /// Number of buffered bytes not yet written.
     pub(crate) fn buffered(&self) -> usize {
         self.aof.as_ref().map_or(0, Aof::buffered)
     }
 
-    /// The bytes of all its files.
+    /// Total size of the AOF in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.aof.as_ref().map_or(0, Aof::size)
     }
 
-    /// By how many bytes it has grown since the last rewrite.
+    /// Growth in bytes since the last rewrite.
     pub(crate) fn growth(&self) -> u64 {
         self.size().saturating_sub(self.aof.as_ref().map_or(0, Aof::size_after_rewrite))
     }
 
-    /// Whether it is on, and a rewrite may begin.
+    /// Whether the AOF is enabled and a rewrite may start.
     pub(crate) fn may_rewrite(&self, now: Instant) -> bool {
         self.aof.as_ref().is_some_and(|aof| aof.may_rewrite(now))
     }
 
-    /// The offset up to which the file is on the disk. `None` if there is no such file.
+    /// The replication offset up to which the AOF is durable, or `None` if the AOF is disabled.
     pub(crate) fn synced(&self) -> Option<u64> {
         self.aof.as_ref().map(|_| self.synced)
     }
 
-    /// Why the file cannot be written at present.
+    /// The current write error, if any.
     pub(crate) fn error(&self) -> Option<&AofError> {
         self.aof.as_ref()?.last_write_error()
     }
 
-    /// The files that a rewrite would be about.
+    /// The AOF that a rewrite applies to: the open one, or else the one-off AOF.
     fn rewritten(&self) -> Option<&Aof> {
         self.aof.as_ref().or(self.single.as_ref())
     }
 
-    /// Whether a rewrite is observing the keyspace.
+    /// Whether a rewrite is scanning the keyspace.
     pub(crate) fn is_walking(&self) -> bool {
         self.rewritten().is_some_and(Aof::walking)
     }
@@ -208,7 +211,7 @@ impl LogFile {
         self.rewritten().is_some_and(Aof::is_rewriting)
     }
 
-    /// The memory that a rewrite takes because clients write faster than the disk.
+    /// Extra memory used by a rewrite because client writes outpace the disk.
     pub(crate) fn rewrite_excess(&self) -> usize {
         self.rewritten().map_or(0, Aof::rewrite_excess)
     }
@@ -227,7 +230,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Begins to write the present data to files that are not continued.
+    /// Starts writing the current data to a one-off AOF.
     fn begin_single(
         &mut self,
         config: &Config,
@@ -244,7 +247,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Sets the file of the running node.
+    /// Installs the AOF that the node appends to.
     pub(crate) fn open(&mut self, aof: Aof) {
         self.aof = Some(aof);
     }
@@ -267,7 +270,7 @@ impl LogFile {
         self.aof.as_mut().into_iter().for_each(Aof::reset_delayed_fsyncs);
     }
 
-    /// Writes its lines of INFO.
+    /// Writes the AOF fields of `INFO`.
     pub(crate) fn describe(&self, now: Instant, text: &mut String) {
         let rewrites = &self.rewrites;
         let mut line = |name: &str, value: &dyn Display| _ = write!(text, "{name}:{value}\r\n");
@@ -295,7 +298,7 @@ impl LogFile {
 }
 
 impl Server {
-    /// Writes the additions of this tick to the append-only file, and syncs them according to `appendfsync`.
+    /// Writes this tick's commands to the AOF, and syncs them according to `appendfsync`.
     pub(in crate::server) fn flush_aof(&mut self) {
         let offset = self.log.offset();
         let file = &mut self.log.file;
@@ -316,13 +319,13 @@ impl Server {
             return;
         }
         warning!("{error}");
-        // The data of these replies is not on the disk, so no client may see them.
+        // These replies depend on writes that did not reach the disk, so they must not be sent.
         for key in self.clients.keys_where(|client| client.queued && matches!(client.kind, Kind::Normal)) {
             self.clients.doom(key);
         }
     }
 
-    /// Begins the append-only file again, because the data was replaced.
+    /// Starts a fresh AOF after the dataset has been replaced.
     pub(in crate::server) fn restart_aof(&mut self) {
         let aux = self.snapshot_aux();
         let file = &mut self.log.file;
@@ -333,7 +336,7 @@ impl Server {
         }
     }
 
-    /// Whether the append-only file is being rewritten.
+    /// Whether an AOF rewrite is in progress.
     pub(crate) fn is_rewriting(&self) -> bool {
         self.log.file.is_rewriting()
     }
@@ -345,7 +348,7 @@ impl Server {
         Ok(!self.log.file.rewrite_scheduled)
     }
 
-    /// Begins to rewrite the append-only file. If a snapshot is running, this is tried again later.
+    /// Starts an AOF rewrite. If a snapshot is running, the rewrite is retried later.
     fn start_rewrite(&mut self) -> Result<(), AofError> {
         if self.is_walking() {
             return Ok(());
@@ -374,8 +377,9 @@ impl Server {
         begun
     }
 
-    /// Under heavy writes a base is replaced within seconds, and to compress it takes about as long as those writes. A smaller base
-    /// would also be replaced sooner.
+    /// Whether to compress the next base. Under heavy write load, a base is replaced within seconds, and
+    /// compressing it costs about as much as the writes themselves. A smaller base would also trigger the
+    /// next rewrite sooner.
     fn is_base_worth_compressing(&self) -> bool {
         let file = &self.log.file;
         let free = || {
@@ -397,7 +401,7 @@ impl Server {
         self.log.file.rewrite_due = due;
     }
 
-    /// Continues a rewrite. Begins one that is due, as soon as it takes only a moment to begin.
+    /// Advances a running rewrite, or starts a due one once it can start without a long stall.
     pub(in crate::server) fn step_rewrite(&mut self) {
         let (now, file) = (self.clock.instant, &mut self.log.file);
         let rewritten = file.aof.as_mut().or(file.single.as_mut());
@@ -422,7 +426,7 @@ impl Server {
         }
     }
 
-    /// Applies changes of the directives on the append-only file.
+    /// Applies changes to the AOF directives.
     pub(in crate::server) fn apply_aof_settings(&mut self) {
         let (policy, base_options) = (policy(&self.config), self.base_options());
         let on = self.config.settings.bool("appendonly");
@@ -453,7 +457,7 @@ impl Server {
         }
     }
 
-    /// Called after a transaction. Turns the append-only file on or off, if one of its commands has asked for that.
+    /// Called after a transaction. Applies any `appendonly` change that the transaction made.
     #[inline]
     pub(in crate::server) fn switch_aof_if_due(&mut self) {
         if self.log.file.switch_due {
@@ -462,7 +466,7 @@ impl Server {
         }
     }
 
-    /// Sets `appendonly` back to `no` if the file could not be turned on. Returns whether the directive has stayed as it was.
+    /// Resets `appendonly` to `no` if the AOF could not be enabled. Returns false in that case.
     pub(crate) fn settle_appendonly(&mut self) -> bool {
         let is_later = self.log.file.switch_due || self.storage.loading().is_some();
         let has_failed = self.config.settings.bool("appendonly") && !self.log.file.is_open() && !is_later;
@@ -472,8 +476,8 @@ impl Server {
         !has_failed
     }
 
-    /// For the end of the process: completes the first append-only file, if it is being written.
-    /// Fails if the file is still incomplete.
+    /// Called at shutdown. Finishes the initial AOF rewrite if one is in progress, and fails if the AOF is
+    /// still incomplete.
     pub(in crate::server) fn complete_first_aof(&mut self) -> Result<(), Unfinished> {
         let file = &mut self.log.file;
         let Some(aof) = file.aof.as_mut().filter(|_| file.is_first) else { return Ok(()) };
@@ -509,7 +513,7 @@ impl Server {
         }
     }
 
-    /// Closes the append-only file.
+    /// Closes the AOF.
     pub(in crate::server) fn close_aof(&mut self) {
         let file = &mut self.log.file;
         file.synced = 0;

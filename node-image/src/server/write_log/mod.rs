@@ -1,5 +1,5 @@
-//! The log of writes: the stream for replicas, and the append-only file. [`Log`] owns both, and adds to both at once, so that no
-//! other part of the server can forget one of them.
+//! The write log, which consists of the replication stream and the AOF. [`Log`] owns both and always appends
+//! to them together, so that no caller can miss one.
 
 mod file;
 
@@ -16,20 +16,21 @@ use crate::replication::{Absent, History};
 const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 const EXEC: &[u8] = b"*1\r\n$4\r\nEXEC\r\n";
 
-/// Why a node adds an entry to its stream. The entry itself does not show this, so a replica does not know it.
+/// Why a node appends an entry to its stream. The cause is not stored in the entry, so replicas do not see
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// The command of a client.
+    /// A client command.
     Client,
     /// A key or a field has expired.
     Expiry,
     /// A key was evicted.
     Eviction,
-    /// Data of slots that move to this shard.
+    /// Data from slots that are migrating to this shard.
     SlotsArriving,
-    /// Keys are deleted whose slots this shard does not own: they have moved away, or their move here has failed.
+    /// Deletion of keys in slots that this shard does not own, after a completed export or a failed import.
     SlotsLeaving,
-    /// No change of data: a heartbeat, a request for acknowledgements, or a published message.
+    /// An entry that changes no data: a heartbeat, an acknowledgement request or a published message.
     Signal,
 }
 
@@ -45,7 +46,7 @@ impl Cause {
     ];
 }
 
-/// What a node has written: the history of its stream with the backlog, and the append-only file.
+/// A node's replication history, backlog and AOF.
 #[derive(Debug)]
 pub struct Log {
     history: History,
@@ -54,28 +55,29 @@ pub struct Log {
     /// See [`Group::Single`].
     single: Vec<u8>,
     data_offset: u64,
-    /// The bytes that this node has added, by [`Cause`].
+    /// Bytes appended by this node, by [`Cause`].
     caused: [u64; Cause::ALL.len()],
 }
 
-/// Whether the commands that are being added belong to one group.
+/// State of the current atomic group of commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Group {
-    /// There is no group.
+    /// No group is open.
     #[default]
     No,
-    /// There is a group, but nothing was added yet.
+    /// A group is open but still empty.
     Expected,
-    /// The group has one command, which is kept in [`Log::single`] after MULTI. If there are no others, MULTI is not needed.
+    /// The group has one command, buffered in [`Log::single`] behind a MULTI. The MULTI is dropped if no
+    /// other command follows.
     Single,
-    /// MULTI was added, and further commands follow.
+    /// MULTI has been written, and further commands are appended directly.
     Begun,
 }
 
-/// What adds to the log.
+/// Appending to the log.
 impl Log {
-    /// Adds bytes to the backlog and to the append-only file, which also says of what history they are. Nothing else adds to
-    /// either of them, but for the annotations of the file.
+    /// Appends bytes to the backlog and the AOF, first recording the replication ID in the AOF if it has
+    /// changed. Apart from AOF annotations, all writes to either go through here.
     fn write(&mut self, bytes: &[u8]) {
         if self.history.take_new_id() {
             self.file.append_history(&self.history.replid, self.history.offset());
@@ -84,8 +86,8 @@ impl Log {
         self.file.append(bytes);
     }
 
-    /// Adds a command of this node. Commands that belong together stand between MULTI and EXEC, unless there is only one: the
-    /// first one is kept back until there is a second.
+    /// Appends a locally originated command. A group is wrapped in MULTI and EXEC unless it has only one
+    /// command, so its first command is buffered until a second one arrives.
     pub(super) fn append(&mut self, cause: Cause, command: &[u8]) {
         if let Some(bytes) = self.caused.get_mut(cause as usize) {
             *bytes += command.len() as u64;
@@ -104,7 +106,7 @@ impl Log {
         self.write(command);
     }
 
-    /// Adds bytes of the parent's stream as they came.
+    /// Appends bytes from the upstream's stream verbatim.
     pub(super) fn pass_on(&mut self, bytes: &[u8]) {
         self.file.stamp();
         self.write(bytes);
@@ -115,13 +117,14 @@ impl Log {
         self.write(bytes);
     }
 
-    /// Records in the append-only file alone that what follows is written under this epoch. Replicas learn that from the barrier
-    /// in the stream.
+    /// Records the epoch of the following writes, in the AOF only. Replicas learn it from the barrier in the
+    /// stream.
     pub(super) fn note_write_epoch(&mut self, epoch: Epoch) {
         self.file.append_write_epoch(epoch);
     }
 
-    /// The commands that follow belong together, until [`Log::end_group`]. Returns false if they are part of a group already.
+    /// Opens an atomic group of commands that lasts until [`Log::end_group`]. Returns false if a group is
+    /// already open.
     pub(super) fn begin_group(&mut self) -> bool {
         let begins = self.group == Group::No;
         if begins {
@@ -130,7 +133,8 @@ impl Log {
         begins
     }
 
-    /// Adds the command that was kept back, after MULTI: another command follows, or one that may look at the stream.
+    /// Writes MULTI and the buffered command. Called before another command is appended, or before running
+    /// one that may inspect the stream.
     #[inline]
     pub(super) fn release_group(&mut self) {
         if self.group == Group::Single {
@@ -139,7 +143,7 @@ impl Log {
         }
     }
 
-    /// The group is complete.
+    /// Closes the current group.
     pub(super) fn end_group(&mut self) {
         match std::mem::take(&mut self.group) {
             Group::No | Group::Expected => {}
@@ -156,12 +160,13 @@ impl Log {
         self.note_data();
     }
 
-    /// The spare buffers of the backlog and of the append-only file. Both grow until the next sync, here or at a replica, and then shrink.
+    /// Spare buffers for the backlog and the AOF. Both grow until the next fsync, locally or on a replica,
+    /// and then shrink.
     pub(super) fn spares(&mut self) -> impl Iterator<Item = &mut SpareBuffers> {
         std::iter::once(&mut self.history.backlog.spare).chain(self.file.aof.as_mut().and_then(Aof::spare))
     }
 
-    /// Frees the buffer for a command that is kept back if it has become larger than `most` bytes.
+    /// Frees the buffer for a group's first command if it has grown beyond `most` bytes.
     pub(super) fn trim_buffer(&mut self, most: usize) {
         if self.single.capacity() > most {
             self.single = Vec::new();
@@ -169,7 +174,7 @@ impl Log {
     }
 }
 
-/// What is known of the log.
+/// Construction and accessors.
 impl Log {
     pub(super) fn new(history: History, config: &Config) -> Self {
         let file = LogFile::new(config);
@@ -183,31 +188,31 @@ impl Log {
         }
     }
 
-    /// The history of the stream, and its recent past.
+    /// The replication history and backlog.
     #[must_use]
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// Bytes of the stream so far.
+    /// The current replication offset.
     #[must_use]
     pub fn offset(&self) -> u64 {
         self.history.offset()
     }
 
-    /// The name of each cause, and the bytes that this node has added for it since its start. `MULTI` and `EXEC` do not count.
+    /// Each cause's name and the bytes appended for it since startup, excluding `MULTI` and `EXEC`.
     pub(crate) fn bytes_by_cause(&self) -> impl Iterator<Item = (&'static str, u64)> {
         Cause::ALL
             .into_iter()
             .map(|(cause, name)| (name, self.caused.get(cause as usize).copied().unwrap_or(0)))
     }
 
-    /// The offset after the last change of data.
+    /// The offset just after the last data change.
     pub(super) fn data_offset(&self) -> u64 {
         self.data_offset
     }
 
-    /// All of the stream so far counts as a change of data.
+    /// Advances the data offset to the current end of the stream.
     pub(super) fn note_data(&mut self) {
         self.data_offset = self.history.offset();
     }
@@ -217,12 +222,13 @@ impl Log {
         &self.file
     }
 
-    /// The append-only file, to be opened or closed. Only the log adds to it.
+    /// Mutable access to the AOF, for opening and closing it. Only the log appends to it.
     pub(crate) fn file_mut(&mut self) -> &mut LogFile {
         &mut self.file
     }
 
-    /// Whether the stream is kept. It is from when there is an append-only file, or when the node `is_managed`.
+    /// Whether the stream is being recorded. Recording starts as soon as there is an AOF or the node is
+    /// managed.
     pub(super) fn is_recorded(&mut self, is_managed: bool) -> bool {
         if !self.history.is_recorded() && (self.file.is_open() || is_managed) {
             self.history.record();
@@ -231,7 +237,8 @@ impl Log {
     }
 }
 
-/// What changes the history without adding to it. The methods are those of [`History`] and [`Backlog`](crate::replication::Backlog).
+/// Operations that modify the history without appending to it. They delegate to [`History`] and
+/// [`Backlog`](crate::replication::Backlog).
 impl Log {
     pub(super) fn record(&mut self) {
         self.history.record();
@@ -257,12 +264,13 @@ impl Log {
         self.history.rename(replid, switch);
     }
 
-    /// The data differ from those of the history that they came from: nobody can go on from here, nor this node elsewhere.
+    /// Clears the replication ID because the data has diverged from its history. This rules out partial
+    /// resyncs, both from and by this node.
     pub(super) fn disown(&mut self) {
         self.history.replid.clear();
     }
 
-    /// Notes which database the stream has selected; `None`: the next command needs a SELECT.
+    /// Sets the database selected in the stream. `None` forces a SELECT before the next command.
     pub(super) fn set_stream_db(&mut self, db: Option<usize>) {
         self.history.stream_db = db;
     }
@@ -279,7 +287,7 @@ impl Log {
         self.history.backlog.trim(needed);
     }
 
-    /// Forgets the recent past: no replica is expected to ask for it.
+    /// Clears the backlog when no replica is expected to need it.
     pub(super) fn forget_past(&mut self) {
         self.history.backlog.reset(self.history.offset());
     }

@@ -1,4 +1,4 @@
-//! `CLUSTER MIGRATESLOTS`. Source: this command of Valkey 9.
+//! `CLUSTER MIGRATESLOTS`, modelled on the Valkey 9 command.
 
 use kv_core::id::NodeId;
 use kv_core::slot::{Slot, SlotSet};
@@ -11,7 +11,8 @@ fn refused<T>(text: impl std::fmt::Display) -> Result<T, CommandError> {
     Err(CommandError::text(format!("ERR {text}")))
 }
 
-/// `CLUSTER MIGRATESLOTS SLOTSRANGE first last ... NODE id [SLOTSRANGE ...]`: begins all of these moves, or none.
+/// `CLUSTER MIGRATESLOTS SLOTSRANGE first last ... NODE id [SLOTSRANGE ...]`: starts either all of the
+/// migrations or none.
 pub(super) fn migrate(server: &mut Server, args: Args<'_>) -> CommandResult {
     let roster = super::roster(server)?;
     if roster.own().master.is_some() {
@@ -25,7 +26,7 @@ pub(super) fn migrate(server: &mut Server, args: Args<'_>) -> CommandResult {
     let ordered = server.ordered_slots();
     let (mut moves, mut named, mut index) = (Vec::new(), SlotSet::default(), 2);
     while index < args.len() {
-        // valkey-cli 9.1 sends this word with a zero byte at its end.
+        // valkey-cli 9.1 sends this keyword with a trailing NUL byte.
         if !args.is(index, "slotsrange") && !args.is(index, "slotsrange\0") {
             return Err(CommandError::Syntax);
         }
@@ -46,7 +47,8 @@ pub(super) fn migrate(server: &mut Server, args: Args<'_>) -> CommandResult {
     server.order_moves(moves)
 }
 
-/// Reads ranges from `index` on, all of whose slots this node must own. Returns them and the index behind them.
+/// Parses slot ranges starting at `index`, all of which this node must own. Returns the slots and the index
+/// of the next argument.
 fn own_ranges(roster: &Roster, args: Args<'_>, mut index: usize) -> Result<(SlotSet, usize), CommandError> {
     let (mut slots, mut ranges, mut owner) = (SlotSet::default(), Vec::<(Slot, Slot)>::new(), None);
     while index < args.len() && args.integer(index).is_ok() {
@@ -86,7 +88,7 @@ fn own_ranges(roster: &Roster, args: Args<'_>, mut index: usize) -> Result<(Slot
     }
 }
 
-/// The other master that the argument at `index` names.
+/// Parses the argument at `index` as the ID of another master.
 fn target(server: &Server, args: Args<'_>, index: usize) -> Result<NodeId, CommandError> {
     let (roster, name) = (super::roster(server)?, args.at(index));
     let shown = String::from_utf8_lossy(name.get(..64).unwrap_or(name));

@@ -1,4 +1,4 @@
-//! CLUSTER subcommands that change a cluster. A node with an operator refuses them.
+//! CLUSTER subcommands that modify the cluster. Managed nodes reject them.
 
 mod migrate_slots;
 
@@ -12,8 +12,8 @@ use crate::server::{ClientKey, Server};
 use crate::unmanaged::exchange::Letter;
 use crate::unmanaged::roster::{Open, Roster};
 
-/// The part of the spec that a managed cluster has instead of this subcommand. `None` if there is no such subcommand
-/// here.
+/// A hint on what replaces this subcommand in a managed cluster, or `None` if this module does not handle the
+/// subcommand.
 fn instead(name: &[u8]) -> Option<&'static str> {
     Some(match name {
         b"addslots"
@@ -23,28 +23,33 @@ fn instead(name: &[u8]) -> Option<&'static str> {
         | b"flushslots"
         | b"setslot"
         | b"migrateslots"
-        | b"cancelslotmigrations" => "slots move by themselves when spec.shards changes",
+        | b"cancelslotmigrations" => "slots are migrated automatically when spec.shards changes",
         b"flushslot" => "delete the keys that CLUSTER GETKEYSINSLOT lists",
-        b"syncslots" => "spec.source takes over the data of another cluster",
-        b"meet" | b"forget" | b"reset" => "nodes come and go with spec.shards and spec.replicasPerShard",
-        b"replicate" => "who copies whom follows from spec.replicasPerShard and spec.replication",
+        b"syncslots" => "use spec.source to import the data of another cluster",
+        b"meet" | b"forget" | b"reset" => {
+            "nodes are added and removed through spec.shards and spec.replicasPerShard"
+        }
+        b"replicate" => {
+            "the replication topology is determined by spec.replicasPerShard and spec.replication"
+        }
         b"bumpepoch" | b"set-config-epoch" => "epochs are decided by the nodes of a shard",
         _ => return None,
     })
 }
 
-/// Runs a subcommand that changes the cluster. In a managed cluster it is refused. `None` if it is another subcommand.
+/// Runs a subcommand that modifies the cluster, or rejects it in a managed cluster. Returns `None` for any
+/// other subcommand.
 pub(crate) fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> Option<CommandResult> {
     let name = args.at(1).to_ascii_lowercase();
     if server.routing.is_managed() {
         let instead = instead(&name)?;
         let name = String::from_utf8_lossy(&name).to_uppercase();
         return Some(Err(CommandError::text(format!(
-            "ERR CLUSTER {name} not allowed: this cluster is set by its KvCluster; {instead}"
+            "ERR CLUSTER {name} not allowed: this cluster is managed by its KvCluster; {instead}"
         ))));
     }
-    // These subcommands can change the parent of this node, and with it the history of the stream, or they have no
-    // reply.
+    // These subcommands either have no reply, or can change this node's upstream and therefore its
+    // replication history.
     let alone = [&b"kv-exchange"[..], b"kv-export", b"kv-publish", b"replicate", b"reset", b"failover"]
         .contains(&name.as_slice());
     if alone && server.is_executing(key) {
@@ -61,19 +66,22 @@ pub(crate) fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> Option
         b"reset",
     ];
     if moves.contains(&name.as_slice()) && server.replication.failover().is_some() {
-        return Some(Err(CommandError::text("ERR a replica takes this master's place: ask that one")));
+        return Some(Err(CommandError::text(
+            "ERR a replica is taking over from this master: send the command to that replica",
+        )));
     }
     let done = match (name.as_slice(), args.len()) {
         (b"kv-publish", 4 | 5) => {
             server.hear_message(args);
-            return Some(Ok(())); // who sends these does not read
+            return Some(Ok(())); // the sender does not read replies
         }
         (b"kv-exchange", 4) => return Some(exchange(server, key, args)),
         (b"kv-export", 3) => return Some(server.export_offer(key, args.at(2))),
         (b"migrateslots", 4..) => migrate_slots::migrate(server, args),
         (b"cancelslotmigrations", 2) => server.cancel_moves(),
         (b"syncslots", _) => Err(CommandError::text(
-            "ERR Slots of a Valkey server cannot come this way: it has no cluster bus to this node. Use MIGRATE",
+            "ERR Slots cannot be imported from a Valkey server this way: it has no cluster bus to this \
+             node. Use MIGRATE",
         )),
         (b"flushslot", 3 | 4) => flush_slot(server, args),
         (b"meet", 4 | 5) => meet(server, args),
@@ -100,7 +108,7 @@ pub(crate) fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> Option
     Some(done.map(|()| server.reply(key).ok()))
 }
 
-/// The roster, which every node of a cluster without an operator has.
+/// Returns the roster, which every node in an unmanaged cluster has.
 fn roster(server: &Server) -> Result<&Roster, CommandError> {
     server.routing.roster().ok_or(CommandError::text("ERR This instance has cluster support disabled"))
 }
@@ -109,11 +117,11 @@ fn revise(server: &mut Server, change: impl FnOnce(&mut Roster)) -> CommandResul
     Ok(server.revise(change)?)
 }
 
-/// `CLUSTER KV-EXCHANGE MEET|KNOWN letter`: another node sends what it knows of the cluster. The reply is what this
-/// node knows.
+/// `CLUSTER KV-EXCHANGE MEET|KNOWN letter`: receives another node's view of the cluster and replies with this
+/// node's view.
 fn exchange(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let letter: Letter = serde_json::from_slice(args.at(3))
-        .map_err(|error| CommandError::text(format!("ERR no letter of a node: {error}")))?;
+        .map_err(|error| CommandError::text(format!("ERR invalid gossip message: {error}")))?;
     let answer = server.on_letter(key, &letter, args.is(2, "MEET"))?;
     let answer = Letter { status: Some(server.status()), ..answer }.text();
     server.stats.count_letters(answer.len(), args.at(3).len());
@@ -143,7 +151,7 @@ fn unknown(args: Args<'_>, index: usize) -> CommandError {
     ))
 }
 
-/// The id of the node that an argument names, if the node is known.
+/// Parses an argument as the ID of a known node.
 fn node(server: &Server, args: Args<'_>, index: usize) -> Option<NodeId> {
     let id: NodeId = args.text(index).ok()?.parse().ok()?;
     server.routing.roster()?.records().contains_key(&id).then_some(id)
@@ -151,7 +159,7 @@ fn node(server: &Server, args: Args<'_>, index: usize) -> Option<NodeId> {
 
 fn forget(server: &mut Server, args: Args<'_>) -> CommandResult {
     let known = roster(server)?;
-    // Tools tell each node, which may have heard it from another one by then.
+    // Tools send FORGET to every node, and this one may already have learned of it through gossip.
     if args.text(2)?.parse().is_ok_and(|id| known.has_forgotten(id)) {
         return Ok(());
     }
@@ -199,8 +207,9 @@ fn reset(server: &mut Server, args: Args<'_>) -> CommandResult {
     server.reset_cluster(hard)
 }
 
-/// `CLUSTER FAILOVER`: this replica takes over from its master in a switchover. With `FORCE` it becomes the master when
-/// most masters agree, and with `TAKEOVER` at once, whatever state the old one is in.
+/// `CLUSTER FAILOVER`: this replica takes over from its master in a switchover. With `FORCE`, it becomes
+/// master once a majority of masters agree. With `TAKEOVER`, it does so immediately, regardless of the old
+/// master's state.
 fn take_over(server: &mut Server, args: Args<'_>) -> CommandResult {
     if roster(server)?.own().master.is_none() {
         return Err(CommandError::text("ERR You should send CLUSTER FAILOVER to a replica"));
@@ -213,7 +222,7 @@ fn take_over(server: &mut Server, args: Args<'_>) -> CommandResult {
     }
 }
 
-/// Slots that are given one by one, or as ranges. None may occur twice.
+/// Slots parsed from a list or from ranges. Duplicates are an error.
 type Slots = Result<BTreeSet<Slot>, CommandError>;
 
 fn listed(args: Args<'_>) -> Slots {
@@ -386,7 +395,8 @@ fn set_slot(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     Ok(())
 }
 
-/// `SETSLOT NODE`. A node that has imported the slot takes an epoch higher than all others, so that its claim wins.
+/// `SETSLOT NODE`. A node that has imported the slot bumps its epoch above all others, so that its claim
+/// wins.
 fn give(roster: &mut Roster, slot: Slot, owner: NodeId, empty: bool) {
     let taken = owner == roster.me() && matches!(roster.open(slot), Some(Open::Importing(_)));
     if taken || (empty && matches!(roster.open(slot), Some(Open::Migrating(_)))) {

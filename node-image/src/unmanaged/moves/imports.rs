@@ -1,5 +1,5 @@
-//! The records of imports that follow from the node records and the keys alone: those of a replica's master, and those that
-//! have failed and still have keys here.
+//! Migration log entries that are derived solely from node records and keys: imports running on this
+//! replica's master, and failed imports whose keys have not been deleted yet.
 
 use kv_core::id::NodeId;
 
@@ -7,7 +7,7 @@ use crate::server::{MovePart, MoveRecord, MoveState, Server};
 use crate::unmanaged::roster::{FAILOVER, NodeRecord, Taking};
 
 impl Server {
-    /// Brings these records up to date.
+    /// Updates the derived migration log entries.
     pub(super) fn watch_imports(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let (leader, now) = (roster.leader(), self.clock.unix_ms / 1000);
@@ -41,7 +41,8 @@ impl Server {
     }
 }
 
-/// How a watched import has ended, according to the node record of the shard's master. `None` while it runs.
+/// The outcome of an import that a replica is observing, according to its master's node record. `None` while
+/// the import is running.
 fn end_of<'a>(record: &MoveRecord, leader: NodeId, master: &'a NodeRecord) -> Option<(MoveState, &'a str)> {
     let answer = master.takes.iter().find(|answer| answer.name == record.name);
     Some(match answer.map(|answer| &answer.stage) {
@@ -50,7 +51,9 @@ fn end_of<'a>(record: &MoveRecord, leader: NodeId, master: &'a NodeRecord) -> Op
         Some(Taking::Failed(why)) => (MoveState::Cleaning, why),
         _ if master.slots.is_superset(&record.slots) => (MoveState::Done, ""),
         Some(Taking::Inherited) => (MoveState::Cleaning, FAILOVER),
-        None if record.target == Some(leader) => (MoveState::Cleaning, "the master has given the import up"),
-        None => (MoveState::Cleaning, "this node has left the master that imports the slots"),
+        None if record.target == Some(leader) => (MoveState::Cleaning, "the master has aborted the import"),
+        None => {
+            (MoveState::Cleaning, "this node no longer replicates the master that is importing the slots")
+        }
     })
 }

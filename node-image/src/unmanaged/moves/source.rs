@@ -1,5 +1,5 @@
-//! The source of a slot move in a cluster without an operator. It does what an operator does elsewhere: it holds writes
-//! when the keys are sent, and gives the slots away when the target has them.
+//! The source side of a slot migration in an unmanaged cluster. It takes on the operator's job: it pauses
+//! writes once the keys have been sent, and hands over the slots once the target has all the data.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -16,47 +16,48 @@ use crate::server::{ClientKey, MovePart, MoveRecord, MoveState, Partner, Server}
 use crate::unmanaged::roster::{Giving, Offer, Roster, Taking};
 use crate::{notice, warning};
 
-/// How many moves may wait for their turn.
+/// Maximum number of queued migrations.
 const MOST_WAITING: usize = 1000;
 
-/// How long writes are held for a target that does not have everything yet. Twice
-/// `cluster-manual-failover-timeout` counts if that is less.
+/// How long writes stay paused while waiting for the target to catch up. Capped at twice
+/// `cluster-manual-failover-timeout`.
 const HOLD: Duration = Duration::from_secs(5);
 
-/// How long a target that is not busy may take to ask for the keys.
+/// Timeout for an idle target to request the keys.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// How long the source waits for the target's reason after the export has ended.
+/// How long the source waits for the target to report a failure reason after the export has stopped.
 const REASON: Duration = Duration::from_millis(500);
 
-/// How long the next letter of a target may take without any fault.
+/// Maximum delay before the target's next gossip message under normal conditions.
 const LETTER: Duration = Duration::from_secs(1);
 
-/// Valkey's words for a move whose source has lost the slots, or was replaced.
+/// Valkey's error text for a migration whose source has lost the slots or been replaced.
 const NOT_OWNED: &str = "Slots are no longer owned by myself";
 
-/// The moves that users have asked for.
+/// Migrations requested by users.
 #[derive(Debug, Default)]
 pub(in crate::unmanaged) struct Orders {
     waiting: VecDeque<MoveRecord>,
     running: Vec<Running>,
-    /// Whether moves stop before they hold writes, for tests.
+    /// For tests: migrations stop before pausing writes.
     stalled: bool,
-    /// Whether moves stop before they give up the slots, for tests.
+    /// For tests: migrations stop before releasing the slots.
     keeps: bool,
 }
 
-/// The move of an offer of this node. An offer without it is from before a restart, or from a replaced master.
+/// Runtime state for one of this node's offers. An offer without this state predates a restart or was
+/// inherited from a replaced master.
 #[derive(Debug)]
 struct Running {
     offer: Offer,
-    /// Since when the target could have asked for the keys. `None` once it has.
+    /// When the target became free to request the keys. `None` once it has requested them.
     unasked: Option<Instant>,
-    /// Why the export has ended or cannot begin, and when.
+    /// Why and when the export stopped or failed to start.
     broken: Option<(String, Instant)>,
 }
 
-/// What a source does about an offer whose slots it still serves.
+/// The source's next action for an offer whose slots it still serves.
 #[derive(Debug)]
 enum Step {
     Wait,
@@ -72,18 +73,18 @@ impl Orders {
 }
 
 impl Server {
-    /// The moves that wait for their turn, the latest first.
+    /// Queued migrations, newest first.
     pub(crate) fn waiting_moves(&self) -> impl Iterator<Item = &MoveRecord> {
         self.unmanaged.orders.waiting.iter().rev()
     }
 
-    /// Notes that an export has ended. Returns false if it is none of a user's move.
+    /// Records that an export has stopped. Returns false if it does not belong to a user-requested migration.
     pub(crate) fn note_broken_export(&mut self, name: &str, why: &str) -> bool {
         let running = self.unmanaged.orders.running_mut(name);
         running.map(|running| running.broken = Some((why.to_owned(), self.clock.instant))).is_some()
     }
 
-    /// The slots that this node gives away, now or when their turn comes.
+    /// The slots in this node's running and queued outgoing migrations.
     pub(in crate::unmanaged) fn ordered_slots(&self) -> SlotSet {
         let offers = self.routing.roster().map(Roster::offers).unwrap_or_default();
         let offered = offers.iter().filter(|offer| offer.stage != Giving::Gone).map(|offer| &offer.slots);
@@ -91,12 +92,14 @@ impl Server {
         offered.chain(waiting).fold(SlotSet::default(), SlotSet::union)
     }
 
-    /// `CLUSTER MIGRATESLOTS`: moves each set of slots to its node.
-    /// Fails if too many moves wait already. None is added then.
+    /// `CLUSTER MIGRATESLOTS`: queues a migration for each slot set and target. Fails without adding any if
+    /// the queue limit would be exceeded.
     pub(in crate::unmanaged) fn order_moves(&mut self, moves: Vec<(SlotSet, NodeId)>) -> CommandResult {
         if self.unmanaged.orders.waiting.len() + moves.len() > MOST_WAITING {
-            let text =
-                format!("ERR At most {MOST_WAITING} migrations can wait: give one of them several ranges");
+            let text = format!(
+                "ERR At most {MOST_WAITING} migrations can be queued: combine several ranges into one \
+                     migration"
+            );
             return Err(CommandError::text(text));
         }
         for (slots, to) in moves {
@@ -108,8 +111,8 @@ impl Server {
         Ok(())
     }
 
-    /// `CLUSTER CANCELSLOTMIGRATIONS`: ends all moves whose slots are not given away yet.
-    /// Fails if there is no such move, or if the roster cannot be written.
+    /// `CLUSTER CANCELSLOTMIGRATIONS`: cancels all migrations whose slots have not been released yet. Fails
+    /// if there are none, or if the roster cannot be written.
     pub(in crate::unmanaged) fn cancel_moves(&mut self) -> CommandResult {
         let offers = self.routing.roster().map(Roster::offers).unwrap_or_default();
         let offered = offers.iter().filter(|offer| offer.stage == Giving::Offered);
@@ -120,7 +123,8 @@ impl Server {
         } else if self.unmanaged.orders.waiting.is_empty() {
             return Err(CommandError::text(match self.routing.is_between() {
                 true => {
-                    "ERR The target decides now: if it is lost, use CLUSTER FORGET or replace it by a replica"
+                    "ERR The outcome now depends on the target: if it is lost, use CLUSTER FORGET or \
+                     promote one of its replicas"
                 }
                 false => "ERR No migrations ongoing",
             }));
@@ -131,18 +135,18 @@ impl Server {
         Ok(())
     }
 
-    /// `DEBUG SLOTMIGRATION PREVENT-PAUSE`: lets moves stop before they hold writes, or go on.
+    /// `DEBUG SLOTMIGRATION PREVENT-PAUSE`: sets whether migrations stop before pausing writes.
     pub(crate) fn stall_moves(&mut self, stalled: bool) {
         self.unmanaged.orders.stalled = stalled;
     }
 
-    /// `DEBUG SLOTMIGRATION PREVENT-FAILOVER`: lets moves stop before they give up the slots, or go on.
+    /// `DEBUG SLOTMIGRATION PREVENT-FAILOVER`: sets whether migrations stop before releasing the slots.
     pub(crate) fn keep_slots(&mut self, keeps: bool) {
         self.unmanaged.orders.keeps = keeps;
     }
 
-    /// `CLUSTER KV-EXPORT`: the target asks for the keys of an offer. From now on its connection receives commands.
-    /// Fails if there is no such offer, or its keys were asked for before.
+    /// `CLUSTER KV-EXPORT`: the target requests an offer's keys, and its connection carries the migration
+    /// stream from now on. Fails if the offer does not exist or its keys have already been requested.
     pub(in crate::unmanaged) fn export_offer(&mut self, key: ClientKey, name: &[u8]) -> CommandResult {
         let running = self.unmanaged.orders.running_mut(&String::from_utf8_lossy(name));
         let offer = running.and_then(|running| running.unasked.take().map(|_| running.offer.clone()));
@@ -151,8 +155,8 @@ impl Server {
         Ok(())
     }
 
-    /// Handles a letter that did not reach the node `to`. Moves to it fail if it has refused the connection or the
-    /// login, unless the slots are given up already.
+    /// Handles a failed gossip exchange with node `to`. If it refused the connection or the credentials,
+    /// migrations to it fail, unless their slots have already been released.
     pub(in crate::unmanaged) fn note_unreachable(&mut self, to: NodeId, error: &OutsideError) {
         let why = match error {
             OutsideError::Unreachable(error) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -170,7 +174,7 @@ impl Server {
         }
     }
 
-    /// How far a move has come, if the node records say more than its export, whose state is `state`.
+    /// Refines an export's `state` with any further progress shown in the node records.
     pub(crate) fn state_of_offer(&self, name: &str, state: MoveState) -> MoveState {
         let Some(roster) = self.routing.roster() else { return state };
         let Some(offer) = roster.offers().iter().find(|offer| offer.name == name) else { return state };
@@ -182,14 +186,14 @@ impl Server {
         }
     }
 
-    /// Does what is due for this node's offers, and makes the next ones.
+    /// Advances this node's offers and creates new ones from the queue.
     pub(super) fn step_source(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let offers = roster.offers().to_vec();
         let why = |offer: &Offer| match roster.answer_to(offer) {
             _ if roster.leader() != roster.me() => NOT_OWNED.to_owned(),
             Some(Taking::Failed(why)) => why.clone(),
-            _ => "the source or the target is no master of this cluster any more".to_owned(),
+            _ => "the source or the target is no longer a master in this cluster".to_owned(),
         };
         let made = self.unmanaged.orders.running.iter().map(|running| &running.offer);
         let gone = made.filter(|made| offers.iter().all(|offer| offer.name != made.name));
@@ -245,7 +249,7 @@ impl Server {
             (_, Some(_)) => return Step::Wait,
             _ if !roster.own().slots.is_superset(&offer.slots) => return fail(NOT_OWNED),
             _ if !roster.leads(offer.to) => {
-                return fail("Connection lost to target: it is no master of this cluster any more");
+                return fail("Connection lost to target: it is no longer a master in this cluster");
             }
             _ if is_silent => return fail("Timed out after too long with no interaction"),
             _ => {}
@@ -256,17 +260,18 @@ impl Server {
                 *since = now;
             }
             return match now.duration_since(*since) >= ANSWER {
-                true => {
-                    fail("the target does not ask for the keys: it may be paused, or of an earlier release")
-                }
+                true => fail(
+                    "the target has not requested the keys: it may be paused, or running an earlier \
+                         release",
+                ),
                 false => Step::Wait,
             };
         }
         let Some(export) = self.export_named(&offer.name) else { return Step::Wait };
-        // A replica that is taking this master's place would not know of the next step.
+        // A replica that is taking over from this master would miss the next step.
         let stays = self.replication.failover().is_none();
-        // All requests for given-up slots share one time limit. While a lost target uses it up, other moves keep their
-        // slots.
+        // All requests for released slots share one timeout. While a lost target is using it up, other
+        // migrations must not release their slots.
         let is_stuck = self.shard.between_since().is_some_and(|since| now.duration_since(since) > LETTER);
         let Orders { stalled, keeps, .. } = self.unmanaged.orders;
         let may_hold = stays && !is_stuck && !stalled && roster.has_caught_up(offer);
@@ -280,12 +285,12 @@ impl Server {
         }
     }
 
-    /// Offers the slots of the next move, unless the node must first do something else. Returns whether another move
-    /// may follow.
+    /// Creates an offer for the next queued migration, unless the node is busy. Returns whether the caller
+    /// should try another.
     fn make_offer(&mut self) -> bool {
         let leads = self.replication.link().is_none();
         let is_full = self.routing.roster().is_none_or(|roster| {
-            // Nodes that tell no status may be of a release that cannot read a record with several offers.
+            // Nodes that report no status may run a release that cannot parse a record with several offers.
             let most =
                 if roster.others().all(|id| self.liveness().status(id).is_some()) { MOST_RUNNING } else { 1 };
             roster.offers().len() >= most
@@ -310,7 +315,7 @@ impl Server {
         true
     }
 
-    /// Records the end of a move, and closes its export.
+    /// Records a migration's outcome and closes its export.
     fn end_order(&mut self, name: &str, state: MoveState, why: &str) {
         self.drop_export(name, why);
         let running = &mut self.unmanaged.orders.running;
@@ -318,11 +323,11 @@ impl Server {
         let Running { offer, .. } = running.remove(index);
         match state {
             MoveState::Done => {
-                notice!("The slots {} are node {}'s", offer.slots, offer.to);
+                notice!("Slots {} now belong to node {}", offer.slots, offer.to);
                 self.stats.moved_slots += offer.slots.len() as u64;
             }
             MoveState::Failed => {
-                warning!("The move of the slots {} to node {} failed: {why}", offer.slots, offer.to)
+                warning!("The migration of slots {} to node {} failed: {why}", offer.slots, offer.to)
             }
             _ => {}
         }

@@ -1,5 +1,5 @@
-//! The target of a slot move in a cluster without an operator. It imports what other masters offer, and
-//! claims the slots when they are given up.
+//! The target side of a slot migration in an unmanaged cluster. It imports the slots that other masters
+//! offer, and claims them once they are released.
 
 use std::time::Duration;
 
@@ -10,16 +10,17 @@ use crate::persist::StateError;
 use crate::server::{Import, MovePart, MoveState, Partner, Server};
 use crate::unmanaged::roster::{Answer, Offer, Taking};
 
-/// How long a move waits for replicas that lack some of its keys. The source holds writes meanwhile.
+/// How long a migration waits for the target's replicas to receive its keys. Writes stay paused on the source
+/// in the meantime.
 const REPLICAS: Duration = Duration::from_secs(1);
 
 impl Server {
-    /// Does what is due for the offers to this node.
+    /// Advances the migrations offered to this node.
     pub(super) fn step_target(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let open: Vec<Answer> = roster.taking().cloned().collect();
         let imports = self.shard.imports().iter();
-        // An import without an answer has outlasted CLUSTER RESET.
+        // An import without an answer is left over from before a CLUSTER RESET.
         let orphans = imports.filter(|import| open.iter().all(|answer| answer.name != import.name()));
         orphans.map(Import::id).collect::<Vec<_>>().into_iter().for_each(|id| self.drop_import(id));
         for answer in &open {
@@ -54,7 +55,7 @@ impl Server {
         let stage = if roster.has_open() {
             Taking::Failed("Slots are being manually imported or migrated at the target".to_owned())
         } else if !roster.kept().is_disjoint(&slots) {
-            Taking::Failed("the target has some of the slots already".to_owned())
+            Taking::Failed("the target already has some of the slots".to_owned())
         } else {
             Taking::Copying
         };
@@ -77,14 +78,14 @@ impl Server {
             (None, _) => Taking::Failed("the target has restarted".to_owned()),
             (Some(Err(why)), _) => Taking::Failed(why.to_owned()),
             (Some(Ok(_)), Some(verdict)) => verdict,
-            // The successor would not know of a later step.
+            // The replica that is taking over would miss any further step.
             _ if self.replication.failover().is_some() => return Ok(()),
             (Some(Ok(None)), None) if is_ready && answer.lags => Taking::Copying,
             (Some(Ok(Some(offset))), None) if answer.stage == Taking::Copying => {
                 if !id.is_some_and(|id| self.is_replicated(id, offset)) {
                     return Ok(());
                 }
-                // The source will delete its copy, which has long been on its disk.
+                // Sync the AOF, because the source is about to delete its durable copy.
                 match self.log.file_mut().complete() {
                     Ok(()) => Taking::Complete,
                     Err(error) => Taking::Failed(error.to_string()),
@@ -107,7 +108,7 @@ impl Server {
         Ok(())
     }
 
-    /// Whether all replicas have the stream up to `offset`, or have had their time for it.
+    /// Whether all replicas have reached `offset`, or the wait for them has timed out.
     fn is_replicated(&mut self, id: u64, offset: u64) -> bool {
         let now = self.clock.instant;
         if self.clients.feeds().all(|(_, feed)| !feed.online() || feed.acked >= offset) {
@@ -122,7 +123,7 @@ impl Server {
         false
     }
 
-    /// Removes the answers whose offers are gone, once no keys are left of them.
+    /// Removes answers whose offers no longer exist, once any leftover keys have been deleted.
     pub(crate) fn forget_answers(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let is_over = |answer: &&Answer| {

@@ -1,16 +1,18 @@
-//! How two masters agree that slots change their owner together with all their keys (`CLUSTER MIGRATESLOTS`).
+//! The protocol by which two masters transfer ownership of slots together with all their keys
+//! (`CLUSTER MIGRATESLOTS`).
 //!
-//! The source's record has an [`Offer`], and the target's record an [`Answer`] to it. A record is on the disk before
-//! others see it, so each step is a promise that outlasts a restart:
+//! The source's record contains an [`Offer`], and the target's record contains the matching [`Answer`].
+//! Records are persisted before they are published, so each step is a commitment that survives a restart:
 //!
 //! 1. The source offers the slots, and the target copies them.
-//! 2. The source holds writes. The target has everything: [`Taking::Complete`].
-//! 3. The source gives up its claim: [`Giving::Given`]. No node serves the slots now.
-//! 4. The target decides. It claims the slots ([`Taking::Taken`]), or says that it never will ([`Taking::Failed`]).
-//! 5. The source deletes its keys ([`Giving::Gone`]), or claims the slots again.
+//! 2. The source pauses writes, and the target confirms that it has everything ([`Taking::Complete`]).
+//! 3. The source releases its claim ([`Giving::Given`]). No node serves the slots at this point.
+//! 4. The target either claims the slots ([`Taking::Taken`]) or declares that it never will
+//!    ([`Taking::Failed`]).
+//! 5. The source deletes its keys ([`Giving::Gone`]) or reclaims the slots.
 //!
-//! The two never claim the slots at the same time, so their epochs do not matter. A node may take part in several
-//! moves, each with other slots.
+//! The two masters never claim the slots at the same time, so their epochs do not matter. A node may take
+//! part in several migrations with disjoint slots.
 
 use kv_core::id::NodeId;
 use kv_core::slot::{Slot, SlotSet};
@@ -18,24 +20,24 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeRecord, Roster};
 
-/// The reason of an import that has ended because the target was replaced.
+/// Failure reason for an import whose target was replaced.
 pub const FAILOVER: &str = "A failover occurred during slot import";
 
-/// Slots that a master wants to give to another one.
+/// A master's offer to migrate slots to another master.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Offer {
-    /// A random name of the move.
+    /// The migration's random name.
     pub name: String,
     /// The target.
     pub to: NodeId,
-    /// The slots that move.
+    /// The slots to migrate.
     pub slots: SlotSet,
-    /// How far the source has come.
+    /// The source's progress.
     pub stage: Giving,
 }
 
-/// How far a source has come.
+/// The source's phase in a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Giving {
@@ -43,38 +45,38 @@ pub enum Giving {
     Offered,
     /// The source has the keys, but serves them only if the target declines.
     Given,
-    /// The slots are the target's. The source deletes its keys.
+    /// The target owns the slots, and the source is deleting its keys.
     Gone,
 }
 
-/// What a master has done about an offer. The answer stays in its record as long as the offer is known.
+/// A target's response to an offer. It stays in the target's record for as long as the offer exists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Answer {
     /// The name of the offer.
     pub name: String,
-    /// The slots of the offer.
+    /// The offered slots.
     pub slots: SlotSet,
-    /// How far the target has come.
+    /// The target's progress.
     pub stage: Taking,
-    /// Whether the target has yet to apply the first copy of the keys. The source does not hold writes before that.
+    /// Whether the target has yet to apply the initial copy. The source does not pause writes until it has.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lags: bool,
 }
 
-/// How far a target has come.
+/// The target's phase in a migration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Taking {
     /// Keys are arriving.
     Copying,
-    /// All keys have arrived, and the source holds writes.
+    /// All keys have arrived, and the source has paused writes.
     Complete,
     /// The target has claimed the slots.
     Taken,
     /// The target will never claim the slots, for this reason.
     Failed(String),
-    /// This node has replaced the target, and does not know how that one decided.
+    /// This node has replaced the target and does not know what the target decided.
     Inherited,
 }
 
@@ -86,7 +88,7 @@ impl Answer {
     }
 }
 
-/// The stored form of the offers of a record. A single one stands without a list.
+/// Serialisation of a record's offers. A single offer is stored on its own rather than as a list.
 pub(super) mod listed {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -125,12 +127,12 @@ impl NodeRecord {
         self.gives.iter().filter(move |offer| offer.stage == stage).map(|offer| &offer.slots)
     }
 
-    /// The slots that the node claims, or may have to claim again.
+    /// The slots that the node claims or may have to reclaim.
     fn held(&self) -> SlotSet {
         self.offered(Giving::Given).fold(self.slots.clone(), SlotSet::union)
     }
 
-    /// Takes over what a replaced master has left unfinished.
+    /// Inherits a replaced master's unfinished migrations.
     pub(super) fn inherit_moves(&mut self, master: &Self) {
         self.gives = master.gives.iter().filter(|offer| offer.stage != Giving::Offered).cloned().collect();
         let unfinished = master.takes.iter().filter(|answer| answer.stage != Taking::Taken);
@@ -139,49 +141,49 @@ impl NodeRecord {
 }
 
 impl Roster {
-    /// The offers of this node.
+    /// This node's offers.
     #[must_use]
     pub fn offers(&self) -> &[Offer] {
         self.records.get(&self.me).map_or(&[], |record| &record.gives)
     }
 
-    /// The answers of this node.
+    /// This node's answers.
     #[must_use]
     pub fn answers(&self) -> &[Answer] {
         self.records.get(&self.me).map_or(&[], |record| &record.takes)
     }
 
-    /// The answers of this node about which it has not decided.
+    /// This node's undecided answers.
     pub fn taking(&self) -> impl Iterator<Item = &Answer> {
         self.answers().iter().filter(|answer| answer.is_open())
     }
 
-    /// Whether a move of this node is so near its end that a successor should not inherit it.
+    /// Whether one of this node's migrations is too close to completion for a successor to inherit it.
     #[must_use]
     pub fn is_finishing_move(&self) -> bool {
         self.offers().iter().any(|offer| offer.stage != Giving::Offered)
             || self.taking().any(|answer| answer.stage == Taking::Complete)
     }
 
-    /// Whether another node has taken the place of this master.
+    /// Whether another node has replaced master `id`.
     fn is_replaced(&self, id: NodeId) -> bool {
         self.records.values().any(|record| record.replaces == Some(id) && record.master.is_none())
     }
 
-    /// All offers that count, with their sources.
+    /// All valid offers, with their sources.
     fn all_offers(&self) -> impl Iterator<Item = (NodeId, &Offer)> {
         let masters = self.records.iter().filter(|(_, record)| record.master.is_none());
         let offers = masters.flat_map(|(id, record)| record.gives.iter().map(move |offer| (*id, offer)));
         offers.filter(|(id, _)| !self.is_replaced(*id))
     }
 
-    /// The offer with this name, if it still counts.
+    /// The offer with this name, if it is still valid.
     #[must_use]
     pub fn offer_named(&self, name: &str) -> Option<&Offer> {
         self.all_offers().map(|(_, offer)| offer).find(|offer| offer.name == name)
     }
 
-    /// The node that makes the offer with this name.
+    /// The source of the offer with this name.
     pub(crate) fn source_of(&self, name: &str) -> Option<NodeId> {
         self.all_offers().find(|(_, offer)| offer.name == name).map(|(id, _)| id)
     }
@@ -200,7 +202,7 @@ impl Roster {
         self.all_offers().find(|(_, offer)| offer.stage == Giving::Offered && is_new(offer))
     }
 
-    /// What the target says about an offer.
+    /// The target's answer to an offer.
     #[must_use]
     pub fn answer_to(&self, offer: &Offer) -> Option<&Taking> {
         self.whole_answer_to(offer).map(|answer| &answer.stage)
@@ -210,24 +212,25 @@ impl Roster {
         self.records.get(&offer.to)?.takes.iter().find(|answer| answer.name == offer.name)
     }
 
-    /// Whether the target has applied the first copy of the keys of an offer.
+    /// Whether the target has applied the initial copy of an offer's keys.
     #[must_use]
     pub fn has_caught_up(&self, offer: &Offer) -> bool {
         self.whole_answer_to(offer).is_some_and(|answer| !answer.lags)
     }
 
-    /// Whether a node is known as a master that nobody has replaced.
+    /// Whether a node is a known master that has not been replaced.
     #[must_use]
     pub fn leads(&self, id: NodeId) -> bool {
         self.records.get(&id).is_some_and(|record| record.master.is_none()) && !self.is_replaced(id)
     }
 
-    /// The slots that this node has given up, while their target has not decided.
+    /// The slots that this node has released and whose target has not decided yet.
     pub fn given(&self) -> impl Iterator<Item = &SlotSet> {
         self.offers().iter().filter(|offer| offer.stage == Giving::Given).map(|offer| &offer.slots)
     }
 
-    /// Slots that were given up and are not decided, with their sources. Clients are sent there until a node claims them.
+    /// Released slots that await their target's decision, with their sources. Clients are routed to the
+    /// source until a node claims the slots.
     pub(super) fn undecided(&self) -> impl Iterator<Item = (NodeId, &SlotSet)> {
         self.all_offers()
             .filter(|(_, offer)| offer.stage == Giving::Given)
@@ -240,7 +243,7 @@ impl Roster {
         masters.fold(SlotSet::default(), |all, record| all.union(&record.slots))
     }
 
-    /// Gives up the slots of an offer of this node.
+    /// Releases the slots in one of this node's offers.
     pub fn give(&mut self, name: &str) {
         self.advance(name, Giving::Given);
     }
@@ -255,7 +258,7 @@ impl Roster {
         });
     }
 
-    /// Removes an offer of this node.
+    /// Withdraws one of this node's offers.
     pub fn withdraw(&mut self, name: &str) {
         self.amend(|own| own.gives.retain(|offer| offer.name != name));
     }
@@ -268,8 +271,8 @@ impl Roster {
         });
     }
 
-    /// Changes an answer about which this node has not decided, and clears [`Answer::lags`]. With [`Taking::Taken`] the
-    /// node claims the slots.
+    /// Updates one of this node's undecided answers and clears [`Answer::lags`]. [`Taking::Taken`] also
+    /// claims the slots.
     pub fn answer(&mut self, name: &str, stage: Taking) {
         self.amend(|own| {
             let Some(answer) = own.takes.iter_mut().find(|it| it.name == name && it.is_open()) else {
@@ -282,13 +285,14 @@ impl Roster {
         });
     }
 
-    /// The next stage of an open answer, if the records decide it. The caller has checked that no key is missing.
+    /// The next stage of an undecided answer, if the records determine it. The caller must have checked that
+    /// no keys are missing.
     #[must_use]
     pub fn verdict(&self, answer: &Answer) -> Option<Taking> {
         let failed = |why: &str| Some(Taking::Failed(why.to_owned()));
         match self.offer_named(&answer.name).map(|offer| offer.stage) {
             _ if !self.leads(self.me) => failed(FAILOVER),
-            None | Some(Giving::Gone) => failed("Connection lost to source: it has given the move up"),
+            None | Some(Giving::Gone) => failed("Connection lost to source: it has aborted the migration"),
             Some(Giving::Offered) => None,
             Some(Giving::Given) if answer.stage != Taking::Complete => failed("not all keys have arrived"),
             Some(Giving::Given) if !self.claimed().is_disjoint(&answer.slots) => {
@@ -298,8 +302,9 @@ impl Roster {
         }
     }
 
-    /// Follows the decision about slots that this node has given up. A target that a user has forgotten or replaced counts
-    /// as one that has declined. It may still claim the slots, so this node then takes a higher epoch.
+    /// Applies the target's decision on slots that this node has released. A target that was forgotten or
+    /// replaced is treated as having declined. It might still claim the slots, so this node also bumps its
+    /// epoch in that case.
     pub(super) fn settle_offer(&mut self) {
         if self.own().master.is_some() {
             return self.amend(|own| own.gives.clear());
@@ -327,7 +332,7 @@ impl Roster {
         }
     }
 
-    /// The slots of which a move has left keys here that are to be deleted.
+    /// Slots in which a migration has left keys that must be deleted.
     #[must_use]
     pub fn strays(&self) -> SlotSet {
         let Some(own) = self.records.get(&self.me) else { return SlotSet::default() };
@@ -353,7 +358,7 @@ impl Roster {
         self.kept_by(self.me)
     }
 
-    /// The slots whose keys must be kept by this node or by its master, which is `id`.
+    /// The slots whose keys must be kept by `id`, which is this node or its master.
     #[must_use]
     pub fn kept_by(&self, id: NodeId) -> SlotSet {
         let open: SlotSet = self.open.keys().copied().collect();
@@ -362,7 +367,8 @@ impl Roster {
         arriving.fold(open.union(&record.held()), SlotSet::union)
     }
 
-    /// The slots whose keys clients must not see at this node: they are still arriving, or are to be deleted.
+    /// Slots whose keys must be hidden from clients because they are still arriving or are about to be
+    /// deleted.
     #[must_use]
     pub fn hidden(&self) -> SlotSet {
         let Some(record) = self.records.get(&self.leader()) else { return SlotSet::default() };
@@ -374,7 +380,7 @@ impl Roster {
         hidden.without(&record.held()).without(&self.open.keys().copied().collect())
     }
 
-    /// Whether keys of a slot are on this node and its master only because of a move.
+    /// Whether this node and its master have a slot's keys only because of a migration.
     #[must_use]
     pub fn is_passing(&self, slot: Slot) -> bool {
         let Some(record) = self.records.get(&self.leader()) else { return false };
@@ -401,7 +407,7 @@ mod tests {
         }
     }
 
-    /// Three nodes, of which the first offers slot 7 to the second. The third is a replica of `master`, if that is set.
+    /// Creates three nodes. The first offers slot 7 to the second, and the third replicates `master`, if set.
     fn offered(master: Option<usize>) -> Vec<Roster> {
         let mut nodes: Vec<_> = (0..3).map(|index| Roster::new(id(index))).collect();
         let slots = SlotSet::from_iter([7]);
@@ -413,7 +419,7 @@ mod tests {
         nodes
     }
 
-    /// Does what a node does next if all keys arrive.
+    /// Performs a node's next protocol step, assuming that all keys arrive.
     fn act(node: &mut Roster) {
         let taking = node.taking().next().cloned();
         if let Some(offer) = node.offers().iter().find(|offer| offer.stage == Giving::Offered).cloned() {
@@ -431,7 +437,7 @@ mod tests {
         }
     }
 
-    /// The nodes after the source has given up the slot. Only the third one knows that.
+    /// Returns the nodes after the source has released the slot and told only the third node.
     fn given(master: usize) -> Vec<Roster> {
         let mut nodes = offered(Some(master));
         hear(&mut nodes, TARGET, SOURCE);
@@ -526,8 +532,8 @@ mod tests {
     }
 
     proptest! {
-        /// In whatever order nodes hear, act, restart and take new epochs: two never serve the slot, a node that serves
-        /// it has all keys, and in the end one does.
+        /// For any interleaving of gossip, protocol steps, restarts and epoch bumps, at most one node serves
+        /// the slot, that node has all the keys, and eventually some node serves it.
         #[test]
         fn one_node_serves_a_slot_that_moves(steps in prop::collection::vec((0..12, 0usize..3, 0usize..3), 0..80)) {
             let mut nodes = offered(None);

@@ -1,7 +1,9 @@
-//! How the marks of slots that are moved key by key (`CLUSTER SETSLOT`) outlast a change of master.
+//! Preserves the MIGRATING and IMPORTING states ("marks") set by `CLUSTER SETSLOT` across a failover or
+//! switchover.
 //!
-//! A master shows its marks in its record. Its replicas copy them, so they redirect readers as it does, and a successor
-//! goes on with the move. A mark that names a replaced master passes to the successor.
+//! A master publishes its marks in its record. Its replicas copy them, so that they redirect readers the same
+//! way and a successor can continue the migration. A mark that refers to a replaced master is updated to
+//! refer to its successor.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +13,18 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeRecord, Open, Roster};
 
-/// All slots of a master that have the same mark.
+/// A group of slots on one master that share the same mark.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Opening {
     /// The mark.
     pub open: Open,
-    /// The slots that have it.
+    /// The slots with this mark.
     pub slots: SlotSet,
 }
 
 impl NodeRecord {
-    /// Whether another record of the node differs in nothing but its marks.
+    /// Whether two records for the same node are identical apart from their marks.
     #[must_use]
     pub fn is_same_but_for_marks(&self, other: &Self) -> bool {
         *other == Self { revision: other.revision, opens: other.opens.clone(), ..self.clone() }
@@ -30,7 +32,7 @@ impl NodeRecord {
 }
 
 impl Roster {
-    /// The master of this replica, or else this node.
+    /// This node's master, or its own ID if it is a master.
     #[must_use]
     pub fn leader(&self) -> NodeId {
         self.records.get(&self.me).and_then(|own| own.master).unwrap_or(self.me)
@@ -41,7 +43,7 @@ impl Roster {
         self.open.clear();
     }
 
-    /// Brings the marks and this node's record up to date. Each change of the roster needs this afterwards.
+    /// Updates the marks and this node's record. Must be called after every roster change.
     pub fn settle_open(&mut self) {
         let leader = self.leader();
         let mut groups: BTreeMap<Open, SlotSet> = BTreeMap::new();
@@ -73,7 +75,7 @@ impl Roster {
         self.amend(|own| own.opens = opens);
     }
 
-    /// The master that has taken the place of a node, or else that node.
+    /// The master that has replaced node `id`, or `id` itself if there is none.
     fn successor(&self, id: NodeId) -> NodeId {
         let Some(record) = self.records.get(&id).filter(|_| !self.leads(id)) else { return id };
         let shard = record.shard.unwrap_or(id);
@@ -82,7 +84,7 @@ impl Roster {
         heirs.max_by_key(|(_, record)| record.epoch).map_or(id, |(heir, _)| *heir)
     }
 
-    /// The slots that this master imports, with their sources.
+    /// The slots that this master is importing, with their sources.
     fn imported(&self) -> impl Iterator<Item = (Slot, NodeId)> {
         let leads = self.leader() == self.me;
         self.all_open().filter_map(move |(slot, open)| match open {
@@ -91,9 +93,9 @@ impl Roster {
         })
     }
 
-    /// Merges the records that the node `from` has sent, as [`Roster::merge`] does. This node then claims the slots that
-    /// it imports, and that their source has assigned to it by `SETSLOT NODE`. A slot that merely has no owner is not
-    /// claimed, because tools delete a slot and add it again.
+    /// Merges the records sent by `from`, like [`Roster::merge`], and then claims any importing slots that
+    /// their source has assigned to this node with `SETSLOT NODE`. A slot that is merely unassigned is not
+    /// claimed, because tools sometimes delete and re-add a slot.
     pub fn hear(&mut self, from: NodeId, records: &BTreeMap<NodeId, NodeRecord>, now_ms: u64) -> SlotSet {
         let me = self.me;
         // `SETSLOT NODE` at the source writes the slot into the source's copy of this node's record.
@@ -131,7 +133,7 @@ mod tests {
         }
     }
 
-    /// Node 0 moves slot 7 to node 1. The nodes 2 and 3 are their replicas.
+    /// Creates a cluster in which node 0 is migrating slot 7 to node 1. Nodes 2 and 3 are their replicas.
     fn moving() -> Vec<Roster> {
         let mut nodes: Vec<_> = (0..4).map(|index| Roster::new(id(index))).collect();
         nodes[0].assign(&SlotSet::from_iter([7]), id(0));

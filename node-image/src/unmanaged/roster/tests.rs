@@ -137,7 +137,7 @@ enum Step {
     Assign(usize, Slot, usize),
     Unassign(usize, Slot),
     Bump(usize),
-    /// A node returns with its state from the beginning.
+    /// A node reverts to its initial state.
     Restore(usize),
 }
 
@@ -154,8 +154,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever users tell the nodes, and in whatever order the nodes hear of each other: in the end all have the
-    /// same records, and each slot has one owner at most.
+    /// For any sequence of user commands and gossip, all nodes eventually have the same records, and each
+    /// slot has at most one owner.
     #[test]
     fn all_come_to_know_the_same(steps in steps()) {
         let mut nodes: Vec<_> = (1..=4).map(|n| Roster::new(id(n))).collect();

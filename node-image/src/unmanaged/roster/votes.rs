@@ -1,22 +1,24 @@
-//! `CLUSTER FAILOVER FORCE`: a replica replaces its master without that one's help, if most masters agree.
+//! `CLUSTER FAILOVER FORCE`: a replica replaces its master without the master's cooperation, if a majority of
+//! masters agree.
 //!
-//! The replica writes a bid into its record. Each master with slots votes in its own record, for one replica of each master
-//! at a time. A vote stays until the voter sees the bidder's record without the bid. That record shows whether the bidder
-//! has won, and travels with every later vote. So a second replica learns of the first one's success before it has
-//! enough votes, and no clock is needed.
+//! The replica writes a vote request (a "bid") into its record. Each master with slots votes in its own
+//! record, for at most one replica per master at a time. A vote stands until the voter sees the bidder's
+//! record without the bid. That record shows whether the bidder won, and is gossiped along with every later
+//! vote. A second replica therefore learns of the first one's win before it can collect enough votes, and no
+//! clock is needed.
 
 use kv_core::id::NodeId;
 
 use super::{NodeRecord, Roster};
 
-/// How many of so many masters are most of them.
+/// The size of a majority of `masters`.
 #[must_use]
 pub fn majority(masters: usize) -> usize {
     masters / 2 + 1
 }
 
 impl NodeRecord {
-    /// The number of this replica's bid, if it wants to replace this master.
+    /// This replica's bid number, if it is bidding to replace `master`.
     fn bid_against(&self, master: NodeId) -> Option<u64> {
         let (against, number) = self.bids?;
         (against == master && self.master == Some(master)).then_some(number)
@@ -30,12 +32,12 @@ impl Roster {
         self.owners().into_iter().filter(|(_, slots)| !slots.is_empty()).map(|(id, _)| id).collect()
     }
 
-    /// Begins this replica's bid to replace its master. [`Roster::ask`] ends it.
+    /// Starts this replica's bid to replace its master. [`Roster::ask`] withdraws it.
     pub fn bid(&mut self) {
         self.amend(|own| (own.asks, own.bids) = (None, own.master.map(|master| (master, own.revision + 1))));
     }
 
-    /// Votes for the bids of others, and takes over if the own bid has won.
+    /// Votes on other nodes' bids, and takes over if this node's own bid has won.
     pub(super) fn settle_votes(&mut self) {
         if self.records.values().all(|record| record.bids.is_none() && record.votes.is_empty()) {
             return;

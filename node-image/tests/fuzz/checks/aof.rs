@@ -1,5 +1,5 @@
-//! Append-only files: any manifest, base and incr files are refused or loaded. What was loaded after a torn tail was cut
-//! off is loaded again.
+//! AOF checks: any combination of manifest, base and incr files is either rejected or loaded. After a torn
+//! tail has been truncated, loading again gives the same data.
 
 use std::path::Path;
 
@@ -16,12 +16,13 @@ use crate::commands::node::{DATABASES, Node};
 const BASE: &str = "a.1.base.rdb";
 const INCR: [&str; 2] = ["a.1.incr.aof", "a.2.incr.aof"];
 
-/// Bits of an input's first byte. The first one: the manifest is that of the input; the others: what an own one names.
+/// Flags in the input's first byte. The first takes the manifest from the input. The others select the files
+/// in a generated manifest.
 const ANY_MANIFEST: u8 = 1;
 const WITH_BASE: u8 = 2;
 const WITH_SECOND: u8 = 4;
 
-/// Unix time in milliseconds of all commands.
+/// The time at which all commands run, in Unix milliseconds.
 const NOW: u64 = 1_900_000_000_000;
 
 pub fn check(data: &[u8]) {
@@ -120,7 +121,7 @@ fn apply(node: &mut Node, args: &[&[u8]]) -> Result<(), String> {
         node.db = db.filter(|db| *db < DATABASES).ok_or("no such database")?;
         return Ok(());
     }
-    // Only what changes data is in such a file, and nothing that is left to chance.
+    // An AOF contains only deterministic write commands.
     let spec = table::lookup(args[0]).filter(|spec| spec.name != "spop" && spec.flags.contains(Flags::WRITE));
     match spec.map(|spec| spec.handler) {
         Some(Handler::Data(_)) => node.apply(&(node.db, argv), NOW),

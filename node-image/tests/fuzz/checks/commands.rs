@@ -1,7 +1,8 @@
-//! Commands: whatever they are and whenever they come, what they say is to be replicated makes an equal copy, a snapshot
-//! is what was there when it began, watched keys do not change unnoticed, and memory is accounted for to the last byte.
+//! Command checks. For any command sequence and timing, the replicated effects produce an identical replica,
+//! a snapshot reflects the data when it started, changes to watched keys are detected, and memory accounting
+//! is exact.
 //!
-//! An input is a row of choices. `KV_FUZZ_TRACE=1` prints what they come to.
+//! An input is a sequence of choices. `KV_FUZZ_TRACE=1` prints the resulting commands.
 
 use std::sync::LazyLock;
 
@@ -17,13 +18,13 @@ use crate::commands::content::{self, Content, Contents, contents, snapshot};
 use crate::commands::generate::{ANY, Generator, Source};
 use crate::commands::node::{DATABASES, Effect, Node, words};
 
-/// More than enough to bring out anything; it bounds the time that an input takes.
+/// Maximum steps per input. This bounds the run time and is plenty to expose a bug.
 const STEPS: usize = 200;
 
-/// Steps between two comparisons with the copy: what is wrong may be overwritten soon.
+/// Steps between comparisons with the replica. Kept low because wrong data may soon be overwritten.
 const ROUND: usize = 20;
 
-/// What is there from the beginning, so that commands find something to work on.
+/// Initial data, so that commands have something to work on.
 const BEGINNING: &str = "
     SET s1 10
     SET s2 hello
@@ -42,13 +43,13 @@ const BEGINNING: &str = "
     PEXPIRE e1 7000000
     PEXPIRE z2 900";
 
-/// Bits of an input's first byte.
+/// Flags in the input's first byte.
 const WRITABLE_REPLICA: u8 = 1;
 const RESP3: u8 = 2;
-/// Of these all: large values take their time.
+/// Requires all three bits, to keep it rare, because large values are slow.
 const DEFAULT_LIMITS: u8 = 4 | 8 | 16;
 
-/// Limits that a few elements exceed.
+/// Encoding limits low enough for a few elements to exceed.
 const SMALL: Limits = Limits {
     hash_entries: 6,
     hash_value: 10,
@@ -67,7 +68,7 @@ static SPECS: LazyLock<Vec<&CommandSpec>> =
 
 static TRACE: LazyLock<bool> = LazyLock::new(|| std::env::var_os("KV_FUZZ_TRACE").is_some());
 
-/// A snapshot that is being made.
+/// A snapshot in progress.
 struct Snapshot {
     walker: Walker,
     finisher: Finisher,
@@ -76,7 +77,7 @@ struct Snapshot {
     flushed: bool,
 }
 
-/// A key that is watched.
+/// A watched key.
 struct Watched {
     db: usize,
     key: Vec<u8>,
@@ -87,7 +88,7 @@ struct Watched {
 struct World<'a> {
     generator: Generator<Bytes<'a>>,
     node: Node,
-    /// What is replicated goes there. A replica that may be written to replicates nothing.
+    /// Receives the replicated effects. `None` if the node is a writable replica, which replicates nothing.
     copy: Option<Node>,
     now: u64,
     snapshot: Option<Snapshot>,
@@ -97,7 +98,7 @@ struct World<'a> {
 pub fn check(data: &[u8]) {
     let mut bytes = Bytes(data);
     let flags = bytes.byte();
-    // They are those of the process. Tests that run at the same time find other forms of values, not other contents.
+    // The limits are process-wide. For concurrent tests, this changes only encodings, not contents.
     if flags & DEFAULT_LIMITS == DEFAULT_LIMITS { Limits::default() } else { SMALL }.make_current();
     let protocol = if flags & RESP3 == 0 { Protocol::Resp2 } else { Protocol::Resp3 };
     let is_replica = flags & WRITABLE_REPLICA != 0;
@@ -136,7 +137,7 @@ impl World<'_> {
         }
     }
 
-    /// What was replicated has made an equal copy.
+    /// Asserts that the replica matches the node.
     fn compare(&self) {
         if let Some(copy) = &self.copy {
             assert_eq!(contents(&copy.keyspace), contents(&self.node.keyspace), "a copy is the same");
@@ -200,7 +201,7 @@ impl World<'_> {
         self.replicate(&effects);
     }
 
-    /// As at a master whose writes are held.
+    /// Simulates a master whose writes are paused.
     fn read_while_expired_keys_are_hidden(&mut self) {
         let command = self.generator.next(self.now);
         let spec = table::lookup(&command[0]).expect("templates have commands");
@@ -266,7 +267,7 @@ impl World<'_> {
         }
     }
 
-    /// Adds elements, enough of them to take a value from one form to another.
+    /// Adds enough elements to change a value's encoding.
     fn grow(&mut self) {
         let source = &mut self.generator.source;
         let name = source.pick(&["RPUSH", "LPUSH", "SADD", "HSET", "ZADD", "APPEND"]);
@@ -310,7 +311,7 @@ impl World<'_> {
         self.execute(&command);
     }
 
-    /// Any command with arguments that need not fit.
+    /// Runs an arbitrary command with possibly invalid arguments.
     fn anything(&mut self) {
         let spec = self.generator.source.pick(&SPECS);
         let mut command = vec![spec.name.into()];
@@ -354,7 +355,7 @@ impl World<'_> {
     }
 }
 
-/// Takes values apart until nothing is left of them.
+/// Empties every value using type-specific commands.
 fn empty_by_commands(node: &mut Node, all: &Contents, now: u64) {
     for ((db, key), (content, _)) in all {
         let name: &[u8] = match content {
@@ -384,7 +385,7 @@ fn check_empty(node: &Node) {
     assert_eq!(left, (0, 0, 0), "keys, keys that expire and bytes that are left when all is gone");
 }
 
-/// Choices by chance, always the same ones.
+/// Pseudo-random inputs from a fixed seed.
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut random = fastrand::Rng::with_seed(1);
     let mut input = |flags: u8| {

@@ -1,4 +1,5 @@
-//! What must hold for any bytes whatever. Each check takes the fuzzer's input, and panics if something does not.
+//! Invariants that must hold for arbitrary input. Each check takes the fuzzer's input and panics on a
+//! violation.
 
 pub mod aof;
 pub mod commands;
@@ -7,7 +8,7 @@ pub mod resp;
 
 use crate::commands::generate::Source;
 
-/// Bytes that choices are drawn from: all choices are 0 when they are used up.
+/// Fuzzer input used as a source of choices. Once it is exhausted, every choice is 0.
 pub struct Bytes<'a>(pub &'a [u8]);
 
 impl<'a> Bytes<'a> {
@@ -24,14 +25,14 @@ impl<'a> Bytes<'a> {
         taken
     }
 
-    /// Bytes behind their length, which takes two bytes.
+    /// Reads a byte string with a two-byte length prefix.
     pub fn part(&mut self) -> &'a [u8] {
         let len = u16::from_le_bytes([self.byte(), self.byte()]);
         self.take(len.into())
     }
 }
 
-/// What [`Bytes::part`] reads.
+/// Encodes a byte string for [`Bytes::part`].
 pub fn part(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u16).to_le_bytes(), bytes].concat()
 }

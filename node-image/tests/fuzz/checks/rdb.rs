@@ -1,5 +1,5 @@
-//! Snapshots: any bytes are an error with its place or data, and data that was read is written and read again.
-//! The same bytes are given to the commands that load a Bloom filter.
+//! RDB checks: any input either fails with an error that has a position, or loads as data that survives a
+//! round trip. The same input is also passed to the commands that load Bloom filters.
 
 use kv_node::keyspace::{ExpiryMode, Keyspace};
 use kv_node::persist::rdb::{Aux, RdbErrorKind, load};
@@ -9,13 +9,13 @@ use crate::commands::content::{self, contents, snapshot};
 use crate::commands::node::Node;
 use crate::commands::reply::Reply;
 
-/// Ends a file: end mark, and no checksum.
+/// The RDB trailer: an EOF marker and a disabled checksum.
 const END: [u8; 9] = [0xff, 0, 0, 0, 0, 0, 0, 0, 0];
 
 const DATABASES: usize = 16;
 
 pub fn check(data: &[u8]) {
-    // Half of a file is one, too: nobody guesses its end.
+    // Retry truncated input with a trailer, which the fuzzer is unlikely to guess.
     if let Some(RdbErrorKind::Truncated) = outcome(data) {
         outcome(&[data, &END].concat());
     }
@@ -51,9 +51,9 @@ fn outcome(bytes: &[u8]) -> Option<RdbErrorKind> {
     None
 }
 
-/// Pieces of a file of a real Redis, which has a value of every encoding, and the encodings of older ones.
+/// Seeds from a real Redis file that has a value in every encoding, plus encodings from older versions.
 pub fn seeds() -> Vec<Vec<u8>> {
-    const BY_REDIS: &[u8] = include_bytes!("../../../../data/src/rdb/testdata/redis-7.0.rdb");
+    const BY_REDIS: &[u8] = include_bytes!("../../../../crates/kv-data/src/rdb/testdata/redis-7.0.rdb");
     let old: [&[u8]; 9] = [
         b"\x09\x01k\x07\x01\x01f\x01\x02v..\xff",
         b"\x14\x01k\x0c\x0c\0\0\0\x02\0\x81x\x02\x05\x01\xff",
@@ -69,17 +69,17 @@ pub fn seeds() -> Vec<Vec<u8>> {
     old.chain([BY_REDIS.to_vec(), BY_REDIS[..BY_REDIS.len() - 9].to_vec()]).chain(bloom_seeds()).collect()
 }
 
-/// Bloom filters of valkey-bloom and of RedisBloom: in snapshots, as headers for `BF.LOADCHUNK`, and whole for `BF.LOAD`.
+/// valkey-bloom and RedisBloom filters, as snapshots, `BF.LOADCHUNK` headers and `BF.LOAD` payloads.
 pub fn bloom_seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for of_redis in [false, true] {
         for growth in ["EXPANSION 2", "NONSCALING"] {
             let mut node = Node::new(ExpiryMode::Delete, Protocol::Resp2, 1);
-            // A filter that a master creates without a seed is RedisBloom's.
+            // A filter replicated from a master without a seed uses the RedisBloom format.
             node.settings.obeys = of_redis;
             run(&mut node, &format!("BF.INSERT b CAPACITY 2 {growth} ITEMS one two three"), None);
             let file = snapshot(&node.keyspace, &Aux::default());
-            // Without a checksum a changed file is still read.
+            // Disable the checksum so that mutated files still load.
             seeds.push([&file[..file.len() - END.len()], &END].concat());
             let Reply::Array(_, parts) = run(&mut node, "BF.SCANDUMP b 0", None) else { panic!("no filter") };
             let Reply::Bulk(header) = &parts[1] else { panic!("no header: {parts:?}") };

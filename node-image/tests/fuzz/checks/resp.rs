@@ -1,4 +1,4 @@
-//! Requests: how the bytes arrive changes nothing, and nothing exceeds the limits.
+//! Request parser checks: the result does not depend on how the input is split, and the limits are enforced.
 
 use kv_node::resp::{Limits, ParseError, Parsed, Request, RequestParser};
 
@@ -6,11 +6,11 @@ use super::Bytes;
 
 type Requests = Vec<Vec<Vec<u8>>>;
 
-/// Limits that inputs of a few hundred bytes exceed, and those of clients.
+/// Tiny limits that short inputs can exceed, followed by the real client limits.
 const LIMITS: [Limits; 3] =
     [Limits { args: 5, bulk: 20, inline: 30 }, Limits::UNAUTHENTICATED, Limits::trusted(512 * 1024 * 1024)];
 
-/// A connection: what has arrived and is not parsed yet, and what was found.
+/// A simulated connection, with its unparsed input and the requests parsed so far.
 struct Connection<'a> {
     limits: &'a Limits,
     parser: RequestParser,
@@ -25,7 +25,7 @@ impl<'a> Connection<'a> {
         Self { limits, parser, request, buffer: Vec::new(), found: Vec::new() }
     }
 
-    /// Takes bytes that arrive, in the way of the server.
+    /// Processes incoming bytes as the server does.
     fn receive(&mut self, bytes: &[u8]) -> Result<(), ParseError> {
         self.buffer.extend_from_slice(bytes);
         let mut start = 0;

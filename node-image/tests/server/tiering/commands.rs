@@ -1,4 +1,4 @@
-//! Clients notice nothing of where a value lies.
+//! Tests that commands behave the same whether a value is in memory or on disk.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,8 @@ use crate::support::tiering::{ALL_COLD, key, number, until_all_cold, value, writ
 use crate::support::wire::{Wire, transcript, transcript_with};
 use crate::support::{Process, Run, until};
 
-/// Sends all values of the databases 0 and 1 to the disk, also those that no command has named since they were read.
+/// Spills all values in databases 0 and 1, including those that no command has touched since they were
+/// loaded.
 fn cool(node: &Process) {
     let mut connection = node.connect();
     until("all values are on disk", || {
@@ -20,12 +21,12 @@ fn cool(node: &Process) {
     });
 }
 
-/// Checks that a script gives the same without tiering, and with all values on disk before each line.
+/// Checks that a script gets the same replies without tiering as with all values spilled before each line.
 fn compare_cold(script: &str) -> Process {
     let (plain, node) = (Process::node(&[]), Process::node(&ALL_COLD));
     let found = transcript_with(&node, script, || cool(&node));
     for (found, expected) in found.iter().zip(transcript(&plain, script)) {
-        // HELLO tells the client's id.
+        // The HELLO reply contains the client id.
         assert!(*found == expected || found.contains(" HELLO "), "{found} instead of {expected}");
     }
     assert!(number(&node, "tiering_reads") > 0);
@@ -71,7 +72,7 @@ fn a_pipeline_keeps_its_order_and_is_answered_after_its_client_stopped_sending()
     let (mut requests, mut replies) = (String::new(), Vec::new());
     for n in 0..50 {
         let (key, old) = (key(n), format!("\"{}\"", value(n, 0)));
-        // What is read ahead for the last GET is out of date when it runs.
+        // The value prefetched for the last GET is stale by the time it runs.
         let (change, reply, new) = match n % 3 {
             0 => (format!("SET {key} new"), "+OK", "\"new\"".to_owned()),
             1 => (format!("DEL {key}"), ":1", "$-1".to_owned()),

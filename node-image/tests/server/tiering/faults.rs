@@ -1,4 +1,4 @@
-//! A disk that gives other bytes back, or takes none.
+//! Tests with a disk that returns corrupt data or fails writes.
 
 use crate::support::tiering::{
     ALL_COLD, KEYS, TIERED, check, damage, number, try_write, until_all_cold, value, write,

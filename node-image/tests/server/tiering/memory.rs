@@ -1,4 +1,4 @@
-//! Requests that need more memory than there is cost no cold keys, and do not end the process.
+//! Tests that requests that exceed the available memory neither evict cold keys nor crash the process.
 
 use std::ops::Range;
 
@@ -56,6 +56,6 @@ fn reads_of_more_than_the_container_holds_take_turns_or_are_refused() {
         redis::cmd("MGET").arg(keys.map(key).collect::<Vec<_>>()).query(&mut node.connect())
     };
     let error = get(0..COUNT).unwrap_err().to_string();
-    assert!(error.contains("name fewer keys"), "{error}");
+    assert!(error.contains("request fewer keys"), "{error}");
     assert_eq!(get(0..12).unwrap().concat().len(), 12 * LEN);
 }

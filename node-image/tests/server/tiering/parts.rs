@@ -34,7 +34,7 @@ fn assert_same_replies(clients: &mut [Wire; 2], command: &str) {
 fn single_elements_take_few_reads_for_which_nobody_else_waits() {
     let (node, plain) = filled(&[]);
     assert_memory_held(&node);
-    // With room to spare, no part leaves again while its client waits.
+    // With spare memory, no chunk is spilled again while its client waits.
     configure(&node, "maxmemory", "100mb");
     let ([hash, set, zset, list, stream], mut clients) = (LARGE, [&node, &plain].map(Wire::connect));
     let (reads, blocking) = (number(&node, "tiering_reads"), number(&node, "tiering_blocking_reads"));
@@ -66,7 +66,7 @@ fn single_elements_take_few_reads_for_which_nobody_else_waits() {
     let (reads, blocking) =
         (number(&node, "tiering_reads") - reads, number(&node, "tiering_blocking_reads") - blocking);
     assert!((commands / 4..commands * 2).contains(&reads), "{reads} reads for {commands} commands");
-    // A part that is merged, or split by the change of a score, is not foreseen.
+    // Chunks that are merged, or split by a score change, are not prefetched.
     assert!(blocking <= reads / 20, "all clients waited for {blocking} of {reads} reads");
     assert_eq!(digest(&node), digest(&plain));
 }
@@ -87,7 +87,7 @@ fn whole_collections_are_read_within_maxmemory_as_they_were_at_one_moment() {
     let scan = redis::cmd("SSCAN").arg(set).cursor_arg(0).arg("COUNT").arg(100).clone();
     assert_eq!(scan.iter::<String>(&mut connection).unwrap().count(), ELEMENTS);
 
-    // The request behind a long reply waits for it, and others do not.
+    // A long reply delays the same client's next request, but not other clients.
     let before = number(&node, "total_commands_processed");
     clients
         .iter_mut()
@@ -151,7 +151,7 @@ fn their_space_comes_back_and_tiering_can_be_switched_off() {
     assert_eq!(digest(&node), digest(&plain));
 }
 
-/// Inverts a byte of each copy of a text on the disk. A second call with the result repairs them.
+/// Flips a byte in every copy of `text` on disk. Calling it again with the result undoes the damage.
 fn flip(node: &Process, text: &[u8]) -> Vec<u8> {
     until("nothing waits in memory for the disk", || number(node, "tiering_pending_bytes") == 0);
     let flipped = [&[!text[0]], &text[1..]].concat();
@@ -225,7 +225,7 @@ fn a_damaged_part_is_an_error_that_names_its_key_and_changes_nothing() {
         assert!(reply.starts_with('-') && reply.contains(&error), "{command:.60}: {reply:.200}");
     }
     assert!(client.run(&format!("HGET {hash} 5")).contains(&good));
-    // A long reply has begun when it meets the part.
+    // A long reply has already started when it reaches the damaged chunk.
     let long = node.run::<Vec<String>>(&["LRANGE", list, "0", "-1"]);
     assert!(long.is_err() && node.info("tiering_last_error").contains(list), "{long:.200?}");
     let () = node.run(&["BGSAVE"]).unwrap();

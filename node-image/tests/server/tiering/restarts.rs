@@ -1,4 +1,4 @@
-//! Append-only files and snapshots of a node with values on disk.
+//! AOFs and RDB snapshots with tiering enabled.
 
 use super::{DEBUG, fill_rare_types, rare_types};
 use crate::support::tiering::{
@@ -7,7 +7,7 @@ use crate::support::tiering::{
 };
 use crate::support::{Process, until};
 
-/// A node with three times its `maxmemory`, of which the append-only file has only the base.
+/// Starts a node with three times as much data as `maxmemory`, and a freshly rewritten AOF.
 pub fn rewritten() -> Process {
     let node = Process::node(&[&TIERED[..], &["--appendonly", "yes"]].concat());
     fill_rare_types(&node);
@@ -45,7 +45,7 @@ fn a_kill_loses_no_change_of_a_value_that_the_base_only_names() {
         let () = node.run(&["APPEND", &key(n), "+"]).unwrap();
     }
     let () = node.run(&["RENAME", &key(20), "renamed"]).unwrap();
-    // The base still names these values, so their segments must stay.
+    // The base still references these values, so their segments must be kept.
     delete(&node, 21..KEYS / 2);
     write(&node, KEYS / 2..KEYS, 1);
     let before = (digest(&node), rare_types(&node));

@@ -1,4 +1,4 @@
-//! What the values take on the volume, and what happens when it is full.
+//! Tests for disk usage and for a full volume.
 
 use crate::support::tiering::{
     KEYS, TIERED, VALUE_LEN, bytes_of_segments, check, configure, delete, key, number, try_write, write,
@@ -17,7 +17,7 @@ fn start() -> Process {
 fn space_comes_back_after_overwrites_and_deletions() {
     let node = start();
     write(&node, 0..KEYS, 0);
-    // Each segment keeps some of its values, so none can just be deleted.
+    // Each segment keeps some live values, so none can be deleted without compaction.
     let stays = |n: &usize| n.is_multiple_of(10);
     let mut connection = node.connect();
     for version in 1..=3 {

@@ -1,4 +1,4 @@
-//! Whether an operator acts, by its Lease.
+//! Determines from the leader election Lease whether an operator is active.
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::jiff::Timestamp;
@@ -10,20 +10,21 @@ use kube::{Client, Resource};
 
 use crate::cli::Failure;
 
-/// Why the API server refuses to show a Lease. An operator that is uninstalled takes that right with it.
+/// Possible reasons why the API server denies access to a Lease. Uninstalling the operator also removes the
+/// permission.
 const FORBIDDEN: &str =
-    "the chart's value leaseReaders names no group of yours, or the operator was uninstalled";
+    "you are not in any group listed in the chart value leaseReaders, or the operator was uninstalled";
 
-/// What a Lease says of the operators that compete for it.
+/// Operator liveness, as indicated by the leader election Lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Attendance {
-    /// One of them holds it.
+    /// An operator holds the Lease.
     Present,
-    /// Nobody has renewed it since then. `now` is the time of the API server.
+    /// The Lease was last renewed at `since`. `now` is the API server's current time.
     Absent { since: Timestamp, now: Timestamp },
-    /// It does not exist.
+    /// The Lease does not exist.
     Gone,
-    /// It cannot be read, for this reason.
+    /// The Lease cannot be read, for the given reason.
     Unknown(String),
 }
 
@@ -35,15 +36,16 @@ impl Attendance {
     }
 
     async fn read(client: &Client, lease: &str) -> Result<Self, Failure> {
-        // Whoever may change the KvCluster chooses the text, which becomes a part of the path.
+        // Validate the name: it becomes part of the URL path, and anyone who can edit the KvCluster controls
+        // it.
         let is_name = |name: &str| {
             name.starts_with(|first: char| first.is_ascii_alphanumeric())
                 && name.chars().all(|char| char.is_ascii_alphanumeric() || "-.".contains(char))
         };
         let parts = lease.split_once('/').filter(|(namespace, name)| is_name(namespace) && is_name(name));
-        let (namespace, name) = parts.ok_or("that is no name of a Lease")?;
+        let (namespace, name) = parts.ok_or("invalid Lease name")?;
         let request = Request::new(Lease::url_path(&(), Some(namespace))).get(name, &GetParams::default())?;
-        // The answer is read here for its time: the clock of the user's machine may be wrong.
+        // Read the raw response to get its `Date` header, because the local clock may be wrong.
         let (head, body) = client.send(request.map(Body::from)).await?.into_parts();
         match head.status.as_u16() {
             200 => {}

@@ -1,6 +1,8 @@
-//! Why the status of a KvCluster may not be the present one. `kubectl kv` says so before anything that it takes from a status.
+//! Detects reasons why a KvCluster's status may be stale ("caveats"). `kubectl kv` prints them before any
+//! output that is based on the status.
 //!
-//! An operator writes a status only when it changes, so its age says nothing. The operator's Lease and the pods do.
+//! The operator only writes the status when it changes, so its age does not indicate staleness. The
+//! operator's Lease and the pods are checked instead.
 
 mod attendance;
 #[cfg(test)]
@@ -22,11 +24,11 @@ use crate::controller::unattended::NO_OPERATOR;
 use crate::crd::{KvCluster, KvClusterStatus, NodeHealth};
 use crate::provider::kubernetes::names;
 
-/// The most pods that a message names.
+/// Maximum number of pods listed in a message.
 const SHOWN: usize = 3;
 
-/// How to find the operators.
-const FIND: &str = "`kubectl get pods -A -l app.kubernetes.io/name=kv-operator` shows the operators";
+/// Hint that tells the user how to find the operator pods.
+const FIND: &str = "list the operators with `kubectl get pods -A -l app.kubernetes.io/name=kv-operator`";
 
 /// The kinds of caveats, in the order in which they are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -40,12 +42,12 @@ pub(super) enum Reason {
     OlderGeneration,
 }
 
-/// One reason to doubt a status.
+/// A reason why a status may be stale.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Caveat {
     pub reason: Reason,
     pub message: String,
-    /// Since when no operator has acted.
+    /// When an operator was last active.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<Timestamp>,
     /// The pods that contradict the status.
@@ -62,24 +64,24 @@ impl Caveat {
 /// Namespace and name of a cluster.
 pub(super) type Key = (String, String);
 
-/// What Kubernetes says beside the statuses of some clusters.
+/// The Leases and pods against which cluster statuses are checked.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
-    /// By the name of a Lease.
+    /// Operator liveness, keyed by Lease name.
     operators: BTreeMap<String, Attendance>,
-    /// The pods of nodes and proxies; `None` if they cannot be listed.
+    /// Node and proxy pods, or `None` if they cannot be listed.
     pods: Option<BTreeMap<Key, Vec<Pod>>>,
     /// Why the pods cannot be listed.
     pub pods_error: Option<kube::Error>,
 }
 
 impl Evidence {
-    /// Evidence that the caller has gathered.
+    /// Wraps data that the caller has already fetched.
     pub fn new(operators: BTreeMap<String, Attendance>, pods: Option<BTreeMap<Key, Vec<Pod>>>) -> Self {
         Self { operators, pods, pods_error: None }
     }
 
-    /// Reads the Leases and the pods of these clusters. They are all of one `namespace`, if that is given.
+    /// Fetches the Leases and pods for `clusters`. If `namespace` is given, all clusters must be in it.
     pub async fn of(client: &Client, namespace: Option<&str>, clusters: &[KvCluster]) -> Self {
         let mut evidence = Self::default();
         let leases = clusters.iter().filter_map(|cluster| cluster.annotations().get(names::OPERATOR));
@@ -93,16 +95,16 @@ impl Evidence {
         evidence
     }
 
-    /// The pods of a cluster's nodes and proxies; `None` if they are not known.
+    /// Returns a cluster's node and proxy pods, or `None` if they are unknown.
     pub fn pods(&self, cluster: &KvCluster) -> Option<&[Pod]> {
         let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
         Some(self.pods.as_ref()?.get(&key).map(Vec::as_slice).unwrap_or_default())
     }
 
-    /// The reasons to doubt the status of a cluster, the gravest first.
+    /// Returns the reasons why a cluster's status may be stale, most serious first.
     pub fn caveats(&self, cluster: &KvCluster) -> Vec<Caveat> {
         let Some(status) = cluster.status.as_ref().filter(|status| !status.conditions.is_empty()) else {
-            let message = format!("no operator has looked at this cluster yet; {FIND}");
+            let message = format!("no operator has reconciled this cluster yet; {FIND}");
             return vec![Caveat::new(Reason::NoStatus, message)];
         };
         let mut caveats = Vec::from_iter(self.of_operator(cluster, status));
@@ -110,19 +112,19 @@ impl Evidence {
             && !status.shards.is_empty()
         {
             let message =
-                "the operator cannot ask the nodes, so their states are old; the condition Degraded says why";
+                "the operator cannot query the nodes, so their states are stale; see the Degraded condition";
             caveats.push(Caveat::new(Reason::NodesUnknown, message.to_owned()));
         }
         if let Some(pods) = self.pods(cluster).filter(|_| !status.is_hibernated()) {
             let is_attended = caveats.is_empty();
             caveats.extend(contradicted(status, pods, Reason::PodsMissing, |pod| pod.is_none()));
-            // An operator hears that a node is ready before the kubelet does.
+            // An active operator sees a node become ready before the kubelet does.
             let is_down = |pod: Option<&Pod>| !is_attended && pod.is_some_and(|pod| !is_ready(pod));
             caveats.extend(contradicted(status, pods, Reason::PodsNotReady, is_down));
         }
         let generations = status.observed_generation.zip(cluster.metadata.generation);
         if let Some((_, asked)) = generations.filter(|(observed, asked)| observed < asked) {
-            let message = format!("the status does not describe generation {asked} of the spec yet");
+            let message = format!("the status does not reflect generation {asked} of the spec yet");
             caveats.push(Caveat::new(Reason::OlderGeneration, message));
         }
         caveats
@@ -132,13 +134,14 @@ impl Evidence {
         let absent = |since: Timestamp, now: Timestamp| {
             let (time, ago) =
                 (since.strftime("%Y-%m-%d %H:%M:%S UTC"), age(now.as_second() - since.as_second()));
-            let message =
-                format!("no operator has acted since {time} ({ago} ago), so the status is that old; {FIND}");
+            let message = format!(
+                "no operator has been active since {time} ({ago} ago), so the status is stale; {FIND}"
+            );
             Caveat { since: Some(since), ..Caveat::new(Reason::NoOperator, message) }
         };
         let unknown = |why: &str| {
             let message =
-                format!("the status may be old: it is not known whether an operator runs, since {why}");
+                format!("the status may be stale: cannot tell whether an operator is running, because {why}");
             Caveat::new(Reason::OperatorUnknown, message)
         };
         let lease = cluster.annotations().get(names::OPERATOR);
@@ -149,12 +152,12 @@ impl Evidence {
             (Some(Attendance::Present), None) => return None,
             (Some(Attendance::Gone), None) => {
                 let message = format!(
-                    "the operator of this cluster is gone with its Lease, so the status is old; {FIND}"
+                    "this cluster's operator and its Lease no longer exist, so the status is stale; {FIND}"
                 );
                 Caveat::new(Reason::NoOperator, message)
             }
             (Some(Attendance::Unknown(why)), None) => unknown(why),
-            (None, None) => unknown(&format!("the annotation {} names no Lease", names::OPERATOR)),
+            (None, None) => unknown(&format!("the annotation {} does not name a Lease", names::OPERATOR)),
         })
     }
 }
@@ -166,7 +169,7 @@ pub(super) async fn warn(client: &Client, cluster: &KvCluster) {
     evidence.caveats(cluster).iter().for_each(|caveat| note(&format!("Warning: {}", caveat.message)));
 }
 
-/// The cluster without the claims of its status that the caveats have refuted.
+/// Returns a copy of the cluster without the status information that the caveats invalidate.
 pub(super) fn as_far_as_known(cluster: &KvCluster, caveats: &[Caveat]) -> KvCluster {
     let mut cluster = cluster.clone();
     let refutes =
@@ -188,7 +191,7 @@ pub(super) fn as_far_as_known(cluster: &KvCluster, caveats: &[Caveat]) -> KvClus
         for proxy in &mut proxies.instances {
             proxy.clients = None;
             if is_down(&proxy.name) {
-                proxy.problem = Some("its pod is gone or not ready".to_owned());
+                proxy.problem = Some("its pod is missing or not ready".to_owned());
             }
         }
     }
@@ -222,7 +225,8 @@ async fn list_pods(
     Ok(pods)
 }
 
-/// The caveat for nodes and proxies that are ready by the status, and whose pod, or its absence, says otherwise.
+/// Returns a caveat for nodes and proxies that the status reports as ready although their pod is missing or
+/// not ready.
 fn contradicted(
     status: &KvClusterStatus,
     pods: &[Pod],
@@ -232,7 +236,7 @@ fn contradicted(
     let by_name: BTreeMap<_, _> = pods.iter().map(|pod| (pod.name_any(), pod)).collect();
     let nodes =
         status.shards.iter().flat_map(|shard| &shard.nodes).filter(|node| node.state == NodeHealth::Ready);
-    // The status of a large cluster lists no node of a shard that is well.
+    // In large clusters, the status omits the nodes of healthy shards.
     let masters =
         status.shards.iter().filter(|shard| shard.nodes.is_empty()).filter_map(|shard| shard.master.as_ref());
     let proxies = status.proxy.iter().flat_map(|proxies| &proxies.instances).filter(|proxy| proxy.ready);
@@ -242,10 +246,10 @@ fn contradicted(
     let what = if reason == Reason::PodsMissing { "missing" } else { "not ready" };
     let message = match pods.len() {
         0 => return None,
-        1 => format!("pod {shown} is {what}, though the status calls it ready"),
-        2..=SHOWN => format!("pods {shown} are {what}, though the status calls them ready"),
+        1 => format!("pod {shown} is {what}, but the status reports it as ready"),
+        2..=SHOWN => format!("pods {shown} are {what}, but the status reports them as ready"),
         all => {
-            format!("pods {shown} and {} more are {what}, though the status calls them ready", all - SHOWN)
+            format!("pods {shown} and {} more are {what}, but the status reports them as ready", all - SHOWN)
         }
     };
     Some(Caveat { pods, ..Caveat::new(reason, message) })

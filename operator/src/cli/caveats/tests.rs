@@ -11,7 +11,7 @@ fn lease(holder: &str, renewed: &str) -> (u16, Value) {
     (200, json!({ "metadata": { "name": "own" }, "spec": spec }))
 }
 
-/// A cluster whose status calls two nodes and a proxy ready.
+/// A cluster whose status reports two nodes and a proxy as ready.
 fn cluster(change: impl Fn(&mut Value)) -> KvCluster {
     let mut cluster = object(&json!({ "generation": 2, "annotations": { names::OPERATOR: "system/own" } }));
     let ready = json!({ "type": "Ready", "status": "True", "reason": "R", "message": "m", "lastTransitionTime": LONG_AGO });
@@ -71,7 +71,7 @@ async fn a_user_who_may_not_read_the_lease_learns_when_the_last_operator_stopped
     let stopped = cluster(|cluster| cluster["status"]["conditions"][0]["reason"] = json!(NO_OPERATOR));
     let found = caveats(&stopped, refusal(403, "forbidden"), ALL).await;
     assert!(
-        found[0].message.starts_with("no operator has acted since 2020-01-01 00:00:00 UTC ("),
+        found[0].message.starts_with("no operator has been active since 2020-01-01 00:00:00 UTC ("),
         "{found:?}"
     );
 }
@@ -84,7 +84,7 @@ async fn pods_refute_an_old_status() {
     assert_eq!(reasons(&found), [Reason::NoOperator, Reason::PodsMissing, Reason::PodsNotReady]);
     assert_eq!(
         found[1].message,
-        "pods shop-0-0, shop-proxy-a are missing, though the status calls them ready"
+        "pods shop-0-0, shop-proxy-a are missing, but the status reports them as ready"
     );
     let known = as_far_as_known(&cluster, &found).status.unwrap();
     assert_eq!((known.state, known.ready.as_str()), (None, "?/2"));

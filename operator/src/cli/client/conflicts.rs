@@ -1,4 +1,5 @@
-//! `conflicts`: the keys of an active-active cluster whose writes have lost against those of another site.
+//! The `conflicts` command, which lists the keys in an active-active cluster for which a write lost a
+//! conflict with another site's write.
 
 use std::process::ExitCode;
 
@@ -21,13 +22,13 @@ use crate::engine::moment;
 pub(in crate::cli) struct Conflicts {
     #[command(flatten)]
     who: Who,
-    /// Form of the output.
+    /// Output format.
     #[arg(short, long, value_enum, default_value = "table")]
     output: Format,
 }
 
 impl Conflicts {
-    /// Prints those of all shards, the latest first. Fails unless all masters answer.
+    /// Prints the conflicts from all shards, newest first. Fails unless all masters reply.
     pub(in crate::cli) async fn run(self, reach: &impl Reach) -> Result<ExitCode, Failure> {
         let (cluster, nodes) = futures::try_join!(reach.cluster(), reach.nodes())?;
         if cluster.spec.added::<Sites>().is_none_or(|sites| sites.mode != Mode::ActiveActive) {
@@ -39,14 +40,14 @@ impl Conflicts {
             pool.at_masters(&[b"SITESYNC".to_vec(), b"CONFLICTS".to_vec()], Join::Concat).await?
         {
             if let Some(why) = reply.error() {
-                return Err(format!("{node} does not list its conflicts: {why}").into());
+                return Err(format!("cannot list the conflicts on {node}: {why}").into());
             }
             let listed = serde_json::from_slice::<Vec<Conflict>>(reply.bytes());
-            all.extend(listed.map_err(|why| format!("the answer of {node} is not understood: {why}"))?);
+            all.extend(listed.map_err(|why| format!("cannot parse the reply from {node}: {why}"))?);
         }
         all.sort_by_key(|conflict| std::cmp::Reverse(conflict.time_ms));
         match self.output {
-            Format::Table if all.is_empty() => print("No write has lost against another lately.")?,
+            Format::Table if all.is_empty() => print("No recent write conflicts.")?,
             Format::Table => print(&table(&all).join("\n"))?,
             format => format.print(&json!({ "conflicts": all.iter().map(described).collect::<Value>() }))?,
         }
@@ -58,7 +59,7 @@ const fn kind(conflict: &Conflict) -> &'static str {
     if conflict.is_of_types { "type" } else { "value" }
 }
 
-/// Whether the write that lost is the one that this site had, or the one that came from another.
+/// Whether the losing write was already present at this site or arrived from another site.
 const fn loser(conflict: &Conflict) -> &'static str {
     if conflict.lost_here { "present" } else { "incoming" }
 }

@@ -1,4 +1,4 @@
-//! Which lines of the prompt are kept, and where.
+//! Command history for the interactive prompt: where it is stored, and which lines are excluded.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,8 @@ use kv_core::directive::{Kind, lookup};
 
 use super::scope::{Words, word};
 
-/// The file of the history: that of `KV_CLI_HISTFILE`, or one in the home folder. `None` if there is to be none.
+/// Returns the history file: `KV_CLI_HISTFILE` if set, otherwise a file in the home directory. Returns `None`
+/// if history is disabled.
 pub(super) fn file() -> Option<PathBuf> {
     match std::env::var_os("KV_CLI_HISTFILE") {
         Some(file) => (!file.is_empty() && file != "/dev/null").then(|| file.into()),

@@ -1,4 +1,5 @@
-//! One connection to a node. It may lead through the API server, and may carry messages that answer no request.
+//! A connection to a node. It may be tunnelled through the API server, and may carry push messages as well as
+//! replies.
 
 use std::io;
 use std::time::Duration;
@@ -15,13 +16,13 @@ use crate::cli::reach::{Node, Reach};
 use crate::engine::dialer::handshake;
 use crate::gameday::Stream;
 
-/// How long a node may take to accept a connection and a login, or to describe the cluster.
+/// Timeout for connecting and authenticating to a node, and for fetching the cluster topology.
 pub(in crate::cli) const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 
-/// How much is read at a time.
+/// Number of bytes to reserve for each read.
 const CHUNK: usize = 16 << 10;
 
-/// Why a command has no reply.
+/// The reason why a command received no reply.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum Error {
     #[error("{node} cannot be reached: {why}")]
@@ -29,14 +30,15 @@ pub(in crate::cli) enum Error {
     #[error("cannot connect to {node}: {why}")]
     Denied { node: String, why: String },
     #[error(
-        "{node} refuses the login of the user {user}: {why} (--user names another one; a new password takes some seconds to arrive)"
+        "{node} rejected authentication as user {user}: {why} (use --user to select another user; a new \
+         password takes a few seconds to take effect)"
     )]
     Login { node: String, user: String, why: String },
-    #[error("{node} refuses {command}: {why}")]
+    #[error("{node} rejected {command}: {why}")]
     Setting { node: String, command: String, why: String },
-    #[error("the connection to {node} has ended before its reply, and the command may have run: {why}")]
+    #[error("the connection to {node} was lost before the reply arrived, so the command may have run: {why}")]
     Lost { node: String, why: io::Error },
-    /// The cluster as a whole does not serve at present.
+    /// The cluster as a whole is currently unavailable.
     #[error("{0}")]
     Down(String),
     /// The nodes or their slots cannot be listed.
@@ -45,13 +47,13 @@ pub(in crate::cli) enum Error {
 }
 
 impl Error {
-    /// Whether nothing was sent, and a later attempt may succeed.
+    /// Whether a retry is safe (nothing was sent) and may succeed.
     pub(super) const fn may_pass(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Down(_))
     }
 }
 
-/// What is asked of a node.
+/// A request to a node.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Request<'a> {
     One(&'a Words),
@@ -59,19 +61,20 @@ pub(super) enum Request<'a> {
     Transaction(&'a [Vec<Vec<u8>>]),
 }
 
-/// A connection that is logged in.
+/// An authenticated connection.
 pub(in crate::cli) struct Link {
     stream: Stream,
     input: Vec<u8>,
     scanner: Scanner,
     /// Whether `WATCH` has succeeded on this connection.
     pub(super) watches: bool,
-    /// Whether the connection is in a state that the next command does not expect.
+    /// Whether the connection was left in an unexpected state and must not be reused.
     is_spent: bool,
 }
 
 impl Link {
-    /// Connects, logs in, and repeats the commands that have changed earlier connections.
+    /// Connects, authenticates, and replays `settings`, the commands that changed the state of earlier
+    /// connections.
     pub(in crate::cli) async fn open(
         reach: &impl Reach,
         node: &Node,
@@ -88,9 +91,10 @@ impl Link {
                 Err(Error::Denied { node, why: why.to_string() })
             }
             Ok(Err(why)) => Err(Error::Unreachable { node, why: why.to_string() }),
-            Err(_) => {
-                Err(Error::Unreachable { node, why: format!("no answer in {} s", ANSWER_WITHIN.as_secs()) })
-            }
+            Err(_) => Err(Error::Unreachable {
+                node,
+                why: format!("no reply within {} s", ANSWER_WITHIN.as_secs()),
+            }),
         }
     }
 
@@ -112,10 +116,11 @@ impl Link {
         {
             return Ok(Err(Error::Login { node, user: user.clone(), why }));
         }
-        // The node then keeps the connection when its role changes. If it refuses, the connection is made anew.
+        // Ask the node to keep the connection open when its role changes. Errors are ignored, because we can
+        // always reconnect.
         link.ask(&["CLIENT", "CAPA", "redirect"]).await?;
         for setting in settings {
-            // Without READONLY a replica redirects, which is no wrong answer.
+            // A rejected READONLY is harmless: the replica just redirects.
             if let Reply::Error(why) = link.call(setting).await?
                 && word(setting, 0) != "readonly"
             {
@@ -125,12 +130,12 @@ impl Link {
         Ok(Ok(link))
     }
 
-    /// Sends a command of texts, and waits for its reply.
+    /// Sends a command given as strings, and waits for the reply.
     pub(in crate::cli) async fn ask(&mut self, words: &[&str]) -> io::Result<Reply> {
         self.call(&words.iter().map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>()).await
     }
 
-    /// Sends several commands at once, and waits for all replies.
+    /// Pipelines several commands, and waits for all replies.
     pub(in crate::cli) async fn ask_all(&mut self, commands: &[Vec<Vec<u8>>]) -> io::Result<Vec<Reply>> {
         self.send(&commands.iter().flat_map(|words| encode(words)).collect::<Vec<_>>()).await?;
         let mut replies = Vec::with_capacity(commands.len());
@@ -145,13 +150,14 @@ impl Link {
         self.receive().await
     }
 
-    /// The reply to a request. A transaction of which a command is refused does not run, and has that error for its reply.
+    /// Sends a request and returns the reply. If a command in a transaction is rejected, the transaction is
+    /// discarded and that error is returned.
     pub(super) async fn run(&mut self, request: Request<'_>) -> io::Result<Reply> {
         let commands = match request {
             Request::One(words) => return self.call(words).await,
             Request::Transaction(commands) => commands,
         };
-        // Without MULTI the commands would run one by one.
+        // Stop if MULTI fails, or the commands would run outside a transaction.
         if let refused @ Reply::Error(_) = self.ask(&["MULTI"]).await? {
             return Ok(refused);
         }
@@ -171,7 +177,7 @@ impl Link {
         self.stream.flush().await
     }
 
-    /// The next reply or message. Nothing is lost if the future is dropped.
+    /// Receives the next reply or push message. This method is cancel safe.
     pub(super) async fn receive(&mut self) -> io::Result<Reply> {
         loop {
             if let Some(length) = self.scanner.scan(&self.input)? {
@@ -188,7 +194,7 @@ impl Link {
         }
     }
 
-    /// Whether the connection can take a request, as far as is known without one.
+    /// Whether the connection appears usable, as far as can be determined without sending a request.
     pub(super) fn is_usable(&mut self) -> bool {
         !self.is_spent && self.receive().now_or_never().is_none()
     }

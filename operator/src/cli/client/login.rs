@@ -1,5 +1,6 @@
-//! As whom, and with which certificates, the nodes are connected to. Passwords come from Secrets, the environment or the terminal, and
-//! never from arguments, which other users of the machine can see.
+//! Selects the user, password and certificates for connecting to nodes. Passwords come from Secrets, the
+//! environment or the terminal. They never come from command-line arguments, which are visible to other users
+//! on the host.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -17,25 +18,27 @@ use crate::crd::KvCluster;
 use crate::engine::dialer::Dialer;
 use crate::tls::{CA, State, ca_secret, state_secret};
 
-/// The variables with a password that no Secret gives.
+/// Environment variables that supply the password if no Secret does.
 const VARIABLES: [&str; 2] = ["KV_PASSWORD", "REDISCLI_AUTH"];
 
-/// Who logs in.
+/// Authentication options.
 #[derive(Clone, Debug, clap::Args)]
 pub(in crate::cli) struct Who {
-    /// Log in as this user in place of `default`. The password comes from the user's Secret. If there is none that you may read, it comes
-    /// from the variable KV_PASSWORD or REDISCLI_AUTH, or is asked for.
+    /// Authenticate as this user instead of `default`. The password is read from the user's Secret. If there
+    /// is no Secret that you can read, it is taken from the KV_PASSWORD or REDISCLI_AUTH environment
+    /// variable, or you are prompted for it.
     #[arg(long)]
     user: Option<String>,
-    /// File with a client certificate in PEM. Default: the cluster's own, from the Secret NAME-tls-state.
+    /// Client certificate file in PEM format. Default: the cluster's own certificate, from the Secret
+    /// NAME-tls-state.
     #[arg(long, requires = "key", value_name = "FILE")]
     cert: Option<PathBuf>,
-    /// File with the key of that certificate.
+    /// Private key file for the client certificate.
     #[arg(long, requires = "cert", value_name = "FILE")]
     key: Option<PathBuf>,
 }
 
-/// Where a password comes from that no Secret gives.
+/// Fallback for when no Secret supplies the password.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Otherwise {
     Fail,
@@ -43,7 +46,7 @@ enum Otherwise {
     VariableOrTerminal,
 }
 
-/// What a new connection needs.
+/// TLS configuration and credentials for new connections.
 #[derive(Clone)]
 pub(in crate::cli) struct Login {
     /// `None` for plaintext.
@@ -54,7 +57,7 @@ pub(in crate::cli) struct Login {
 
 #[cfg(feature = "kubernetes")]
 impl Login {
-    /// As the operator, with the cluster's own certificate.
+    /// Returns a login for the operator's user, with the cluster's own certificate.
     pub(in crate::cli) async fn of_operator(reach: &impl Reach, password: String) -> Result<Self, Failure> {
         let state = State::of_secret(reach.secret(&state_secret(reach.name())).await?.as_ref())?;
         let user = Some((kv_core::control::USER.to_owned(), password));
@@ -63,7 +66,7 @@ impl Login {
 }
 
 impl Who {
-    /// Reads password and certificates.
+    /// Loads the password and certificates.
     pub(in crate::cli) async fn login(
         &self,
         reach: &impl Reach,
@@ -72,8 +75,8 @@ impl Who {
         self.login_by(reach, cluster, Otherwise::VariableOrTerminal).await
     }
 
-    /// As [`Self::login`], for a program that serves many clusters. It asks nothing at the terminal, and sends a password from the
-    /// environment only for a user that was named.
+    /// Like [`Self::login`], but for a process that serves many clusters. Never prompts, and only uses a
+    /// password from the environment if a user was specified explicitly.
     pub(in crate::cli) async fn login_silently(
         &self,
         reach: &impl Reach,
@@ -91,7 +94,7 @@ impl Who {
     ) -> Result<Login, Failure> {
         let tls = self.tls(reach, cluster).await?;
         if tls.is_none() && self.cert.is_some() {
-            return Err("--cert needs a cluster whose nodes use TLS (spec.tls)".into());
+            return Err("--cert requires a cluster with TLS enabled (spec.tls)".into());
         }
         let clients = cluster.spec.tls.as_ref().and_then(|tls| tls.client_certificates.as_ref());
         let certificate_logs_in =
@@ -106,8 +109,9 @@ impl Who {
         Ok(Login { tls, user })
     }
 
-    /// The nodes' own certificate passes where those of clients are required. Without the right to read it, the public CA is enough to
-    /// check the nodes. The Secrets say what the nodes use now: a change of `spec.tls` may be under way, paused or refused.
+    /// Builds the TLS configuration. The nodes' own certificate is also accepted as a client certificate.
+    /// Without permission to read it, the public CA is enough to verify the nodes. The Secrets determine what
+    /// the nodes currently use, because a change to `spec.tls` may be in progress, paused or rejected.
     async fn tls(
         &self,
         reach: &impl Reach,
@@ -130,7 +134,8 @@ impl Who {
             }
             (Err(why), None) if is_required => {
                 let text = format!(
-                    "the cluster requires a client certificate: give --cert and --key, since the Secret {own} cannot be read: {why}"
+                    "the cluster requires a client certificate: pass --cert and --key, because the Secret \
+                     {own} cannot be read: {why}"
                 );
                 return Err(text.into());
             }
@@ -139,11 +144,13 @@ impl Who {
         let name = ca_secret(reach.name());
         let authorities = reach.secret(&name).await?.and_then(|mut values| values.remove(CA));
         let authorities = authorities.ok_or_else(|| {
-            format!("the Secret {name} has no {CA} to check the nodes with; the condition Secure of the cluster says why")
+            format!(
+                "cannot verify the nodes: the Secret {name} has no {CA}; see the cluster's Secure condition"
+            )
         })?;
         let trusted = Authorities::read(&authorities, Purpose::Servers)
-            .map_err(|error| format!("{CA} of the Secret {name}: {error}"))?;
-        // A forwarded port has none of the node's names.
+            .map_err(|error| format!("{CA} in the Secret {name}: {error}"))?;
+        // Skip hostname verification: a forwarded port matches none of the node's names.
         let builder = ClientConfig::builder_with_provider(Arc::new(kv_tls::provider()))
             .with_safe_default_protocol_versions()?
             .dangerous()
@@ -164,7 +171,7 @@ fn read(file: &Path) -> Result<String, Failure> {
     Ok(text.map_err(|error| format!("cannot read {}: {error}", file.display()))?)
 }
 
-/// The password of a user; `None` for a user `default` who needs none.
+/// Returns a user's password, or `None` for the `default` user if no password is required.
 async fn password(
     reach: &impl Reach,
     cluster: &KvCluster,
@@ -172,7 +179,7 @@ async fn password(
     otherwise: Otherwise,
 ) -> Result<Option<String>, Failure> {
     let access = cluster.access(reach.generated_secret());
-    let mut why = "it is not among spec.users".to_owned();
+    let mut why = "the user is not listed in spec.users".to_owned();
     if let Some(known) = access.users.iter().find(|known| known.name == user) {
         if known.passwords.is_empty() {
             return Ok((user != DEFAULT).then(String::new));
@@ -187,7 +194,7 @@ async fn password(
     }
     if otherwise == Otherwise::Fail {
         return Err(format!(
-            "no password for the user {user}: {why}; start with --user NAME, and the password in KV_PASSWORD"
+            "no password for the user {user}: {why}; set KV_PASSWORD and start again with --user NAME"
         )
         .into());
     }
@@ -199,10 +206,10 @@ async fn password(
     if otherwise == Otherwise::VariableOrTerminal && io::stdin().is_terminal() {
         return Ok(Some(ask(user)?));
     }
-    Err(format!("no password for the user {user}: {why}; put it into the variable KV_PASSWORD").into())
+    Err(format!("no password for the user {user}: {why}; set the KV_PASSWORD environment variable").into())
 }
 
-/// Reads a password from the terminal, without showing it.
+/// Reads a password from the terminal with echo disabled.
 fn ask(user: &str) -> io::Result<String> {
     let terminal = io::stdin();
     let usual = tcgetattr(&terminal)?;
@@ -211,7 +218,7 @@ fn ask(user: &str) -> io::Result<String> {
     silent.local_modes.insert(LocalModes::ECHONL);
     tcsetattr(&terminal, OptionalActions::Now, &silent)?;
     let mut line = String::new();
-    let read = write!(io::stderr(), "Password of {user}: ").and_then(|()| terminal.read_line(&mut line));
+    let read = write!(io::stderr(), "Password for {user}: ").and_then(|()| terminal.read_line(&mut line));
     tcsetattr(&terminal, OptionalActions::Now, &usual)?;
     read.and_then(|_| kv_tls::password(line.as_bytes()))
 }

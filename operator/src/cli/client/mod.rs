@@ -1,6 +1,8 @@
-//! `cli`: a prompt, a pipe or one command at a cluster, for which the user needs no address, password or certificate.
+//! The `cli` command, which runs Redis commands from a prompt, a pipe or the command line. The user does not
+//! need to supply an address, password or certificate.
 //!
-//! `scope` says which nodes a command concerns, `routing` takes it there, and `session` keeps what lasts from one command to the next.
+//! `scope` decides which nodes a command applies to, `routing` sends it to them, and `session` holds the
+//! state that persists between commands.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, IsTerminal, Read, Write};
@@ -33,40 +35,42 @@ pub(super) use reply::Reply;
 use scope::{Scope, Words, is_report, scope, word};
 use session::{Outcome, Session};
 
-/// How many lines the history keeps.
+/// Maximum number of lines in the history.
 const HISTORY: usize = 1000;
 
-const HELP: &str = "Type a command as for redis-cli, such as: SET greeting \"hello world\"
-COMMAND DOCS NAME describes a command. Ctrl-C gives up a command or a subscription; quit or Ctrl-D ends.";
+const HELP: &str = "Type a command as you would in redis-cli, for example: SET greeting \"hello world\"
+COMMAND DOCS NAME describes a command. Ctrl-C cancels a command or subscription; quit or Ctrl-D exits.";
 
 /// The arguments of `cli`.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub(super) struct Client {
-    /// Send all commands to this node, such as shop-0-1, and follow no redirection. A replica answers reads.
+    /// Send all commands to this node, such as shop-0-1, and do not follow redirections. A replica serves
+    /// reads.
     #[arg(long)]
     node: Option<String>,
     #[command(flatten)]
     who: Who,
-    /// Number of the database.
+    /// Database number.
     #[arg(long, value_name = "NUMBER")]
     db: Option<u32>,
-    /// Print values without types and quotes. Default where the output is no terminal.
+    /// Print values without types or quotes. This is the default when standard output is not a terminal.
     #[arg(long, overrides_with = "no_raw")]
     raw: bool,
-    /// Print types and quotes also where the output is no terminal.
+    /// Print types and quotes even when standard output is not a terminal.
     #[arg(long)]
     no_raw: bool,
     /// Read the last argument of the command from standard input.
     #[arg(short = 'x', requires = "command")]
     last_from_input: bool,
-    /// One command, best after `--`. Default: a prompt, or the lines of standard input if that is no terminal.
+    /// Command to run, preferably after `--`. If omitted, opens a prompt, or reads commands from standard
+    /// input if it is not a terminal.
     #[arg(allow_negative_numbers = true)]
     command: Vec<OsString>,
 }
 
 impl Client {
-    /// Runs the commands. Outside of the prompt, the exit code is 1 if any of them has failed.
+    /// Runs the commands. In non-interactive mode, the exit code is 1 if any command failed.
     pub(super) async fn run(self, reach: &impl Reach) -> Result<ExitCode, Failure> {
         let mut session = self.session(reach).await?;
         let output =
@@ -94,7 +98,7 @@ impl Client {
                 Ok(ExitCode::SUCCESS)
             }
             Ok(_) if session.is_in_transaction() => {
-                Err("MULTI has no EXEC, so its commands have not run".into())
+                Err("MULTI was not followed by EXEC, so the queued commands were not run".into())
             }
             outcome => Ok(if outcome? { ExitCode::SUCCESS } else { ExitCode::FAILURE }),
         }
@@ -103,14 +107,14 @@ impl Client {
     async fn session<'a, R: Reach>(&self, reach: &'a R) -> Result<Session<'a, R>, Failure> {
         let (cluster, nodes) = futures::try_join!(reach.cluster(), reach.nodes())?;
         if nodes.is_empty() {
-            return Err(format!("no node of {} runs; its status says why", reach.name()).into());
+            return Err(format!("{} has no running nodes; check its status", reach.name()).into());
         }
         let mut settings = Vec::new();
         if let Some(node) = &self.node {
             let mut names: Vec<_> = nodes.iter().map(|node| node.name.as_str()).collect();
             if !names.contains(&node.as_str()) {
                 names.sort_unstable();
-                return Err(format!("no node {node} runs; these do: {}", names.join(", ")).into());
+                return Err(format!("node {node} is not running; running nodes: {}", names.join(", ")).into());
             }
             settings.push(vec![b"READONLY".to_vec()]);
         }
@@ -124,12 +128,13 @@ fn ends(words: &Words) -> bool {
     ["quit", "exit"].contains(&word(words, 0).as_str())
 }
 
-/// Runs the lines of standard input, and returns whether all went well. Stops where later lines would run in the wrong database or as the
-/// wrong user, or where it is not known whether a command has run.
+/// Runs each line of standard input, and returns whether all succeeded. Stops early if later lines would run
+/// in the wrong database or as the wrong user, or if a command's outcome is unknown.
 async fn pipe(session: &mut Session<'_, impl Reach>, output: Output) -> Result<bool, Failure> {
     let mut is_well = true;
     for (line, number) in io::BufReader::new(io::stdin()).split(b'\n').zip(1_u64..) {
-        let stop = |why: &dyn std::fmt::Display| format!("line {number}: {why}; no later line has run");
+        let stop =
+            |why: &dyn std::fmt::Display| format!("line {number}: {why}; the remaining lines were not run");
         let words = split_args(&line?).map_err(|why| stop(&why))?;
         if ends(&words) {
             break;
@@ -142,7 +147,7 @@ async fn pipe(session: &mut Session<'_, impl Reach>, output: Output) -> Result<b
             ran => ran?,
         };
         if ran != Ran::Well && scope(&words) == Scope::Setting && !session.is_in_transaction() {
-            return Err(stop(&format!("{} has failed", word(&words, 0).to_uppercase())).into());
+            return Err(stop(&format!("{} failed", word(&words, 0).to_uppercase())).into());
         }
         is_well &= ran == Ran::Well;
     }
@@ -157,7 +162,7 @@ async fn prompt(
     session.check().await?;
     let config = Config::builder().max_history_size(HISTORY)?.history_ignore_space(true).build();
     let (mut editor, mut file) = (DefaultEditor::with_config(config)?, history::file());
-    // There is no file at the first time.
+    // The file does not exist on first use.
     file.iter().for_each(|file| drop(editor.load_history(file)));
     loop {
         let line = match editor.readline(&session.prompt(cluster)) {
@@ -165,7 +170,7 @@ async fn prompt(
             Err(ReadlineError::Eof) => return Ok(ExitCode::SUCCESS),
             line => line?,
         };
-        // Pasted lines come at once.
+        // Pasted input may contain several lines.
         for line in line.lines() {
             let words = match split_args(line.as_bytes()) {
                 Ok(words) if words.is_empty() => continue,
@@ -191,11 +196,11 @@ async fn prompt(
                     }
                 },
             };
-            // A line that no node has understood may be a password, or a misspelt AUTH.
+            // Keep unrecognized commands out of the history: they may be a password or a misspelled AUTH.
             if ran != Ran::Unknown && !session.is_in_transaction() && !history::is_secret(&words) {
                 editor.add_history_entry(line)?;
                 if let Some(Err(error)) = file.as_ref().map(|file| editor.append_history(file)) {
-                    note(&format!("note: the history is not saved: {error}"));
+                    note(&format!("note: cannot save the history: {error}"));
                     file = None;
                 }
             }
@@ -203,12 +208,12 @@ async fn prompt(
     }
 }
 
-/// How a command has ended.
+/// The outcome of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ran {
     Well,
     Failed,
-    /// It has failed, and may be no command at all.
+    /// The command failed, and the input may not have been a command at all.
     Unknown,
 }
 
@@ -216,12 +221,13 @@ enum Ran {
 #[derive(Clone, Copy, Debug)]
 struct Output {
     is_raw: bool,
-    /// Whether there is only one command. Its error goes to standard error, so that no script takes it for a value.
+    /// Whether only one command is run. If so, errors go to standard error so that scripts cannot mistake
+    /// them for values.
     is_alone: bool,
 }
 
 impl Output {
-    /// Runs a command, and prints what it brings.
+    /// Runs a command and prints its replies or messages.
     async fn run(self, session: &mut Session<'_, impl Reach>, words: &Words) -> Result<Ran, Failure> {
         let replies = match session.run(words).await? {
             Outcome::Reply(reply) => vec![(None, reply)],

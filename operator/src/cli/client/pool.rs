@@ -1,7 +1,7 @@
-//! The connections to the nodes of a cluster, and which node has which slots.
+//! Connection pool and slot map for a cluster.
 //!
-//! Only nodes of the cluster are connected to, whatever address a reply names. A connection is out of the pool while it is used, so a
-//! command that is given up takes its connection along.
+//! The pool only connects to the cluster's own nodes, regardless of the addresses in replies. A connection is
+//! removed from the pool while in use, so cancelling a command also drops its connection.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -18,20 +18,20 @@ use super::scope::{Words, word};
 use crate::cli::reach::{Node, Reach};
 use crate::crd::KvClusterStatus;
 
-/// For how long a command waits for a master, as during a failover.
+/// How long a command waits for a master, for example during a failover.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// The pause between two attempts.
+/// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// A master, and its slots.
+/// A master and the slots it owns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Master {
     pub name: String,
     pub slots: Vec<RangeInclusive<i64>>,
 }
 
-/// Until when a command is tried again.
+/// Deadline for retrying a command.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadline(Instant);
 
@@ -45,12 +45,13 @@ impl Deadline {
 pub(super) struct Pool<'a, R> {
     reach: &'a R,
     login: Login,
-    /// The nodes that ran at the last look. The first one is asked first.
+    /// The nodes that were running at the last refresh, in the order in which they are tried.
     nodes: Vec<Node>,
     links: BTreeMap<String, Link>,
-    /// The connection for `CLUSTER SLOTS`. After that command a cluster of one shard would refuse keys of several slots.
+    /// Dedicated connection for `CLUSTER SLOTS`. Once a connection has sent that command, even a single-shard
+    /// cluster rejects its cross-slot requests.
     scout: Option<Link>,
-    /// The commands that each new connection repeats.
+    /// Commands that are replayed on each new connection.
     pub settings: Vec<Vec<Vec<u8>>>,
 }
 
@@ -59,7 +60,7 @@ impl<'a, R: Reach> Pool<'a, R> {
         Self { reach, login, nodes, links: BTreeMap::new(), scout: None, settings }
     }
 
-    /// The names of the nodes that run now.
+    /// Returns the names of the running nodes.
     pub async fn running(&mut self) -> Result<Vec<String>, Error> {
         self.refresh().await?;
         let mut names: Vec<_> = self.nodes.iter().map(|node| node.name.clone()).collect();
@@ -77,12 +78,12 @@ impl<'a, R: Reach> Pool<'a, R> {
         Ok(())
     }
 
-    /// The last status of the cluster.
+    /// Fetches the cluster's latest status.
     pub async fn status(&self) -> Result<Option<KvClusterStatus>, Error> {
         Ok(self.reach.cluster().await.map_err(|error| Error::Unknown(error.to_string()))?.status)
     }
 
-    /// Waits a moment, and has another node asked first. Returns false if the time is over.
+    /// Sleeps briefly and rotates to the next node. Returns false if the deadline has passed.
     pub async fn wait(&mut self, deadline: Deadline) -> Result<bool, Error> {
         if Instant::now() >= deadline.0 {
             return Ok(false);
@@ -98,19 +99,19 @@ impl<'a, R: Reach> Pool<'a, R> {
         self.nodes.rotate_left(first);
     }
 
-    /// Has this node asked first from now on.
+    /// Makes this node the first one to try.
     pub fn prefer(&mut self, name: &str) {
         self.nodes.sort_by_key(|node| node.name != name);
     }
 
-    /// The node that is asked first.
+    /// Returns the node to try first.
     pub fn first(&self) -> Result<String, Error> {
-        let none = || Error::Down(format!("no node of {} runs", self.reach.name()));
+        let none = || Error::Down(format!("{} has no running nodes", self.reach.name()));
         self.nodes.first().map(|node| node.name.clone()).ok_or_else(none)
     }
 
     async fn connect(&self, name: &str) -> Result<Link, Error> {
-        let gone = || Error::Unreachable { node: name.to_owned(), why: "it does not run".to_owned() };
+        let gone = || Error::Unreachable { node: name.to_owned(), why: "it is not running".to_owned() };
         let node = self.nodes.iter().find(|node| node.name == name).ok_or_else(gone)?;
         Link::open(self.reach, node, &self.login, &self.settings).await
     }
@@ -146,7 +147,7 @@ impl<'a, R: Reach> Pool<'a, R> {
         self.call_all(&names, request).await.pop().unwrap_or(Ok(Reply::Nil))
     }
 
-    /// Sends a request to nodes that are [prepared](Self::prepare), at the same time.
+    /// Sends a request concurrently to [prepared](Self::prepare) nodes.
     pub async fn call_all(&mut self, names: &[String], request: Request<'_>) -> Vec<Result<Reply, Error>> {
         let links: Vec<_> = names.iter().map(|name| (name.clone(), self.links.remove(name))).collect();
         let calls = links.into_iter().map(|(node, link)| async move {
@@ -166,7 +167,8 @@ impl<'a, R: Reach> Pool<'a, R> {
         called.into_iter().map(|called| called.map(&mut keep)).collect()
     }
 
-    /// Takes in a command that has changed the connection to one node. The other connections are made anew, with it.
+    /// Records a command that changed the state of one connection. The other connections are closed, and
+    /// replay the command when they are reopened.
     pub fn set(&mut self, changed: &str, words: &Words) {
         let kind = |words: &Words| match word(words, 0).as_str() {
             "client" => format!(
@@ -189,7 +191,7 @@ impl<'a, R: Reach> Pool<'a, R> {
         (self.links, self.scout) = (BTreeMap::new(), None);
     }
 
-    /// The node that a redirection means.
+    /// Resolves a redirection to a node name.
     pub async fn locate(&mut self, slot: u16, host: &str, port: u16) -> Result<String, Error> {
         match self.nodes.iter().find(|node| node.is_at(host, port)) {
             Some(node) => Ok(node.name.clone()),
@@ -204,7 +206,7 @@ impl<'a, R: Reach> Pool<'a, R> {
         owner.ok_or_else(|| Error::Unknown(format!("there is no slot {slot}")))
     }
 
-    /// The masters, as a node knows them now. Together they have all slots.
+    /// Fetches the current masters from a node. The result covers all slots.
     pub async fn masters(&mut self) -> Result<Vec<Master>, Error> {
         let node = self.first()?;
         let mut scout = match self.scout.take() {
@@ -212,12 +214,12 @@ impl<'a, R: Reach> Pool<'a, R> {
             None => self.connect(&node).await?,
         };
         let Ok(Ok(slots)) = timeout(ANSWER_WITHIN, scout.ask(&["CLUSTER", "SLOTS"])).await else {
-            return Err(Error::Unreachable { node, why: "it does not describe the cluster".to_owned() });
+            return Err(Error::Unreachable { node, why: "no reply to CLUSTER SLOTS".to_owned() });
         };
         self.scout = Some(scout);
         match slots.error() {
             Some(why) if why.starts_with("NOPERM") => return self.only_shard(why).await,
-            Some(why) => return Err(Error::Down(format!("{node} does not describe the cluster: {why}"))),
+            Some(why) => return Err(Error::Down(format!("{node} rejected CLUSTER SLOTS: {why}"))),
             None => {}
         }
         if let Ok(masters) = masters(&slots, &self.nodes) {
@@ -227,7 +229,8 @@ impl<'a, R: Reach> Pool<'a, R> {
         masters(&slots, &self.nodes)
     }
 
-    /// For a user who may not ask for the slots: the master of a cluster that has the nodes of one shard only.
+    /// Fallback for users who may not run `CLUSTER SLOTS`. Only succeeds if all of the cluster's nodes belong
+    /// to one shard.
     async fn only_shard(&mut self, why: &str) -> Result<Vec<Master>, Error> {
         let shard = |name: &str| name.rsplit_once('-').map(|(shard, _)| shard.to_owned());
         let cluster = self.reach.cluster().await.map_err(|error| Error::Unknown(error.to_string()))?;
@@ -235,7 +238,8 @@ impl<'a, R: Reach> Pool<'a, R> {
         let name = self.first()?;
         if cluster.spec.shards > 1 || self.nodes.iter().any(|node| shard(&node.name) != shard(&name)) {
             let text = format!(
-                "to find all shards, the user needs the rule +cluster|slots, or choose one with --node: {why}"
+                "cannot discover the shards; grant the user the ACL rule +cluster|slots, or select a node \
+                 with --node: {why}"
             );
             return Err(Error::Unknown(text));
         }
@@ -243,7 +247,7 @@ impl<'a, R: Reach> Pool<'a, R> {
     }
 }
 
-/// The masters in a reply to `CLUSTER SLOTS`, in order of their names.
+/// Parses the masters from a `CLUSTER SLOTS` reply, sorted by name.
 fn masters(slots: &Reply, nodes: &[Node]) -> Result<Vec<Master>, Error> {
     let mut masters: BTreeMap<(usize, &str), Vec<_>> = BTreeMap::new();
     let mut served = 0;
@@ -255,7 +259,7 @@ fn masters(slots: &Reply, nodes: &[Node]) -> Result<Vec<Master>, Error> {
         let hosts: Vec<_> = std::iter::once(master.at(0)).chain(others).map(Reply::text).collect();
         let node = nodes.iter().find(|node| hosts.iter().any(|host| node.is_at(host, port)));
         let node =
-            node.ok_or_else(|| Error::Down(format!("the master of the slots {first}-{last} does not run")))?;
+            node.ok_or_else(|| Error::Down(format!("the master for slots {first}-{last} is not running")))?;
         masters.entry((node.name.len(), node.name.as_str())).or_default().push(first..=last);
         served += last - first + 1;
     }
@@ -289,7 +293,7 @@ mod tests {
         assert_eq!(found(&[by_name.clone(), without_endpoint]).unwrap(), "a-0-0 a-1-1");
         assert_eq!(
             found(&[by_name.clone(), stranger]).unwrap_err(),
-            "the master of the slots 100-16383 does not run"
+            "the master for slots 100-16383 is not running"
         );
         assert_eq!(found(&[by_name]).unwrap_err(), "only 100 of 16384 slots have a master");
     }

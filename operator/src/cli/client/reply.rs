@@ -1,33 +1,34 @@
-//! Replies, and how they are shown: in the two forms that users know from redis-cli.
+//! Parses replies and prints them in redis-cli's two output styles, raw and formatted.
 
 use std::io::Write;
 
 use kv_wire::{BadReply, Token};
 
-/// The deepest nesting that is read.
+/// Maximum nesting depth of a reply.
 const MOST_DEPTH: usize = 256;
 
-/// A reply of either protocol. Unlike [`kv_wire::Value`] it keeps the types that are shown differently.
+/// A RESP2 or RESP3 reply. Unlike [`kv_wire::Value`], it distinguishes all types that are displayed
+/// differently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Reply {
     Status(Vec<u8>),
-    /// A code, and an explanation.
+    /// An error code followed by a message.
     Error(String),
     Integer(i64),
-    /// A double, a big number or a boolean: how its type is shown, and its text.
+    /// A double, big number or boolean, as a type label and the value's text.
     Typed(&'static str, Vec<u8>),
     Nil,
     Bulk(Vec<u8>),
-    /// A text that is shown as it is.
+    /// Text that is displayed unchanged.
     Verbatim(Vec<u8>),
     Array(Vec<Self>),
     Set(Vec<Self>),
-    /// Names and values in turn.
+    /// Alternating keys and values.
     Map(Vec<Self>),
 }
 
 impl Reply {
-    /// The reply at the start of `bytes`.
+    /// Parses the reply at the start of `bytes`.
     pub fn parse(mut bytes: &[u8]) -> Result<Self, BadReply> {
         Self::take(&mut bytes, MOST_DEPTH)
     }
@@ -65,22 +66,22 @@ impl Reply {
         Self::Error(format!("ERR {why}"))
     }
 
-    /// The text of an error.
+    /// Returns the message if this is an error reply.
     pub fn error(&self) -> Option<&str> {
         if let Self::Error(text) = self { Some(text) } else { None }
     }
 
-    /// Whether the reply is an error or has one, as that of `EXEC` may.
+    /// Whether the reply is an error or contains one, as an `EXEC` reply can.
     pub fn has_error(&self) -> bool {
         self.error().is_some() || self.items().iter().any(Self::has_error)
     }
 
-    /// The number of an integer.
+    /// Returns the value if this is an integer reply.
     pub fn integer(&self) -> Option<i64> {
         if let Self::Integer(number) = self { Some(*number) } else { None }
     }
 
-    /// The bytes of a string; none of another reply.
+    /// Returns the bytes of a string reply, or an empty slice for other types.
     pub fn bytes(&self) -> &[u8] {
         match self {
             Self::Status(bytes) | Self::Bulk(bytes) | Self::Verbatim(bytes) => bytes,
@@ -88,12 +89,12 @@ impl Reply {
         }
     }
 
-    /// A string as a text; empty for another reply.
+    /// Returns a string reply as text, or an empty string for other types.
     pub fn text(&self) -> std::borrow::Cow<'_, str> {
         String::from_utf8_lossy(self.bytes())
     }
 
-    /// The items of an aggregate; none of another reply.
+    /// Returns the items of an aggregate reply, or an empty slice for other types.
     pub fn items(&self) -> &[Self] {
         match self {
             Self::Array(items) | Self::Set(items) | Self::Map(items) => items,
@@ -101,12 +102,12 @@ impl Reply {
         }
     }
 
-    /// An item of an aggregate, or a nil.
+    /// Returns the item at `index`, or nil if there is none.
     pub fn at(&self, index: usize) -> &Self {
         self.items().get(index).unwrap_or(&Self::Nil)
     }
 
-    /// For programs: each value on a line of its own, without types and quotes.
+    /// Formats the reply for scripts: one value per line, without types or quotes.
     pub fn raw(&self) -> Vec<u8> {
         match self {
             Self::Status(bytes) | Self::Bulk(bytes) | Self::Verbatim(bytes) | Self::Typed(_, bytes) => {
@@ -125,7 +126,7 @@ impl Reply {
         }
     }
 
-    /// For people: with types, quotes and numbered items.
+    /// Formats the reply for humans, with types, quotes and numbered items.
     pub fn formatted(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.format(&mut out, 0);
@@ -166,12 +167,13 @@ impl Reply {
     }
 }
 
-/// A decimal number.
+/// Parses a decimal number.
 pub(super) fn number<T: std::str::FromStr>(digits: &[u8]) -> Option<T> {
     str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Writes a string so that the prompt reads it back as the same bytes, and no byte of it controls the terminal.
+/// Quotes and escapes a string so that it can be pasted back into the prompt and contains no terminal control
+/// characters.
 fn quote(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
     for &byte in bytes {

@@ -1,4 +1,4 @@
-//! Sends a request to the node that it belongs to, or to all masters, and waits while a master is replaced or slots move.
+//! Routes a request to the right node or to all masters, and retries during failovers and slot migrations.
 
 use kv_core::slot::key_slot;
 
@@ -9,35 +9,36 @@ use super::scope::{Join, Split, Words};
 use crate::cli::reach::Reach;
 use crate::crd::{KvClusterStatus, NodeHealth};
 
-/// The replies of several nodes, by their names.
+/// Replies from several nodes, each paired with the node's name.
 pub(super) type Replies = Vec<(String, Reply)>;
 
-/// Which refusals are followed by another attempt.
+/// Which error replies are retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retry {
-    /// All that pass.
+    /// Retry all transient errors.
     Always,
-    /// No redirection back to a node that was asked: the request has keys of both.
+    /// Do not retry a redirection back to a node that was already tried: it means that the request has keys
+    /// on both nodes.
     Transaction,
-    /// Only redirections to other nodes: a script that has run can return any error.
+    /// Only follow redirections to other nodes, because a script that has already run can return any error.
     Script,
 }
 
-/// Slot, host and port of a redirection.
+/// Parses a `MOVED` error into slot, host and port.
 pub(super) fn redirection(reply: &Reply) -> Option<(u16, &str, u16)> {
     let (slot, address) = reply.error()?.strip_prefix("MOVED ")?.split_once(' ')?;
     let (host, port) = address.rsplit_once(':')?;
     Some((slot.parse().ok()?, host, port.parse().ok()?))
 }
 
-/// Whether a request was refused for a reason that passes.
+/// Whether the reply is a transient error.
 fn is_passing(reply: &Reply) -> bool {
     const REFUSALS: [&str; 4] = ["CLUSTERDOWN ", "TRYAGAIN ", "LOADING ", "READONLY You can't write"];
     reply.error().is_some_and(|error| REFUSALS.iter().any(|start| error.starts_with(start)))
 }
 
 impl<R: Reach> Pool<'_, R> {
-    /// Repeats an attempt until it succeeds, fails for good, or the time is over.
+    /// Retries `attempt` until it succeeds, fails permanently, or times out.
     pub async fn patiently<T>(
         &mut self,
         mut attempt: impl AsyncFnMut(&mut Self) -> Result<T, Error>,
@@ -51,7 +52,7 @@ impl<R: Reach> Pool<'_, R> {
         }
     }
 
-    /// The node that has answered a request in the end, and its reply.
+    /// Sends a request with redirections and retries. Returns the node that finally replied, and its reply.
     pub async fn follow(&mut self, request: Request<'_>, retry: Retry) -> Result<(String, Reply), Error> {
         let deadline = Deadline::start();
         loop {
@@ -67,7 +68,7 @@ impl<R: Reach> Pool<'_, R> {
         }
     }
 
-    /// Follows redirections, and asks no node twice.
+    /// Follows redirections, trying each node at most once.
     async fn redirect(&mut self, request: Request<'_>) -> Result<(String, Reply), Error> {
         let (mut node, mut asked) = (self.first()?, Vec::new());
         loop {
@@ -87,7 +88,8 @@ impl<R: Reach> Pool<'_, R> {
         }
     }
 
-    /// Runs a command whose keys may be of several slots: as a whole if the nodes allow it, otherwise key by key.
+    /// Runs a command whose keys may span several slots: as one command if the nodes allow it, otherwise key
+    /// by key.
     pub async fn split(&mut self, words: &Words, split: Split) -> Result<Reply, Error> {
         let (_, whole) = self.follow(Request::One(words), Retry::Always).await?;
         let is_across = whole.error().is_some_and(|error| error.starts_with("CROSSSLOT"));
@@ -107,7 +109,7 @@ impl<R: Reach> Pool<'_, R> {
             };
             return Ok(Reply::Error(match replies.len() {
                 done @ 1.. if writes => {
-                    format!("UNCERTAIN the command has run for its first {done} keys only: {why}")
+                    format!("UNCERTAIN the command ran for only its first {done} keys: {why}")
                 }
                 _ => why,
             }));
@@ -119,7 +121,7 @@ impl<R: Reach> Pool<'_, R> {
         })
     }
 
-    /// Runs a command at all masters. It is sent to none until all are connected.
+    /// Runs a command on all masters. Nothing is sent until all of them are connected.
     pub async fn at_masters(&mut self, words: &Words, join: Join) -> Result<Replies, Error> {
         let is_repeatable = matches!(join, Join::Sum | Join::Concat | Join::Random | Join::Flush);
         let mut is_sent = false;
@@ -138,25 +140,25 @@ impl<R: Reach> Pool<'_, R> {
             if let Some((node, reply)) = replies.iter().find(|(_, reply)| is_passing(reply)) {
                 return Err(Error::Down(format!("{node}: {}", reply.error().unwrap_or_default())));
             }
-            // Keys that have moved meanwhile would be missed, or counted twice.
+            // Keys that were migrated in the meantime would be missed or counted twice.
             if pool.masters().await? != masters {
-                return Err(Error::Down("slots keep changing their master; try again".to_owned()));
+                return Err(Error::Down("slot ownership keeps changing; try again".to_owned()));
             }
             Ok(replies)
         };
         let outcome = self.patiently(attempt).await;
         match outcome {
             Err(error) if is_sent && join == Join::Flush => {
-                Err(Error::Unknown(format!("some shards may be flushed, and others not: {error}")))
+                Err(Error::Unknown(format!("possibly only some shards were flushed: {error}")))
             }
             Err(error) if error.may_pass() => Err(Error::Down(format!(
-                "{error}; this command needs all masters, and --node sends it to one node"
+                "{error}; this command needs all masters (use --node to send it to a single node)"
             ))),
             outcome => outcome,
         }
     }
 
-    /// Runs a command at all nodes that run. With [`Join::Any`] those that cannot be reached are left out.
+    /// Runs a command on all running nodes. With [`Join::Any`], unreachable nodes are skipped.
     pub async fn at_nodes(&mut self, words: &Words, join: Join) -> Result<Replies, Error> {
         let names = self.running().await?;
         self.first()?;
@@ -166,7 +168,8 @@ impl<R: Reach> Pool<'_, R> {
         }
     }
 
-    /// Fails if one of these prepared nodes waits for its role. The map may still name it as a master, and it would count no keys.
+    /// Fails if any of these prepared nodes is still waiting for a role. The slot map may still list such a
+    /// node as a master, but it would report no keys.
     async fn check_roles(&mut self, names: &[String]) -> Result<(), Error> {
         let info = [b"INFO".to_vec(), b"cluster".to_vec()];
         for (name, reply) in names.iter().zip(self.call_all(names, Request::One(&info)).await) {
@@ -203,7 +206,7 @@ impl<R: Reach> Pool<'_, R> {
             let reply = pool.call(&master.name, Request::One(&words)).await?;
             let Some(inner) = number(reply.at(0).bytes()) else { return Ok(reply) };
             let next = match cursor.after(inner, masters.len()) {
-                // The last step may have missed slots that moved just before it.
+                // The last step may have missed slots that were migrated just before it ran.
                 0 if pool.masters().await? != masters => u128::from(u16::MAX),
                 next => next,
             };
@@ -213,7 +216,8 @@ impl<R: Reach> Pool<'_, R> {
     }
 }
 
-/// Whether a node waits for its role, by its reply to `INFO`. For a user who may not ask for that, by the cluster's status.
+/// Whether a node is waiting for a role, according to its `INFO` reply. Falls back to the cluster status if
+/// the user may not run `INFO`.
 fn waits_for_role(name: &str, info: &Reply, status: Option<&KvClusterStatus>) -> bool {
     use NodeHealth::{DiskFull, Leaving, Ready};
     let mut nodes = status.into_iter().flat_map(|status| &status.shards).flat_map(|shard| &shard.nodes);
@@ -223,7 +227,7 @@ fn waits_for_role(name: &str, info: &Reply, status: Option<&KvClusterStatus>) ->
         || nodes.any(|node| node.name == name && !matches!(node.state, Ready | DiskFull | Leaving))
 }
 
-/// The one reply that stands for those of several nodes; `None` if each must be shown.
+/// Merges the replies from several nodes into one. Returns `None` if they must be shown separately.
 pub(super) fn joined(replies: &Replies, join: Join) -> Option<Reply> {
     let all = || replies.iter().map(|(_, reply)| reply);
     let first = all().next()?;
@@ -246,18 +250,20 @@ pub(super) fn joined(replies: &Replies, join: Join) -> Option<Reply> {
     }
 }
 
-/// A place in a scan of all shards. Its number holds all state, so another process can go on with it.
+/// A position in a cluster-wide scan. All state is encoded in the cursor number, so another process can
+/// resume the scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cursor {
     shard: u16,
     /// The cursor of the shard's master.
     inner: u64,
-    /// A checksum of the masters and slots with which the scan has begun.
+    /// Checksum of the slot map at the start of the scan.
     map: u16,
 }
 
 impl Cursor {
-    /// If masters or slots have changed, the scan begins again: it may show a key twice, but misses none.
+    /// Decodes a cursor. If the slot map has changed, the scan restarts, so it may return a key twice but
+    /// never misses one.
     fn read(number: u128, masters: &[Master]) -> Self {
         let described: Vec<_> =
             masters.iter().map(|master| format!("{} {:?}", master.name, master.slots)).collect();
@@ -266,7 +272,7 @@ impl Cursor {
         if cursor.map == map { cursor } else { Self { shard: 0, inner: 0, map } }
     }
 
-    /// The number for the user, after the master has answered with the cursor `inner`.
+    /// Encodes the next cursor for the user, given the cursor `inner` that the master returned.
     fn after(self, inner: u64, shards: usize) -> u128 {
         let shard = self.shard + u16::from(inner == 0);
         if usize::from(shard) >= shards {

@@ -1,4 +1,4 @@
-//! Which nodes a command is sent to, so that its reply is true of the whole cluster.
+//! Decides which nodes a command must be sent to so that its reply covers the whole cluster.
 
 use super::reply::number;
 
@@ -8,29 +8,30 @@ pub(super) type Words = [Vec<u8>];
 /// Where a command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// At the master of its keys. Without keys at any node.
+    /// On the master that owns the keys, or on any node if there are no keys.
     Keys,
-    /// As `Keys`; with keys of several slots, key by key.
+    /// Like `Keys`, but split by key if the keys span several slots.
     Split(Split),
-    /// A script or function with keys. Its errors may be its own, and are no reason to run it again.
+    /// A script or function with keys. Errors may come from the script itself, so they do not trigger a
+    /// retry.
     Script,
-    /// One without keys, which sees only the shard that runs it.
+    /// A script or function without keys. It only sees the shard that runs it.
     KeylessScript,
-    /// At the master of a slot.
+    /// On the master that owns the slot.
     Slot(u16),
-    /// At each master.
+    /// On every master.
     Masters(Join),
-    /// At each node, as its effect is not replicated.
+    /// On every node, because the effect is not replicated.
     Nodes(Join),
-    /// At one master after the other.
+    /// On each master in turn.
     Scan,
-    /// At the master of the only shard. Several shards need `--node`.
+    /// On the master of a single-shard cluster. Requires `--node` if there are several shards.
     OneShard,
-    /// Only with `--node`.
+    /// Requires `--node`.
     OneNode,
-    /// It changes the connection, and is repeated on each new one.
+    /// Changes connection state, so it is replayed on each new connection.
     Setting,
-    /// Messages follow it for as long as the connection lasts.
+    /// Streams messages until the connection is closed.
     Listen(Listen),
     Multi,
     Exec,
@@ -38,62 +39,62 @@ pub(super) enum Scope {
     Watch,
     Unwatch,
     Reset,
-    /// It would break the order of requests and replies.
+    /// Rejected, because replies could no longer be matched to requests.
     Unsupported,
 }
 
-/// How a command is taken apart.
+/// How a multi-key command is split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Split {
-    /// Keys, with a value for each in the reply.
+    /// Takes keys and returns one value per key.
     Values,
-    /// Keys, with their number as the reply.
+    /// Takes keys and returns a count.
     Count,
-    /// Keys and values in turn.
+    /// Takes alternating keys and values.
     Pairs,
 }
 
-/// How the replies of several nodes are shown.
+/// How replies from several nodes are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Join {
-    /// Each below the name of its node.
+    /// Show each reply under its node's name.
     Each,
-    /// Once if all are the same, otherwise as `Each`.
+    /// Show one reply if all are identical, otherwise behave like `Each`.
     Same,
-    /// As `Same`. The command is repeated if slots have moved meanwhile.
+    /// Like `Same`, but repeat the command if slots were migrated in the meantime.
     Flush,
-    /// The first that is no error.
+    /// Use the first successful reply.
     Any,
     Sum,
     Least,
-    /// The items of all lists.
+    /// Concatenate all lists.
     Concat,
-    /// One of those that are no nil.
+    /// Pick a random non-nil reply.
     Random,
 }
 
-/// Who sends the messages that a command asks for.
+/// Which nodes send the messages for a subscription or `MONITOR`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Listen {
-    /// Any node, or that of a shard channel.
+    /// Any single node or, for a shard channel, the node that owns it.
     One,
-    /// Each master sends its own keyspace notifications, and all send the other messages.
+    /// Each master sends its own keyspace notifications. Other messages arrive from every master.
     Keyspace,
-    /// Each master sends its own.
+    /// Each master reports its own commands.
     Monitor,
 }
 
-/// How the channels of keyspace notifications begin.
+/// Channel prefixes for keyspace notifications.
 pub(super) const NOTIFICATIONS: [&[u8]; 2] = [b"__keyspace@", b"__keyevent@"];
 
-/// A word of a command in lower case; empty if there is none.
+/// Returns the argument at `index` in lowercase, or an empty string if there is none.
 pub(super) fn word(words: &Words, index: usize) -> String {
     const LONGEST: usize = 64;
     let word = words.get(index).map_or(&[][..], |word| word.get(..LONGEST).unwrap_or(word));
     String::from_utf8_lossy(word).to_ascii_lowercase()
 }
 
-/// Where a command runs.
+/// Determines where a command runs.
 pub(super) fn scope(words: &Words) -> Scope {
     use Join::{Any, Concat, Each, Flush, Least, Random, Same, Sum};
     let arguments = words.get(1..).unwrap_or_default();
@@ -165,7 +166,7 @@ pub(super) fn scope(words: &Words) -> Scope {
     }
 }
 
-/// Whether keyspace notifications may come on a channel, or on those that a pattern matches.
+/// Whether a channel or pattern can receive keyspace notifications.
 fn may_notify(channel: &[u8], is_pattern: bool) -> bool {
     let special = channel.iter().position(|byte| is_pattern && b"*?[\\".contains(byte));
     let fixed = special.and_then(|end| channel.get(..end));
@@ -174,14 +175,14 @@ fn may_notify(channel: &[u8], is_pattern: bool) -> bool {
         .any(|start| channel.starts_with(start) || fixed.is_some_and(|fixed| start.starts_with(fixed)))
 }
 
-/// Whether the text of a script names a command on all keys.
+/// Whether a script's source mentions a command that operates on the whole keyspace.
 pub(super) fn names_all_keys(script: &[u8]) -> bool {
     const COMMANDS: [&str; 7] = ["keys", "scan", "dbsize", "randomkey", "flushdb", "flushall", "swapdb"];
     let mut strings = script.split(|byte| b"'\"".contains(byte));
     strings.any(|text| COMMANDS.iter().any(|name| text.eq_ignore_ascii_case(name.as_bytes())))
 }
 
-/// Whether the reply is a text of many lines, which is shown without quotes.
+/// Whether the command returns multi-line text, which is shown without quotes.
 pub(super) fn is_report(words: &Words) -> bool {
     matches!(
         (word(words, 0).as_str(), word(words, 1).as_str()),

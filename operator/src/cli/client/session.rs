@@ -1,4 +1,4 @@
-//! The state of a prompt or a pipe, such as its database and its transaction, and what is done with each command.
+//! Dispatches commands and holds the session state, such as the selected database and the open transaction.
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -11,34 +11,35 @@ use super::scope::{Join, Listen, NOTIFICATIONS, Scope, Words, names_all_keys, sc
 use crate::cli::note;
 use crate::cli::reach::Reach;
 
-/// Messages, each with the name of its node if several send some. An error is the last one.
+/// A stream of messages, tagged with the node name if several nodes are sending. An error ends the stream.
 pub(super) type Messages = BoxStream<'static, Result<(Option<String>, Reply), Error>>;
 
-/// What a command has brought.
+/// The result of a command.
 pub(super) enum Outcome {
     Reply(Reply),
-    /// Replies of several nodes, each of which tells only of its node.
+    /// Per-node replies, each of which describes only its own node.
     Each(Replies),
     Messages(Messages),
 }
 
-/// The commands after `MULTI`. They are sent at `EXEC`, when it is known which node has their keys.
+/// Commands queued since `MULTI`. They are not sent until `EXEC`, when the node that owns their keys is
+/// known.
 #[derive(Default)]
 struct Transaction {
     commands: Vec<Vec<Vec<u8>>>,
-    /// Whether a command was refused, so that none may run.
+    /// Whether a command was rejected, which aborts the whole transaction.
     has_failed: bool,
 }
 
-/// Runs commands at a cluster as if it were one server, or at one of its nodes.
+/// Runs commands against a cluster as if it were a single server, or against one of its nodes.
 pub(super) struct Session<'a, R> {
     pool: Pool<'a, R>,
-    /// The node that gets all commands, if one was chosen.
+    /// The node selected with `--node`, which receives all commands.
     node: Option<String>,
-    /// The settings that `RESET` returns to.
+    /// The initial settings, restored by `RESET`.
     first_settings: Vec<Vec<Vec<u8>>>,
     transaction: Option<Transaction>,
-    /// The node at which keys are watched.
+    /// The node on which keys are being watched.
     watched: Option<String>,
 }
 
@@ -47,7 +48,7 @@ impl<'a, R: Reach> Session<'a, R> {
         Self { first_settings: pool.settings.clone(), pool, node, transaction: None, watched: None }
     }
 
-    /// Connects to a node, to see whether the login works.
+    /// Connects to a node to verify the credentials.
     pub async fn check(&mut self) -> Result<(), Error> {
         match self.node.clone() {
             Some(node) => self.pool.prepare(&[node]).await,
@@ -55,12 +56,12 @@ impl<'a, R: Reach> Session<'a, R> {
         }
     }
 
-    /// Whether `MULTI` waits for its `EXEC`.
+    /// Whether a transaction is open.
     pub const fn is_in_transaction(&self) -> bool {
         self.transaction.is_some()
     }
 
-    /// Has the open transaction fail, since one of its lines could not be read.
+    /// Marks the open transaction as failed, for example because one of its lines could not be parsed.
     pub fn spoil(&mut self) {
         self.transaction.iter_mut().for_each(|transaction| transaction.has_failed = true);
     }
@@ -99,7 +100,7 @@ impl<'a, R: Reach> Session<'a, R> {
             Scope::Watch => self.watch(words).await?,
             Scope::Unwatch => self.unwatch(),
             Scope::Unsupported => Reply::refusal(format!(
-                "this form of {name} needs a client of its own; Ctrl-C ends a subscription"
+                "this form of {name} is not supported by this client; press Ctrl-C to end a subscription"
             )),
             Scope::Setting => {
                 let (node, reply) = self.send(Request::One(words), Retry::Always).await?;
@@ -118,7 +119,10 @@ impl<'a, R: Reach> Session<'a, R> {
             Scope::Nodes(join) => {
                 let replies = self.pool.at_nodes(words, join).await?;
                 if word(words, 1) == "set" && replies.iter().any(|(_, reply)| !reply.has_error()) {
-                    note("note: a node that restarts or is new lacks this change; spec.config lasts");
+                    note(
+                        "note: new and restarted nodes will not have this change; use spec.config to make \
+                         it permanent",
+                    );
                 }
                 return Ok(shown(replies, join));
             }
@@ -129,9 +133,9 @@ impl<'a, R: Reach> Session<'a, R> {
                 };
                 self.pool.patiently(at_owner).await?
             }
-            Scope::OneNode => {
-                Reply::refusal(format!("this form of {name} concerns one node: choose it with --node"))
-            }
+            Scope::OneNode => Reply::refusal(format!(
+                "this form of {name} applies to a single node: select one with --node"
+            )),
             Scope::OneShard | Scope::KeylessScript => match self.refusal_of_one_shard(words, scope).await? {
                 Some(refusal) => refusal,
                 None => self.pool.follow(Request::One(words), Retry::Script).await?.1,
@@ -147,7 +151,8 @@ impl<'a, R: Reach> Session<'a, R> {
         }
     }
 
-    /// Refuses a command that would take one of several shards for all. Otherwise has a master asked first.
+    /// Rejects a command that would misleadingly see only one of several shards. Also makes a master the
+    /// first node to try.
     async fn refusal_of_one_shard(&mut self, words: &Words, scope: Scope) -> Result<Option<Reply>, Error> {
         let masters = self.pool.patiently(async |pool| pool.masters().await).await?;
         masters.iter().take(1).for_each(|master| self.pool.prefer(&master.name));
@@ -175,10 +180,10 @@ impl<'a, R: Reach> Session<'a, R> {
             }
             Scope::Keys | Scope::Split(_) | Scope::Script | Scope::Unwatch => None,
             _ if self.node.is_some() => None,
-            // Its cursors are those of this program, which no node knows.
+            // SCAN cursors are generated by this client, so a node would not understand them.
             Scope::Scan => Some(Reply::refusal("send SCAN outside of MULTI")),
             _ => {
-                // Also if the question fails, or is given up.
+                // Mark the transaction as failed during the check, in case the check fails or is cancelled.
                 let had_failed = self.transaction.as_ref().is_some_and(|transaction| transaction.has_failed);
                 self.spoil();
                 let refusal = self.refusal_of_one_shard(words, scope).await?;
@@ -203,7 +208,7 @@ impl<'a, R: Reach> Session<'a, R> {
         let request = Request::Transaction(&commands);
         let reply = match self.watched.take() {
             None => self.send(request, Retry::Transaction).await?.1,
-            // Only the connection that has watched the keys knows whether they have changed.
+            // Only the connection that ran WATCH can detect whether the keys have changed.
             Some(node) => match self.pool.link(&node).is_some_and(|link| link.watches) {
                 true => self.pool.call_all(&[node], request).await.pop().unwrap_or(Ok(Reply::Nil))?,
                 false => Reply::Nil,
@@ -245,7 +250,8 @@ impl<'a, R: Reach> Session<'a, R> {
         Reply::status("OK")
     }
 
-    /// Sends a command that messages follow. Its connections leave the pool, and end with the messages.
+    /// Sends a subscription or `MONITOR` command. Its connections are taken out of the pool and closed when
+    /// the message stream is dropped.
     async fn listen(&mut self, words: &Words, listen: Listen) -> Result<Outcome, Error> {
         let replies = match listen {
             Listen::Keyspace | Listen::Monitor if self.node.is_none() => {
@@ -271,7 +277,7 @@ fn shown(replies: Replies, join: Join) -> Outcome {
     joined(&replies, join).map_or(Outcome::Each(replies), Outcome::Reply)
 }
 
-/// The messages of one node. `only_notifications` leaves out those that another node sends, too.
+/// Streams the messages from one node. `only_notifications` skips messages that another node also delivers.
 fn messages(node: String, link: Link, is_named: bool, only_notifications: bool) -> Messages {
     let is_notification = |message: &Reply| {
         let channel = match message.at(0).bytes() {
@@ -286,7 +292,7 @@ fn messages(node: String, link: Link, is_named: bool, only_notifications: bool) 
             match link.receive().await {
                 Ok(message) if only_notifications && !is_notification(&message) => {}
                 Ok(message) => break Ok((is_named.then(|| node.clone()), message)),
-                Err(why) => break Err(Error::Down(format!("{node} sends no more messages: {why}"))),
+                Err(why) => break Err(Error::Down(format!("{node} stopped sending messages: {why}"))),
             }
         };
         Some((message, (node, link)))

@@ -1,4 +1,5 @@
-//! What is known of the clusters, and which part of it a page gets. Of the spec it gets a few fields only: others can hold passwords.
+//! The dashboard's view of all clusters (the "board"), and the subset that is sent to the browser. Only a few
+//! spec fields are sent, because others can contain passwords.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,25 +10,25 @@ use crate::cli::reach::Node;
 use crate::crd::{Backup, KvCluster, KvClusterStatus};
 use crate::wish;
 
-/// All clusters.
+/// The current state of all clusters.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::cli) struct Board {
-    /// By an id that needs no escape in a URL; `None` until they were first listed.
+    /// Clusters keyed by a URL-safe ID, or `None` until the first listing completes.
     pub clusters: Option<BTreeMap<String, Arc<Seen>>>,
-    /// Why all of this may be out of date.
+    /// Why the board may be stale.
     pub problem: Option<String>,
 }
 
-/// One cluster.
+/// The observed state of one cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::cli) struct Seen {
-    /// Its namespace, or its folder.
+    /// The cluster's namespace or directory.
     pub place: String,
-    /// Its status lacks what the caveats have refuted.
+    /// The KvCluster, without the status information that the caveats invalidate.
     pub cluster: KvCluster,
-    /// Why the status may not be the present one.
+    /// Reasons why the status may be stale.
     pub caveats: Vec<String>,
-    /// What the user's rights hide.
+    /// Information that the user has no permission to see.
     pub hidden: Vec<String>,
     pub processes: Vec<Process>,
 }
@@ -37,7 +38,7 @@ pub(in crate::cli) struct Seen {
 pub(in crate::cli) struct Process {
     pub node: Node,
     pub is_proxy: bool,
-    /// Where it runs, as `status -o json` has it.
+    /// Placement details, in the format of `status -o json`.
     pub details: Value,
 }
 
@@ -60,7 +61,8 @@ impl Seen {
         self.cluster.metadata.name.as_deref().unwrap_or_default()
     }
 
-    /// Differs between any two specs that a cluster of this name has had.
+    /// Returns a version that uniquely identifies the spec, even if the cluster is recreated under the same
+    /// name.
     pub(super) fn version(&self) -> String {
         let meta = &self.cluster.metadata;
         format!("{}/{}", meta.uid.as_deref().unwrap_or_default(), meta.generation.unwrap_or_default())
@@ -84,7 +86,7 @@ impl Seen {
         })
     }
 
-    /// All that the views of the cluster show.
+    /// Returns all data that the cluster's views display.
     pub(super) fn detail(&self, id: &str) -> Value {
         let (spec, none) = (&self.cluster.spec, KvClusterStatus::default());
         let status = self.cluster.status.as_ref().unwrap_or(&none);
@@ -107,7 +109,7 @@ impl Seen {
 pub(super) mod tests {
     use super::*;
 
-    /// A cluster of so many shards, each with a master and a replica. Later shards are busier.
+    /// A cluster with `shards` shards, each with a master and a replica. Load increases with the shard index.
     pub(in crate::cli::dashboard) fn seen(shards: u16) -> Seen {
         let shard = |index: u16| {
             let node = |ordinal, role| json!({ "name": format!("a-{index}-{ordinal}"), "role": role, "state": "Ready" });

@@ -1,4 +1,5 @@
-//! What a page can change. It first asks for a preview, and then sends back the change that the user has confirmed.
+//! Changes that can be made from the dashboard. The page first requests a preview, then submits the change
+//! once the user confirms it.
 
 use std::sync::Arc;
 
@@ -14,9 +15,9 @@ use crate::crd::{self, KvCluster};
 use crate::object::ObjectMeta;
 use crate::wish;
 
-const OVERTAKEN: &str = "the KvCluster has changed since this preview; close it, and ask again";
+const OVERTAKEN: &str = "the KvCluster has changed since this preview; close the preview and try again";
 
-/// A change of a cluster. A preview fills in the names that are missing.
+/// A change to a cluster. The preview fills in any missing names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "camelCase", deny_unknown_fields)]
 pub(in crate::cli) enum Change {
@@ -27,17 +28,17 @@ pub(in crate::cli) enum Change {
     Backup { name: Option<String> },
 }
 
-/// A request of a page.
+/// A change request from the page.
 #[derive(Deserialize)]
 pub(super) struct Asked {
     cluster: String,
     change: Change,
-    /// The version of the spec that the preview was made for.
+    /// The spec version on which the preview was based.
     version: Option<String>,
 }
 
 impl Change {
-    /// The KvCluster with this change of its spec.
+    /// Returns the KvCluster with this change applied to its spec.
     pub fn applied_to(&self, mut cluster: KvCluster) -> KvCluster {
         let spec = &mut cluster.spec;
         match self {
@@ -51,7 +52,8 @@ impl Change {
         cluster
     }
 
-    /// Fails if the spec, or the wish that this change would replace, is not the same `now` as `before`.
+    /// Fails if the spec, or the switchover request that this change would replace, differs between `before`
+    /// and `now`.
     pub fn check_same(&self, before: &ObjectMeta, now: &ObjectMeta) -> Result<(), Failure> {
         let wished = |meta: &ObjectMeta| match self {
             Self::Switchover { shard, .. } | Self::CancelSwitchover { shard } => {
@@ -64,7 +66,7 @@ impl Change {
         if is_same { Ok(()) } else { Err(OVERTAKEN.into()) }
     }
 
-    /// The change without what stays as it is, and with the node that is to lead. Fails if it makes no sense for the cluster.
+    /// Validates the change against the cluster, drops unchanged values, and resolves the switchover target.
     fn checked(self, cluster: &KvCluster) -> Result<Self, Failure> {
         if cluster.metadata.deletion_timestamp.is_some() {
             return Err("the cluster is being deleted".into());
@@ -73,7 +75,7 @@ impl Change {
             Self::Scale { shards, replicas } => {
                 let shards = shards.filter(|shards| *shards != cluster.spec.shards);
                 let replicas = replicas.filter(|replicas| *replicas != cluster.spec.replicas_per_shard);
-                shards.or(replicas).ok_or("the spec has these numbers already")?;
+                shards.or(replicas).ok_or("the spec already has these values")?;
                 let change = Self::Scale { shards, replicas };
                 change.applied_to(cluster.clone()).to_core().map_err(|fields| crd::describe(&fields))?;
                 Ok(change)
@@ -85,11 +87,11 @@ impl Change {
                 }
                 let node = wish::successor(status, shard, to.as_deref())?;
                 if wish::leads(status, shard, &node) {
-                    return Err(format!("{node} leads shard {shard} already").into());
+                    return Err(format!("{node} is already the master of shard {shard}").into());
                 }
                 Ok(Self::Switchover { shard, to: Some(node) })
             }
-            Self::Backup { name: Some(name) } if !is_name(&name) => Err("that is no name of a backup".into()),
+            Self::Backup { name: Some(name) } if !is_name(&name) => Err("invalid backup name".into()),
             other => Ok(other),
         }
     }
@@ -100,10 +102,10 @@ fn find<B>(app: &App<B>, id: &str) -> Result<Arc<Seen>, Failure> {
     if let Some(problem) = &board.problem {
         return Err(format!("the page is out of date: {problem}").into());
     }
-    Ok(board.get(id).ok_or("the cluster is gone")?)
+    Ok(board.get(id).ok_or("the cluster no longer exists")?)
 }
 
-/// What a change would do, and the command that does the same. Changes nothing.
+/// Returns the effect of a change and the equivalent command line, without applying the change.
 pub(super) async fn preview<B: Backend>(app: &App<B>, asked: Asked) -> Result<Value, Failure> {
     let seen = find(app, &asked.cluster)?;
     let mut change = asked.change.checked(&seen.cluster)?;
@@ -116,7 +118,7 @@ pub(super) async fn preview<B: Backend>(app: &App<B>, asked: Asked) -> Result<Va
         }
         _ => {}
     }
-    // Whoever may not apply a change still sees what it would do.
+    // Users without permission to apply the change can still preview it.
     let refusal = match &change {
         Change::Backup { .. } => None,
         change => app.backend.check(&seen, change).await.err().map(|why| why.to_string()),
@@ -127,7 +129,7 @@ pub(super) async fn preview<B: Backend>(app: &App<B>, asked: Asked) -> Result<Va
     )
 }
 
-/// Makes a change, unless the spec is another one than at its preview.
+/// Applies a change, unless the spec has been modified since the preview.
 pub(super) async fn apply<B: Backend>(app: &App<B>, asked: Asked) -> Result<Value, Failure> {
     let seen = find(app, &asked.cluster)?;
     if asked.version != Some(seen.version()) {

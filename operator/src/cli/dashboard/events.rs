@@ -1,6 +1,6 @@
-//! The server-sent events of one open page. Nothing is asked of a cluster that no page shows.
+//! Server-sent events for one open page. A cluster is only polled while a page displays it.
 //!
-//! Each event is JSON with a `topic`. `operator/dashboard/types.d.ts` describes them.
+//! Each event is a JSON object with a `topic`. See `operator/dashboard/types.d.ts` for their types.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,32 +17,33 @@ use super::questions::Topic;
 use super::{App, Backend, Seen, nodes};
 use crate::cli::backup::{Archive, listed};
 
-/// How many events may wait for a slow page. Then their sources wait, and skip what is old.
+/// Maximum number of events queued for a slow page. When the queue is full, producers wait and skip stale
+/// updates.
 const WAITING: usize = 16;
 
-/// By these events a page knows that the dashboard still runs.
+/// Interval between heartbeat events, which tell the page that the dashboard is still running.
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
-/// The shortest time between two states of the board.
+/// Minimum interval between board updates.
 const CALM: Duration = Duration::from_millis(100);
 
-/// How often the user's rights are looked up.
+/// Interval between checks of the user's permissions.
 const RIGHTS_PERIOD: Duration = Duration::from_mins(1);
 
-/// How often `kv-backup` is asked.
+/// Interval at which `kv-backup` is polled.
 const BACKUPS_PERIOD: Duration = Duration::from_secs(2);
 
-/// What a page shows.
+/// The data that a page subscribes to.
 pub(super) struct Subscription {
     cluster: Option<String>,
     topics: Vec<Topic>,
     has_backups: bool,
-    /// The only shard whose nodes are asked.
+    /// If set, only this shard's nodes are polled.
     shard: Option<u16>,
 }
 
 impl Subscription {
-    /// From the parameters of a request. `topics` are separated by commas.
+    /// Builds a subscription from query parameters. `topics` is a comma-separated list.
     pub fn of(cluster: Option<&str>, topics: Option<&str>, shard: Option<&str>) -> Self {
         let has = |name: &str| topics.unwrap_or_default().split(',').any(|topic| topic == name);
         Self {
@@ -61,12 +62,12 @@ pub(super) struct Events(mpsc::Sender<Bytes>);
 impl Events {
     pub async fn send(&self, topic: &str, fields: Value) {
         let event = joined(json!({ "topic": topic }), fields);
-        // If the page is closed, its tasks are about to end.
+        // Sending only fails if the page was closed, in which case its tasks are about to stop.
         _ = self.0.send(format!("data: {event}\n\n").into()).await;
     }
 }
 
-/// An object with the fields of both.
+/// Merges the fields of two JSON objects.
 pub(super) fn joined(mut object: Value, more: Value) -> Value {
     if let (Some(fields), Value::Object(more)) = (object.as_object_mut(), more) {
         fields.extend(more);
@@ -74,7 +75,7 @@ pub(super) fn joined(mut object: Value, more: Value) -> Value {
     object
 }
 
-/// The events for a page. All work for it ends when they are dropped.
+/// Starts the event stream for a page. Dropping the receiver stops all work for that page.
 pub(super) fn start<B: Backend>(app: Rc<App<B>>, wanted: Subscription) -> mpsc::Receiver<Bytes> {
     let (sender, receiver) = mpsc::channel(WAITING);
     spawn_local(async move {
@@ -96,7 +97,7 @@ async fn heartbeats<B: Backend>(app: &App<B>, events: &Events) {
     }
 }
 
-/// Sends the shown cluster and the list of all, whenever they change.
+/// Sends the displayed cluster and the cluster list whenever they change.
 async fn boards<B>(app: &App<B>, id: Option<&str>, events: &Events) {
     let (mut board, mut list, mut shown) = (app.board.clone(), Value::Null, None::<Arc<Seen>>);
     loop {
@@ -136,7 +137,7 @@ async fn of_cluster<B: Backend>(app: &Rc<App<B>>, wanted: &Subscription, events:
     tokio::join!(topics, rights, archive);
 }
 
-/// Waits until the board has this cluster.
+/// Waits until the cluster appears on the board.
 pub(super) async fn present<B>(app: &App<B>, id: &str) -> Option<Arc<Seen>> {
     let mut board = app.board.clone();
     board.wait_for(|board| board.get(id).is_some()).await.ok()?.get(id)

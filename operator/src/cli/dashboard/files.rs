@@ -1,4 +1,4 @@
-//! The files of the page, which are compiled into the program.
+//! The page's static assets, embedded in the binary.
 
 macro_rules! files {
     ($($name:literal),+ $(,)?) => {
@@ -6,7 +6,7 @@ macro_rules! files {
     };
 }
 
-/// The page itself. It needs the token; the other files hold nothing about clusters.
+/// The main page, which requires the token. The other files do not, because they contain no cluster data.
 pub(super) const PAGE: &str = "index.html";
 
 const FILES: &[(&str, &str)] = files![
@@ -38,7 +38,7 @@ const FILES: &[(&str, &str)] = files![
     "views/topology.js",
 ];
 
-/// The media type and the text of a file.
+/// Returns a file's media type and contents.
 pub(super) fn get(name: &str) -> Option<(&'static str, &'static str)> {
     let (_, text) = FILES.iter().find(|(known, _)| *known == name)?;
     let kind = match name.rsplit_once('.')?.1 {

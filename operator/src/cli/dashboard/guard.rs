@@ -1,5 +1,5 @@
-//! Decides which requests are served. Other users of this machine lack the token. Other pages in the browser have another origin, or
-//! another host name if they point that to 127.0.0.1.
+//! Access control for the dashboard. The token keeps out other users on this host. The origin check keeps out
+//! other web pages, and the host name check prevents DNS rebinding to 127.0.0.1.
 
 use std::cell::Cell;
 use std::io;
@@ -11,21 +11,22 @@ use sha2::{Digest, Sha256};
 use crate::cli::note;
 use crate::provider::local::files::random_hex;
 
-/// For how long the browser may take to start.
+/// Lifetime of the ticket, which allows time for the browser to start.
 const TICKET_AGE: Duration = Duration::from_mins(1);
 
-/// The secrets of one dashboard.
+/// The access tokens of a dashboard instance.
 pub(super) struct Guard {
     token: String,
-    /// Leads to the token once. The browser is started with it, since all users can read the arguments of a process.
+    /// Single-use ticket that is exchanged for the token. The browser is launched with the ticket because
+    /// process arguments are visible to all users.
     ticket: String,
     ticket_uses: Cell<u8>,
     started: Instant,
-    /// The view that is shown first.
+    /// URL fragment that selects the initial view.
     fragment: String,
 }
 
-/// Compares in a time that tells nothing about the secret.
+/// Compares two strings without leaking the secret through timing.
 fn is_same(secret: &str, given: Option<&str>) -> bool {
     given.is_some_and(|given| Sha256::digest(secret) == Sha256::digest(given))
 }
@@ -46,7 +47,7 @@ impl Guard {
         format!("/?token={}{}", self.token, self.fragment)
     }
 
-    /// The path that leads to the page once.
+    /// Returns the single-use path that redirects to the page.
     pub fn entrance(&self) -> String {
         format!("/open?ticket={}", self.ticket)
     }
@@ -55,7 +56,8 @@ impl Guard {
         is_same(&self.token, given) && self.ticket_uses.get() < 2
     }
 
-    /// Whether this is the ticket, used for the first time. After a second time no token counts: another user may have come first.
+    /// Returns true on the first use of a valid ticket. A second use revokes the token, because the first may
+    /// have been by another user.
     pub fn takes_ticket(&self, given: Option<&str>) -> bool {
         if !is_same(&self.ticket, given) || self.started.elapsed() > TICKET_AGE {
             return false;
@@ -63,21 +65,23 @@ impl Guard {
         let before = self.ticket_uses.replace(self.ticket_uses.get().saturating_add(1));
         if before == 1 {
             note(
-                "Warning: the browser's URL was opened twice, maybe by another user, so the token is void; start again with --no-browser",
+                "Warning: the browser's URL was opened twice, possibly by another user, so the token has \
+                 been revoked; restart with --no-browser",
             );
         }
         before == 0
     }
 }
 
-/// Why a request is not one of the page itself. The port may be any, as at the end of an SSH tunnel.
+/// Returns the reason for rejecting a request that does not come from the dashboard page. Any port is
+/// accepted, so that SSH tunnels work.
 pub(super) fn foreign(headers: &HeaderMap) -> Option<&'static str> {
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = header("host").unwrap_or_default();
     let name =
         host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);
     if !["127.0.0.1", "localhost"].contains(&name) {
-        return Some("the dashboard answers only to the host names 127.0.0.1 and localhost");
+        return Some("the dashboard only accepts the host names 127.0.0.1 and localhost");
     }
     let is_other_origin = header("origin").is_some_and(|origin| origin.strip_prefix("http://") != Some(host));
     let is_other_site = header("sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site));

@@ -1,4 +1,5 @@
-//! The HTTP server: the page's files, its stream of events, and its two requests for a change.
+//! The dashboard's HTTP server. Serves the static assets, the event stream, and the preview and apply
+//! endpoints.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -23,19 +24,19 @@ use super::events::{self, Subscription};
 use super::{App, Backend, change, files, guard};
 use crate::cli::Failure;
 
-/// Further connections wait.
+/// Maximum number of concurrent connections. Further connections wait to be accepted.
 const MOST_CONNECTIONS: usize = 256;
 
-/// The largest body of a request.
+/// Maximum size of a request body.
 const MOST_BYTES: usize = 4096;
 
-/// The time limit for the head of a request, and again for its body.
+/// Timeout for reading a request's headers, and separately for its body.
 const READ_WITHIN: Duration = Duration::from_secs(10);
 
-/// The pause after a connection could not be accepted.
+/// Delay after a failed `accept`.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The headers of every response. With Trusted Types the browser refuses to take any text for markup.
+/// Headers sent with every response. Trusted Types prevents the browser from interpreting strings as markup.
 const HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
@@ -48,11 +49,11 @@ const HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
 ];
 
-const NO_TOKEN: &str = "the token is missing or old: open the URL that the dashboard has printed";
+const NO_TOKEN: &str = "the token is missing or out of date: open the URL printed by the dashboard";
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// Answers requests for ever.
+/// Serves requests forever.
 pub(super) async fn serve<B: Backend>(listener: TcpListener, app: Rc<App<B>>) {
     let mut connections = JoinSet::new();
     loop {
@@ -64,7 +65,7 @@ pub(super) async fn serve<B: Backend>(listener: TcpListener, app: Rc<App<B>>) {
             sleep(PAUSE).await;
             continue;
         };
-        // Without it events only come a little later.
+        // A failure only delays events slightly.
         _ = stream.set_nodelay(true);
         let app = Rc::clone(&app);
         let service = service_fn(move |request| respond(Rc::clone(&app), request));
@@ -115,7 +116,7 @@ async fn route<B: Backend>(app: Rc<App<B>>, request: Request<Incoming>) -> Respo
         }
         "api/preview" if is_post => outcome(async { change::preview(&app, read(body).await?).await }.await),
         "api/apply" if is_post => outcome(async { change::apply(&app, read(body).await?).await }.await),
-        _ => refusal(StatusCode::NOT_FOUND, "there is nothing at this path"),
+        _ => refusal(StatusCode::NOT_FOUND, "path not found"),
     }
 }
 

@@ -1,8 +1,10 @@
-//! `dashboard`: serves a page about clusters on 127.0.0.1. It acts with the rights of whoever started it.
+//! The `dashboard` command, which serves a web UI on 127.0.0.1. It runs with the permissions of the user who
+//! started it.
 //!
-//! A [`Backend`] keeps the `board` of clusters up to date. `events` sends that to an open page, with the answers of the `nodes` to the
-//! `questions` that its view needs. `change` previews and applies what the user asks for. `guard` decides which requests `http` serves.
-//! The page's `files` are in `operator/dashboard`.
+//! A [`Backend`] keeps the state of all clusters (the `board`) up to date. `events` streams that state to
+//! each open page, along with the results of the queries (`questions`) that `nodes` runs for the current
+//! view. `change` previews and applies user actions. `guard` decides which requests `http` serves. The static
+//! assets (`files`) are in `operator/dashboard`.
 
 use std::net::Ipv4Addr;
 use std::process::{ExitCode, Stdio};
@@ -35,55 +37,55 @@ use guard::Guard;
 
 /// The arguments of `dashboard`.
 #[derive(Debug, clap::Args)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub(super) struct Dashboard {
-    /// Port on 127.0.0.1. Default: a free one.
+    /// Port to listen on at 127.0.0.1. Default: any free port.
     #[arg(long)]
     port: Option<u16>,
-    /// Only print the URL.
+    /// Print the URL without opening a browser.
     #[arg(long)]
     no_browser: bool,
     #[command(flatten)]
     who: Who,
 }
 
-/// Where the clusters are: on Kubernetes, or in folders of this machine.
+/// Access to clusters, either on Kubernetes or in local directories.
 pub(super) trait Backend: 'static {
-    /// Where that is, for the head of the page.
+    /// Describes the backend in the page header.
     fn title(&self) -> String;
 
-    /// Keeps the board up to date, for ever.
+    /// Keeps the board up to date. Never returns.
     async fn watch(&self, board: watch::Sender<Board>);
 
-    /// What the user may not do with a cluster.
+    /// Returns the operations on a cluster that the user is not permitted to perform.
     async fn denials(&self, seen: &Seen) -> Denials;
 
-    /// The way to its Secrets, nodes and proxies.
+    /// Returns a handle to the cluster's Secrets, nodes and proxies.
     fn reach(&self, seen: &Seen) -> Result<impl Reach, Failure>;
 
-    /// The way to its `kv-backup`.
+    /// Returns a handle to the cluster's `kv-backup`.
     async fn archive(&self, seen: &Seen) -> Result<impl Archive, Failure>;
 
-    /// The command that does the same as a change.
+    /// Returns the command line that is equivalent to a change.
     fn command(&self, seen: &Seen, change: &Change) -> String;
 
-    /// Fails if a change of the KvCluster would be refused.
+    /// Fails if the change to the KvCluster would be rejected.
     async fn check(&self, seen: &Seen, change: &Change) -> Result<(), Failure>;
 
-    /// Changes the KvCluster.
+    /// Applies a change to the KvCluster.
     async fn apply(&self, seen: &Seen, change: &Change) -> Result<(), Failure>;
 }
 
-/// For each thing that the user may not do, the right that is missing.
+/// The missing permission, if any, for each kind of operation.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Denials {
     pub change: Option<String>,
     pub backup: Option<String>,
-    /// To connect to nodes, proxies and `kv-backup`.
+    /// Connecting to nodes, proxies and `kv-backup`.
     pub nodes: Option<String>,
 }
 
-/// What all requests share.
+/// State shared by all requests.
 struct App<B> {
     backend: B,
     board: watch::Receiver<Board>,
@@ -92,7 +94,8 @@ struct App<B> {
 }
 
 impl Dashboard {
-    /// Prints the URL, and serves the page until the program is ended. `first` is the id of the cluster that it opens with.
+    /// Prints the URL and serves the page until the process is terminated. `first` is the ID of the cluster
+    /// to show initially.
     pub(super) async fn run(
         self,
         backend: impl Backend + Send,
@@ -105,11 +108,11 @@ impl Dashboard {
         let origin = format!("http://{}", listener.local_addr()?);
         let guard = Guard::new(first.map_or_else(String::new, |id| format!("#/{id}")))?;
         print(&format!("{origin}{}", guard.page()))?;
-        note("Whoever has this URL acts with your rights. Ctrl-C ends the dashboard.");
+        note("Anyone with this URL can act with your permissions. Press Ctrl-C to stop the dashboard.");
         if !self.no_browser {
             tokio::spawn(open_browser(format!("{origin}{}", guard.entrance())));
         }
-        // The futures of `Reach` need not be `Send`, so all requests share one thread.
+        // `Reach` futures are not necessarily `Send`, so all requests run on one thread.
         let runtime = Handle::current();
         let serve = move || {
             let (sender, board) = watch::channel(Board::default());
@@ -128,9 +131,9 @@ async fn open_browser(url: String) {
     let program =
         std::env::var("BROWSER").ok().filter(|it| !it.is_empty()).unwrap_or_else(|| usual.to_owned());
     let mut command = tokio::process::Command::new(&program);
-    // In a group of its own, the browser outlives Ctrl-C.
+    // Use a separate process group so that the browser survives Ctrl-C.
     command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
     if !command.status().await.is_ok_and(|status| status.success()) {
-        note(&format!("note: {program} has opened no browser; open the URL yourself"));
+        note(&format!("note: {program} could not open a browser; open the URL manually"));
     }
 }

@@ -1,4 +1,5 @@
-//! Asks nodes and proxies for a page. Each has a task and a connection of its own, so one that hangs delays no other.
+//! Polls nodes and proxies on behalf of a page. Each gets its own task and connection, so an unresponsive
+//! node does not delay the others.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,16 +20,16 @@ use crate::cli::annotated::shards;
 use crate::cli::client::{ANSWER_WITHIN, Link, Login};
 use crate::cli::reach::{Node, Reach};
 
-/// The most nodes that are asked about one topic. On Kubernetes each connection passes the API server.
+/// Maximum number of nodes polled per topic. On Kubernetes, every connection goes through the API server.
 const MOST_NODES: usize = 64;
 
-/// The pause before a node is tried again.
+/// Delay before retrying a node.
 const AGAIN: Duration = Duration::from_secs(3);
 
-/// For how long a login is used for new connections. Passwords and certificates change.
+/// How long credentials are cached for new connections. Passwords and certificates can be rotated.
 const LOGIN_AGE: Duration = Duration::from_secs(15);
 
-/// Asks the nodes of one cluster.
+/// Polls the nodes of one cluster.
 pub(super) struct Asker<B> {
     app: Rc<App<B>>,
     id: String,
@@ -41,7 +42,7 @@ impl<B: Backend> Asker<B> {
         Rc::new(Self { app, id: id.to_owned(), events, login: Mutex::default() })
     }
 
-    /// Sends the answers on a topic for ever, while nodes come and go.
+    /// Streams the results for a topic indefinitely, tracking nodes as they are added and removed.
     pub async fn follow(self: &Rc<Self>, topic: Topic, only: Option<u16>) {
         let (mut board, mut tasks) = (self.app.board.clone(), JoinSet::new());
         let (mut asked, mut told) = (BTreeMap::<String, AbortHandle>::new(), None);
@@ -75,14 +76,15 @@ impl<B: Backend> Asker<B> {
     }
 
     async fn converse(&self, topic: Topic, name: &str) -> Result<Infallible, Failure> {
-        let now = || self.app.board.borrow().get(&self.id).ok_or("the cluster is gone");
+        let now = || self.app.board.borrow().get(&self.id).ok_or("the cluster no longer exists");
         let seen = now()?;
         let process = seen.processes.iter().find(|process| process.node.name == name);
-        let node = &process.ok_or_else(|| format!("{name} does not run"))?.node;
+        let node = &process.ok_or_else(|| format!("{name} is not running"))?.node;
         let reach = self.app.backend.reach(&seen)?;
         let mut link = Link::open(&reach, node, &self.login(&reach, &seen).await?, &[]).await?;
-        let late = |_| format!("{name} has not answered in {} s", ANSWER_WITHIN.as_secs());
-        // A user who may not name its connection only sees the dashboard among the clients.
+        let late = |_| format!("{name} did not reply within {} s", ANSWER_WITHIN.as_secs());
+        // An error reply is harmless: without permission to name the connection, the dashboard just appears
+        // as an ordinary client.
         timeout(ANSWER_WITHIN, link.ask(&["CLIENT", "SETNAME", NAME])).await.map_err(late)??;
         let mut progress = Progress::default();
         loop {
@@ -111,7 +113,8 @@ impl<B: Backend> Asker<B> {
     }
 }
 
-/// The nodes to ask, and how many there are. Of too many it takes whole shards: those that are asked already, and then the busiest.
+/// Returns the nodes to poll and the total number of candidates. If there are too many, selects whole shards:
+/// first those already being polled, then the busiest.
 fn chosen(
     seen: &Seen,
     topic: Topic,

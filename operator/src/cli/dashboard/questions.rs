@@ -1,4 +1,5 @@
-//! What a page asks nodes and proxies, and which part of their replies it gets: names of keys, and never a value.
+//! The queries that the dashboard sends to nodes and proxies, and the parts of the replies that reach the
+//! page. The page receives key names but never values.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,19 +14,19 @@ use crate::cli::Failure;
 use crate::cli::client::{Link, Reply};
 use crate::cli::reach::Node;
 
-/// The name of the dashboard's connections.
+/// Client name of the dashboard's connections.
 pub(super) const NAME: &str = "kv-dashboard";
 
-/// The most rows that one node adds to a table.
+/// Maximum number of table rows per node.
 const MOST_ROWS: usize = 50;
 
-/// The most bytes of a name that are shown.
+/// Maximum displayed length of a name, in bytes.
 const MOST_BYTES: usize = 200;
 
-/// How many keys are named for a slow command, or for a busy slot.
+/// Maximum number of keys listed for a slow command or a busy slot.
 const NAMED_KEYS: usize = 3;
 
-/// The fields of `INFO` that the page shows, beside those of `INFO tiering`.
+/// `INFO` fields that the page shows, in addition to the `INFO tiering` section.
 const FIELDS: [&str; 8] = [
     "used_memory",
     "maxmemory",
@@ -40,7 +41,7 @@ const FIELDS: [&str; 8] = [
 /// The commands whose second word is a subcommand.
 const CONTAINERS: &str = "acl client cluster command commandlog config debug function kv latency memory object pubsub script slowlog xgroup xinfo";
 
-/// What a view needs of the nodes.
+/// A kind of data that a view needs from the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
     Load,
@@ -48,17 +49,17 @@ pub(super) enum Topic {
     Clients,
     Slots,
     BusySlots,
-    /// The largest among the first keys of each master.
+    /// The largest keys in a sample from each master.
     SomeKeys,
     AllKeys,
     Proxies,
 }
 
-/// What is kept from one question to the next, on one connection.
+/// Per-connection state that is kept between polls.
 #[derive(Default)]
 pub(super) struct Progress {
     pub scan: Scan,
-    /// The shown entries of the slow log, by their id.
+    /// The displayed slow log entries, keyed by ID.
     slow: BTreeMap<i64, Value>,
 }
 
@@ -91,7 +92,7 @@ impl Topic {
         matches!(self, Self::Slots | Self::BusySlots | Self::SomeKeys | Self::AllKeys)
     }
 
-    /// The pause between two questions.
+    /// The polling interval.
     pub const fn period(self) -> Duration {
         Duration::from_millis(match self {
             Self::SomeKeys | Self::AllKeys => 250,
@@ -114,7 +115,7 @@ impl Topic {
     }
 }
 
-/// The reply to a command. An error reply is a failure.
+/// Sends a command and returns its reply. An error reply becomes an `Err`.
 pub(super) async fn ask(link: &mut Link, words: &[&str]) -> Result<Reply, Failure> {
     match link.ask(words).await? {
         Reply::Error(why) => Err(why.into()),
@@ -122,7 +123,7 @@ pub(super) async fn ask(link: &mut Link, words: &[&str]) -> Result<Reply, Failur
     }
 }
 
-/// A name as text. Bytes that are no text, and control characters, are escaped as redis-cli does.
+/// Formats a name for display. Invalid UTF-8 and control characters are escaped as in redis-cli.
 pub(super) fn shown(bytes: &[u8]) -> String {
     let escape =
         |text: &mut String, bytes: &[u8]| bytes.iter().for_each(|byte| _ = write!(text, "\\x{byte:02x}"));
@@ -139,7 +140,7 @@ pub(super) fn shown(bytes: &[u8]) -> String {
     text + if bytes.len() > MOST_BYTES { "…" } else { "" }
 }
 
-/// The value in a text such as `calls=1,usec=2`.
+/// Extracts the field `name` from a string such as `calls=1,usec=2`.
 pub(super) fn field<'a>(text: &'a str, separator: char, name: &str) -> Option<&'a str> {
     text.split(separator).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
@@ -148,7 +149,7 @@ fn number(text: &str, separator: char, name: &str) -> u64 {
     field(text, separator, name).and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
-/// The pairs of a map.
+/// Iterates over the key-value pairs of a map reply.
 fn pairs(reply: &Reply) -> impl Iterator<Item = (&Reply, &Reply)> {
     reply.items().as_chunks::<2>().0.iter().map(|[name, value]| (name, value))
 }
@@ -171,7 +172,7 @@ async fn load(link: &mut Link) -> Result<Value, Failure> {
             fields.insert(name.to_owned(), value.into());
         }
     }
-    // Without the right to this command, there is only no chart of latencies.
+    // If the user may not run this command, the latency chart is simply omitted.
     let histograms = link.ask(&["LATENCY", "HISTOGRAM"]).await?;
     let steps = |of: &Reply| {
         pairs(get(of, "histogram_usec"))
@@ -212,14 +213,14 @@ fn slow_entry(entry: &Reply, keys: &Reply) -> Value {
     })
 }
 
-/// The connections in groups of the same host, name, user and library, the largest groups first.
+/// Groups connections by host, name, user and library, largest group first.
 fn clients(list: &str) -> Value {
     #[derive(Default)]
     struct Group<'a> {
         connections: u64,
         blocked: u64,
         bytes: u64,
-        /// The idle seconds and the last command of the connection that was used last.
+        /// Idle time in seconds and last command of the most recently used connection.
         last: Option<(u64, &'a str)>,
     }
     let mut groups = BTreeMap::<[&str; 4], Group<'_>>::new();
@@ -245,7 +246,8 @@ fn clients(list: &str) -> Value {
     json!({ "groups": groups.iter().take(MOST_ROWS).map(row).collect::<Value>(), "connections": list.lines().count() })
 }
 
-/// For each slot its number, keys, bytes and commands per minute. Nodes of earlier releases do not tell the bytes.
+/// Returns each slot's number, key count, size in bytes and commands per minute. Nodes from older releases do
+/// not report the size.
 async fn slots(link: &mut Link) -> Result<Value, Failure> {
     let stats = match link.ask(&["CLUSTER", "SLOT-STATS", "ORDERBY", "memory-bytes"]).await? {
         Reply::Error(_) => ask(link, &["CLUSTER", "SLOT-STATS", "ORDERBY", "key-count"]).await?,
@@ -278,10 +280,10 @@ async fn busy_slots(link: &mut Link) -> Result<Value, Failure> {
     Ok(json!({ "slots": rows }))
 }
 
-/// The weights of the replicas by their names, and the hot keys.
+/// Returns a proxy's replica weights, keyed by node name, and its hot keys.
 async fn proxy(link: &mut Link, seen: &Seen) -> Result<Value, Failure> {
     let info = ask(link, &["PROXY", "INFO"]).await?;
-    // Pods differ by their names and addresses, and local nodes by their ports.
+    // Pods are identified by name or address, and local nodes by port.
     let (mut by_host, mut by_port) = (BTreeMap::<&str, &Node>::new(), BTreeMap::<u16, &Node>::new());
     for node in seen.processes.iter().map(|process| &process.node) {
         by_host.extend(node.ips.iter().chain([&node.name]).map(|host| (host.as_str(), node)));

@@ -1,4 +1,4 @@
-//! Finds the largest keys of a master, in short steps. It reads no value, and no key counts as used.
+//! Scans a master incrementally for its largest keys, without reading values or marking keys as accessed.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use super::questions::{ask, field, shown};
 use crate::cli::Failure;
 use crate::cli::client::Link;
 
-/// How many keys of a master are looked at, unless all are asked for.
+/// Number of keys sampled per master, unless a full scan is requested.
 const SAMPLE: u64 = 10_000;
 
-/// How many keys are kept.
+/// Number of largest keys to keep.
 const KEPT: usize = 20;
 
-/// For how long keys are read before the page is told, and the node gets a pause.
+/// Duration of a scan step. After each step, the page is updated and the scan pauses.
 const STEP: Duration = Duration::from_millis(250);
 
 #[derive(Serialize)]
@@ -29,10 +29,10 @@ struct Large {
     kind: String,
 }
 
-/// How far the search is.
+/// The progress of a scan.
 #[derive(Default)]
 pub(super) struct Scan {
-    /// The databases that are left, the present one last; `None` before the first step.
+    /// Remaining databases, with the current one last. `None` before the first step.
     databases: Option<Vec<u32>>,
     cursor: Option<String>,
     scanned: u64,
@@ -46,7 +46,7 @@ impl Scan {
         self.is_done
     }
 
-    /// Takes a step, and returns what was found so far.
+    /// Runs one scan step and returns the results so far.
     pub async fn go_on(&mut self, link: &mut Link, is_whole: bool) -> Result<Value, Failure> {
         let mut left = match self.databases.take() {
             Some(left) => left,
@@ -78,9 +78,9 @@ impl Scan {
         Ok(all.into_iter().rev().map(|(db, _)| db).collect())
     }
 
-    /// Measures the next keys of a database.
+    /// Measures the next batch of keys in a database.
     async fn read(&mut self, link: &mut Link, db: u32) -> Result<(), Failure> {
-        // The databases are taken in ascending order, and a connection begins in the first.
+        // Databases are scanned in ascending order, and a new connection starts in database 0.
         if self.cursor.is_none() && db != 0 {
             ask(link, &["SELECT", &db.to_string()]).await?;
         }
@@ -97,7 +97,7 @@ impl Scan {
                 return Err(why.into());
             }
             self.scanned += 1;
-            // A key may have gone or moved since.
+            // The key may have been deleted or migrated since the SCAN.
             sizes.extend(size.integer().map(|bytes| (bytes, key.bytes())));
         }
         sizes.retain(|(bytes, _)| self.largest.get(KEPT - 1).is_none_or(|last| *bytes > last.bytes));

@@ -1,4 +1,5 @@
-//! The `kv-backup` of a KvCluster, for `backup` and `backups`. Its report comes through a forwarded port, and a request is a KvBackup.
+//! Access to a KvCluster's `kv-backup` for the `backup` and `backups` commands. Reports are fetched over a
+//! forwarded port, and backups are requested by creating a KvBackup.
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
@@ -17,7 +18,7 @@ use crate::crd::RESTORABLE;
 use crate::crd::kv_backup::{KvBackup, KvBackupSpec};
 use crate::provider::kubernetes::{deployed, names, secrets, view};
 
-/// The way to the `kv-backup` of a KvCluster.
+/// A port-forwarded connection to a KvCluster's `kv-backup`.
 pub(super) struct Forwarded {
     reach: InNamespace,
     login: Login,
@@ -25,12 +26,13 @@ pub(super) struct Forwarded {
 }
 
 impl Forwarded {
-    /// Fails if the cluster keeps no backups, or its Secrets cannot be read.
+    /// Fails if backups are not enabled for the cluster, or its Secrets cannot be read.
     pub(super) async fn of(reach: InNamespace) -> Result<Self, Failure> {
         check_archived(&reach.cluster().await?)?;
         let name = names::control(&reach.name);
         let password = reach.secret(&name).await?.and_then(|mut values| values.remove(secrets::CONTROL_KEY));
-        let password = password.ok_or_else(|| format!("there is no Secret {name}; does an operator run?"))?;
+        let password =
+            password.ok_or_else(|| format!("Secret {name} does not exist; is an operator running?"))?;
         let login = Login::of_operator(&reach, kv_tls::password(&password)?).await?;
         Ok(Self { reach, login, link: Mutex::default() })
     }
@@ -47,7 +49,7 @@ impl Forwarded {
             let status = self.reach.cluster().await?.status.unwrap_or_default();
             let cause =
                 status.conditions.into_iter().find(|one| one.type_ == RESTORABLE && one.status != "True");
-            let unknown = || format!("Deployment {} has no pod that runs", names::backup(&self.reach.name));
+            let unknown = || format!("Deployment {} has no running pod", names::backup(&self.reach.name));
             return Err(cause.map_or_else(unknown, |cause| cause.message).into());
         };
         let node = Node { name: pod.name_any(), ips: Vec::new(), port: names::CLIENT_PORT };
@@ -62,14 +64,14 @@ impl Archive for Forwarded {
             Some(link) => link,
             None => self.connect().await?,
         };
-        let late = |_| format!("kv-backup has not answered in {} s", ANSWER_WITHIN.as_secs());
+        let late = |_| format!("kv-backup did not reply within {} s", ANSWER_WITHIN.as_secs());
         let reply = timeout(ANSWER_WITHIN, link.ask(&["KV", "BACKUP"])).await.map_err(late)?;
-        match reply.map_err(|error| format!("kv-backup has not answered: {error}"))? {
+        match reply.map_err(|error| format!("kv-backup did not reply: {error}"))? {
             Reply::Bulk(text) => {
                 *kept = Some(link);
                 Ok(serde_json::from_slice(&text)?)
             }
-            other => Err(format!("kv-backup has sent no report, but {other:?}").into()),
+            other => Err(format!("expected a report from kv-backup, but got {other:?}").into()),
         }
     }
 
@@ -87,7 +89,7 @@ impl Archive for Forwarded {
     }
 
     async fn withdraw(&self, name: &str) -> Result<(), Failure> {
-        // The cause of the failure matters more than this one.
+        // Only warn, so that this error does not hide why the backup failed.
         if let Err(why) = answer(self.requests().delete(name, &DeleteParams::default())).await {
             crate::cli::note(&format!("Warning: the KvBackup {name} could not be deleted: {why}"));
         }

@@ -23,16 +23,16 @@ use crate::provider::SecretValues;
 use crate::provider::kubernetes::{explain, names};
 use crate::tls::issued_secret;
 
-/// Selects the pods of operators.
+/// Label selector for operator pods.
 const OPERATORS: &str = "app.kubernetes.io/name=kv-operator";
 
-/// The container of an operator.
+/// Name of the operator's container.
 const OPERATOR: &str = "operator";
 
-/// How long the API server may take for an answer.
+/// Timeout for API server requests.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
-/// The kinds of objects that belong to a cluster, each behind the path of its API.
+/// API path and resource name for each kind of object that belongs to a cluster.
 const KINDS: [(&str, &str); 8] = [
     ("api/v1", "pods"),
     ("api/v1", "services"),
@@ -44,16 +44,16 @@ const KINDS: [(&str, &str); 8] = [
     ("apis/networking.k8s.io/v1", "networkpolicies"),
 ];
 
-/// A KvCluster of the API server.
+/// A handle to a KvCluster on the API server.
 pub(super) struct InNamespace {
     pub client: Client,
     pub namespace: String,
     pub name: String,
 }
 
-/// The answer of the API server, or why there is none.
+/// Awaits an API server request with a timeout.
 pub(super) async fn answer<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, Failure> {
-    let late = |_| format!("the API server has not answered in {} s", ANSWER_WITHIN.as_secs());
+    let late = |_| format!("the API server did not respond within {} s", ANSWER_WITHIN.as_secs());
     timeout(ANSWER_WITHIN, request).await.map_err(late)?.map_err(super::failure)
 }
 
@@ -62,7 +62,7 @@ impl InNamespace {
         Api::namespaced(self.client.clone(), namespace)
     }
 
-    /// The pods whose `label` has the name of the cluster, in order of their names.
+    /// Lists the pods whose `label` is set to the cluster name, sorted by name.
     pub(super) async fn pods(&self, label: &str) -> Result<Vec<Pod>, Failure> {
         let selected = ListParams::default().labels(&format!("{label}={}", self.name));
         let mut pods = answer(self.pods_in(&self.namespace).list(&selected)).await?.items;
@@ -70,7 +70,8 @@ impl InNamespace {
         Ok(pods)
     }
 
-    /// The pods of the operator that the KvCluster names, or of all operators.
+    /// Lists the pods of the operator named in the KvCluster's annotation, or of all operators if there is
+    /// none.
     async fn operators(&self) -> Result<Vec<Pod>, Failure> {
         let manifest = self.manifest().await.unwrap_or_default();
         let lease =
@@ -83,7 +84,7 @@ impl InNamespace {
         if pods.is_empty() { Err(format!("no pod has the label {OPERATORS}").into()) } else { Ok(pods) }
     }
 
-    /// An answer as JSON, with all fields that this release does not know.
+    /// Fetches `path` as untyped JSON, which preserves fields unknown to this release.
     async fn get(&self, path: &str) -> Result<Value, Failure> {
         let request = http::Request::get(path).body(Vec::new())?;
         answer(self.client.request(request)).await
@@ -107,7 +108,7 @@ impl InNamespace {
         Ok(objects.into())
     }
 
-    /// The events of the KvCluster and its objects, also of those that are gone, the oldest first.
+    /// Lists the events for the KvCluster and its objects, including deleted objects, oldest first.
     async fn events(&self) -> Result<Value, Failure> {
         let text = |event: &Value, path: &str| event.pointer(path).and_then(Value::as_str).map(str::to_owned);
         let events = self.list("api/v1", "events", "").await?;
@@ -130,7 +131,7 @@ impl InNamespace {
     }
 }
 
-/// Whether an object of this kind and name is the cluster, or one of its parts.
+/// Whether the object with this kind and name is the cluster or belongs to it.
 fn is_part(cluster: &str, kind: &str, name: &str) -> bool {
     let (proxy, backup) = (names::proxy(cluster), names::backup(cluster));
     match kind {
@@ -147,7 +148,7 @@ fn is_part(cluster: &str, kind: &str, name: &str) -> bool {
     }
 }
 
-/// Whether the user lacks the right to forward a port.
+/// Whether the error means that the user is not allowed to port-forward.
 fn is_forbidden(error: &kube::Error) -> bool {
     match error {
         kube::Error::Api(status) => status.code == 403,
@@ -191,7 +192,7 @@ impl Reach for InNamespace {
             Some(evidence.caveats(&cluster).into_iter().map(|caveat| caveat.message).collect::<Vec<_>>())
         };
         let found = timeout(ANSWER_WITHIN, found).await.ok().flatten();
-        found.unwrap_or_else(|| vec!["it is not known whether the status is the present one".to_owned()])
+        found.unwrap_or_else(|| vec!["cannot determine whether the status is up to date".to_owned()])
     }
 
     async fn manifest(&self) -> Result<Value, Failure> {
@@ -246,7 +247,7 @@ impl Reach for InNamespace {
                 return io::Error::other(explain(&error));
             }
             let text =
-                format!("you need the rights to get and create pods/portforward in {}", self.namespace);
+                format!("you need permission to get and create pods/portforward in {}", self.namespace);
             io::Error::new(io::ErrorKind::PermissionDenied, text)
         })?;
         Ok(Box::new(forwarded.take_stream(node.port).ok_or(io::ErrorKind::NotConnected)?))
@@ -259,7 +260,7 @@ impl Reach for InNamespace {
             self.pods(names::BACKUP_OF)
         )?;
         if nodes.is_empty() && proxies.is_empty() {
-            // A name that is misspelt is an error.
+            // Report an error if the cluster name is misspelled.
             self.manifest().await?;
         }
         Ok(nodes
@@ -277,7 +278,7 @@ impl Reach for InNamespace {
     async fn read(&self, log: &Log, window: Window) -> Result<Lines, Failure> {
         let (namespace, container) = log.container.clone().unwrap_or_default();
         let after = window.after.map(|mark| mark.time);
-        // The API takes whole seconds.
+        // The API only accepts whole seconds.
         let since =
             after.or(window.since).map(|since| Timestamp::from_second(since.as_second())).transpose()?;
         let asked = LogParams {
@@ -296,7 +297,7 @@ impl Reach for InNamespace {
             io::Result::Ok((length > 0).then(|| (String::from_utf8_lossy(&line).into_owned(), bytes)))
         });
         let timed = lines.and_then(|line| {
-            // The kubelet writes its own errors into the log, without a time.
+            // The kubelet writes its own errors to the log stream, without a timestamp.
             let timed = line.split_once(' ').and_then(|(time, text)| Some((time.parse().ok()?, text)));
             let timed = timed.map(|(time, text)| Line {
                 mark: Mark { time, offset: 0 },
@@ -312,7 +313,8 @@ impl Reach for InNamespace {
     }
 }
 
-/// Reads a line of JSON. One that names a cluster and no namespace, as those of earlier releases do, may be about another tenant.
+/// Parses a JSON log line. A line with a cluster name but no namespace, as written by older releases, may
+/// belong to another tenant.
 fn operator_line(namespace: &str, cluster: &str, line: &str) -> (Subject, String) {
     let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(line) else {
         return (Subject::Operator, line.to_owned());

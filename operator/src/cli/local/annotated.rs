@@ -1,4 +1,4 @@
-//! Requests to the running `up`, as annotations of the folder's KvCluster.
+//! Sends requests to the running `up` by annotating the stored KvCluster.
 
 use crate::cli::Failure;
 use crate::cli::annotated::Annotated;

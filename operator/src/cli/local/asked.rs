@@ -1,4 +1,5 @@
-//! The KvCluster that a command asks for: from a file, or that of the folder with some fields changed.
+//! Builds the desired KvCluster for a command, either from a file or by changing fields of the stored
+//! KvCluster.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -13,42 +14,42 @@ use crate::crd::{self, KvCluster, SecretRef};
 use crate::provider::local::admit;
 use crate::provider::local::layout::{LOGIN, Layout};
 
-/// What can be said of a cluster without a file.
+/// Spec fields that can be set with flags.
 #[derive(Clone, Debug, Default, Parser)]
 pub struct Fields {
     /// Number of shards. Default: 3 for a new cluster.
     #[arg(long)]
     pub shards: Option<u16>,
-    /// Replicas of each shard. Default: 1 for a new cluster.
+    /// Number of replicas per shard. Default: 1 for a new cluster.
     #[arg(long)]
     pub replicas: Option<u16>,
 }
 
-/// The text of a KvCluster, and the name of its file.
+/// A KvCluster manifest and the name of its source.
 struct Asked {
     text: String,
     place: String,
-    /// The generation of the folder's KvCluster from which the text was made.
+    /// Generation of the stored KvCluster from which the manifest was derived.
     generation: Option<i64>,
 }
 
 impl Asked {
-    /// The folder's KvCluster, with these fields and the password.
+    /// Builds a manifest from the stored KvCluster, with `fields` and `password` applied.
     fn changed(cluster: KvCluster, fields: &Fields, password: Option<&str>) -> Result<Self, Failure> {
         let (place, generation) = ("the cluster".to_owned(), cluster.metadata.generation);
         Ok(Self { text: with_fields(cluster, Vec::new(), fields, password)?, place, generation })
     }
 
-    /// Replaces the cluster, and sets these fields and the password. Other objects in the text stay.
+    /// Replaces the manifest's KvCluster and applies `fields` and `password`. Other objects in the manifest
+    /// are kept.
     fn with(self, cluster: KvCluster, fields: &Fields, password: Option<&str>) -> Result<Self, Failure> {
         let beside = crd::objects(&self.text)?.into_iter().filter(|object| !crd::is_cluster(object));
         Ok(Self { text: with_fields(cluster, beside.collect(), fields, password)?, ..self })
     }
 }
 
-/// Accepts the KvCluster that a file and the fields ask for, and returns it. A new folder gets a cluster of three
-/// shards that keeps its data on disk.
-/// Fails if the KvCluster is not valid, or the folder cannot be written.
+/// Admits and returns the KvCluster described by `file` and `fields`. A new directory defaults to a
+/// persistent cluster with three shards. Fails if the KvCluster is invalid or the directory is not writable.
 pub(crate) fn admit_asked(
     layout: &Layout,
     file: Option<&Path>,
@@ -72,13 +73,13 @@ pub(crate) fn admit_asked(
     }
 }
 
-/// Accepts the KvCluster of a file, and the Secrets in the same file.
-/// Fails if the KvCluster is not valid, or the folder cannot be written.
+/// Admits the KvCluster and any Secrets in `file`. Fails if the KvCluster is invalid or the directory is not
+/// writable.
 pub(crate) fn admit_file(layout: &Layout, file: &Path) -> Result<(KvCluster, ClusterSpec), Failure> {
     take(layout, &keep_login(layout, read(file)?)?)
 }
 
-/// Accepts the folder's KvCluster with changes. Fails like [`admit_file`].
+/// Admits a modified copy of the stored KvCluster. Fails in the same cases as [`admit_file`].
 pub(super) fn admit_changed(layout: &Layout, cluster: KvCluster) -> Result<(), Failure> {
     take(layout, &Asked::changed(cluster, &Fields::default(), None)?).map(drop)
 }
@@ -96,12 +97,11 @@ fn keep_login(layout: &Layout, asked: Asked) -> Result<Asked, Failure> {
     asked.with(cluster, &Fields::default(), None)
 }
 
-/// Refuses a cluster that other machines can reach without a password.
-/// Fails if the cluster is one.
+/// Fails if other hosts could access the cluster without a password.
 pub(crate) fn check_open(bind: Option<IpAddr>, cluster: &KvCluster) -> Result<(), Failure> {
     match bind {
         Some(address) if !address.is_loopback() && cluster.spec.password_secret().is_none() => {
-            Err("whoever reaches this machine could use a cluster that --bind opens: give it a --password"
+            Err("--bind would expose the cluster to anyone who can reach this host: give it a --password"
                 .into())
         }
         _ => Ok(()),
@@ -114,7 +114,7 @@ fn take(
 ) -> Result<(KvCluster, ClusterSpec), Failure> {
     let (cluster, _) = admit::parse(text, place)?;
     if layout.lock_holder().is_some_and(|pid| pid.unsigned_abs() != std::process::id()) {
-        // The address of a running cluster does not change.
+        // A running cluster keeps its bind address, so check the stored one.
         check_open(layout.load_settings()?.and_then(|settings| settings.bind), &cluster)?;
     }
     let secrets = crd::secrets(text).map_err(|error| format!("{place}: {error}"))?;
@@ -132,11 +132,11 @@ fn read(file: &Path) -> Result<Asked, Failure> {
     Ok(Asked { text, place, generation: None })
 }
 
-/// The default of a new cluster.
+/// Default manifest for a new cluster.
 const NEW: &str = "{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: kv}, \
                    spec: {shards: 3, storage: {volume: {size: 10Gi}}}}";
 
-/// The text of a cluster with these fields, of a Secret with the password, and of the other objects.
+/// Serializes the cluster with `fields` applied, a Secret holding `password`, and the other `items`.
 fn with_fields(
     mut cluster: KvCluster,
     mut items: Vec<Value>,
@@ -148,7 +148,7 @@ fn with_fields(
     if let Some(password) = password {
         let auth = cluster.spec.auth.get_or_insert_default();
         let secret = auth.secret_ref.get_or_insert_with(|| SecretRef { name: LOGIN.to_owned() });
-        // The last of two Secrets with the same name counts.
+        // If two Secrets have the same name, the last one wins.
         items.push(json!({
             "apiVersion": "v1", "kind": "Secret", "metadata": { "name": secret.name },
             "stringData": { "password": password },

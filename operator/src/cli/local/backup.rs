@@ -16,10 +16,10 @@ use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::{admit, backup, tls};
 use crate::quote::{quoted, quoted_path};
 
-/// For how long a cluster that stops waits until its last writes are in the store.
+/// How long shutdown waits for the last writes to be archived.
 const LAST_WRITES: Duration = Duration::from_secs(5);
 
-/// The way to the `kv-backup` of a folder.
+/// A connection to a local cluster's `kv-backup`.
 pub(super) struct LocalArchive {
     layout: Layout,
     client: NodeClient,
@@ -27,7 +27,7 @@ pub(super) struct LocalArchive {
 }
 
 impl LocalArchive {
-    /// Fails if the cluster keeps no backups, or nothing runs that could tell of them.
+    /// Fails if backups are not enabled, or if neither `up` nor `kv-backup` is running.
     pub(super) fn of(layout: &Layout) -> Result<Self, Failure> {
         let (cluster, _) =
             admit::load(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
@@ -39,7 +39,7 @@ impl LocalArchive {
             let remedy = format!(
                 "start it with `kv-operator local up --dir {dir}`, or read the store {url} with `kv-backup list`"
             );
-            return Err(format!("the cluster does not run: {remedy}").into());
+            return Err(format!("the cluster is not running: {remedy}").into());
         }
         let address = backup::address(layout.load_settings()?.unwrap_or_default().base_port);
         let password = layout.load_control_password()?.unwrap_or_default();
@@ -48,7 +48,7 @@ impl LocalArchive {
         Ok(Self { layout: layout.clone(), client: backup_client(address, password, dialer), stream })
     }
 
-    /// Waits for a moment until all writes so far are in the store, unless that cannot be.
+    /// Waits briefly for all writes so far to be archived. Returns early if archiving is not possible.
     pub(super) async fn catch_up(&self) {
         let now = Timestamp::now();
         let lags = |report: Report| {
@@ -67,7 +67,7 @@ impl LocalArchive {
 impl Archive for LocalArchive {
     async fn report(&self) -> Result<Report, Failure> {
         self.client.order_backups(None).await.map_err(|error| {
-            // The status knows why the program does not start.
+            // The status explains why kv-backup is failing to start.
             let conditions = self.layout.load_status().ok().flatten().map(|file| file.status.conditions);
             let cause =
                 conditions.into_iter().flatten().find(|one| one.reason == crate::engine::BACKUP_NOT_RUNNING);

@@ -1,4 +1,4 @@
-//! The clusters of this machine, for `dashboard`.
+//! The local backend for `dashboard`, which shows the clusters on this host.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,13 +28,13 @@ use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::{admit, proxy};
 use crate::quote::quoted_path;
 
-/// How often a folder is checked for a new status or spec.
+/// Interval for checking a cluster directory for a new status or spec.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// How often other clusters are looked for, and each is looked at though its files are the same.
+/// Interval for discovering other clusters, and for refreshing a cluster whose files have not changed.
 const SELDOM: Duration = Duration::from_secs(2);
 
-/// The folders of the clusters that have been seen, by their id.
+/// The directories of all discovered clusters, keyed by ID.
 pub(super) struct Machine {
     folders: RefCell<BTreeMap<String, Layout>>,
 }
@@ -45,7 +45,7 @@ fn id(layout: &Layout) -> String {
 }
 
 impl Machine {
-    /// Also returns the id of the cluster in this folder, if it has one.
+    /// Creates the backend. Also returns the ID of the cluster in `layout`, if there is one.
     pub(super) fn of(layout: Layout) -> Result<(Self, Option<String>), Failure> {
         let own = admit::load(&layout)?.map(|_| id(&layout));
         let folders = own.iter().map(|id| (id.clone(), layout.clone())).collect();
@@ -59,7 +59,7 @@ impl Machine {
     }
 }
 
-/// Keeps the cluster of a folder on the board, for as long as the folder has one.
+/// Keeps a cluster's board entry up to date until the cluster is removed from its directory.
 async fn follow(id: String, layout: Layout, board: &watch::Sender<Board>) -> String {
     let stamps = || {
         [layout.cluster(), layout.status()].map(|file| file.metadata().and_then(|file| file.modified()).ok())
@@ -71,7 +71,7 @@ async fn follow(id: String, layout: Layout, board: &watch::Sender<Board>) -> Str
             Err(_) if !layout.cluster().exists() => None,
             Err(why) => last(board, &id).map(|mut last| {
                 last.cluster.status.iter_mut().for_each(|status| status.state = None);
-                Seen { caveats: vec![format!("the status is old: {why}")], ..last }
+                Seen { caveats: vec![format!("the status is stale: {why}")], ..last }
             }),
         };
         board.send_if_modified(|board| {
@@ -112,13 +112,15 @@ async fn look(layout: &Layout) -> Result<Seen, Failure> {
         .extend(proxy_process(layout, base_port).map(|row| process(name, row.port, Some(row.pid), true)));
     let caveat = match layout.lock_holder() {
         None => Some(format!(
-            "no operator runs, so nothing is repaired or changed; start it with `kv-operator local up --dir {}`",
+            "no operator is running, so the cluster is not being repaired or updated; start one with \
+             `kv-operator local up --dir {}`",
             quoted_path(layout.dir())
         )),
         Some(pid) if is_stopped(pid) => {
             cluster.status.iter_mut().for_each(|status| status.state = None);
             Some(format!(
-                "the operator's process is stopped, so the status is old; let it go on with `kill -CONT {pid}`"
+                "the operator's process is stopped, so the status is stale; resume it with `kill -CONT \
+                 {pid}`"
             ))
         }
         Some(_) => None,
@@ -127,7 +129,7 @@ async fn look(layout: &Layout) -> Result<Seen, Failure> {
     Ok(Seen { place, cluster, caveats: Vec::from_iter(caveat), hidden: Vec::new(), processes })
 }
 
-/// Whether a process is stopped, as by Ctrl-Z. It then still has its lock.
+/// Whether a process is suspended, for example by Ctrl-Z. A suspended process still holds its lock.
 fn is_stopped(pid: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with(['T', 't']))
@@ -166,7 +168,7 @@ impl Backend for Machine {
         let layout = self.layout(seen);
         let change = access(layout.dir(), Access::WRITE_OK)
             .err()
-            .map(|_| format!("you may not write to {}", seen.place));
+            .map(|_| format!("you are not allowed to write to {}", seen.place));
         Denials { backup: change.clone(), change, nodes: None }
     }
 

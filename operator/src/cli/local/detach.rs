@@ -21,23 +21,23 @@ use crate::quote::{quoted, quoted_path};
 /// How long to wait for the cluster to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 
-/// How long a cluster that is ready waits for a proxy that runs and is not.
+/// How long to wait for a running proxy to become ready once the cluster is ready.
 const PROXY_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long a failure of a restore is waited out: the spec or a Secret may just have been corrected.
+/// How long a failing restore is tolerated, in case the spec or a Secret has just been corrected.
 const RESTORE_FAILS_FOR: Duration = Duration::from_secs(8);
 
 /// How often to check whether the cluster is ready.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// Starts `up` in the background, and waits until the cluster is ready.
-/// Fails if it does not become ready, with the reason.
+/// Starts `up` in the background and waits for the cluster to become ready. If it does not, the error
+/// explains why.
 pub(crate) async fn detach(layout: &Layout, args: &UpArgs) -> Result<ExitCode, Failure> {
     if let Some(pid) = layout.lock_holder() {
         return Err(locked(layout, pid));
     }
     create_dir(layout.dir())?;
-    // Checked here, so that the user sees errors in the file at once, and not only in the log.
+    // Validate here so that manifest errors are reported immediately, not just in the log.
     args.admit(layout).inspect_err(|_| layout.leave_unused())?;
     layout.forget_status();
     let mut child = spawn(layout, args)?;
@@ -45,26 +45,26 @@ pub(crate) async fn detach(layout: &Layout, args: &UpArgs) -> Result<ExitCode, F
     wait_for(layout, pid, || {
         let Some(status) = child.try_wait()? else { return Ok(()) };
         if let Some(pid) = layout.lock_holder() {
-            // Another `up` was faster. The last lines of the log are from that one.
+            // Another `up` won the race, so the last log lines belong to that process.
             return Err(locked(layout, pid));
         }
         let log = std::fs::read_to_string(layout.up_log()).unwrap_or_default();
-        Err(format!("`up` ended ({status}): {}", log.lines().last().unwrap_or("no output")).into())
+        Err(format!("`up` exited ({status}): {}", log.lines().last().unwrap_or("no output")).into())
     })
     .await
 }
 
-/// Waits until the cluster of a running `up` is ready.
-/// Fails if it does not become ready, with the reason.
+/// Waits for the cluster managed by a running `up` to become ready. If it does not, the error explains why.
 pub(crate) async fn wait(layout: &Layout) -> Result<ExitCode, Failure> {
     wait_for(layout, layout.lock_holder(), || match layout.lock_holder() {
         Some(_) => Ok(()),
-        None => Err("`up` has ended".into()),
+        None => Err("`up` has exited".into()),
     })
     .await
 }
 
-/// Waits until the `up` with this process id reports that the cluster is ready. Gives up when `lives` returns false.
+/// Waits until the `up` with this PID reports that the cluster is ready. Gives up when `lives` returns an
+/// error.
 async fn wait_for(
     layout: &Layout,
     pid: Option<i32>,
@@ -100,7 +100,7 @@ async fn wait_for(
         }
         let mut conditions = status.iter().flat_map(|status| &status.conditions);
         if let Some(lost) = conditions.find(|condition| condition.reason == VOLUMES_LOST) {
-            return Err(format!("{}; `up` goes on", lost.message).into());
+            return Err(format!("{}; `up` is still running", lost.message).into());
         }
         if status.as_ref().map(|status| restore.goes_on(status)).transpose()? == Some(true) {
             deadline = Instant::now() + READY_WITHIN;
@@ -108,7 +108,9 @@ async fn wait_for(
         if Instant::now() > deadline {
             let why = status.map_or_else(|| "there is no status yet".into(), |status| why_not_ready(&status));
             let log = layout.up_log().display().to_string();
-            return Err(format!("not ready after {READY_WITHIN:?}: {why}; `up` goes on, see {log}").into());
+            return Err(
+                format!("not ready after {READY_WITHIN:?}: {why}; `up` is still running, see {log}").into()
+            );
         }
         sleep(PERIOD).await;
     }
@@ -122,7 +124,7 @@ struct RestoreWatch {
 }
 
 impl RestoreWatch {
-    /// Whether a restore is under way, and nothing is wrong. Fails if it keeps failing.
+    /// Whether a restore is in progress and healthy. Returns an error if the restore keeps failing.
     fn goes_on(&mut self, status: &KvClusterStatus) -> Result<bool, Failure> {
         let find = |kind: &str, value: &str| {
             status.conditions.iter().find(|one| one.type_ == kind && one.status == value)
@@ -132,7 +134,7 @@ impl RestoreWatch {
         let fails = degraded.is_some_and(|one| [RESTORE_FAILS, HAS_DATA].contains(&one.reason.as_str()));
         self.failing_since = fails.then_some(self.failing_since.unwrap_or_else(Instant::now));
         if self.failing_since.is_some_and(|since| since.elapsed() > RESTORE_FAILS_FOR) {
-            return Err(format!("{}; `up` goes on", restored.message).into());
+            return Err(format!("{}; `up` is still running", restored.message).into());
         }
         if !fails && self.told != restored.message {
             note(&restored.message);
@@ -142,7 +144,7 @@ impl RestoreWatch {
     }
 }
 
-/// Whether the proxy runs, and is not ready yet.
+/// Whether the proxy is running but not ready yet.
 fn awaits_proxy(layout: &Layout, status: &KvClusterStatus) -> bool {
     let mut proxies = status.proxy.iter().flat_map(|proxy| &proxy.instances);
     proxies.any(|proxy| !proxy.ready) && proxy::recorded(layout).is_some()
@@ -152,9 +154,9 @@ fn locked(layout: &Layout, pid: i32) -> Failure {
     LayoutError::Locked { dir: layout.dir().to_owned(), pid: pid.to_string() }.into()
 }
 
-/// Starts `up` in a process group of its own, so that the terminal's Ctrl-C does not reach it.
+/// Starts `up` in its own process group, so that Ctrl-C in the terminal does not reach it.
 fn spawn(layout: &Layout, args: &UpArgs) -> Result<Child, Failure> {
-    // The log is not emptied: another `up` that was started at the same time may have written to it.
+    // Do not truncate the log: another `up` started at the same time may have written to it.
     let log = std::fs::File::options().create(true).append(true).open(layout.up_log())?;
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["local", "up", "--dir"]).arg(layout.dir());
@@ -168,15 +170,15 @@ fn spawn(layout: &Layout, args: &UpArgs) -> Result<Child, Failure> {
         command.arg("--node-binary").arg(std::path::absolute(binary)?);
     }
     if let Some(url) = &args.notify_url {
-        // Not as an argument, which others can see: the URL may contain a secret.
+        // The URL may contain a secret, so keep it out of the arguments, which other users can see.
         command.env("KV_NOTIFY_URL", url);
     }
-    command.env_remove("KV_PASSWORD"); // it was taken in already
+    command.env_remove("KV_PASSWORD"); // already stored in the cluster directory
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
     Ok(command.spawn()?)
 }
 
-/// The state that the cluster has reached, if it can go no further by itself; `None` while it is on the way.
+/// Describes the steady state that the cluster has reached, or returns `None` while it is still converging.
 fn reached(cluster: &KvCluster, status: &KvClusterStatus) -> Option<&'static str> {
     if status.observed_generation != cluster.metadata.generation {
         return None;
@@ -189,17 +191,18 @@ fn reached(cluster: &KvCluster, status: &KvClusterStatus) -> Option<&'static str
     match status.state {
         Some(State::Ready) => Some("is ready"),
         _ if status.shards.len() == usize::from(cluster.spec.shards) && status.shards.iter().all(follows) => {
-            Some("follows its source, and takes writes once spec.source is removed")
+            Some("is replicating from its source, and will accept writes once spec.source is removed")
         }
         _ => None,
     }
 }
 
-/// Says why a cluster will not become ready, if it is hibernated or its pause holds changes back.
+/// Explains why the cluster will not become ready, if it is hibernated or a pause is blocking changes.
 fn at_rest(cluster: &KvCluster, status: &KvClusterStatus) -> Option<String> {
     let phase = status.phase().filter(|_| status.observed_generation == cluster.metadata.generation)?;
     let find = |kind: &str| status.conditions.iter().find(|one| one.type_ == kind);
-    // A pause alone lets the nodes become ready. A cluster that is paused from its beginning has none.
+    // A pause does not stop existing nodes from becoming ready, but a cluster that was created paused has no
+    // nodes.
     let has_nodes =
         status.shards.iter().flat_map(|shard| &shard.nodes).any(|node| node.state != NodeHealth::Down);
     let stays = find("Ready")?.reason == phase || !has_nodes;

@@ -18,10 +18,10 @@ use crate::provider::local::{admit, stop_at_once, stop_processes, stop_proxy};
 /// How long `up` may take to stop its nodes.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Stops the cluster: through `up` if that runs, otherwise by stopping each node.
+/// Stops the cluster through `up` if it is running, otherwise by stopping each node.
 ///
 /// # Errors
-/// If the cluster does not stop.
+/// Fails if the cluster does not stop.
 pub async fn down(layout: &Layout, purge: bool) -> Result<ExitCode, Failure> {
     if runs_without_folder(layout) || !layout.cluster().exists() && layout.node_names()?.is_empty() {
         deleted(layout).await?;
@@ -29,7 +29,8 @@ pub async fn down(layout: &Layout, purge: bool) -> Result<ExitCode, Failure> {
             return Ok(ExitCode::SUCCESS);
         }
     }
-    // A cluster can be stopped even if its file is damaged or gone, since its processes are on record.
+    // Processes are recorded separately, so a cluster can be stopped even if its manifest is corrupt or
+    // missing.
     let cluster = admit::load(layout).ok().flatten().map(|(cluster, _)| cluster);
     let runs = layout.lock_holder().is_some();
     end(|| layout.lock_holder()).await?;
@@ -37,7 +38,7 @@ pub async fn down(layout: &Layout, purge: bool) -> Result<ExitCode, Failure> {
     let uid = cluster.as_ref().and_then(|cluster| cluster.metadata.uid.clone()).unwrap_or_default();
     let stopped = stop_processes(layout, &uid).await?;
     if stopped > 0 {
-        print(&format!("stopped {stopped} nodes that no `up` looked after"))?;
+        print(&format!("stopped {stopped} nodes that were running without `up`"))?;
     }
     if runs {
         let name = cluster.as_ref().and_then(|cluster| cluster.metadata.name.as_deref());
@@ -54,7 +55,7 @@ pub async fn down(layout: &Layout, purge: bool) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Stops the processes of a cluster whose folder was deleted.
+/// Stops the processes of a cluster whose directory was deleted.
 async fn deleted(layout: &Layout) -> Result<(), Failure> {
     let (found, runs) = (strays(layout).count(), runs_without_folder(layout));
     end(|| Record::operators(layout.dir()).next().map(|record| record.pid)).await?;
@@ -64,10 +65,11 @@ async fn deleted(layout: &Layout) -> Result<(), Failure> {
     if found == 0 && !runs {
         return Err(LayoutError::NoCluster(layout.dir().to_owned()).into());
     }
-    Ok(print(&format!("stopped {found} nodes whose folder was deleted"))?)
+    Ok(print(&format!("stopped {found} nodes whose directory was deleted"))?)
 }
 
-/// Whether a cluster runs whose folder was deleted. What is in the folder does not tell, since `up` makes parts of it again.
+/// Whether a cluster is still running although its directory was deleted. The directory's contents are no
+/// indication, because `up` recreates some of them.
 pub(super) fn runs_without_folder(layout: &Layout) -> bool {
     let is_on_record = |node: Record| {
         let name = node.dir().and_then(|data| Some(data.parent()?.file_name()?.to_str()?.to_owned()));
@@ -77,23 +79,23 @@ pub(super) fn runs_without_folder(layout: &Layout) -> bool {
         || !layout.cluster().exists() && !strays(layout).all(is_on_record)
 }
 
-/// The nodes that run from a folder, even if the folder was deleted.
+/// Returns the running nodes that were started from this directory, even if it has been deleted.
 fn strays(layout: &Layout) -> impl Iterator<Item = Record> {
     let folder = layout.dir().join("nodes");
     Record::nodes().filter(move |record| record.dir().is_some_and(|dir| dir.starts_with(&folder)))
 }
 
-/// Signals an `up` to stop its nodes, and waits until it has ended.
+/// Signals `up` to stop its nodes, and waits for it to exit.
 async fn end(running: impl Fn() -> Option<i32>) -> Result<(), Failure> {
     let deadline = Instant::now() + PATIENCE;
     while let Some(pid) = running() {
-        // The process still runs, so no other process has its id.
+        // The process is still running, so its PID cannot have been reused.
         if Pid::from_raw(pid).map(|pid| kill_process(pid, Signal::TERM)) == Some(Err(Errno::PERM)) {
-            let text = format!("`up`, process {pid}, belongs to another user, who can stop it");
+            let text = format!("`up` (process {pid}) belongs to another user; stop it as that user");
             return Err(text.into());
         }
         if Instant::now() > deadline {
-            return Err(format!("`up`, process {pid}, did not stop within {PATIENCE:?}").into());
+            return Err(format!("`up` (process {pid}) did not stop within {PATIENCE:?}").into());
         }
         sleep(Duration::from_millis(100)).await;
     }

@@ -1,4 +1,4 @@
-//! Passes on changes of the folder's KvCluster to the engine and the provider of a running `up`.
+//! Watches the stored KvCluster and forwards changes to the engine and provider of a running `up`.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -25,9 +25,9 @@ use crate::wish::wishes;
 /// How often to check the KvCluster for changes.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// The parts of a running `up` that need to know of changes.
+/// The components of a running `up` that must be notified of changes.
 pub struct Follower<'a> {
-    /// The cluster's folder.
+    /// The cluster directory.
     pub layout: &'a Layout,
     /// Receives the KvCluster.
     pub applied: &'a watch::Sender<KvCluster>,
@@ -39,7 +39,7 @@ pub struct Follower<'a> {
     pub teller: &'a LocalPublisher,
 }
 
-/// Differs between versions of a file.
+/// Identifies a version of a file by its modification time and inode.
 type Stamp = Option<(SystemTime, u64)>;
 
 fn stamp(file: &Path) -> Stamp {
@@ -48,10 +48,10 @@ fn stamp(file: &Path) -> Stamp {
 }
 
 impl Follower<'_> {
-    /// Passes on each change, forever. A KvCluster that is not valid is reported once, and the last valid one stays in
-    /// force.
+    /// Forwards changes indefinitely. An invalid KvCluster is reported once, and the last valid one stays in
+    /// effect.
     pub async fn run(&self) {
-        // Not the present version: it may have been applied after `up` read the file.
+        // Do not start from the file's current version: it may have been applied after `up` read the file.
         let mut last = None;
         let mut ticks = interval(PERIOD);
         loop {
@@ -61,19 +61,20 @@ impl Follower<'_> {
                 continue;
             }
             match self.take().await {
-                // A file that was just written again can be removed again before the next look.
+                // Never remember the file as missing: it was just restored, and may be removed again before
+                // the next poll.
                 Ok(()) => last = now.filter(|(file, _)| file.is_some()),
                 Err(error) => self.refuse(error.to_string()).await,
             }
         }
     }
 
-    /// The versions of the KvCluster and of its passwords.
+    /// Returns the versions of the KvCluster file and the password files.
     fn stamps(&self) -> (Stamp, String) {
         (stamp(&self.layout.cluster()), secrets(self.layout, &self.wanted.borrow().access))
     }
 
-    /// Reports why the KvCluster is refused, unless the user knows.
+    /// Reports why the KvCluster was rejected, unless that has already been reported.
     async fn refuse(&self, message: String) {
         let problem = Problem { reason: "InvalidSpec".to_owned(), message: message.clone() };
         let news = self.wanted.send_if_modified(|wanted| {
@@ -91,8 +92,10 @@ impl Follower<'_> {
             let applied = self.applied.borrow().clone();
             if admit::restore(self.layout, &applied)? {
                 let path = self.layout.cluster().display().to_string();
-                let message =
-                    format!("{path} was removed, and is written again; `kv-operator local down` stops");
+                let message = format!(
+                    "{path} was removed and has been restored; use `kv-operator local down` to stop \
+                         the cluster"
+                );
                 self.tell(true, "Restored", message).await;
             }
             return Ok(());
@@ -108,7 +111,7 @@ impl Follower<'_> {
         }
         let generation = cluster.metadata.generation.unwrap_or_default();
         if self.applied.borrow().metadata.generation != Some(generation) {
-            self.tell(false, "SpecChanged", format!("carries out generation {generation}")).await;
+            self.tell(false, "SpecChanged", format!("applying generation {generation}")).await;
         }
         if launch.template() != before.template() {
             let (new, old) = (launch.fixed(), before.fixed());
@@ -119,11 +122,11 @@ impl Follower<'_> {
             let names: BTreeSet<_> = differ.map(|(name, _)| name.as_str()).collect();
             let names: Vec<_> = names.into_iter().collect();
             let why = if names.is_empty() {
-                "as asked for".to_owned()
+                "as requested".to_owned()
             } else {
-                format!("for {}", names.join(", "))
+                format!("to apply {}", names.join(", "))
             };
-            let message = format!("nodes are to be started anew {why}, one at a time in each shard");
+            let message = format!("nodes will be restarted {why}, one at a time in each shard");
             self.tell(false, "Restarting", message).await;
         }
         self.provider.change(launch, retains(&kept));
@@ -139,8 +142,8 @@ impl Follower<'_> {
     }
 }
 
-/// The cluster as it is kept, and its spec for the planner. If a pause begins now, it goes on with the spec `before`.
-/// Fails if the folder cannot be used, or holds no valid spec for the pause.
+/// Returns the effective KvCluster and its spec for the planner. A cluster that is being paused now keeps the
+/// spec `before`. Fails if the directory is unusable or holds no valid spec for the paused cluster.
 pub(super) fn in_force(
     layout: &Layout,
     cluster: &KvCluster,
@@ -151,10 +154,10 @@ pub(super) fn in_force(
     Ok((kept, spec))
 }
 
-/// The settings that nodes are started with, apart from TLS, which the provider keeps.
+/// Returns the settings for starting nodes, except for TLS, which the provider manages.
 ///
 /// # Errors
-/// If the password that the spec names does not exist.
+/// Fails if the password referenced by the spec does not exist.
 pub fn launch(
     layout: &Layout,
     cluster: &KvCluster,
@@ -175,8 +178,8 @@ pub fn launch(
     })
 }
 
-/// The file with the password of the default user, if the cluster has one.
-/// Fails if the file does not exist.
+/// Returns the default user's password file, if the cluster uses a password. Fails if the file does not
+/// exist.
 pub(crate) fn password_file(layout: &Layout, cluster: &KvCluster) -> Result<Option<PathBuf>, Failure> {
     let Some(name) = cluster.spec.password_secret() else { return Ok(None) };
     let path = layout.secret(name, "password");
@@ -184,7 +187,8 @@ pub(crate) fn password_file(layout: &Layout, cluster: &KvCluster) -> Result<Opti
         return Ok(Some(path));
     }
     let text = format!(
-        "spec.auth.secretRef.name: without Kubernetes the password of the default user is read from {}; put it there",
+        "spec.auth.secretRef.name: in local mode, the default user's password is read from {}; create \
+         that file",
         path.display()
     );
     Err(text.into())
@@ -203,21 +207,21 @@ fn password(launch: &Launch) -> Result<String, Failure> {
     }
 }
 
-/// Whether the folder of a removed node stays.
+/// Whether the directory of a removed node is retained.
 pub fn retains(cluster: &KvCluster) -> bool {
     cluster.volume().is_some_and(|volume| volume.retention == Retention::Retain)
 }
 
-/// The versions of the files with the passwords of these users, as a text.
+/// Returns a fingerprint of the versions of these users' password files.
 fn secrets(layout: &Layout, access: &Access) -> String {
     let places = access.users.iter().flat_map(|user| &user.passwords);
     let stamps: Vec<_> = places.map(|place| stamp(&layout.secret(&place.secret, &place.key))).collect();
     format!("{stamps:?}")
 }
 
-/// What the engine is to bring about. It includes the password as a directive for running nodes of older releases, which have no
-/// table of users, and read the password file only when they start.
-/// Fails if the password cannot be read.
+/// Builds the desired state for the engine. It includes the password as a directive, because nodes from older
+/// releases have no user table and only read the password file at startup. Fails if the password cannot be
+/// read.
 pub(crate) fn wanted(
     layout: &Layout,
     cluster: &KvCluster,

@@ -14,10 +14,10 @@ use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::ports::{DEFAULT_BASE, Ports};
 use crate::provider::local::{admit, tls};
 
-/// Holds a game day on the cluster of a folder.
+/// Runs a game day against a local cluster.
 ///
 /// # Errors
-/// If no `up` runs, or the game day cannot be held.
+/// Fails if `up` is not running or the game day cannot be run.
 pub async fn gameday(layout: Layout, day: GameDay) -> Result<ExitCode, Failure> {
     let (cluster, _) =
         admit::load(&layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;

@@ -11,18 +11,18 @@ use crate::provider::local::admit;
 use crate::provider::local::layout::Layout;
 use crate::provider::local::process::Record;
 
-/// Prints the clusters whose nodes run on this machine, including those of other users.
-/// Fails if the output cannot be written.
+/// Prints the clusters with nodes running on this host, including other users' clusters. Fails if the output
+/// cannot be written.
 pub(crate) fn list() -> Result<ExitCode, Failure> {
     let clusters = running();
     if clusters.is_empty() {
-        print("no cluster runs on this machine")?;
+        print("no clusters are running on this host")?;
         return Ok(ExitCode::SUCCESS);
     }
     let mut rows = vec![["NAME", "NODES", "PORT", "FOLDER"].map(str::to_owned).to_vec()];
     for (folder, nodes) in clusters {
         let layout = Layout::new(&folder);
-        // The folder may be deleted, or belong to another user.
+        // The directory may have been deleted, or may belong to another user.
         let name = admit::load(&layout).ok().flatten().and_then(|(cluster, _)| cluster.metadata.name);
         let port = layout.load_settings().ok().flatten().map(|settings| settings.base_port.to_string());
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
@@ -32,7 +32,7 @@ pub(crate) fn list() -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The folders of the clusters whose nodes run, each with the number of these.
+/// Returns the number of running nodes for each cluster directory.
 pub(super) fn running() -> BTreeMap<PathBuf, usize> {
     let mut clusters: BTreeMap<PathBuf, usize> = BTreeMap::new();
     for record in Record::nodes() {
@@ -43,7 +43,7 @@ pub(super) fn running() -> BTreeMap<PathBuf, usize> {
     clusters
 }
 
-/// The folder of the cluster whose node has this data folder.
+/// Returns the cluster directory that contains a node's data directory.
 fn folder_of(data: &Path) -> Option<&Path> {
     data.ancestors().nth(3).filter(|folder| data.starts_with(folder.join("nodes")))
 }

@@ -29,7 +29,7 @@ pub struct LocalPublisher {
 }
 
 impl LocalPublisher {
-    /// Publishes to a folder and a screen.
+    /// Creates a publisher that writes to the cluster directory and the screen.
     pub(crate) fn new(
         layout: &Layout,
         settings: &Settings,
@@ -50,7 +50,7 @@ impl LocalPublisher {
 }
 
 impl LocalPublisher {
-    /// Writes changed files. If one cannot be written, the others are written all the same.
+    /// Writes the files that have changed. A failure to write one does not prevent writing the others.
     fn save(&self, before: Option<&StatusFile>, status: &KvClusterStatus) -> Result<(), LayoutError> {
         let receipts = self.layout.save_failovers(&status.failovers);
         if before.is_none_or(|before| before.status != *status) {
@@ -87,7 +87,7 @@ impl Publisher for LocalPublisher {
     }
 }
 
-/// The processes of wanted nodes, and of surplus nodes that still run.
+/// Returns the processes of all desired nodes, plus surplus nodes that are still running.
 pub(crate) fn all_processes(layout: &Layout, cluster: &KvCluster, base_port: u16) -> Vec<ProcessRow> {
     let name = cluster.metadata.name.clone().unwrap_or_default();
     let uid = cluster.metadata.uid.as_deref().unwrap_or_default();
@@ -100,16 +100,18 @@ pub(crate) fn all_processes(layout: &Layout, cluster: &KvCluster, base_port: u16
     processes(layout, uid, base_port, names)
 }
 
-/// The warning for a cluster that stops and has no data on disk.
+/// Returns a data loss warning if the cluster has no persistence.
 pub(crate) fn loses_data(cluster: &KvCluster) -> Option<String> {
     let name = cluster.metadata.name.as_deref().unwrap_or_default();
     let text = format!(
-        "{name} keeps its data in memory only: they end with it (spec.storage.volume would keep them)"
+        "{name} keeps its data in memory only and loses it when stopped (set spec.storage.volume to \
+         persist it)"
     );
     cluster.volume().is_none().then_some(text)
 }
 
-/// How clients connect to the cluster. `is` describes its state, and `bind` is its address for other machines.
+/// Returns connection instructions for clients. `is` describes the cluster's state, and `bind` is its address
+/// for other hosts.
 pub(crate) fn how_to_connect(
     layout: &Layout,
     cluster: &KvCluster,
@@ -123,9 +125,9 @@ pub(crate) fn how_to_connect(
     let elsewhere = match bind {
         None => String::new(),
         Some(all) if all.is_unspecified() => {
-            "\nFrom elsewhere: the same ports of this machine's addresses".to_owned()
+            "\nFrom other hosts: the same ports on any of this host's addresses".to_owned()
         }
-        Some(ip) => format!("\nFrom elsewhere: the same ports of {ip}"),
+        Some(ip) => format!("\nFrom other hosts: the same ports on {ip}"),
     };
     let login = if cluster.spec.password_secret().is_some() { " --askpass" } else { "" };
     let ca = layout.secret(&ca_secret(name), CA);
@@ -142,7 +144,7 @@ pub(crate) fn how_to_connect(
     // With several shards, clients must support Redis Cluster, or use the proxy.
     let plain =
         rows.first().filter(|_| cluster.spec.shards == 1 && rows.len() > 1).map_or_else(String::new, |row| {
-            format!("\nClients of Sentinel follow its master: port {}, name {name}", row.sentinel_port)
+            format!("\nSentinel clients: port {}, name {name}", row.sentinel_port)
         });
     let fleeting = loses_data(cluster).map_or_else(String::new, |text| format!("\n{text}"));
     format!(
@@ -151,13 +153,14 @@ pub(crate) fn how_to_connect(
     )
 }
 
-/// The line on how clients reach the proxy, or on why they cannot. `options` are those of redis-cli.
+/// Returns a line that explains how to connect to the proxy, or why it is unavailable. `options` are
+/// redis-cli options.
 fn how_to_use_proxy(layout: &Layout, status: &ProxyStatus, options: &str) -> String {
     let port = status.address.rsplit(':').next().unwrap_or_default();
     let problem = status.instances.iter().find_map(|proxy| proxy.problem.as_ref());
-    // A proxy that runs and is not ready yet lets requests wait.
+    // A proxy that is running but not ready yet queues requests, so it is already usable.
     match problem.filter(|_| proxy::recorded(layout).is_none()) {
-        None => format!("\nPrograms that know no cluster use the proxy: redis-cli -p {port}{options}"),
+        None => format!("\nNon-cluster-aware clients use the proxy: redis-cli -p {port}{options}"),
         Some(problem) => format!("\nThere is no proxy on port {port}: {problem}"),
     }
 }

@@ -1,4 +1,4 @@
-//! The processes of a cluster's nodes, and of its proxy.
+//! Lists a cluster's node and proxy processes.
 
 use super::super::overview::NodeColumns;
 use crate::provider::local::layout::Layout;
@@ -10,18 +10,18 @@ use crate::provider::local::{proxy, running};
 pub struct ProcessRow {
     /// The node's name.
     pub node: String,
-    /// The process id; absent if the node does not run.
+    /// The PID, or `None` if the node is not running.
     pub pid: Option<i32>,
     /// The port for clients.
     pub port: u16,
-    /// The port of the Sentinel protocol.
+    /// The Sentinel port.
     #[serde(rename = "sentinelPort")]
     pub sentinel_port: u16,
-    /// The node's folder.
+    /// The node's directory.
     pub dir: String,
 }
 
-/// The proxy's process, for `status -o json` and the advice on how to connect.
+/// The proxy's process, for `status -o json` and the connection instructions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct ProxyRow {
     /// The process id.
@@ -30,12 +30,12 @@ pub struct ProxyRow {
     pub port: u16,
 }
 
-/// The proxy's process, if it runs.
+/// Returns the proxy's process, if it is running.
 pub fn proxy_process(layout: &Layout, base_port: u16) -> Option<ProxyRow> {
     proxy::recorded(layout).map(|record| ProxyRow { pid: record.pid, port: ProxyPorts::of(base_port).client })
 }
 
-/// The processes of the nodes in these workloads, in order of their names.
+/// Returns the processes of the named nodes, in the given order.
 pub fn processes(
     layout: &Layout,
     uid: &str,

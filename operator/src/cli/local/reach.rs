@@ -26,10 +26,10 @@ use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::ports::DEFAULT_BASE;
 use crate::provider::local::{admit, backup, proxy, secrets};
 
-/// The name of the log of `up`.
+/// Name under which the `up` log is listed.
 const UP: &str = "up";
 
-/// The cluster of a folder.
+/// A handle to a local cluster.
 pub(super) struct Folder {
     layout: Layout,
     name: String,
@@ -37,7 +37,8 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    /// Fails if the folder holds no cluster. One whose KvCluster is damaged is known by the names of its nodes.
+    /// Fails if the directory contains no cluster. If the KvCluster file is corrupt, the cluster name is
+    /// derived from the node names.
     pub(super) fn of(layout: Layout) -> Result<Self, Failure> {
         let (name, uid) = match admit::load(&layout) {
             Ok(Some((cluster, _))) => (cluster.metadata.name, cluster.metadata.uid),
@@ -91,7 +92,9 @@ impl Reach for Folder {
     async fn caveats(&self) -> Vec<String> {
         let is_unattended = self.layout.lock_holder().is_none();
         Vec::from_iter(
-            is_unattended.then(|| "no `kv-operator local up` runs, so nothing is looked after".to_owned()),
+            is_unattended.then(|| {
+                "`kv-operator local up` is not running, so the cluster is not being managed".to_owned()
+            }),
         )
     }
 
@@ -99,7 +102,7 @@ impl Reach for Folder {
         if let Ok((cluster, _)) = look_at(&self.layout).await {
             return Ok(serde_json::to_value(cluster)?);
         }
-        // The parser's error would quote the file.
+        // Discard the parser's error, because it would quote the file's contents.
         let path = self.layout.cluster();
         let manifest = serde_saphyr::from_str(&std::fs::read_to_string(&path)?).ok().filter(Value::is_object);
         Ok(manifest.ok_or_else(|| format!("{} is damaged", path.display()))?)
@@ -164,7 +167,7 @@ impl Reach for Folder {
         let path = self.path(log);
         let mut file =
             File::open(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        // A log that has become shorter was begun anew.
+        // If the log has shrunk, it was truncated, so read it from the start.
         let length = file.metadata()?.len();
         let start = Mark { time: Timestamp::UNIX_EPOCH, offset: 0 };
         let mut mark = window.after.filter(|mark| mark.offset <= length).unwrap_or(start);
@@ -190,7 +193,8 @@ impl Reach for Folder {
     }
 }
 
-/// The time of a line of `up`, the proxy or a node, in any `log-format` and `log-timestamp-format`.
+/// Parses the timestamp of a log line from `up`, the proxy or a node, in any `log-format` and
+/// `log-timestamp-format`.
 fn time_of(line: &str) -> Option<Timestamp> {
     let stamp =
         match line.split_once("timestamp").filter(|_| line.starts_with("pid=") || line.starts_with('{')) {

@@ -22,10 +22,10 @@ use crate::provider::local::tls;
 use crate::provider::local::{admit, proxy, sight_processes};
 use crate::quote::quoted_path;
 
-/// Shows the cluster.
+/// Prints the cluster's status.
 ///
 /// # Errors
-/// If the folder holds no cluster.
+/// Fails if the directory contains no cluster.
 pub async fn status(layout: &Layout, format: Format, all: bool) -> Result<ExitCode, Failure> {
     let (cluster, base_port) = look_at(layout).await?;
     let rows = all_processes(layout, &cluster, base_port);
@@ -43,21 +43,20 @@ pub async fn status(layout: &Layout, format: Format, all: bool) -> Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-/// The cluster with its status, and the port of its first node. While `up` runs, its status is the newest. Otherwise
-/// this asks the nodes.
-/// Fails if there is no cluster in the folder.
+/// Returns the cluster with its status, and its base port. Uses the status written by `up` if it is running,
+/// and queries the nodes otherwise. Fails if the directory contains no cluster.
 pub(crate) async fn look_at(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
     let seen = look_silently(layout).await?;
     if layout.lock_holder().is_none() {
         note(&format!(
-            "note: no `kv-operator local up` runs on {}; nothing is looked after",
+            "note: `kv-operator local up` is not running in {}; the cluster is not being managed",
             layout.dir().display()
         ));
     }
     Ok(seen)
 }
 
-/// As [`look_at`], without the note that no `up` runs.
+/// Like [`look_at`], but does not print a note if `up` is not running.
 pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
     let (mut cluster, spec) =
         admit::load(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
@@ -78,7 +77,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
         let dialer = Dialer::of(tls::state(layout, &identity.name)?.as_ref());
         let mut proxy = None;
         if cluster.spec.local_proxy().is_some() {
-            // Another user can read the status, and not the password.
+            // Other users can read the status but not the password.
             let password = proxy::password(layout).ok().flatten().unwrap_or_default();
             proxy = Some(
                 look_at_proxies(&proxy::sight(layout, &identity.name, base_port), &password, &dialer).await,
@@ -106,7 +105,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
             StatusUpdate { generation, status, shards, failovers, moved: None, moves: Vec::new(), proxy };
         let before = written.as_ref().map(|file| &file.status);
         let mut status = resource_status(&cluster, before, &update, admit::now());
-        // Only an engine can tell how far a restore is, and the planner would take it for an adoption.
+        // Only the engine knows the progress of a restore. The planner would mistake it for an adoption.
         if let Some(restored) =
             before.into_iter().flat_map(|old| &old.conditions).find(|one| one.type_ == RESTORED)
         {
@@ -114,7 +113,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
             status.conditions.push(restored.clone());
         }
         if let Some(problem) = problem {
-            // This message explains more than that no node answers.
+            // This message is more helpful than reporting that no node responds.
             let waits =
                 status.conditions.iter_mut().filter(|one| ["Ready", "Progressing"].contains(&&*one.type_));
             waits.for_each(|condition| condition.message.clone_from(&problem.message));
@@ -126,21 +125,21 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
     Ok((cluster, base_port))
 }
 
-/// Whether the status is that of an `up` that runs. One whose disk is full writes none.
+/// Whether the stored status was written by the running `up`, which cannot write it if the disk is full.
 fn is_reported(layout: &Layout) -> bool {
     layout.load_status().ok().flatten().is_some_and(|file| Some(file.pid) == layout.lock_holder())
 }
 
-/// Whether the disk of the cluster's folder has no room for the files of `up`.
+/// Whether the disk holding the cluster directory is too full for `up` to write its files.
 fn is_full(layout: &Layout) -> bool {
     const NEEDED: u64 = 64 * 1024;
     rustix::fs::statvfs(layout.dir()).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < NEEDED)
 }
 
-/// Says of the steps that need the operator's vote that they cannot be taken on a full disk.
+/// Marks the steps that need the operator's vote as blocked by the full disk.
 fn without_votes(layout: &Layout, plan: &Plan, status: &mut ClusterStatus) {
     let error = format!(
-        "the operator cannot store its vote; free space on the disk of {}",
+        "the operator cannot store its vote; free space on the disk that holds {}",
         quoted_path(layout.dir())
     );
     for shard in plan.shards.iter().filter(|shard| shard.needs_vote) {
@@ -150,23 +149,23 @@ fn without_votes(layout: &Layout, plan: &Plan, status: &mut ClusterStatus) {
     }
 }
 
-/// Lets nodes that have not answered count as down. One look cannot tell for how long they have been silent, and without an
-/// `up` nobody has just started them.
+/// Treats unresponsive nodes as down. A single probe cannot tell how long they have been unresponsive, but
+/// without `up` they cannot have just been started.
 fn give_up_on_silent(observed: &mut Observed, down_after_ms: u64) {
     let nodes = observed.shards.iter_mut().flat_map(|shard| &mut shard.nodes);
     for node in nodes.filter(|node| node.report.is_none()) {
         node.silent_ms = node.silent_ms.max(down_after_ms);
-        // The time for the question and the time for the look end together.
+        // The probe and the observation time out together, so the probe may not have recorded a cause.
         node.site.trouble.get_or_insert(Trouble::Stuck);
     }
 }
 
-/// Replaces the planned steps in the conditions, since no `up` runs that would take them.
+/// Replaces the planned steps in the condition messages, because `up` is not running to execute them.
 fn unattended(layout: &Layout, status: &mut KvClusterStatus) {
     let planned = status.conditions.iter().find(|one| one.type_ == "Progressing" && one.status == "True");
     let Some(planned) = planned.map(|condition| condition.message.clone()) else { return };
     let instead = format!(
-        "nothing repairs or changes the cluster until `kv-operator local up --dir {}` runs",
+        "the cluster will not be repaired or updated until you run `kv-operator local up --dir {}`",
         quoted_path(layout.dir())
     );
     for condition in status.conditions.iter_mut().filter(|one| one.reason != "AllWell") {
@@ -174,11 +173,11 @@ fn unattended(layout: &Layout, status: &mut KvClusterStatus) {
     }
 }
 
-/// Explains why a cluster does not run, if it does not.
+/// Returns a problem if none of the cluster's nodes are running.
 fn not_running(layout: &Layout, sighting: &Sighting) -> Option<Problem> {
     let runs = sighting.nodes.iter().any(|node| node.presence != Presence::Exited);
     let message = format!(
-        "none of its nodes runs; start them with `kv-operator local up --dir {}`",
+        "no nodes are running; start them with `kv-operator local up --dir {}`",
         quoted_path(layout.dir())
     );
     (!runs).then(|| Problem { reason: "NotRunning".to_owned(), message })

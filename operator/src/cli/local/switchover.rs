@@ -10,8 +10,8 @@ use crate::crd::KvClusterStatus;
 use crate::provider::local::admit;
 use crate::provider::local::layout::Layout;
 
-/// Makes another node the master of a shard. The running `up` carries it out.
-/// Fails if no node can lead, if no `up` runs, or if it takes too long.
+/// Asks the running `up` to switch over a shard. Fails if there is no eligible node, `up` is not running, or
+/// the switchover times out.
 pub(crate) async fn switchover(layout: &Layout, change: &Switchover) -> Result<ExitCode, Failure> {
     super::needs_up(layout)?;
     change.run(layout).await

@@ -68,7 +68,8 @@ pub(crate) async fn up(layout: Layout, args: &UpArgs) -> Result<ExitCode, Failur
     Ok(ExitCode::SUCCESS)
 }
 
-/// What an earlier `up` left. It left a status only if it was killed, and then the nodes still run.
+/// Loads the status and receipts left by a previous `up`. A status only remains if that process was killed,
+/// in which case its nodes are still running.
 fn before(layout: &Layout) -> KvClusterStatus {
     let status = layout.load_status().ok().flatten().map(|file| file.status);
     // The cluster starts even if the receipts cannot be read.
@@ -84,7 +85,7 @@ fn init_log() {
     }
 }
 
-/// A cluster under the care of this `up`.
+/// A cluster managed by this `up`.
 struct Running {
     layout: Layout,
     settings: Settings,
@@ -95,7 +96,7 @@ struct Running {
 }
 
 impl Running {
-    /// Takes care of the cluster, forever.
+    /// Manages the cluster. Never returns.
     async fn work(
         &self,
         cluster: KvCluster,
@@ -128,7 +129,7 @@ impl Running {
         tokio::join!(engine.run(wanted.subscribe()), follower.run(), telling);
     }
 
-    /// Stops all nodes. The engine has ended before, so it does not try to replace them.
+    /// Stops all nodes. The engine has already stopped, so it will not try to replace them.
     async fn stop(&self) {
         self.layout.forget_status();
         self.screen.table(Vec::new());
@@ -154,8 +155,9 @@ struct Stop {
 
 impl Stop {
     fn new() -> std::io::Result<Self> {
-        // A closed terminal ends neither the nodes, as with Redis, nor this process. `down` ends them.
-        drop(signal(SignalKind::hangup())?); // it is handled from then on
+        // Ignore SIGHUP: as with Redis, closing the terminal stops neither the nodes nor this process. `down`
+        // stops them.
+        drop(signal(SignalKind::hangup())?); // the handler stays installed
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
@@ -167,7 +169,8 @@ impl Stop {
     }
 }
 
-/// The ports and workloads of the folder. The base port cannot change while nodes run.
+/// Updates and returns the directory's stored ports and workloads. The base port cannot change while nodes
+/// are running.
 fn settings(layout: &Layout, args: &UpArgs, cluster: &KvCluster) -> Result<Settings, Failure> {
     let known = layout.load_settings()?;
     let base = args.base_port.or(known.as_ref().map(|known| known.base_port)).unwrap_or(DEFAULT_BASE);
@@ -176,8 +179,8 @@ fn settings(layout: &Layout, args: &UpArgs, cluster: &KvCluster) -> Result<Setti
             all_processes(layout, cluster, known.base_port).into_iter().find(|row| row.pid.is_some());
         if let Some(row) = running {
             let text = format!(
-                "node {} still runs on port {}: stop the cluster with `kv-operator local down` before changing its \
-                 base port from {} to {base}",
+                "node {} is still running on port {}: stop the cluster with `kv-operator local down` \
+                 before changing its base port from {} to {base}",
                 row.node, row.port, known.base_port
             );
             return Err(text.into());
@@ -196,15 +199,17 @@ fn settings(layout: &Layout, args: &UpArgs, cluster: &KvCluster) -> Result<Setti
     Ok(settings)
 }
 
-/// Checks that this machine has an address, so that the folder does not remember one on which no node can start.
+/// Checks that `address` can be bound, to avoid saving an address on which no node can start.
 fn try_address(address: IpAddr) -> Result<(), Failure> {
     TcpListener::bind((address, 0)).map(drop).map_err(|error| {
-        format!("cannot listen on {address}: {error}; give --bind an address of this machine, or 0.0.0.0")
-            .into()
+        format!(
+            "cannot listen on {address}: {error}; set --bind to one of this host's addresses, or to 0.0.0.0"
+        )
+        .into()
     })
 }
 
-/// Checks that ports which the cluster has not had before are free before anything is started.
+/// Checks that newly assigned ports are free before starting anything.
 fn try_ports(layout: &Layout, cluster: &KvCluster, base: u16) -> Result<(), Failure> {
     let name = cluster.metadata.name.clone().unwrap_or_default();
     for shard in 0..cluster.spec.shards {

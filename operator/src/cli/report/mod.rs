@@ -1,4 +1,5 @@
-//! `report`: one archive for a bug report, without passwords, keys or values. What cannot be read is named, and ends nothing.
+//! The `report` command, which writes an archive for a bug report, without passwords, keys or values.
+//! Anything that cannot be read is listed in the report instead of failing the command.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -27,17 +28,17 @@ mod redact;
 use nodes::QUESTIONS;
 use redact::{HIDDEN, Redactor};
 
-/// How many lines of each log are kept.
+/// Maximum number of lines included from each log.
 const LINES: usize = 10_000;
 
-/// How nodes that do not mark the lines of scripts name their release, in their log and in `INFO`.
+/// Version strings, in the log and in `INFO`, of node releases that do not tag log lines written by scripts.
 const UNMARKED: [&str; 2] = ["kv-node version=0.1.", "kv_version:0.1."];
 
 /// The arguments of `report`.
 #[derive(Debug, clap::Args)]
-#[group(skip)] // clap would name the group as the subcommand that these are part of.
+#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub(super) struct Report {
-    /// The archive, which must not exist yet; - for standard output. Default: NAME-report-TIME.tar.gz.
+    /// Output file, which must not exist yet, or - for standard output. Default: NAME-report-TIME.tar.gz.
     #[arg(short, long, visible_short_alias = 'o', visible_alias = "output")]
     file: Option<PathBuf>,
     #[command(flatten)]
@@ -47,7 +48,7 @@ pub(super) struct Report {
 /// The archive that is being written.
 struct Archive {
     files: tar::Builder<GzEncoder<Box<dyn Write + Send>>>,
-    /// The one folder in it.
+    /// The archive's top-level directory.
     folder: String,
     time: Timestamp,
     /// What could not be read, and why.
@@ -67,7 +68,10 @@ impl Report {
         let path = Some(path).filter(|path| path.as_os_str() != "-");
         let out: Box<dyn Write + Send> = match &path {
             None if io::IsTerminal::is_terminal(&io::stdout()) => {
-                return Err("an archive is not for a terminal".into());
+                return Err(
+                    "refusing to write an archive to a terminal; redirect the output or specify a file"
+                        .into(),
+                );
             }
             None => Box::new(io::stdout()),
             Some(path) => {
@@ -78,11 +82,11 @@ impl Report {
         let files = tar::Builder::new(GzEncoder::new(out, Compression::fast()));
         let archive = Archive { files, folder, time, missing: Vec::new() };
         let missing = archive.fill(reach, manifest, &self.who).await.map_err(|error| {
-            // A part of an archive would be taken for all of it.
+            // Remove the partial archive so that it is not mistaken for a complete one.
             path.iter().for_each(|path| drop(std::fs::remove_file(path)));
             format!("cannot write the archive: {error}")
         })?;
-        missing.iter().for_each(|missing| note(&format!("note: the report lacks {missing}")));
+        missing.iter().for_each(|missing| note(&format!("note: the report is missing {missing}")));
         path.iter().try_for_each(|path| print(&path.display().to_string()))?;
         Ok(ExitCode::SUCCESS)
     }
@@ -101,7 +105,7 @@ impl Archive {
         if let Some(manifest) = self.got("the KvCluster", manifest) {
             self.add_yaml("kvcluster.yaml", &manifest)?;
             let cluster = serde_json::from_value::<KvCluster>(manifest).map_err(Failure::from);
-            if let Some(cluster) = self.got("the table of the status", cluster) {
+            if let Some(cluster) = self.got("the status table", cluster) {
                 let caveats = reach.caveats().await.into_iter().map(|caveat| format!("Warning: {caveat}"));
                 let table = overview(&cluster, &NodeColumns::default(), true, Watched::Yes, self.time);
                 self.add("status.txt", &caveats.chain(table).map(|line| line + "\n").collect::<String>())?;
@@ -137,7 +141,7 @@ impl Archive {
         self.add(name, &serde_saphyr::to_string(value).map_err(io::Error::other)?)
     }
 
-    /// Asks the nodes. Returns those that do not mark the lines of scripts.
+    /// Adds diagnostics from each node. Returns the nodes that do not tag log lines written by scripts.
     async fn add_nodes(
         &mut self,
         reach: &impl Reach,
@@ -149,28 +153,29 @@ impl Archive {
             let cluster = reach
                 .cluster()
                 .await
-                .map_err(|_| "the KvCluster cannot be read, which says how to log in")?;
-            let nodes = Some(reach.nodes().await?).filter(|nodes| !nodes.is_empty()).ok_or("none runs")?;
+                .map_err(|_| "cannot authenticate because the KvCluster cannot be read")?;
+            let nodes =
+                Some(reach.nodes().await?).filter(|nodes| !nodes.is_empty()).ok_or("no nodes are running")?;
             Ok::<_, Failure>((
                 nodes,
                 who.login(reach, &cluster).await?,
                 cluster.status.unwrap_or_default().shards,
             ))
         };
-        let Some((nodes, login, shards)) = self.got("the answers of the nodes", found.await) else {
+        let Some((nodes, login, shards)) = self.got("node diagnostics", found.await) else {
             return Ok(unmarked);
         };
         for known in shards.iter().flat_map(|shard| &shard.nodes) {
             if !nodes.iter().any(|node| node.name == known.name) {
-                self.missing.push(format!("the answers of {}: it does not run", known.name));
+                self.missing.push(format!("diagnostics from {}: it is not running", known.name));
             }
         }
         let login = &login;
         let asked = nodes.iter().map(|node| async move { (node, ask(reach, node, login, redactor).await) });
         let mut asked = stream::iter(asked).buffered(AT_ONCE);
         while let Some((Node { name, .. }, answers)) = asked.next().await {
-            for (file, answer) in self.got(&format!("the answers of {name}"), answers).unwrap_or_default() {
-                if let Some(text) = self.got(&format!("{file} of {name}"), answer) {
+            for (file, answer) in self.got(&format!("diagnostics from {name}"), answers).unwrap_or_default() {
+                if let Some(text) = self.got(&format!("{file} from {name}"), answer) {
                     unmarked.extend(UNMARKED.iter().any(|mark| text.contains(mark)).then(|| name.clone()));
                     self.add(&format!("nodes/{name}/{file}"), &text)?;
                 }
@@ -186,7 +191,7 @@ impl Archive {
         redactor: &Redactor,
     ) -> io::Result<()> {
         let mut logs = self.got("the logs", reach.logs().await).unwrap_or_default();
-        logs.extend(self.got("the logs of the operator", reach.operator_logs().await).unwrap_or_default());
+        logs.extend(self.got("the operator logs", reach.operator_logs().await).unwrap_or_default());
         let earlier = logs.iter().filter(|log| log.has_previous).map(|log| (log, true));
         let all = logs.iter().map(|log| (log, false)).chain(earlier);
         let read = all.map(|(log, previous)| async move {
@@ -203,7 +208,7 @@ impl Archive {
     }
 }
 
-/// A redactor that knows the passwords of all Secrets that the cluster uses, as far as they can be read.
+/// Builds a redactor for the passwords in all readable Secrets that the cluster uses.
 async fn redactor(reach: &impl Reach, manifest: &Value) -> Redactor {
     let text = |value: &Value, path: &str| value.pointer(path).and_then(Value::as_str).map(str::to_owned);
     let items = |value: &Value, path: &str| {
@@ -237,7 +242,7 @@ async fn redactor(reach: &impl Reach, manifest: &Value) -> Redactor {
     redactor
 }
 
-/// The answers of a node, by their files.
+/// Collects a node's diagnostics, each paired with its file name.
 async fn ask(
     reach: &impl Reach,
     node: &Node,
@@ -248,7 +253,7 @@ async fn ask(
     let mut answers = Vec::new();
     for (words, file, text) in QUESTIONS {
         let Ok(Ok(reply)) = timeout(ANSWER_WITHIN, link.ask(words)).await else {
-            answers.push((file, Err("the node has stopped answering".into())));
+            answers.push((file, Err("the node stopped responding".into())));
             break;
         };
         answers.push((
@@ -259,7 +264,7 @@ async fn ask(
     Ok(answers)
 }
 
-/// The end of a log. That of an operator lacks the lines on other clusters.
+/// Returns the redacted tail of a log. Operator lines about other clusters are omitted.
 async fn log_text(
     reach: &impl Reach,
     log: &Log,
@@ -278,10 +283,12 @@ async fn log_text(
     let backlog = Backlog::read(reach, log, (Window { previous, ..Window::default() }, LINES), keep).await?;
     if is_unmarked && !log.is_operator {
         return Err(
-            "release 0.1 does not mark what scripts write there, which may be data; `logs` shows it".into()
+            "release 0.1 does not mark script output, so this log may contain user data; view it with \
+             `logs`"
+                .into(),
         );
     }
-    let cut = (backlog.dropped > 0).then(|| format!("({} earlier lines are left out)", backlog.dropped));
+    let cut = (backlog.dropped > 0).then(|| format!("({} earlier lines omitted)", backlog.dropped));
     let lines = cut.into_iter().chain(backlog.lines.iter().map(|line| redactor.line(&line.text)));
     Ok(lines.map(|line| line + "\n").collect())
 }
@@ -289,10 +296,10 @@ async fn log_text(
 fn readme(cluster: &str, time: Timestamp, missing: &[String]) -> String {
     let missing: Vec<_> = missing.iter().map(|text| format!("- {text}\n")).collect();
     format!(
-        "Report on the KvCluster {cluster}, made at {time:.0} by kvcluster {}.\n\n\
-         {HIDDEN} stands for passwords, keys, values, and text that may have some. Secrets, data and the logs of sidecars are left out.\n\
-         Names, labels, addresses, images and the prefixes of spec.keyGroups are not hidden.\n\n\
-         {}\n{}",
+        "Report on the KvCluster {cluster}, generated at {time:.0} by kvcluster {}.\n\n{HIDDEN} replaces \
+         passwords, keys, values, and text that may contain them. Secrets, data and sidecar logs are not \
+         included.\nNames, labels, addresses, images and the prefixes in spec.keyGroups are not \
+         hidden.\n\n{}\n{}",
         kv_core::VERSION,
         if missing.is_empty() { "Nothing is missing." } else { "What could not be read:" },
         missing.concat()

@@ -1,9 +1,9 @@
-//! What a report asks the nodes, and which part of their replies it keeps.
+//! The diagnostic commands that a report sends to nodes, and the filters for their replies.
 
 use super::redact::{HIDDEN, Redactor, is_plain_directive};
 use crate::cli::client::Reply;
 
-/// A question, the file of its answer, and the text of the answer.
+/// A command, its output file, and the function that renders its reply.
 pub(super) type Question = (&'static [&'static str], &'static str, fn(&Reply, &Redactor) -> String);
 
 pub(super) const QUESTIONS: [Question; 6] = [
@@ -21,7 +21,8 @@ fn lines(lines: impl Iterator<Item = String>) -> String {
     lines.map(|line| line + "\n").collect()
 }
 
-/// Errors are counted by their first word, which a script can take from the data.
+/// Redacts `INFO` output. Error statistics are keyed by the error's first word, which a script may have taken
+/// from user data.
 fn info(reply: &Reply, redactor: &Redactor) -> String {
     const CODES: &str = "ERR WRONGTYPE MOVED ASK CROSSSLOT CLUSTERDOWN TRYAGAIN LOADING BUSY BUSYKEY BUSYGROUP NOGROUP NOSCRIPT NOTBUSY \
                          UNKILLABLE NOAUTH WRONGPASS NOPERM NOPROTO READONLY MASTERDOWN NOREPLICAS UNCERTAIN MISCONF OOM EXECABORT UNBLOCKED";
@@ -45,7 +46,7 @@ fn config(reply: &Reply, _: &Redactor) -> String {
     lines(directives.into_iter())
 }
 
-/// Of each command only its name, and how many arguments it had.
+/// Formats the slow log with only the name and argument count of each command.
 fn slowlog(reply: &Reply, _: &Redactor) -> String {
     let entry = |entry: &Reply| {
         let number = |index| entry.at(index).integer().unwrap_or_default();
@@ -61,7 +62,7 @@ fn slowlog(reply: &Reply, _: &Redactor) -> String {
     lines(reply.items().iter().map(entry))
 }
 
-/// Clients choose their own names.
+/// Formats the client list without client names, which are arbitrary user input.
 fn clients(reply: &Reply, _: &Redactor) -> String {
     const MOST: usize = 1000;
     let client = |line: &str| {

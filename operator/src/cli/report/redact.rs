@@ -1,7 +1,8 @@
-//! Takes passwords, keys and values out of what goes into a report.
+//! Redacts passwords, keys and values from a report.
 //!
-//! Fields that may hold them are hidden by their place. In messages and log lines, nodes put keys into quotes, and mark what scripts and
-//! clients have them write. Passwords that are known are also looked for in all text, wherever else they may have got to.
+//! Fields that may contain them are redacted based on their path. Messages and log lines can be redacted
+//! because nodes quote keys and tag any text that comes from scripts or clients. In addition, known passwords
+//! are removed wherever they appear.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,13 +13,13 @@ use sha2::{Digest, Sha256};
 use crate::crd::NODE_CONTAINER;
 use crate::engine::SHARDABLE;
 
-/// What stands in the place of a hidden text.
+/// Placeholder for redacted text.
 pub(super) const HIDDEN: &str = "[hidden]";
 
-/// What stands in a node's log in front of text from scripts and clients.
+/// Prefixes that tag text from scripts and clients in a node's log.
 const FOREIGN: [&str; 2] = ["Script log: ", "DEBUG LOG: "];
 
-/// The beginnings of annotations that only Kubernetes and the operator write.
+/// Prefixes of annotations that only Kubernetes and the operator write.
 const OWN_ANNOTATIONS: [&str; 5] = [
     "kvcluster.io/",
     "deployment.kubernetes.io/",
@@ -27,15 +28,16 @@ const OWN_ANNOTATIONS: [&str; 5] = [
     "kubectl.kubernetes.io/default-container",
 ];
 
-/// A hidden field is also looked for in other text if it has so many bytes. Shorter ones, such as `true`, are common words.
+/// Minimum length in bytes for a redacted value to also be removed from other text. Shorter values, such as
+/// `true`, are often common words.
 const SHORTEST: usize = 8;
 
-/// The texts that must not be anywhere in a report.
+/// Strings that must not appear anywhere in a report.
 #[derive(Debug, Default)]
 pub(super) struct Redactor(Vec<String>);
 
 impl Redactor {
-    /// Hides a password from now on, also as Secrets and ACLs show it.
+    /// Registers a password for redaction, including the encoded forms used in Secrets and ACLs.
     pub fn add_password(&mut self, value: &[u8]) {
         let Ok(password) = kv_tls::password(value) else { return };
         if !password.is_empty() {
@@ -46,24 +48,24 @@ impl Redactor {
 
     fn add(&mut self, texts: impl IntoIterator<Item = String>) {
         self.0.extend(texts);
-        // One may be a part of another.
+        // Sort longest first, because one string may contain another.
         self.0.sort_by(|a, b| (b.len(), b).cmp(&(a.len(), a)));
         self.0.dedup();
     }
 
-    /// A text without the known secrets.
+    /// Removes all known secrets from `text`.
     pub fn text(&self, text: &str) -> String {
         self.0.iter().fold(text.to_owned(), |text, secret| {
             if text.contains(secret) { text.replace(secret, HIDDEN) } else { text }
         })
     }
 
-    /// A message that may come from a node.
+    /// Redacts a message that may come from a node.
     pub fn message(&self, text: &str) -> String {
         self.text(text).lines().map(unquoted).collect::<Vec<_>>().join("\n")
     }
 
-    /// A line of a log, in any `log-format`.
+    /// Redacts a log line in any `log-format`.
     pub fn line(&self, line: &str) -> String {
         if let Ok(mut fields @ Value::Object(_)) = serde_json::from_str(line) {
             each_text(&mut fields, &mut |text| *text = self.message(text));
@@ -71,14 +73,15 @@ impl Redactor {
         }
         match line.split_once(" message=\"").filter(|_| line.starts_with("pid=")) {
             Some((head, text)) => {
-                // This format has single quotes for double ones.
+                // This format replaces double quotes in the message with single quotes.
                 format!("{head} message=\"{}\"", self.message(text.strip_suffix('"').unwrap_or(text)))
             }
             None => self.message(line),
         }
     }
 
-    /// The KvCluster. What is hidden in it is hidden in all later text, too: errors and last words of containers may repeat it.
+    /// Redacts the KvCluster. The redacted values are also removed from all later text, because errors and
+    /// container termination messages may repeat them.
     pub fn manifest(&mut self, mut manifest: Value) -> Value {
         let mut hidden = Vec::new();
         hide_fields(&mut manifest, false, &mut hidden);
@@ -93,7 +96,7 @@ impl Redactor {
         manifest
     }
 
-    /// Other objects, or a list of them.
+    /// Redacts any other object or list of objects.
     pub fn objects(&self, mut objects: Value) -> Value {
         hide_fields(&mut objects, true, &mut Vec::new());
         self.messages(&mut objects);
@@ -101,7 +104,7 @@ impl Redactor {
         objects
     }
 
-    /// Treats the events of the KvCluster and the last words of containers, which may come from nodes.
+    /// Redacts KvCluster events and container termination messages, which may come from nodes.
     fn messages(&self, value: &mut Value) {
         match value {
             Value::Array(items) => items.iter_mut().for_each(|item| self.messages(item)),
@@ -118,39 +121,40 @@ impl Redactor {
     }
 }
 
-/// A line without the text of scripts, and without all from its first quote to its last. Quotes inside of a key then do no harm.
+/// Redacts script output, and everything from the first quote to the last, so that quotes inside a key cannot
+/// cause a leak.
 fn unquoted(line: &str) -> String {
     let foreign = FOREIGN.iter().filter_map(|mark| Some(line.find(mark)? + mark.len())).min();
     if let Some(own) = foreign.and_then(|end| line.get(..end)) {
         return unquoted(own.trim_end()) + " " + HIDDEN;
     }
-    // An apostrophe follows a letter.
+    // A single quote after a letter is an apostrophe.
     let opens = |(at, char): &(usize, char)| {
         *char == '"'
             || (*char == '\'' && !line.get(..*at).is_some_and(|head| head.ends_with(char::is_alphanumeric)))
     };
     let Some((start, _)) = line.char_indices().find(opens) else { return line.to_owned() };
     let (head, quoted) = line.split_at(start);
-    // A line that was cut off may end inside of quotes.
+    // A truncated line may end inside quotes.
     let is_open = quoted.replace("\\\\", "").replace("\\\"", "").matches('"').count() % 2 == 1;
     let end = quoted.rfind(['"', '\'']).filter(|end| *end > 0 && !is_open);
     format!("{head}{HIDDEN}{}", end.and_then(|end| quoted.get(end + 1..)).unwrap_or_default())
 }
 
-/// Whether the value of a directive can be shown. That of a misspelt one cannot.
+/// Whether a directive's value is safe to show. Unknown directives are not, because they may be misspelled.
 pub(super) fn is_plain_directive(name: &str) -> bool {
     lookup(name)
         .is_some_and(|it| !matches!(it.kind, Kind::Secret) && !["user", "rename-command"].contains(&it.name))
 }
 
-/// Whether the value of an annotation can be shown. JSON in one of the operator's may be a copy of the spec.
+/// Whether an annotation's value is safe to show. JSON in an operator annotation may be a copy of the spec.
 fn is_plain_annotation(name: &str, value: &Value) -> bool {
     let is_json = value.as_str().is_none_or(|text| text.starts_with(['{', '[']));
     OWN_ANNOTATIONS.iter().any(|own| name.starts_with(own))
         && (!is_json || name == "kvcluster.io/proxy-config")
 }
 
-/// Rules of an ACL without passwords, their hashes, and patterns of keys and channels.
+/// Redacts passwords, password hashes, and key and channel patterns from ACL rules.
 fn plain_rules(rules: &str, hidden: &mut Vec<String>) -> String {
     const WORDS: &str = "on off nopass resetpass reset allkeys allchannels allcommands alldbs nocommands resetkeys resetchannels \
                          resetdbs clearselectors ~* &* %R~* %W~*";
@@ -170,8 +174,9 @@ fn plain_rules(rules: &str, hidden: &mut Vec<String>) -> String {
     rules.split_whitespace().map(rule).collect::<Vec<_>>().join(" ")
 }
 
-/// Hides the fields in which users may have put secrets, and adds their texts to `hidden`. `is_built` says that the operator or its
-/// chart has made the object, so that its own containers have no arguments of users.
+/// Redacts fields in which users may have put secrets, and appends their values to `hidden`. `is_built` means
+/// that the operator or its chart created the object, so the built-in containers have no user-supplied
+/// arguments.
 fn hide_fields(value: &mut Value, is_built: bool, hidden: &mut Vec<String>) {
     let fields = match value {
         Value::Array(items) => return items.iter_mut().for_each(|item| hide_fields(item, is_built, hidden)),
@@ -183,7 +188,7 @@ fn hide_fields(value: &mut Value, is_built: bool, hidden: &mut Vec<String>) {
         fields.get(name).and_then(Value::as_str).is_some_and(|text| any.contains(&text))
     };
     let is_own = is_built && is(fields, "name", &[NODE_CONTAINER, "proxy", "operator"]);
-    // That condition has prefixes of keys.
+    // The Shardable condition contains key prefixes.
     let has_keys = is(fields, "type", &[SHARDABLE]);
     for (name, field) in fields {
         match (name.as_str(), field) {
@@ -197,7 +202,7 @@ fn hide_fields(value: &mut Value, is_built: bool, hidden: &mut Vec<String>) {
                     .for_each(|(_, value)| hide(value, hidden));
             }
             ("data", Value::Object(files)) if is_built => files.values_mut().for_each(plain_file),
-            // In a receipt: whether a node had data.
+            // In a receipt, `data` only says whether a node had data.
             ("data", Value::String(_)) => {}
             ("rules", Value::String(rules)) => *rules = plain_rules(rules, hidden),
             ("args" | "command", Value::Array(words)) if is_own => {
@@ -227,7 +232,7 @@ fn hide_fields(value: &mut Value, is_built: bool, hidden: &mut Vec<String>) {
     }
 }
 
-/// Hides the secrets in a file of directives.
+/// Redacts secrets in a node configuration file.
 fn plain_file(file: &mut Value) {
     let line = |line: &str| match line.split_whitespace().next() {
         Some("#") => line.to_owned(),

@@ -1,5 +1,5 @@
-//! KvBackups: passes their names on to the engines of their clusters, and writes what has become of them. Deleting one withdraws the
-//! request, and deletes nothing in the store.
+//! The KvBackup controller. Passes the names of requested backups to each cluster's engine and updates their
+//! status. Deleting a KvBackup cancels the request but deletes nothing from the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,20 +26,22 @@ mod status;
 
 use status::Target;
 
-/// One that cannot be read, as after a rollback, must not end the watch of the others.
+/// A KvBackup that fails to deserialize, for example after a rollback, must not break the watch for the
+/// others.
 type Watched = DeserializeGuard<KvBackup>;
 
 /// How often the KvBackups are compared with the reports.
 const PERIOD: Duration = Duration::from_millis(250);
 
-/// The shortest time between two statuses of a KvBackup that have the same phase.
+/// Minimum interval between status updates of a KvBackup within the same phase.
 const CALM: Duration = Duration::from_secs(2);
 
-/// The most backups of a cluster that are ordered at a time. Later ones wait.
+/// Maximum number of outstanding backup requests per cluster. Further backups wait.
 const MOST_ORDERS: usize = 16;
 
 impl Operator {
-    /// Takes care of the KvBackups of a namespace, or of all. Never ends, also not while the resource is not installed.
+    /// Reconciles the KvBackups in one namespace or in all namespaces. Never returns, even if the CRD is not
+    /// installed.
     pub(super) async fn keep_backups(&self, namespace: Option<&str>, clusters: &Store<KvCluster>) {
         let (backups, writer) = reflector::store();
         let tend = async {
@@ -65,11 +67,11 @@ impl Operator {
         let events = watcher(api, watch_config()).default_backoff();
         let events = events.modify(|object| object.meta_mut().managed_fields = None).reflect(writer);
         let tell = events.for_each(|event| {
-            // Without the resource or the right to it, the same error comes for ever.
+            // Log each error once: it repeats indefinitely if the CRD or the RBAC permission is missing.
             if let Err(error) = event
                 && std::mem::replace(&mut told, error.to_string()) != told
             {
-                tracing::warn!(%error, "KvBackups cannot be watched at present; scheduled backups go on");
+                tracing::warn!(%error, "cannot watch KvBackups; scheduled backups are not affected");
             }
             future::ready(())
         });
@@ -130,7 +132,8 @@ impl Operator {
         }
     }
 
-    /// `None` for a cluster that exists and has no engine here: it is about to start, or another operator takes care of it.
+    /// Returns `None` if the cluster exists but has no engine in this process, because the engine is about to
+    /// start or another operator manages the cluster.
     fn target(&self, key: &Key, clusters: &Store<KvCluster>) -> Option<Target> {
         let Some(provider) = self.provider(key) else {
             return clusters.get(&ObjectRef::new(&key.1).within(&key.0)).is_none().then_some(Target::Missing);
@@ -140,7 +143,7 @@ impl Operator {
             None if provider.cluster().spec.state() == WantedState::Hibernated => Target::Hibernated,
             None => match provider.backup_work() {
                 Some(work) if work.restore.is_some() => Target::Restoring,
-                // It was paused in its hibernation.
+                // The cluster was paused while hibernated.
                 Some(work) if work.backup.is_some() => Target::Hibernated,
                 _ => Target::WithoutStore,
             },
@@ -155,14 +158,14 @@ impl Operator {
     ) -> kube::Result<()> {
         let (namespace, cluster) = cluster_of(backup);
         let clusters: Api<KvCluster> = Api::namespaced(self.client.clone(), &namespace);
-        // The watch of KvClusters may be behind.
+        // The KvCluster cache may be stale.
         if matches!(target, Target::Missing) && clusters.get_metadata_opt(&cluster).await?.is_some() {
             return Ok(());
         }
         let patch = json!({
             "apiVersion": KvBackup::api_version(&()),
             "kind": KvBackup::kind(&()),
-            // With the version, no status that rests on an outdated one is stored.
+            // The resourceVersion prevents writing a status that was derived from a stale object.
             "metadata": { "name": backup.name_any(), "resourceVersion": backup.resource_version() },
             "status": status,
         });
@@ -176,7 +179,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Renews the metrics of all clusters' backups and sites.
+    /// Updates the backup and site metrics of all clusters.
     pub(super) fn show_backups(&self) {
         let engines = lock(&self.engines);
         let known =

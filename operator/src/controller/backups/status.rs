@@ -1,7 +1,8 @@
-//! The status of a KvBackup, from its former status and the report of `kv-backup`. Pure.
+//! Computes the status of a KvBackup from its previous status and the `kv-backup` report, without I/O.
 //!
-//! A backup is ordered only once its KvBackup is stored as Running, and it becomes Running only while the store lacks its name. So a
-//! backup of that name is this one, and no clocks are compared.
+//! A backup is requested only after its KvBackup has been stored as Running, and it becomes Running only if
+//! the store has no backup with that name. Any backup that later appears under the name must therefore be
+//! this one, so no timestamps need to be compared.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -13,13 +14,13 @@ use crate::crd::kv_backup::{COMPLETE, FAILED, KvBackup, KvBackupStatus, Phase};
 use crate::engine::{hindrance, percent};
 use crate::provider::kubernetes::backup::BackupState;
 
-/// The KvCluster that a KvBackup names.
+/// State of the KvCluster that a KvBackup refers to.
 #[derive(Debug)]
 pub(super) enum Target {
     Missing,
     Hibernated,
     Restoring,
-    /// It has no `spec.backup` in force.
+    /// No `spec.backup` is in effect.
     WithoutStore,
     Archived(Box<BackupState>),
 }
@@ -27,7 +28,7 @@ pub(super) enum Target {
 /// A phase, with its reason and message.
 type Verdict = (Phase, String, String);
 
-/// The status that a KvBackup should have; `None` if it is right as it is.
+/// Returns the new status of a KvBackup, or `None` if it is unchanged.
 pub(super) fn next(backup: &KvBackup, target: &Target, now: Timestamp) -> Option<KvBackupStatus> {
     let mut status = backup.status.clone().unwrap_or_default();
     let (phase, reason, message) = match status.phase {
@@ -74,7 +75,7 @@ fn unfinished(backup: &KvBackup, target: &Target, status: &mut KvBackupStatus) -
         Target::WithoutStore => {
             return waits(
                 "NoStore",
-                format!("the KvCluster {cluster} has no spec.backup in force; set its store"),
+                format!("the KvCluster {cluster} has no spec.backup in effect; set spec.backup.store"),
             );
         }
         Target::Archived(state) => state,
@@ -98,11 +99,11 @@ fn unfinished(backup: &KvBackup, target: &Target, status: &mut KvBackupStatus) -
         report.running.as_ref().filter(|(running, _)| *running == name).map(|(_, progress)| progress);
     match (phase, find(report, &name), progress) {
         (Phase::Pending, Some(former), _) => {
-            let time = time(former).map(|time| format!(", of {}", time.0)).unwrap_or_default();
+            let time = time(former).map(|time| format!(", taken at {}", time.0)).unwrap_or_default();
             fails("NameInUse", format!("the store already has a backup {name}{time}; choose another name"))
         }
         (Phase::Pending, None, Some(_)) => {
-            waits("NameInUse", format!("an earlier backup {name} is being made"))
+            waits("NameInUse", format!("an earlier backup named {name} is in progress"))
         }
         (Phase::Pending, None, None) => {
             status.cluster = Some(state.cluster.clone());
@@ -122,9 +123,9 @@ fn unfinished(backup: &KvBackup, target: &Target, status: &mut KvBackupStatus) -
     }
 }
 
-const QUEUED: &str = "the backup begins when the cluster serves, and no other backup is being made";
+const QUEUED: &str = "the backup starts once the cluster is available and no other backup is in progress";
 
-/// `None` while it is not known what the store has.
+/// Returns `None` while the contents of the store are unknown.
 fn finished(name: &str, target: &Target, status: &KvBackupStatus) -> Option<Verdict> {
     let Target::Archived(state) = target else { return None };
     let report = state.present().ok().filter(|report| report.archive.is_some())?;
@@ -147,7 +148,7 @@ fn find<'a>(report: &'a Report, name: &str) -> Option<&'a Manifest> {
     report.archive.as_ref()?.backups.iter().find(|backup| backup.name == name)
 }
 
-/// In whole seconds, as the API server keeps it.
+/// Truncated to whole seconds, the precision that the API server stores.
 fn time(backup: &Manifest) -> Option<Time> {
     Timestamp::from_second(i64::try_from(backup.time_ms / 1000).ok()?).ok().map(Time)
 }
@@ -181,7 +182,8 @@ mod tests {
         reporting("shop/1", json!({ "archive": { "backups": [backup] } }))
     }
 
-    /// The status after each of these, through JSON as in the API server. A second look must find nothing to write.
+    /// Returns the status after each target, round-tripped through JSON as in the API server. Asserts that
+    /// reconciling again changes nothing.
     fn course(targets: &[Target]) -> Vec<String> {
         let mut backup = KvBackup::new("monday", KvBackupSpec { cluster: "shop".into() });
         let step = |target: &Target| {

@@ -1,4 +1,4 @@
-//! What the controller allows and adds for the Services of a cluster.
+//! Tests of the controller's restrictions and defaults for a cluster's Services.
 
 use super::*;
 

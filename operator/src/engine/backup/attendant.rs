@@ -1,4 +1,5 @@
-//! The task that talks to `kv-backup`: it sends the orders each second, and hands the report to the provider and the engine.
+//! The background task ("attendant") that talks to `kv-backup`. Every second it sends the desired work
+//! ("orders") and passes the resulting report to the provider and the engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,51 +18,53 @@ use crate::engine::client::NodeClient;
 use crate::engine::dialer::Dialer;
 use crate::provider::Provider;
 
-/// The time between two exchanges.
+/// Polling interval.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The least and the most of it during a restore, for which clients wait. Most answers to a new order come at once.
+/// Minimum and maximum polling interval during a restore, when clients are waiting. Most results arrive right
+/// after a new order.
 const SOON: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
 
-/// For how long the program may be silent before that is a fault: its pod needs a machine and an image.
+/// How long `kv-backup` may be unresponsive before that is reported as a failure. Allows for pod scheduling
+/// and the image pull.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The address and the password that a client is for.
+/// The address and password that a client was created with.
 type Place = ((String, u16), String);
 
-/// What the engine wants of `kv-backup`.
+/// The work that the engine requests from `kv-backup`.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Wish {
     pub backup: Option<Backup>,
-    /// The id of the restore that is under way, and its order.
+    /// ID and order of the restore in progress.
     pub restore: Option<(String, RestoreOrder)>,
     pub control_password: String,
 }
 
-/// What was heard of `kv-backup` since the wish last changed.
+/// The latest result from `kv-backup` for the current request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Heard {
-    /// Nothing yet, or it is restarting.
+    /// `kv-backup` has not replied yet, or is restarting.
     #[default]
     Nothing,
-    /// Its report, without what changes all the time.
+    /// The report, without frequently changing values.
     Report(Box<Report>),
-    /// Why it does not work.
+    /// Why `kv-backup` is unavailable.
     Fault(String),
 }
 
-/// The task. It ends when this is dropped.
+/// Handle to the task. Dropping it aborts the task.
 pub(super) struct Attendant {
     wish: watch::Sender<Wish>,
-    /// The last news, and the wish that it is about.
+    /// The latest result and the request that it belongs to.
     heard: watch::Receiver<Option<(Wish, Heard)>>,
-    /// Until when the store has all writes, by the last report.
+    /// The time up to which all writes are archived, according to the last report.
     archived: watch::Receiver<Option<Instant>>,
     task: AbortHandle,
 }
 
 impl Attendant {
-    /// Starts the task. It notifies `wake` when there is news.
+    /// Starts the task, which notifies `wake` whenever the result changes.
     pub fn start<P: Provider + 'static>(
         provider: Arc<P>,
         wish: Wish,
@@ -75,12 +78,12 @@ impl Attendant {
         Self { wish, heard, archived, task }
     }
 
-    /// Until when the store has all writes; `None` unless the stream is archived.
+    /// The time up to which all writes are archived, or `None` if the stream is not being archived.
     pub fn archived(&self) -> Option<Instant> {
         *self.archived.borrow()
     }
 
-    /// Has the task pursue this wish, and returns what was heard about it.
+    /// Sets the task's request and returns the latest result for it.
     pub fn pursue(&self, wish: &Wish) -> Heard {
         self.wish.send_if_modified(|known| std::mem::replace(known, wish.clone()) != *wish);
         let heard = self.heard.borrow();
@@ -94,7 +97,7 @@ impl Drop for Attendant {
     }
 }
 
-/// A client of the `kv-backup` at this IP address and port.
+/// Creates a client for the `kv-backup` at this IP address and port.
 pub(crate) fn client((ip, port): (String, u16), control_password: String, dialer: Dialer) -> NodeClient {
     let address = NodeAddress { ip, port, ..NodeAddress::default() };
     NodeClient::new(ClusterUid::default(), super::PROGRAM.to_owned(), address, vec![control_password])
@@ -124,7 +127,7 @@ async fn attend<P: Provider + 'static>(
                 let orders = orders(&wish, &last, provider.requested_backups());
                 client.order_backups(Some(&orders)).await.map_err(|error| error.to_string())
             }
-            None => Err(format!("{} does not run", super::PROGRAM)),
+            None => Err(format!("{} is not running", super::PROGRAM)),
         };
         let now = match answer {
             Ok(report) => {
@@ -134,7 +137,7 @@ async fn attend<P: Provider + 'static>(
             }
             Err(why) => {
                 provider.note_backups(Err(seen.problem.as_ref().unwrap_or(&why).as_str()));
-                // The next process may have another store.
+                // The next process may use a different store.
                 last = Report::default();
                 seen.problem
                     .or((answered.elapsed() >= PATIENCE).then_some(why))
@@ -159,8 +162,8 @@ async fn attend<P: Provider + 'static>(
     }
 }
 
-/// The orders for a wish. The schedules go on from the `last` report, so a time that was missed is made up for once. Backups count in
-/// the order in which they were made: one may have the time of a wrong clock.
+/// Builds the orders for a request. Schedules continue from the `last` report, so missed runs result in a
+/// single catch-up run. Backups are ordered by creation rather than by timestamp, in case a clock was wrong.
 pub(super) fn orders(wish: &Wish, last: &Report, requested: Vec<String>) -> Orders {
     let mut orders = Orders { restore: wish.restore.clone().map(|(_, order)| order), ..Orders::default() };
     if let Some(backup) = &wish.backup {
@@ -173,8 +176,9 @@ pub(super) fn orders(wish: &Wish, last: &Report, requested: Vec<String>) -> Orde
     orders
 }
 
-/// Leaves out a drill that the spec no longer has, since none would replace it. Adds the provider's `problem` to a restore that has
-/// not got its data yet: it tells why an earlier process has ended.
+/// Drops the last drill result if drills are disabled, because nothing would ever replace it. Attaches the
+/// provider's `problem` to a restore that has not read its data yet, to explain why an earlier process
+/// exited.
 fn in_context(mut report: Report, wish: &Wish, problem: Option<String>) -> Report {
     report.drill.take_if(|_| wish.backup.as_ref().is_none_or(|backup| backup.drill.is_none()));
     if let Some((restore, message)) =
@@ -185,7 +189,7 @@ fn in_context(mut report: Report, wish: &Wish, problem: Option<String>) -> Repor
     report
 }
 
-/// The part of a report that the conditions show. It stays the same while the cluster is quiet.
+/// Reduces a report to what the conditions show. The result is stable while the cluster is idle.
 pub(super) fn gist(report: &Report) -> Report {
     let coarse =
         |progress: &mut Progress| *progress = Progress { done_bytes: percent(*progress), total_bytes: 100 };

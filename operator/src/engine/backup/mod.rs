@@ -1,7 +1,10 @@
-//! `spec.backup` and `spec.restore`. The program `kv-backup` does the work, and the engine gives it orders.
+//! Reconciles `spec.backup` and `spec.restore`. The engine sends orders to `kv-backup`, which does the work.
 //!
-//! `attendant` talks to it, so a program that hangs delays no pass. `restore` has the steps of a restore. `restorable` and `restored`
-//! word the two conditions. `sites` words that of `spec.sites`, whose link runs in the same program.
+//! - `attendant` talks to `kv-backup` in the background, so that a hung process cannot delay a reconciliation
+//!   pass.
+//! - `restore` is the restore state machine.
+//! - `restorable` and `restored` build the conditions of those names.
+//! - `sites` builds the condition for `spec.sites`, whose cross-site replicator also runs in `kv-backup`.
 
 mod attendant;
 mod restorable;
@@ -36,16 +39,17 @@ use crate::provider::backup::{Archiving, PROGRAM};
 use crate::provider::{Annotations, Login, Provider};
 use crate::restore::{ANNOTATION, Record, Stage};
 
-/// For how long masters may fail to load their data before that counts. A new one still reports the loss of its predecessor.
+/// Grace period before the masters' load failures are reported. A new master initially still reports the loss
+/// of its predecessor.
 const CONNECTING: Duration = Duration::from_secs(15);
 
-/// A time in milliseconds since 1970.
+/// Converts Unix time in milliseconds to a timestamp.
 pub(crate) fn moment(milliseconds: u64) -> Timestamp {
     let time = i64::try_from(milliseconds).ok().and_then(|time| Timestamp::from_millisecond(time).ok());
     time.unwrap_or(Timestamp::MAX)
 }
 
-/// How far long work is, in steps of 5 %.
+/// Progress as a percentage, rounded down to a multiple of 5.
 pub(crate) fn percent(progress: Progress) -> u64 {
     progress.done_bytes.saturating_mul(20).checked_div(progress.total_bytes).unwrap_or(0).min(20) * 5
 }
@@ -63,14 +67,16 @@ impl Verdict {
         Self { holds, reason: reason.to_owned(), message }
     }
 
-    /// [`ConditionKind`] can get no further variant, so the type goes in front of the reason, for [`type_and_reason`].
+    /// Adding a variant to [`ConditionKind`] would be a breaking change, so the type is encoded as a prefix
+    /// of the reason. [`type_and_reason`] decodes it.
     fn condition(&self, type_: &str) -> Condition {
         let (reason, message) = (format!("{type_}/{}", self.reason), self.message.clone());
         Condition { kind: ConditionKind::Adopting, status: self.holds, reason, message }
     }
 }
 
-/// The type and the reason of the condition Restorable, Restored or SitesInSync; `None` for any other.
+/// Decodes the type and reason of a Restorable, Restored or SitesInSync condition. Returns `None` for other
+/// conditions.
 pub(super) fn type_and_reason(condition: &Condition) -> Option<(&str, &str)> {
     condition
         .reason
@@ -78,7 +84,7 @@ pub(super) fn type_and_reason(condition: &Condition) -> Option<(&str, &str)> {
         .filter(|(type_, _)| [RESTORABLE, RESTORED, SITES_IN_SYNC].contains(type_))
 }
 
-/// What the status says of backups and of a restore.
+/// The backup, restore and site results to report in the status.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     restorable: Option<Verdict>,
@@ -87,12 +93,12 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// The fault of a restore. A fault of backups is none of the cluster.
+    /// The restore failure, if any. Backup failures do not make the cluster Degraded.
     pub fn problem(&self) -> Option<Problem> {
         self.restored.as_ref()?.problem.clone()
     }
 
-    /// Changes the planner's conditions while a restore is under way.
+    /// Adjusts the planner's conditions while a restore is in progress.
     pub fn explain(&self, status: &mut ClusterStatus) {
         self.restored.iter().for_each(|restored| restored.explain(status));
     }
@@ -104,7 +110,7 @@ impl Findings {
     }
 }
 
-/// What the engine knows of backups and of a restore.
+/// The engine's backup and restore state.
 #[derive(Default)]
 pub(super) struct Backups {
     asked: Archiving,
@@ -112,23 +118,24 @@ pub(super) struct Backups {
     attendant: Option<Attendant>,
     restorable: Restorable,
     in_sync: InSync,
-    /// Since when masters have failed to load the data that `kv-backup` has for them.
+    /// When the masters started failing to load data from `kv-backup`.
     failing_since: Option<Instant>,
 }
 
 impl Backups {
-    /// `before` is the status that the last engine of this cluster left, if there was one.
+    /// `before` is the status left by the cluster's previous engine, if any.
     pub fn of(before: Option<&KvClusterStatus>) -> Self {
         Self { restorable: Restorable::of(before), in_sync: InSync::of(before), ..Self::default() }
     }
 
-    /// Until when the store has all writes; `None` unless the stream is archived.
+    /// The time up to which all writes are archived, or `None` if the stream is not being archived.
     pub fn archived(&self) -> Option<Instant> {
         self.attendant.as_ref()?.archived()
     }
 }
 
-/// The record in these annotations. If they have lost a later one that is `known`, such as by `kubectl replace`, it is that one.
+/// Reads the restore record from the annotations. Returns `known` instead if it is more recent and the
+/// annotations have lost it, for example through `kubectl replace`.
 fn record(asked: &Archiving, annotations: &Annotations, known: Option<&Record>) -> Option<Record> {
     let stored = annotations.get(ANNOTATION).and_then(|text| Record::read(text, &asked.uid));
     let is_later = |known: &&Record| match &stored {
@@ -138,7 +145,8 @@ fn record(asked: &Archiving, annotations: &Annotations, known: Option<&Record>) 
     known.filter(is_later).cloned().or(stored)
 }
 
-/// Makes the spec that the planner of an engine would see. Returns a function that changes the plan as the engine would.
+/// Adjusts `spec` as an engine would before planning. Returns a function that applies the engine's
+/// adjustments to the plan.
 #[cfg(feature = "kubernetes")]
 pub(super) fn preview(
     spec: &mut kv_core::spec::ClusterSpec,
@@ -153,7 +161,8 @@ pub(super) fn preview(
 }
 
 impl<P: Provider + 'static> Engine<P> {
-    /// Looks how far a restore is. Returns what is wanted in its light; `None` for a cluster without one.
+    /// Updates the restore state and returns the desired state adjusted for it. Returns `None` if the cluster
+    /// has no restore.
     pub(super) fn look_at_restore(&mut self, wanted: &Wanted, observed: &Observed) -> Option<Wanted> {
         self.backups.asked = Archiving::of(&wanted.spec.config);
         let (asked, before) = (&self.backups.asked, self.backups.restoring.take());
@@ -177,24 +186,25 @@ impl<P: Provider + 'static> Engine<P> {
         Some(shaped)
     }
 
-    /// Whether a restore is under way. It keeps the number of shards as it is.
+    /// Whether a restore is in progress. The number of shards is fixed until it finishes.
     pub(super) fn is_restoring(&self) -> bool {
         self.backups.restoring.as_ref().is_some_and(|restoring| restoring.under_way().is_some())
     }
 
-    /// The mode of `spec.sites`, if the spec has that.
+    /// The mode of `spec.sites`, if set.
     pub(super) fn site_mode(&self) -> Option<kv_core::sites::Mode> {
         self.backups.asked.sites.as_ref().map(|sites| sites.mode)
     }
 
-    /// The login of the masters at `kv-backup`, without the user, while a restore is under way.
+    /// The masters' credentials for `kv-backup` during a restore, without the user name.
     pub(super) fn restore_login(&self) -> Option<Login> {
         let restoring = self.backups.restoring.as_ref().filter(|_| self.is_restoring())?;
         let password = Some(restoring.password(&self.identity.control_password));
         Some(Login { password, authorities: self.tls.certificates(), ..Login::default() })
     }
 
-    /// Keeps a plan to the restore, gives `kv-backup` its orders, stores the next step, and words the conditions.
+    /// Adjusts the plan for a restore, sends orders to `kv-backup`, persists the next restore step and builds
+    /// the conditions.
     pub(super) fn tend_backups(&mut self, wanted: &Wanted, observed: &Observed, plan: &mut Plan) {
         let is_awake = !self.reporter.lifecycle.stops_nodes();
         let heard = self.order_backups(is_awake);
@@ -232,11 +242,14 @@ impl<P: Provider + 'static> Engine<P> {
             let state = Lifecycle::of(&wanted.spec.config).state;
             let waits = state != WantedState::Running && restoring.phase == Phase::Loading;
             if let Some(restored) = findings.restored.as_mut().filter(|_| waits) {
-                restored.verdict.message.push_str("; the restore ends only while spec.state is Running");
+                restored
+                    .verdict
+                    .message
+                    .push_str("; the restore can only finish while spec.state is Running");
             }
             due = restoring
                 .next_record(report, observed, plan, &self.groups.plan)
-                // In a pause no provider would start the archiving of the writes that follow.
+                // While the cluster is paused, the provider would not start archiving subsequent writes.
                 .filter(|next| next.stage != Stage::Loaded || state == WantedState::Running)
                 .or_else(|| restoring.record.clone());
         }
@@ -244,7 +257,8 @@ impl<P: Provider + 'static> Engine<P> {
         self.reporter.backups = findings;
     }
 
-    /// Leaves the present wish for the attendant, which runs only while `kv-backup` is to. Returns what was heard about that wish.
+    /// Passes the current request to the background task and returns the latest result for it. The task runs
+    /// only while `kv-backup` is needed.
     fn order_backups(&mut self, is_awake: bool) -> Heard {
         let control_password = self.identity.control_password.clone();
         let restore =
@@ -262,7 +276,7 @@ impl<P: Provider + 'static> Engine<P> {
         self.backups.attendant.get_or_insert_with(start).pursue(&wish)
     }
 
-    /// Starts to store a record, unless the KvCluster has it.
+    /// Starts a job to persist the record, unless the KvCluster already has it.
     fn store_restore(&mut self, record: Option<Record>) {
         let due = record.map(|record| (record, self.provider.annotations().unwrap_or_default())).filter(
             |(record, all)| {

@@ -1,4 +1,4 @@
-//! The condition Restorable, and the events about backups and drills. Pure.
+//! Computes the Restorable condition and the events for backups and drills, without I/O.
 
 use kv_core::backup::orders::{Problem, Report};
 
@@ -7,35 +7,36 @@ use super::{Verdict, moment, percent};
 use crate::crd::{KvClusterStatus, RESTORABLE, Stream};
 use crate::engine::turns::Turn;
 
-/// The reason if the program does not run or answer.
+/// Reason used when `kv-backup` is not running or not responding.
 pub(crate) const BACKUP_NOT_RUNNING: &str = "BackupNotRunning";
 
-/// The reason until the first backup is complete. That is no fault.
+/// Reason used until the first backup completes. This is not a failure.
 const NO_BACKUP: &str = "NoBackupYet";
 
-/// From this lag on, the stream counts as behind.
+/// The lag at which archiving is considered behind.
 pub(super) const MOST_LAG_MS: u64 = 60_000;
 
-/// The part of the work whose failure leaves everything restorable.
+/// Problem key for retention, whose failure does not affect restorability.
 const RETENTION: &str = "retention";
 
-/// The most telling of the problems that keep the archive from being up to date. That of a single backup, `backup NAME`, is none.
+/// The most relevant problem that keeps the archive from being up to date. Problems with an individual backup
+/// (`backup NAME`) are ignored.
 pub(crate) fn hindrance(report: &Report) -> Option<&Problem> {
     let mut others =
         report.problems.iter().filter(|(part, _)| *part != RETENTION && !part.starts_with("backup "));
     report.problems.get("store").or(others.next().map(|(_, problem)| problem))
 }
 
-/// What users were last told.
+/// The most recently reported state.
 #[derive(Debug, Default)]
 pub(super) struct Restorable {
     verdict: Option<Verdict>,
-    /// The last report that had the contents of the store.
+    /// The last report that listed the store's contents.
     report: Option<Box<Report>>,
 }
 
 impl Restorable {
-    /// Goes on from the status that the last engine left, so that the condition does not change with the operator.
+    /// Resumes from the previous engine's status, so that an operator restart does not change the condition.
     pub fn of(before: Option<&KvClusterStatus>) -> Self {
         let found =
             before.into_iter().flat_map(|status| &status.conditions).find(|one| one.type_ == RESTORABLE);
@@ -45,10 +46,10 @@ impl Restorable {
 
     /// The condition while a restore is under way.
     pub fn awaiting_restore() -> Verdict {
-        Verdict::new(false, NO_BACKUP, "the first backup is made when the restore is finished".to_owned())
+        Verdict::new(false, NO_BACKUP, "the first backup starts when the restore has finished".to_owned())
     }
 
-    /// Takes in what was heard. Returns the condition, and the events.
+    /// Processes the latest result from `kv-backup`. Returns the condition and any events.
     pub fn look(&mut self, heard: &Heard, stream: Stream) -> (Verdict, Vec<Turn>) {
         let (found, mut events) = match heard {
             Heard::Nothing => (None, Vec::new()),
@@ -81,11 +82,7 @@ impl Restorable {
         let drill =
             report.drill.as_ref().filter(|drill| drill.problem.is_none() && before.drill != report.drill);
         let passed = drill.map(|drill| {
-            turn(
-                false,
-                "DrillPassed",
-                format!("a drill has restored {} keys, and found them right", drill.keys),
-            )
+            turn(false, "DrillPassed", format!("a drill restored and verified {} keys", drill.keys))
         });
         let kept = report.problems.get(RETENTION).filter(|_| !before.problems.contains_key(RETENTION));
         let kept = kept.map(|problem| turn(true, "RetentionFailed", problem.message.clone()));
@@ -108,33 +105,29 @@ fn judge(report: &Report, stream: Stream) -> Option<Verdict> {
         (Some(problem), _) => (false, problem.reason.as_str(), Some(problem.message.clone())),
         _ if newest?.is_none() => (false, NO_BACKUP, Some("there is no backup yet".to_owned())),
         (None, Some((time, why))) => {
-            (false, "DrillFailed", Some(format!("the drill of {time} has failed: {}", why.message)))
+            (false, "DrillFailed", Some(format!("the drill at {time} failed: {}", why.message)))
         }
-        _ if lags => (
-            false,
-            "ArchiveBehind",
-            Some("the writes of the last minute or more are not in the store".to_owned()),
-        ),
+        _ if lags => (false, "ArchiveBehind", Some("archiving is at least a minute behind".to_owned())),
         _ => (
             true,
             if passed.is_some() { "DrillPassed" } else { "BackedUp" },
-            (stream == Stream::Continuous).then(|| "writes are archived each second".to_owned()),
+            (stream == Stream::Continuous).then(|| "writes are archived every second".to_owned()),
         ),
     };
     let parts = [
         first,
-        newest
-            .flatten()
-            .map(|backup| format!("the last backup is {}, of {:.0}", backup.name, moment(backup.time_ms))),
-        passed.map(|time| format!("the last good drill was at {:.0}", moment(time))),
+        newest.flatten().map(|backup| {
+            format!("the last backup is {}, taken at {:.0}", backup.name, moment(backup.time_ms))
+        }),
+        passed.map(|time| format!("the last successful drill was at {:.0}", moment(time))),
         report
             .running
             .as_ref()
-            .map(|(name, progress)| format!("backup {name} is being made: {} %", percent(*progress))),
+            .map(|(name, progress)| format!("backup {name} is in progress: {} %", percent(*progress))),
         report
             .problems
             .get(RETENTION)
-            .map(|problem| format!("old backups are not deleted: {}", problem.message)),
+            .map(|problem| format!("cannot delete old backups: {}", problem.message)),
     ];
     Some(Verdict::new(holds, reason, parts.into_iter().flatten().collect::<Vec<_>>().join("; ")))
 }

@@ -1,7 +1,8 @@
-//! The steps of a restore. Pure.
+//! The restore state machine. Performs no I/O.
 //!
-//! The masters follow `kv-backup` as they would follow `spec.source`, and are cut over when all have their data. Each step is first
-//! written to the [`Record`], and taken only when the record is seen. So any operator can go on at any point.
+//! The masters replicate from `kv-backup` as they would from `spec.source`, and are cut over once all of them
+//! have their data. Each step is first written to the [`Record`] and runs only after the record has been read
+//! back, so any operator can resume at any point.
 
 use kv_core::backup::orders::{RESTORE_SECRET, RestoreOrder, RestoreReport, is_restore};
 use kv_core::control::{DataState, LinkState, NodeReport, digest};
@@ -18,24 +19,25 @@ use super::PROGRAM;
 use crate::crd::Restore;
 use crate::restore::{Record, Stage, under_way};
 
-/// A node that is silent for this many milliseconds is not waited for. One that loads much data may be slow to answer.
+/// Stop waiting for a node after it has been unresponsive for this many milliseconds. A node that is loading
+/// a lot of data may reply slowly.
 const DOWN_MS: u64 = 5000;
 
-/// What is to be done next.
+/// The current phase of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The moment is looked for. No shard is founded yet.
+    /// Looking up the recovery point. No shard has been bootstrapped yet.
     Choosing,
-    /// The masters get their data.
+    /// The masters are loading their data.
     Loading,
-    /// They are cut over.
+    /// The masters are being cut over.
     Finishing,
     Finished,
-    /// The nodes have data of their own.
+    /// The nodes already contain data.
     Refused,
 }
 
-/// A restore as one pass sees it.
+/// The state of a restore during one reconciliation pass.
 #[derive(Debug)]
 pub(super) struct Restoring {
     /// The UID of the KvCluster.
@@ -44,15 +46,15 @@ pub(super) struct Restoring {
     pub asked: Option<Restore>,
     pub record: Option<Record>,
     pub phase: Phase,
-    /// The number of shards. A change of the spec waits for the end of the restore.
+    /// The number of shards. Spec changes are deferred until the restore finishes.
     pub shards: u16,
-    /// The key groups that the cluster is to have.
+    /// The desired key groups.
     groups: KeyGroups,
     /// Whether the spec has key groups.
     pub has_own_groups: bool,
-    /// What the masters are to follow; `None` while that is not known.
+    /// The source that the masters should replicate from, once known.
     source: Option<Source>,
-    /// Whether any shard is founded.
+    /// Whether any shard has been bootstrapped.
     is_founded: bool,
 }
 
@@ -108,7 +110,8 @@ impl Restoring {
         })
     }
 
-    /// Takes in the key groups of the nodes. Those with data keep them: they may come from a restore whose record is lost.
+    /// Adopts the key groups of nodes that already have data, because the groups may come from a restore
+    /// whose record was lost.
     pub fn keep_groups(&mut self, present: &GroupsPlan) {
         if let Some(state) = present.state.as_ref().filter(|_| self.inherits_from_nodes()) {
             self.groups = state.groups.clone();
@@ -120,7 +123,7 @@ impl Restoring {
         self.phase == Phase::Refused && self.is_founded && !self.has_own_groups && !is_recorded
     }
 
-    /// Takes in where nodes reach `kv-backup`, and whether by TLS.
+    /// Sets the address at which nodes reach `kv-backup`, and whether they use TLS.
     pub fn served_at(&mut self, (host, port): (String, u16), has_tls: bool) {
         if self.record.is_some() {
             let (secret, tls) =
@@ -129,7 +132,7 @@ impl Restoring {
         }
     }
 
-    /// Differs between records that give the shards different data.
+    /// A digest of the record fields that determine each shard's data.
     fn version(&self) -> String {
         let data = self.record.as_ref().map(|record| (record.restore.id(), &record.origin, &record.groups));
         digest(&serde_json::to_vec(&data).unwrap_or_default())
@@ -140,7 +143,8 @@ impl Restoring {
         under_way(self.asked.as_ref(), self.record.as_ref()).filter(|_| self.phase != Phase::Refused)
     }
 
-    /// The password of the masters at `kv-backup`. Users can read it at the nodes, and learn nothing of the control password.
+    /// The masters' password for `kv-backup`. Users can read it from the nodes, so it must not reveal the
+    /// control password.
     pub fn password(&self, control_password: &str) -> String {
         format!("{:x}", Sha256::digest(format!("{RESTORE_SECRET}{}:{control_password}", self.version())))
     }
@@ -156,7 +160,7 @@ impl Restoring {
         Some((self.under_way()?.id(), order))
     }
 
-    /// Makes the spec that the planner is to see.
+    /// Adjusts the spec before it is passed to the planner.
     pub fn shape(&self, spec: &mut ClusterSpec) {
         if !self.groups.is_empty() || self.phase == Phase::Finishing {
             spec.config.insert(key_groups::FIELD.to_owned(), self.groups.to_string());
@@ -164,7 +168,8 @@ impl Restoring {
         if self.under_way().is_some() {
             spec.shards = self.shards;
         }
-        // With several sources the planner would begin without key groups. So the first shard gets its source from `steer`.
+        // With several sources, the planner would start without key groups, so `steer` sets the first shard's
+        // source instead.
         let follows = self.is_founded && matches!(self.phase, Phase::Choosing | Phase::Loading);
         if let Some(source) = self.source.as_ref().filter(|_| follows) {
             let masters = (0..self.shards).map(|shard| (source.clone(), even_share(shard, self.shards)));
@@ -172,7 +177,8 @@ impl Restoring {
         }
     }
 
-    /// Lets no shard be founded without the source, and takes the words about `spec.source` out of the plan.
+    /// Prevents shards from being bootstrapped without the source, and removes references to `spec.source`
+    /// from the plan's messages.
     pub fn steer(&self, plan: &mut Plan) {
         if self.record.as_ref().is_some_and(|record| matches!(record.stage, Stage::Refused | Stage::Finished))
         {
@@ -193,7 +199,7 @@ impl Restoring {
         }
     }
 
-    /// The record that should be stored next, if any. `report` answers the present order.
+    /// The next record to persist, if any. `report` is the reply to the current order.
     pub fn next_record(
         &self,
         report: Option<&RestoreReport>,
@@ -237,7 +243,7 @@ impl Restoring {
         Some(Record { uid: self.uid.clone(), stage, restore, origin, shards: self.shards, groups: kept })
     }
 
-    /// How many shards have their data. Replicas that are down are not waited for.
+    /// Number of shards that have loaded their data, ignoring replicas that are down.
     pub fn loaded(&self, observed: &Observed, plan: &Plan) -> usize {
         let has_data = |report: &NodeReport| {
             report.data == DataState::Live
@@ -257,7 +263,8 @@ impl Restoring {
         following.filter_map(|shard| shard.config.as_ref()).filter(is_loaded).count()
     }
 
-    /// Whether all shards serve, and no node that answers would follow the source again after an election.
+    /// Whether all shards are serving, and no responsive node would resume replicating from the source after
+    /// an election.
     fn is_cut_over(&self, observed: &Observed, plan: &Plan) -> bool {
         let is_free =
             |report: &NodeReport| report.config.as_ref().is_none_or(|config| config.source.is_none());
@@ -269,7 +276,7 @@ impl Restoring {
     }
 }
 
-/// The reports of the cluster's nodes that have been silent for less than so many milliseconds.
+/// Reports from the cluster's nodes that have responded within `silent_ms`.
 pub(super) fn reports(observed: &Observed, silent_ms: u64) -> impl Iterator<Item = &NodeReport> {
     let nodes =
         observed.shards.iter().flat_map(|shard| &shard.nodes).filter(move |node| node.silent_ms < silent_ms);
@@ -287,7 +294,8 @@ fn loads() -> Reason {
     Reason::CopiesSource { of: "the backup".to_owned() }
 }
 
-/// A master that cannot follow is no fault while `kv-backup` reads the store. The condition Restored tells of one that lasts.
+/// Replication failures are expected while `kv-backup` is reading the store. The Restored condition reports
+/// those that persist.
 fn reword(reason: &mut Reason) {
     match reason {
         Reason::SourceRefused { .. }
@@ -313,7 +321,7 @@ fn reword(reason: &mut Reason) {
     }
 }
 
-/// A node's problem with its source, without advice on `spec.source`.
+/// Strips advice about `spec.source` from a node's replication error.
 pub(super) fn without_advice(problem: &str) -> &str {
     problem
         .split_once(": ")

@@ -1,4 +1,4 @@
-//! The condition Restored, the events about a restore, and what it means for the other conditions. Pure.
+//! Computes the Restored condition, the restore events and their effect on other conditions, without I/O.
 
 use kv_core::control::LinkState;
 use kv_core::plan::{ClusterStatus, ConditionKind, Observed, Plan, Problem};
@@ -12,24 +12,26 @@ use crate::engine::sight::SILENT_MS;
 use crate::engine::turns::Turn;
 use crate::restore::{Record, Stage};
 
-/// The reason of the condition Degraded while a restore fails.
+/// Reason of the Degraded condition while a restore is failing.
 pub(crate) const RESTORE_FAILS: &str = "RestoreFails";
 
-const REFUSAL: &str = "spec.restore is not carried out, since the nodes have data already, as on retained volumes: remove spec.restore \
-                       to keep that data, or restore into a KvCluster with another name or with empty volumes";
+const REFUSAL: &str = "spec.restore was not applied because the nodes already have data, for example on retained volumes: \
+     remove spec.restore to keep that data, or restore into a KvCluster with another name or with empty \
+     volumes";
 
-/// What users are told of a restore.
+/// The reported state of a restore.
 #[derive(Clone, Debug)]
 pub(super) struct Restored {
     pub verdict: Verdict,
-    /// The fault that makes the cluster Degraded.
+    /// The failure that makes the cluster Degraded.
     pub problem: Option<Problem>,
-    /// Whether the planner has to say why shards are not founded.
+    /// Whether to append the planner's explanation of why shards are not bootstrapped yet.
     awaits_nodes: bool,
 }
 
 impl Restored {
-    /// `None` if the spec has no restore, and none is under way. `is_overdue` says that the masters have had time to connect.
+    /// Returns `None` if no restore is specified or in progress. `is_overdue` is true once the masters have
+    /// had time to connect.
     pub fn of(
         restoring: &Restoring,
         heard: &Heard,
@@ -45,14 +47,14 @@ impl Restored {
                 (Phase::Refused, _) => (HAS_DATA, REFUSAL.to_owned()),
                 (Phase::Finished, _) => ("RestoreFinished", what),
                 (Phase::Finishing, _) => {
-                    ("Finishing", "all shards have their data, and are about to take writes".to_owned())
+                    ("Finishing", "all shards have their data and are about to accept writes".to_owned())
                 }
-                (_, None) => ("Starting", format!("the restore waits for {PROGRAM} to start")),
+                (_, None) => ("Starting", format!("the restore is waiting for {PROGRAM} to start")),
                 (Phase::Choosing, _) => {
-                    ("FindingBackup", format!("looks for {} in {}", restore.cluster, restore.store.url))
+                    ("FindingBackup", format!("looking for {} in {}", restore.cluster, restore.store.url))
                 }
                 (Phase::Loading, Some((None, progress))) => {
-                    ("ReadingBackup", format!("has read {} % of {what}", percent(progress)))
+                    ("ReadingBackup", format!("read {} % of {what}", percent(progress)))
                 }
                 (Phase::Loading, Some((Some(keys), _))) => {
                     let (loaded, all) = (restoring.loaded(observed, plan), restoring.shards);
@@ -64,12 +66,13 @@ impl Restored {
             };
         let is_late = |record: &Record| record.stage >= Stage::Loaded && record.restore.id() != restore.id();
         if restoring.record.as_ref().is_some_and(is_late) {
-            message.push_str("; spec.restore was changed after the data was loaded, without effect");
+            message.push_str("; a change to spec.restore was ignored because the data was already loaded");
         }
         let origin = restoring.record.as_ref().and_then(|record| record.origin.as_ref());
         let inherits = !restoring.has_own_groups && origin.is_some_and(|origin| !origin.groups.is_empty());
         if inherits && restoring.phase == Phase::Finished {
-            message.push_str("; its key groups stay in force, and belong into spec.keyGroups");
+            message
+                .push_str("; the restored key groups remain in effect and should be added to spec.keyGroups");
         }
         let mut verdict = Verdict::new(restoring.phase == Phase::Finished, reason, message);
         let fault = match heard {
@@ -83,7 +86,7 @@ impl Restored {
         let mut problem = (restoring.phase == Phase::Refused)
             .then(|| Problem { reason: HAS_DATA.to_owned(), message: REFUSAL.to_owned() });
         if let Some((reason, why)) = fault {
-            verdict.message = format!("the restore fails, and is tried again: {why}");
+            verdict.message = format!("the restore failed and is being retried: {why}");
             verdict.reason = reason;
             problem = Some(Problem { reason: RESTORE_FAILS.to_owned(), message: verdict.message.clone() });
         }
@@ -93,7 +96,8 @@ impl Restored {
         Some(Self { verdict, problem, awaits_nodes })
     }
 
-    /// Keeps the cluster from being Ready until the restore is finished, and speaks of the restore where the planner speaks of a source.
+    /// Keeps Ready false until the restore has finished, and replaces the planner's messages about a source
+    /// with the restore's.
     pub fn explain(&self, status: &mut ClusterStatus) {
         let Verdict { holds: false, reason, message } = &self.verdict else { return };
         status.conditions.retain(|one| one.kind != ConditionKind::Adopting);
@@ -124,22 +128,22 @@ pub(super) fn of_masters(observed: &Observed) -> Option<String> {
     })
 }
 
-/// Which data of which cluster a record stands for.
+/// Describes which data a record restores, and from which cluster.
 fn describe(record: &Record) -> String {
     let Record { origin: Some(origin), restore, .. } = record else { return String::new() };
-    let part = if restore.keys.is_empty() { "the data" } else { "the chosen keys" };
+    let part = if restore.keys.is_empty() { "the data" } else { "the selected keys" };
     let backup = restore.backup.as_ref().map_or_else(String::new, |name| format!(" (backup {name})"));
     format!("{part} of {} as of {}{backup}", origin.cluster, moment(origin.time_ms))
 }
 
-/// The event for a record that has followed another one.
+/// The event for the transition from `before` to `record`, if any.
 pub(super) fn event(before: Option<&Record>, record: &Record) -> Option<Turn> {
     let (reason, message) = match record.stage {
         Stage::Loading if before.is_none_or(|before| before.origin != record.origin) => {
-            ("Restoring", format!("restores {}", describe(record)))
+            ("Restoring", format!("restoring {}", describe(record)))
         }
         Stage::Finished if before.is_some_and(|before| before.stage != Stage::Finished) => {
-            ("RestoreFinished", format!("has {}, and takes writes", describe(record)))
+            ("RestoreFinished", format!("restored {}; the cluster now accepts writes", describe(record)))
         }
         _ => return None,
     };

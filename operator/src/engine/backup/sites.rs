@@ -1,4 +1,4 @@
-//! The condition SitesInSync, and the events about the sites. Pure.
+//! Computes the SitesInSync condition and the cross-site replication events, without I/O.
 
 use kv_core::sites::{
     Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, Mode, PeerReport, SiteReport, SiteRole, Stage,
@@ -13,14 +13,14 @@ const CONNECTING: &str = "Connecting";
 const COPYING: &str = "Copying";
 const SWITCHING_OVER: &str = "SwitchingOver";
 
-/// The reasons for which a promotion by force can be the remedy.
+/// Condition reasons that a forced promotion may resolve.
 const LOSSES: [&str; 5] =
     ["PeerUnreachable", "PeerRefusesLogin", "PeerHasNoSites", "Unrelated", "PrimaryLostData"];
 
-/// The steps of the lag in the status, in seconds. An exact one would have the status written all the time.
+/// Lag buckets for the status, in seconds. Reporting the exact lag would cause constant status writes.
 const STEPS: [u64; 10] = [2, MOST_LAG_MS / 1000, 10, 30, 60, 300, 900, 3600, 6 * 3600, 24 * 3600];
 
-/// The part of a report that the condition shows. It stays the same while the sites are in sync.
+/// Reduces a report to what the condition shows. The result is stable while the sites are in sync.
 pub(super) fn gist(report: &SiteReport) -> SiteReport {
     let step = |lag_ms: u64| STEPS.into_iter().rfind(|step| step * 1000 <= lag_ms).unwrap_or(0) * 1000;
     let peer = |peer: &PeerReport| PeerReport {
@@ -38,7 +38,7 @@ pub(super) fn gist(report: &SiteReport) -> SiteReport {
     }
 }
 
-/// What users were last told.
+/// The most recently reported state.
 #[derive(Debug, Default)]
 pub(super) struct InSync {
     verdict: Option<Verdict>,
@@ -47,7 +47,7 @@ pub(super) struct InSync {
 }
 
 impl InSync {
-    /// Goes on from the status that the last engine left, so that the condition does not change with the operator.
+    /// Resumes from the previous engine's status, so that an operator restart does not change the condition.
     pub fn of(before: Option<&KvClusterStatus>) -> Self {
         let found =
             before.into_iter().flat_map(|status| &status.conditions).find(|one| one.type_ == SITES_IN_SYNC);
@@ -57,17 +57,16 @@ impl InSync {
         }
     }
 
-    /// Takes in what was heard. Returns the condition, and the events.
+    /// Processes the latest result from `kv-backup`. Returns the condition and any events.
     pub fn look(&mut self, heard: &Heard, sites: &Sites) -> (Verdict, Vec<Turn>) {
         let report = if let Heard::Report(report) = heard { report.sites.as_ref() } else { None };
         let now = match (report, heard) {
             (Some(report), _) if sites.mode == Mode::ActiveActive => judge_active(report, sites),
             (Some(report), _) => judge(report, sites),
             (None, Heard::Fault(why)) => Verdict::new(false, "LinkNotRunning", why.clone()),
-            (None, _) => self
-                .verdict
-                .clone()
-                .unwrap_or_else(|| Verdict::new(false, CONNECTING, "the link is about to start".to_owned())),
+            (None, _) => self.verdict.clone().unwrap_or_else(|| {
+                Verdict::new(false, CONNECTING, "the cross-site replicator is starting".to_owned())
+            }),
         };
         let before = self.verdict.replace(now.clone());
         let mut events = Vec::new();
@@ -80,7 +79,7 @@ impl InSync {
             {
                 tell(false, "SiteRoleChanged", role(stage, sites));
             }
-            // The status has them, too, so a new operator does not tell them again.
+            // Receipts are also kept in the status, so a new operator does not emit them again.
             for (reason, text) in receipts(report) {
                 if before.as_ref().is_none_or(|before| !before.message.contains(&text)) {
                     tell(true, reason, text);
@@ -99,12 +98,12 @@ fn role(stage: &Stage, sites: &Sites) -> String {
     let role = match stage.role {
         SiteRole::Primary => "is the primary",
         SiteRole::Standby => "is the standby",
-        SiteRole::Demoted => "has stopped taking writes",
+        SiteRole::Demoted => "has stopped accepting writes",
     };
     format!("this site ({}) {role} in site epoch {}", sites.own, stage.epoch)
 }
 
-/// What the present epoch has cost, with the reasons of the events.
+/// Describes any writes lost in the current site epoch, as pairs of event reason and message.
 fn receipts(report: &SiteReport) -> impl Iterator<Item = (&'static str, String)> {
     let stage = report.stage.as_ref();
     let discarded = report.discarded.filter(|one| stage.is_some_and(|stage| stage.epoch == one.epoch));
@@ -152,18 +151,20 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
     let force_waits = stage.is_some_and(is_forced) && !is(SiteRole::Primary);
     let (holds, reason, cause) = match &report.problem {
         Some(problem) => (false, problem.reason.as_str(), Some(problem.message.clone())),
-        None if stage.is_none() => (false, CONNECTING, Some(format!("the link waits for the site {peer}"))),
+        None if stage.is_none() => {
+            (false, CONNECTING, Some(format!("the cross-site replicator is waiting for site {peer}")))
+        }
         None if is(SiteRole::Demoted)
             || (is_close && sites.primary != leader && theirs == Some(&sites.primary)) =>
         {
-            (false, SWITCHING_OVER, Some("the sites switch over".to_owned()))
+            (false, SWITCHING_OVER, Some("a site switchover is in progress".to_owned()))
         }
         None if report.lag_ms.is_none() || (!is_close && report.slots_to_copy > 0) => {
             let left = Some(report.slots_to_copy).filter(|slots| *slots > 0);
             (
                 false,
                 COPYING,
-                Some(left.map_or("the standby is about to have a full copy".to_owned(), |slots| {
+                Some(left.map_or("the standby is finishing its full resync".to_owned(), |slots| {
                     format!("the standby has up to {slots} slots left to copy")
                 })),
             )
@@ -187,7 +188,9 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
     let force = force.map(|stage| {
         if force_waits {
             let seconds = FORCE_AFTER_MS / 1000;
-            return format!("spec.sites.forceEpoch waits until {peer} has been away for {seconds} s");
+            return format!(
+                "spec.sites.forceEpoch takes effect once {peer} has been unreachable for {seconds} s"
+            );
         }
         format!(
             "if {peer} is lost, set primary: {} and forceEpoch: {} in spec.sites",
@@ -201,7 +204,8 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
     Verdict::new(holds, reason, parts.join("; "))
 }
 
-/// The condition of an active-active site. It tells of the writes that come here; the other sites tell of the other direction.
+/// The condition for an active-active site. It covers incoming replication only; the peers report the other
+/// direction.
 fn judge_active(report: &SiteReport, sites: &Sites) -> Verdict {
     let unknown = PeerReport::default();
     let peers =
@@ -220,7 +224,7 @@ fn judge_active(report: &SiteReport, sites: &Sites) -> Verdict {
     parts.dedup();
     parts.push(format!("this site ({}) is active, and {} is the primary", sites.own, sites.primary));
     parts.extend(peers().map(|(name, peer)| match (peer.lag_ms, peer.slots_to_copy) {
-        (None, 0) => format!("it waits for {name}"),
+        (None, 0) => format!("it is waiting for {name}"),
         (None, slots) => format!("it has up to {slots} slots of {name} left to merge"),
         (Some(lag_ms), slots) if slots == 0 || lag_ms < MOST_LAG_MS => {
             format!("it lags behind {name} {}", lag(lag_ms))
@@ -297,7 +301,7 @@ mod tests {
         for (lag_ms, slots_to_copy, problem, reason, end) in [
             (Some(4999), 5, None, "InSync", "behind eu by less than 2 s; it lags behind ap by less than 5 s"),
             (Some(5000), 0, None, "SiteBehind", "behind ap by more than 5 s"),
-            (None, 0, None, "Connecting", "it waits for ap"),
+            (None, 0, None, "Connecting", "it is waiting for ap"),
             (None, 5, None, "Copying", "up to 1024 slots of ap left to merge"),
             (Some(45_000), 0, problem, "PeerUnreachable", "behind ap by more than 30 s"),
         ] {
@@ -315,7 +319,9 @@ mod tests {
         for (problem, reason) in [(None, "ForceWaits"), (problem, "PeerUnreachable")] {
             let verdict = judge(&SiteReport { problem, ..standby(0) }, &sites);
             assert_eq!(verdict.reason, reason);
-            assert!(verdict.message.ends_with("forceEpoch waits until eu has been away for 20 s"));
+            assert!(
+                verdict.message.ends_with("forceEpoch takes effect once eu has been unreachable for 20 s")
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! Schedules, conditions, and the steps of a restore.
+//! Tests of backup schedules, conditions and the restore state machine.
 
 use kv_core::backup::catalog::Manifest;
 use kv_core::backup::orders::{self, Contents, Drill, Origin, Report, RestoreReport};
@@ -71,7 +71,7 @@ fn restorable_tells_of_each_fault_once() {
         (Heard::Nothing, false, "NoBackupYet", &[][..]),
         (heard(with_backups(&[])), false, "NoBackupYet", &[]),
         (heard(with_backups(&[1])), true, "BackedUp", &["BackupCompleted"]),
-        // The program restarts, and reads the store.
+        // `kv-backup` restarts and reads the store.
         (Heard::Nothing, true, "BackedUp", &[]),
         (heard(Report::default()), true, "BackedUp", &[]),
         (heard(failing(with_backups(&[1]), "store")), false, "StoreRefuses", &["StoreRefuses"]),
@@ -109,7 +109,7 @@ fn asked(fields: &str) -> Restore {
         .unwrap()
 }
 
-/// A shard of two nodes under a restore, and the record that is stored.
+/// A two-node shard being restored, and its persisted record.
 struct Scene {
     spec: ClusterSpec,
     observed: Observed,
@@ -121,7 +121,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Nodes that are empty, and have no config.
+    /// Starts with empty, unconfigured nodes.
     fn new() -> Self {
         let (spec, observed) = shard(2, 0);
         let origin = Some(Origin { cluster: "old/1".into(), time_ms: 5, ..Origin::default() });
@@ -139,7 +139,7 @@ impl Scene {
         self.observed.shards[0].nodes.iter_mut().filter_map(|node| node.report.as_mut())
     }
 
-    /// Makes a pass as a new engine would, and stores its record.
+    /// Runs a pass as a new engine would, and stores the resulting record.
     fn pass(&mut self) -> (Restoring, ClusterSpec, Plan) {
         let mut restoring =
             Restoring::of("u", Some(&self.asked), self.record.clone(), &self.spec, &self.observed).unwrap();
@@ -156,7 +156,7 @@ impl Scene {
         (restoring, spec, plan)
     }
 
-    /// Founds the shard as planned, and gives both nodes their data.
+    /// Bootstraps the shard as planned and marks both nodes as loaded.
     fn load(&mut self) {
         let Step::Do(Action::Accept { config, .. }, _) = self.pass().2.shards.remove(0).step else {
             panic!("not founded")

@@ -1,4 +1,4 @@
-//! Words a pause, a hibernation and updates that wait: in the conditions, and as events.
+//! Conditions and events for paused clusters, hibernation and deferred updates.
 
 use std::time::Duration;
 
@@ -10,20 +10,22 @@ use super::hibernation::Progress;
 use crate::crd::{HIBERNATED, KvClusterStatus, PAUSED, RESTARTING, Windows};
 use crate::engine::turns::Turn;
 
-/// The reason of the condition Paused, and those of Hibernated.
+/// The reason of the Paused condition, followed by the reasons of Hibernated.
 const BY_SPEC: &str = "PausedBySpec";
 const STOPPING: &str = "StoppingNodes";
 const STOPPED: &str = "NodesStopped";
 const STARTING: &str = "StartingNodes";
 
-/// The reasons of Ready and Progressing on the way into a hibernation and out of it.
+/// Reasons of Ready and Progressing while entering and leaving hibernation.
 const HIBERNATING: &str = "Hibernating";
 const WAKING: &str = "Waking";
 
-/// For how long nodes that are missing after a hibernation are no fault. They need machines, images and volumes, and load their data.
+/// How long missing nodes are tolerated after hibernation. Allows for scheduling, pulling images, attaching
+/// volumes and loading data.
 pub(super) const WAKING_TIME: Duration = Duration::from_secs(300);
 
-/// The type of the conditions Paused and Hibernated, which are told by their reasons: [`ConditionKind`] can get no further variant.
+/// Identifies the Paused and Hibernated conditions by their reasons, because adding a variant to
+/// [`ConditionKind`] would be a breaking change.
 pub(in crate::engine) fn condition_type(condition: &Condition) -> Option<&'static str> {
     match condition.reason.as_str() {
         BY_SPEC => Some(PAUSED),
@@ -32,13 +34,13 @@ pub(in crate::engine) fn condition_type(condition: &Condition) -> Option<&'stati
     }
 }
 
-/// What a pass has found.
+/// The lifecycle state observed in one reconciliation pass.
 #[derive(Debug, Default)]
 pub(super) struct Facts {
     pub windows: Windows,
-    /// What is outdated, and may not be restarted now.
+    /// Outdated nodes and proxies whose restart is deferred.
     pub deferred: Vec<String>,
-    /// The nodes whose restart a user has asked for.
+    /// Nodes with a user-requested restart.
     pub restarting: Vec<String>,
     pub pause: Option<Pause>,
     pub hibernation: Option<Progress>,
@@ -47,9 +49,9 @@ pub(super) struct Facts {
 /// A paused cluster.
 #[derive(Debug, Default)]
 pub(super) struct Pause {
-    /// What waits for the end of the pause.
+    /// The changes that are deferred until the cluster resumes.
     pub waits: Vec<String>,
-    /// Whether a master is being replaced, or a move of slots is still under way.
+    /// Whether a master is being replaced or a slot migration is still in progress.
     pub is_busy: bool,
 }
 
@@ -61,7 +63,7 @@ enum Sleep {
     Waking(Instant),
 }
 
-/// Changes the conditions by the facts, and remembers what users were told.
+/// Applies the lifecycle state to the conditions, and tracks what has been reported.
 #[derive(Debug)]
 pub(in crate::engine) struct Explainer {
     pub(super) facts: Facts,
@@ -70,7 +72,7 @@ pub(in crate::engine) struct Explainer {
 }
 
 impl Explainer {
-    /// `before` is the status that the last engine of this cluster left, if there was one.
+    /// `before` is the status left by the cluster's previous engine, if any.
     pub fn of(before: Option<&KvClusterStatus>, now: Instant) -> Self {
         let mut conditions = before.into_iter().flat_map(|status| &status.conditions);
         let was_paused = conditions.clone().any(|one| one.type_ == PAUSED);
@@ -83,29 +85,29 @@ impl Explainer {
         Self { facts: Facts::default(), was_paused, sleep }
     }
 
-    /// Whether nodes start after a hibernation. Their elections are no news then.
+    /// Whether nodes are starting after hibernation. Elections are expected then, and are not reported.
     pub fn is_waking(&self) -> bool {
         matches!(self.sleep, Sleep::Waking(_))
     }
 
-    /// Whether the nodes may stop for a hibernation, or have. Until then they may take writes.
+    /// Whether the nodes are stopping or have stopped for hibernation. Until then they may accept writes.
     pub fn stops_nodes(&self) -> bool {
         matches!(self.facts.hibernation, Some(Progress::Stopping | Progress::Stopped))
     }
 
-    /// Whether no node and no proxy is left, as the spec says.
+    /// Whether all nodes and proxies have stopped for hibernation.
     pub fn is_hibernated(&self) -> bool {
         self.sleep == Sleep::Hibernated
     }
 
-    /// When the next update window opens, or the present one ends.
+    /// When the next update window opens or the current one closes.
     pub fn next_change(&self) -> Option<Instant> {
         let left = self.facts.windows.until()?.duration_since(Timestamp::now());
         Instant::now().checked_add(left.try_into().unwrap_or_default())
     }
 
-    /// Changes the conditions of a status. Returns the events, and the conditions Paused and Hibernated. `problems` are the faults
-    /// that the planner does not see.
+    /// Updates the conditions in `status`. Returns the events and the Paused and Hibernated conditions.
+    /// `problems` are failures that the planner does not know about.
     pub fn explain(
         &mut self,
         status: &mut ClusterStatus,
@@ -138,7 +140,9 @@ impl Explainer {
         };
         match (std::mem::replace(&mut self.was_paused, paused.is_some()), &paused) {
             (false, Some(paused)) => tell(PAUSED, &paused.message),
-            (true, None) => tell("Resumed", "the pause is over, and the spec is carried out again"),
+            (true, None) => {
+                tell("Resumed", "the cluster is no longer paused, and spec changes are applied again")
+            }
             _ => {}
         }
         match self.sleep {
@@ -153,10 +157,10 @@ impl Explainer {
 }
 
 const NOTHING_RUNS: &str =
-    "no node runs, and the data is on the volumes; set spec.state to Running to wake the cluster";
-const SLOTS_WAIT: &str = "slots do not move until spec.state is Running";
-const NODES_STOP: &str = "the nodes save their data, and then stop";
-const NODES_START: &str = "the nodes start from their volumes";
+    "all nodes are stopped, and the data is on the volumes; set spec.state to Running to wake the cluster";
+const SLOTS_WAIT: &str = "slot migration is paused until spec.state is Running";
+const NODES_STOP: &str = "the nodes will save their data and then stop";
+const NODES_START: &str = "the nodes are starting from their volumes";
 
 fn is_awake(status: &ClusterStatus) -> bool {
     let is_unsure = |one: &Condition| match one.kind {
@@ -178,7 +182,7 @@ fn set(status: &mut ClusterStatus, kind: ConditionKind, holds: bool, reason: &st
     }
 }
 
-/// The condition Paused or Hibernated, see [`condition_type`].
+/// Builds a Paused or Hibernated condition. See [`condition_type`].
 fn own(status: bool, reason: &str, message: &str) -> Condition {
     Condition {
         kind: ConditionKind::Adopting,
@@ -188,7 +192,7 @@ fn own(status: bool, reason: &str, message: &str) -> Condition {
     }
 }
 
-/// Lets only problems make the cluster Degraded, and not the nodes that are missing.
+/// Sets Degraded from `problems` alone, ignoring missing nodes.
 fn degrade_by(status: &mut ClusterStatus, problems: &[Problem], reason: &str, message: &str) {
     let messages: Vec<_> = problems.iter().map(|problem| problem.message.as_str()).collect();
     match problems.first() {
@@ -197,7 +201,7 @@ fn degrade_by(status: &mut ClusterStatus, problems: &[Problem], reason: &str, me
     }
 }
 
-/// The first few of some names, and how many more there are.
+/// Lists the first few names and counts the rest.
 pub(super) fn some(names: &[String]) -> String {
     const SHOWN: usize = 3;
     let shown = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
@@ -208,17 +212,20 @@ pub(super) fn some(names: &[String]) -> String {
 }
 
 impl Facts {
-    /// The reason and the message of the condition UpToDate, if a restart was asked for or waits.
+    /// Reason and message of the UpToDate condition if a restart is requested or deferred.
     fn restarts(&self) -> Option<(&'static str, String)> {
         let deferred = some(&self.deferred);
         if !self.restarting.is_empty() {
-            Some((RESTARTING, format!("a restart was asked for: {}", some(&self.restarting))))
+            Some((RESTARTING, format!("a restart was requested: {}", some(&self.restarting))))
         } else if self.deferred.is_empty() {
             None
         } else if self.pause.is_some() || self.hibernation.is_some() {
-            Some((PAUSED, format!("the restart of {deferred} waits until spec.state is Running")))
+            Some((PAUSED, format!("the restart of {deferred} is deferred until spec.state is Running")))
         } else {
-            Some(("WaitingForWindow", format!("the update of {deferred} waits for spec.updates.windows")))
+            Some((
+                "WaitingForWindow",
+                format!("the update of {deferred} is waiting for spec.updates.windows"),
+            ))
         }
     }
 
@@ -226,7 +233,7 @@ impl Facts {
         match &self.windows {
             Windows::Always => None,
             Windows::Open(_) => Some("an update window is open".to_owned()),
-            Windows::Closed(None) => Some("no further update window opens".to_owned()),
+            Windows::Closed(None) => Some("no further update window is scheduled".to_owned()),
             Windows::Closed(Some(next)) => Some(format!("the next update window opens at {next}")),
         }
     }
@@ -241,7 +248,7 @@ impl Facts {
         }
     }
 
-    /// What holds changes back, for a preview.
+    /// Explains why changes are deferred, for a plan preview.
     #[cfg(feature = "kubernetes")]
     pub(super) fn waits(&self) -> Vec<String> {
         match (&self.hibernation, &self.pause) {
@@ -250,7 +257,7 @@ impl Facts {
             (None, Some(pause)) => vec![pause.message()],
             (None, None) => {
                 let closed = self.window().filter(|_| self.windows.is_closed());
-                let closed = closed.map(|window| format!("no pod is replaced for an update now; {window}"));
+                let closed = closed.map(|window| format!("rolling updates are deferred; {window}"));
                 self.restarts().map(|(_, message)| message).into_iter().chain(closed).collect()
             }
         }
@@ -260,14 +267,13 @@ impl Facts {
 impl Pause {
     fn message(&self) -> String {
         match self.waits.as_slice() {
-            [] => {
-                "nothing is changed until spec.state is Running; lost masters are still replaced".to_owned()
-            }
+            [] => "changes are deferred until spec.state is Running; failover still works".to_owned(),
             waits => format!("waiting until spec.state is Running: {}", waits.join("; ")),
         }
     }
 
-    /// A paused cluster is Ready only while nothing waits: tools would take the spec for rolled out otherwise.
+    /// A paused cluster is Ready only if no changes are deferred. Otherwise tools would consider the spec
+    /// rolled out.
     fn explain(&self, status: &mut ClusterStatus) -> Condition {
         let message = self.message();
         if !self.waits.is_empty() && find(status, ConditionKind::Ready).is_some_and(|ready| ready.status) {
@@ -282,12 +288,13 @@ impl Pause {
 
 fn explain_hibernation(progress: &Progress, status: &mut ClusterStatus, problems: &[Problem]) -> Condition {
     let message = match progress {
-        Progress::Settling => "waits for the changes that are under way".to_owned(),
-        Progress::Saving(wait) => format!("writes are held; {wait}"),
+        Progress::Settling => "waiting for changes in progress to finish".to_owned(),
+        Progress::Saving(wait) => format!("writes are paused; {wait}"),
         Progress::Blocked(why) => format!(
-            "the nodes do not stop, since writes would be lost: {why}; a remedy in the spec needs spec.state Running"
+            "cannot stop the nodes without losing writes: {why}; to fix this in the spec, also set \
+             spec.state to Running"
         ),
-        Progress::Stopping => "nodes and proxies stop".to_owned(),
+        Progress::Stopping => "nodes and proxies are stopping".to_owned(),
         Progress::Stopped => NOTHING_RUNS.to_owned(),
     };
     let is_over = *progress == Progress::Stopped;
@@ -300,7 +307,7 @@ fn explain_hibernation(progress: &Progress, status: &mut ClusterStatus, problems
         Progress::Saving(_) | Progress::Stopping | Progress::Stopped => {
             use ConditionKind::{Degraded, Progressing, Ready, Rebalancing, UpToDate};
             degrade_by(status, problems, reason, &message);
-            // Without this condition, the slots would count as moved.
+            // Without this condition, rebalancing would appear to be complete.
             set(status, Rebalancing, false, Reason::RebalancingPaused.code(), SLOTS_WAIT);
             status
                 .conditions
@@ -316,7 +323,7 @@ fn explain_hibernation(progress: &Progress, status: &mut ClusterStatus, problems
 }
 
 fn explain_waking(status: &mut ClusterStatus, problems: &[Problem]) -> Condition {
-    // A problem says more than that nodes start.
+    // A problem's reason is more informative than Waking.
     for condition in status.conditions.iter_mut().filter(|_| problems.is_empty()) {
         if matches!(
             (condition.kind, condition.status),

@@ -1,8 +1,8 @@
-//! When the nodes of a cluster that hibernates may stop. Pure.
+//! Decides when the nodes of a hibernating cluster may stop. Performs no I/O.
 //!
-//! First the steps that are under way end. Then the masters hold writes until every node has the same offset on its disk. So no
-//! acknowledged write is lost, and each replica later goes on from its own files. A new engine begins anew, unless the provider has
-//! stopped the nodes already.
+//! First, steps in progress are allowed to finish. Then the masters pause writes until every node has
+//! persisted the same offset. As a result, no acknowledged write is lost, and each replica can later resume
+//! from its own files. A new engine starts over, unless the provider has already stopped the nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,45 +13,46 @@ use kv_core::plan::{NodeObserved, Observed, Plan, Presence, ShardObserved, Step}
 use kv_core::spec::ClusterSpec;
 use tokio::time::Instant;
 
-/// For how long steps that are under way are waited for, and then replicas. A cluster that is not well can hibernate, too.
+/// How long to wait for steps in progress, and then again for replicas. The timeout allows an unhealthy
+/// cluster to hibernate.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// For how long the last writes may take to reach the store of `spec.backup`. The volumes have them in any case.
+/// How long to wait for the last writes to reach the backup store. They are on the volumes either way.
 const ARCHIVING: Duration = Duration::from_secs(10);
 
 /// A node whose last report is older than this many milliseconds may have more data by now.
 const FRESH_MS: u64 = 2000;
 
-/// The answer of a node that was asked to put all its data on its disk.
+/// A node's reply to a request to persist all of its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Save {
-    /// The data up to this offset is there.
+    /// Data is persisted up to this offset.
     At(u64),
-    /// It is not there yet, or the node did not answer.
+    /// The data is not persisted yet, or the node did not reply.
     Pending,
-    /// The node is of a release that cannot be asked. It syncs its append-only file when it stops.
+    /// The node's release does not support the request. It syncs its AOF at shutdown.
     Unsupported,
-    /// The disk refuses, with this error.
+    /// Writing to disk failed with this error.
     Failed(String),
-    /// The node has heard that the cluster does not hibernate.
+    /// The node has been told that hibernation was cancelled.
     Cancelled,
 }
 
-/// The last answer of each node, by its run id.
+/// Each node's last reply, keyed by run ID.
 pub type Saves = BTreeMap<String, Save>;
 
-/// How far a hibernation is.
+/// The progress of hibernation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// Steps and moves of slots are under way.
+    /// Steps or slot migrations are still in progress.
     Settling,
-    /// Writes are held. The text says what is waited for.
+    /// Writes are paused. The string describes what is pending.
     Saving(String),
     /// Stopping would lose data, for this reason.
     Blocked(String),
     /// The nodes may stop.
     Stopping,
-    /// No node and no proxy is left.
+    /// All nodes and proxies have stopped.
     Stopped,
 }
 
@@ -62,26 +63,28 @@ enum Stage {
     Settling(Instant),
     Saving(Instant),
     Stopping,
-    /// The nodes hold writes and have saved their data in vain, and are yet to hear that.
+    /// Hibernation was cancelled after the nodes paused writes and saved their data. They have not been told
+    /// yet.
     Cancelled,
 }
 
-/// What the engine remembers of a hibernation.
+/// Hibernation state carried over between reconciliation passes.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Hibernation {
     stage: Stage,
     pub(super) saves: Saves,
-    /// Until when the store of `spec.backup` has all writes; `None` unless the stream is archived.
+    /// The time up to which all writes are archived, or `None` if the stream is not being archived.
     pub(super) archived: Option<Instant>,
-    /// Since when the nodes have had all data on their disks.
+    /// When the nodes finished persisting their data.
     saved_since: Option<Instant>,
-    /// Since when no hibernation has been under way, and no workload stopped.
+    /// Start of the current period with no hibernation in progress and no stopped workloads.
     awake_since: Option<Instant>,
 }
 
 impl Hibernation {
-    /// Takes in a pass in which the cluster is not to hibernate. Returns whether the nodes must be told that; the caller then calls
-    /// [`Hibernation::told`]. Nodes that were allowed to stop are not told: they may need their snapshots.
+    /// Called in each pass in which the cluster should not hibernate. Returns whether the nodes must be told
+    /// of a cancellation, after which the caller calls [`Hibernation::told`]. Nodes that were allowed to stop
+    /// are not told, because they may need their snapshots.
     pub(super) fn cancel(&mut self, has_stopped: bool) -> bool {
         let is_due = !has_stopped && matches!(self.stage, Stage::Saving(_) | Stage::Cancelled);
         self.stage = if is_due { Stage::Cancelled } else { Stage::Awake };
@@ -96,8 +99,9 @@ impl Hibernation {
         self.stage = Stage::Awake;
     }
 
-    /// Whether a node may keep a snapshot that nothing renews: it has missed the cancellation, or an earlier engine has had it save.
-    /// This is false until the cluster has been awake for a while. A node that was allowed to stop may still be about to.
+    /// Whether a node might still have a hibernation snapshot that will go stale, because it missed the
+    /// cancellation or an earlier engine requested the save. Returns false until the cluster has been awake
+    /// for a while, because a node that was allowed to stop may still be about to do so.
     pub(super) fn may_keep_snapshot(
         &mut self,
         spec: &ClusterSpec,
@@ -109,7 +113,8 @@ impl Hibernation {
         now - *self.awake_since.get_or_insert(now) >= PATIENCE && is_untold
     }
 
-    /// Takes in a pass. `has_stopped` says whether the provider was told to stop the nodes, by this engine or an earlier one.
+    /// Advances hibernation by one pass. `has_stopped` is true if this or an earlier engine has told the
+    /// provider to stop the nodes.
     pub(super) fn look(
         &mut self,
         spec: &ClusterSpec,
@@ -132,7 +137,7 @@ impl Hibernation {
             Stage::Stopping => return Progress::Stopping,
         };
         let check = Check { uid: &observed.uid, saves: &self.saves, has_aof: has_aof(spec) };
-        // The source still has all data of a shard that follows it.
+        // A shard that replicates from a source can recover all of its data from there.
         let follows = |index| plan.shards.iter().any(|shard| shard.index == index && shard.follows);
         let shards = observed.shards.iter().filter(|shard| !follows(shard.index));
         let waits = shards.filter_map(|shard| match now - since < PATIENCE {
@@ -148,15 +153,16 @@ impl Hibernation {
         wait.unwrap_or(Progress::Stopping)
     }
 
-    /// Takes in that the nodes have saved their data. Returns what is waited for while the store lacks the last writes.
+    /// Called once the nodes have saved their data. Returns the progress to report while the last writes are
+    /// not archived yet.
     fn wait_for_store(&mut self, now: Instant) -> Option<Progress> {
         let since = *self.saved_since.get_or_insert(now);
         let waits = self.archived.is_some_and(|archived| archived < since) && now - since < ARCHIVING;
-        waits.then(|| Progress::Saving("waits for kv-backup to store the last writes".to_owned()))
+        waits.then(|| Progress::Saving("waiting for kv-backup to archive the last writes".to_owned()))
     }
 }
 
-/// Whether the spec leaves nodes their append-only file.
+/// Whether the spec leaves the AOF enabled.
 fn has_aof(spec: &ClusterSpec) -> bool {
     !spec
         .config
@@ -164,7 +170,7 @@ fn has_aof(spec: &ClusterSpec) -> bool {
         .any(|(name, value)| name.eq_ignore_ascii_case("appendonly") && value.eq_ignore_ascii_case("no"))
 }
 
-/// Whether a shard takes a step, or slots are on their way.
+/// Whether any shard step or slot migration is in progress.
 pub(super) fn is_busy(plan: &Plan) -> bool {
     !plan.under_way.is_empty() || plan.shards.iter().any(|shard| acts(&shard.step))
 }
@@ -178,13 +184,13 @@ pub(super) fn acts(step: &Step) -> bool {
     }
 }
 
-/// The reports of the nodes that answer, and are not about to end.
+/// Reports from responsive nodes that are not terminating.
 pub(super) fn staying(observed: &Observed) -> impl Iterator<Item = &NodeReport> {
     let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
     nodes.filter(|node| node.presence == Presence::Running).filter_map(|node| report(node, &observed.uid))
 }
 
-/// The reports of the nodes that run and answer.
+/// Reports from running, responsive nodes.
 pub(super) fn answering(observed: &Observed) -> impl Iterator<Item = &NodeReport> {
     observed.shards.iter().flat_map(running).filter_map(|node| report(node, &observed.uid))
 }
@@ -200,35 +206,37 @@ fn report<'a>(node: &'a NodeObserved, uid: &ClusterUid) -> Option<&'a NodeReport
 struct Check<'a> {
     uid: &'a ClusterUid,
     saves: &'a Saves,
-    /// Whether the spec gives nodes an append-only file.
+    /// Whether the AOF is enabled.
     has_aof: bool,
 }
 
 impl Check<'_> {
-    /// What is waited for until every node of a shard has all data on its disk.
+    /// Describes what is pending until every node of the shard has persisted all data.
     fn all_nodes(&self, shard: &ShardObserved) -> Option<String> {
         let mut reports = running(shard).filter_map(|node| report(node, self.uid));
         let master = reports.find(|report| report.state == NodeState::Master);
         running(shard).find_map(|node| {
             let what = match report(node, self.uid) {
                 None => "answer",
-                Some(own) if own.state == NodeState::Master && !own.paused => "hold writes",
+                Some(own) if own.state == NodeState::Master && !own.paused => "pause writes",
                 Some(own) if master.is_some_and(|master| master.offset != own.offset) => "catch up",
                 Some(own) if !self.is_saved(own) => "save its data",
                 Some(_) => return None,
             };
-            Some(format!("waits for {} to {what}", node.name))
+            Some(format!("waiting for {} to {what}", node.name))
         })
     }
 
-    /// What is waited for until the newest data of a shard is on one disk. The other nodes may then need a full copy.
+    /// Describes what is pending until at least one node has persisted the shard's latest data. The other
+    /// nodes may need a full resync later.
     fn newest_data(&self, shard: &ShardObserved) -> Option<Progress> {
         let reports = running(shard).filter_map(|node| report(node, self.uid));
         let has_master = reports.clone().any(|report| report.state == NodeState::Master);
         let silent = running(shard).find(|node| report(node, self.uid).is_none());
         if let Some(NodeObserved { name, .. }) = silent.filter(|_| !self.has_aof && !has_master) {
             return Some(Progress::Blocked(format!(
-                "{name} does not answer, and may have the newest data in memory only; bring it back, or stop it to give them up"
+                "{name} does not answer, and may have the newest data in memory only; bring it back, or \
+                 stop it to discard that data"
             )));
         }
         let place = |report: &NodeReport| (report.write_epoch, report.offset);
@@ -242,7 +250,7 @@ impl Check<'_> {
             Some(Save::Unsupported) => Progress::Blocked(format!(
                 "{name} has no append-only file, and its release cannot be asked to save; update it, or turn appendonly on"
             )),
-            _ => Progress::Saving(format!("waits for {name} to save its data")),
+            _ => Progress::Saving(format!("waiting for {name} to save its data")),
         });
         waits.min_by_key(|wait| matches!(wait, Progress::Blocked(_)))
     }

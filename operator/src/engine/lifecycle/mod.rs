@@ -1,7 +1,8 @@
-//! Keeps the engine to `spec.state` and `spec.updates`.
+//! Enforces `spec.state` and `spec.updates`.
 //!
-//! The planner knows neither. It does not see as outdated what may not be restarted now, and so plans failovers and repairs as always.
-//! `hibernation` decides when nodes may stop, and `conditions` tells users.
+//! The planner knows about neither. Nodes that may not be restarted now are presented to it as up to date, so
+//! it plans failovers and repairs as usual. `hibernation` decides when nodes may stop, and `conditions`
+//! reports the state.
 
 mod conditions;
 mod hibernation;
@@ -31,22 +32,22 @@ use crate::crd::WantedState;
 use crate::lifecycle::Lifecycle;
 use crate::provider::{Provider, Sighting, VOLUME_BEING_DELETED};
 
-/// For how long a master holds writes if it is not asked again: the most that nodes allow.
+/// How long a master pauses writes unless the request is renewed. This is the maximum that nodes allow.
 const HOLD_MS: u64 = 10_000;
 
-/// How the proxies are named among the nodes whose update waits.
+/// The entry for the proxies in the list of deferred updates.
 const PROXIES: &str = "the proxies";
 
-/// The pause between two requests to a node that cannot save its data.
+/// Retry delay when a node cannot save its data.
 const AFTER_FAILURE: Duration = Duration::from_secs(2);
 
-/// Begins no further move of slots, unless the cluster is to run. A move that is under way ends with its batch.
+/// Prevents new slot migrations unless `spec.state` is Running. A migration in progress completes its batch.
 pub(super) fn hold_moves(spec: &mut ClusterSpec) {
     spec.rebalance.paused |= Lifecycle::of(&spec.config).state != WantedState::Running;
 }
 
-/// Hides from the planner what may not be done now, and returns the facts so far. `is_asked` says whether a user has asked for the
-/// restart of a node.
+/// Hides deferred work from the planner and returns the initial facts for this pass. `is_asked` tells whether
+/// a user has requested a node's restart.
 fn defer(
     lifecycle: &Lifecycle,
     observed: &mut Observed,
@@ -57,7 +58,7 @@ fn defer(
     let runs = lifecycle.state == WantedState::Running;
     for node in observed.shards.iter_mut().flat_map(|shard| &mut shard.nodes) {
         if !runs {
-            // No master moves only because another place is better.
+            // Suppress switchovers that would only improve placement.
             node.site.steady_ms = 0;
         }
         match node.template {
@@ -74,22 +75,23 @@ fn defer(
     facts
 }
 
-/// What a paused cluster would do otherwise.
+/// Lists the work that is deferred because the cluster is paused.
 fn pause(lifecycle: &Lifecycle, observed: &Observed, plan: &Plan, deferred: &[String]) -> Pause {
     let has = |shard: u16| observed.shards.iter().find(|seen| seen.index == shard)?.workload_nodes;
     let scaled = plan.workloads.iter().filter(|wanted| has(wanted.shard) != Some(wanted.nodes));
     let scaled: Vec<_> = scaled.map(|wanted| wanted.shard.to_string()).collect();
     let waits = [
-        lifecycle.waiting.as_ref().map(|fields| format!("the change of {fields}")),
-        (!scaled.is_empty()).then(|| format!("the number of nodes of shard {}", conditions::some(&scaled))),
+        lifecycle.waiting.as_ref().map(|fields| format!("the change to {fields}")),
+        (!scaled.is_empty()).then(|| format!("the scaling of shard {}", conditions::some(&scaled))),
         (!deferred.is_empty()).then(|| format!("the restart of {}", conditions::some(deferred))),
-        (!plan.moves.is_empty()).then(|| "the move of slots".to_owned()),
+        (!plan.moves.is_empty()).then(|| "slot migration".to_owned()),
     ];
     Pause { waits: waits.into_iter().flatten().collect(), is_busy: hibernation::is_busy(plan) }
 }
 
 impl<P: Provider + 'static> Engine<P> {
-    /// Makes the plan of a pass, without the steps that `spec.state` and `spec.updates` forbid now.
+    /// Computes the plan for a pass, omitting the steps that `spec.state` and `spec.updates` currently
+    /// forbid.
     pub(super) fn plan_in_state(
         &mut self,
         spec: &ClusterSpec,
@@ -110,7 +112,7 @@ impl<P: Provider + 'static> Engine<P> {
         }
         let progress = match lifecycle.state {
             WantedState::Hibernated => {
-                // Shards are neither added nor removed while nobody can tell which slots they have.
+                // Do not add or remove shards while their slot ownership cannot be observed.
                 plan.workloads.clone_from(&sighting.workloads);
                 match sighting.problems.iter().find(|problem| problem.reason == VOLUME_BEING_DELETED) {
                     Some(problem) if !has_stopped => {
@@ -139,7 +141,7 @@ impl<P: Provider + 'static> Engine<P> {
         plan
     }
 
-    /// Takes the next step towards nodes that may stop.
+    /// Takes the next step towards stopping the nodes.
     fn hibernate(
         &mut self,
         spec: &ClusterSpec,
@@ -150,7 +152,7 @@ impl<P: Provider + 'static> Engine<P> {
         self.hibernation.archived = self.backups.archived();
         let progress = self.hibernation.look(spec, has_stopped, observed, plan, Instant::now());
         let (holds, stops) = (matches!(progress, Progress::Saving(_)), progress == Progress::Stopping);
-        // Each step would add to the stream of a master, which its replicas could then miss.
+        // Any step would append to a master's replication stream, and its replicas could miss that data.
         for shard in plan.shards.iter_mut().filter(|shard| stops || (holds && shard.serving)) {
             shard.step = Step::Nothing;
         }
@@ -167,7 +169,8 @@ impl<P: Provider + 'static> Engine<P> {
         progress
     }
 
-    /// Lets masters take writes again, and has nodes delete the snapshots of a hibernation that has begun and does not go on.
+    /// After a cancelled hibernation, resumes writes on the masters and tells the nodes to delete their
+    /// hibernation snapshots.
     fn cancel_hibernation(
         &mut self,
         spec: &ClusterSpec,
@@ -176,12 +179,12 @@ impl<P: Provider + 'static> Engine<P> {
         plan: &Plan,
     ) {
         let holds = self.hibernation.cancel(has_stopped);
-        // A job that still runs may be one that stops the workloads.
+        // A running apply job might be stopping the workloads.
         let is_awake = !has_stopped && !self.jobs.is_running(Job::Apply);
         if !(holds || (is_awake && self.hibernation.may_keep_snapshot(spec, observed, Instant::now()))) {
             return;
         }
-        // A switchover needs the writes held.
+        // Writes must stay paused during a switchover.
         let is_idle =
             |index| plan.shards.iter().any(|shard| shard.index == index && !hibernation::acts(&shard.step));
         let nodes: Vec<_> = hibernation::staying(observed)
@@ -191,12 +194,12 @@ impl<P: Provider + 'static> Engine<P> {
             })
             .collect();
         let tell = |(node, run_id, release): (NodeHandle, String, Option<Request>)| async move {
-            // An earlier release refuses, and has saved nothing.
+            // An older node rejects the command, but has not saved a snapshot either.
             let save = match node.cancel_persist().await {
                 Ok(()) | Err(ClientError::Protocol { .. }) => Save::Cancelled,
                 Err(error) => Save::Failed(error.to_string()),
             };
-            // A node that does not hear this holds writes a little longer.
+            // If this request is lost, writes stay paused slightly longer.
             let _ = node.call(release.as_ref().unwrap_or(&Request::REPORT)).await;
             (run_id, save)
         };
@@ -207,7 +210,7 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    /// Takes in how far the nodes have saved their data.
+    /// Records the nodes' progress in saving their data.
     pub(super) fn take_saves(&mut self, saves: Saves) {
         if saves.values().any(|save| matches!(save, Save::Failed(_))) {
             self.jobs.pause(Job::Hibernate, AFTER_FAILURE);
@@ -216,13 +219,13 @@ impl<P: Provider + 'static> Engine<P> {
     }
 }
 
-/// The request that a master holds writes for so long; `None` for any other node.
+/// Builds a request to pause writes for the given time. Returns `None` if the node is not a master.
 fn hold(report: &NodeReport, milliseconds: u64) -> Option<Request> {
     let config = report.config.as_ref().filter(|_| report.state == NodeState::Master)?;
     Some(Request::Pause { shard: config.shard, epoch: config.epoch, milliseconds })
 }
 
-/// What one node is asked before it stops.
+/// The requests sent to one node before it stops.
 struct Round {
     run_id: String,
     hold: Option<Request>,
@@ -231,14 +234,14 @@ struct Round {
 
 impl Round {
     fn of(report: &NodeReport, progress: &Progress) -> Self {
-        // A cluster that cannot hibernate goes on serving.
+        // A cluster that cannot hibernate keeps serving.
         let hold = hold(report, HOLD_MS).filter(|_| !matches!(progress, Progress::Blocked(_)));
         Self { run_id: report.run_id.clone(), hold, saves: *progress != Progress::Stopping }
     }
 
-    /// Returns the run id of the node, and its answer.
+    /// Returns the node's run ID and its reply.
     async fn run(self, node: NodeHandle) -> Option<(String, Save)> {
-        // The next pass reads in the node's report whether it holds writes, and what it has.
+        // The next pass reads the node's pause state and offset from its report.
         let _ = node.call(self.hold.as_ref().unwrap_or(&Request::REPORT)).await;
         if self.saves { Some((self.run_id, node.persist().await)) } else { None }
     }

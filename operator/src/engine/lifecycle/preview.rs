@@ -1,4 +1,5 @@
-//! The plan of a cluster without an engine. It holds back what an engine would: for `spec.state`, `spec.updates`, and lost volumes.
+//! Previews a cluster's plan without running an engine. It defers the same work as an engine would for
+//! `spec.state`, `spec.updates` and lost volumes.
 
 use jiff::Timestamp;
 use kv_core::plan::{GroupsPlan, Observed, Plan, Step, Template, Workload};
@@ -13,11 +14,11 @@ use crate::engine::{Identity, Prober, backup, groups, sight};
 use crate::lifecycle::Lifecycle;
 use crate::provider::{Sighting, own_annotations};
 
-/// What an engine would ask its provider.
+/// The information that an engine would get from its provider.
 pub(crate) struct Provided<'a> {
-    /// The KvCluster as it is kept, with its annotations and its status.
+    /// The KvCluster with its effective spec, annotations and status.
     pub object: &'a KvCluster,
-    /// The nodes whose restart a user has asked for.
+    /// Nodes with a user-requested restart.
     pub restarts: Vec<String>,
     pub has_stopped_nodes: bool,
     pub has_outdated_proxies: bool,
@@ -28,12 +29,12 @@ pub(crate) struct Preview {
     pub observed: Observed,
     pub plan: Plan,
     pub groups: GroupsPlan,
-    /// What is held back, and until when.
+    /// What is deferred, and until when.
     pub waits: Vec<String>,
 }
 
 impl Preview {
-    /// Asks every node for a report, and plans with what it hears. No node changes.
+    /// Probes every node and computes a plan from the reports. No node is modified.
     pub(crate) async fn of(
         dialer: Dialer,
         identity: &Identity,

@@ -1,4 +1,4 @@
-//! What is held back, when nodes may stop, and what the conditions say.
+//! Tests of deferred work, hibernation and the resulting conditions.
 
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::plan::{
@@ -112,7 +112,7 @@ fn slots_begin_to_move_only_while_the_cluster_runs() {
     }
 }
 
-/// The progress of a hibernation at once, and when replicas are no longer waited for.
+/// Returns the hibernation progress at the start and after the wait for replicas has timed out.
 fn progress(fields: &str, observed: &Observed, saves: [Save; 2]) -> [String; 2] {
     let (spec, start) = (spec(fields), Instant::now());
     let mut hibernation = Hibernation::default();
@@ -134,7 +134,7 @@ fn nodes_stop_when_all_have_saved_the_same_and_never_before_the_newest_data_is_s
     let cases = [
         ("", held, [At(100), At(100)], ["Stopping", "Stopping"]),
         ("", held, [Unsupported, Unsupported], ["Stopping", "Stopping"]),
-        ("", writes, [At(100), At(100)], ["shop-0-0 to hold writes", "Stopping"]),
+        ("", writes, [At(100), At(100)], ["shop-0-0 to pause writes", "Stopping"]),
         ("", lags, [At(100), At(90)], ["shop-0-1 to catch up", "Stopping"]),
         ("", held, [full(), At(100)], ["shop-0-0 to save", "Stopping"]),
         (
@@ -229,7 +229,7 @@ fn nodes_without_an_append_only_file_give_up_old_snapshots_only_when_none_is_abo
     assert!(!hibernation.may_keep_snapshot(&spec, &observed, latest));
 }
 
-/// Explains the status of a cluster. Returns what tables show, then the conditions that hold, and then the events.
+/// Runs the explainer. Returns the status column, the true conditions and the events, in that order.
 fn explained(explainer: &mut Explainer, observed: &Observed, problems: &[Problem], now: Instant) -> String {
     let memory = Memory { founded: [0].into(), ..Memory::default() };
     let spec = spec("");
@@ -285,7 +285,7 @@ fn slots_that_wait_for_the_end_of_a_hibernation_are_said_to() {
         explainer.facts.hibernation = Some(progress);
         explainer.explain(&mut status, &[], now);
         let told = status.conditions.iter().find(|one| one.kind == kind).unwrap();
-        assert_eq!(told.message, "slots do not move until spec.state is Running");
+        assert_eq!(told.message, "slot migration is paused until spec.state is Running");
     }
 }
 
@@ -298,7 +298,7 @@ fn a_paused_cluster_is_ready_only_while_nothing_waits() {
     };
     for (pause, expected) in [
         (waits(&[]), "Paused 2/2; Ready Paused; Paused"),
-        (waits(&["the change of spec.image"]), "Paused 2/2; Paused; "),
+        (waits(&["the change to spec.image"]), "Paused 2/2; Paused; "),
         (None, "Ready 2/2; Ready; Resumed"),
     ] {
         explainer.facts.pause = pause;
@@ -325,8 +325,8 @@ async fn a_preview_holds_back_what_the_engine_would_and_says_why() {
     object.status = serde_json::from_value(json!({"shards": shards})).unwrap();
     for (fields, change, asked, acts, waits) in [
         ("", outdated, "", true, ""),
-        (CLOSED, outdated, "", false, "the update of shop-0-1 waits"),
-        (CLOSED, current, "shop-0-1", true, "a restart was asked for: shop-0-1"),
+        (CLOSED, outdated, "", false, "the update of shop-0-1 is waiting"),
+        (CLOSED, current, "shop-0-1", true, "a restart was requested: shop-0-1"),
         (
             "state: Paused",
             outdated,
@@ -334,7 +334,7 @@ async fn a_preview_holds_back_what_the_engine_would_and_says_why() {
             false,
             "waiting until spec.state is Running: the restart of shop-0-1",
         ),
-        ("state: Hibernated", outdated, "", false, "the nodes save their data"),
+        ("state: Hibernated", outdated, "", false, "the nodes will save their data"),
         ("", empty, "", false, "shard 0 has lost its data"),
     ] {
         let mut observed = shard();

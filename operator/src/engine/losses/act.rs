@@ -1,4 +1,5 @@
-//! What the engine does about losses: it stores the record, removes consents that are spent, and reports empty starts.
+//! Side effects of data loss handling: persists the record of shards with data, removes obsolete
+//! confirmations and reports shards that started empty.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ impl<P: Provider + 'static> Engine<P> {
         }
         match self.losses.due_record(annotations, plan, &self.identity.uid.0) {
             Some(text) => {
-                // Only a repetition waits for the pause: a shard takes writes before it is recorded.
+                // Only retries are delayed. New changes are urgent, because a shard accepts writes before it
+                // is recorded.
                 let change = Some((annotations.get(founded::ANNOTATION).cloned(), text.clone()));
                 if self.losses.last_change != change {
                     self.jobs.resume(Job::Record);
@@ -44,8 +46,8 @@ impl<P: Provider + 'static> Engine<P> {
                 && self.losses.used.get(&index) != Some(value)
             {
                 let text = format!(
-                    "the annotation {} is removed without effect: the shard has lost nothing, or the value is not the one in the \
-                     condition Degraded",
+                    "the annotation {} was ignored and removed: the shard has lost no data, or the value \
+                     does not match the one in the Degraded condition",
                     consent::annotation(index)
                 );
                 self.reporter.event(Some(index), true, "ConsentIgnored", text);
@@ -64,7 +66,7 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    /// Starts a job that changes an annotation, unless somebody else has. Returns whether it was started.
+    /// Starts a job that updates an annotation by compare-and-swap. Returns whether the job was started.
     pub(in crate::engine) fn start_swap(
         &mut self,
         job: Job,

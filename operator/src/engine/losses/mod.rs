@@ -1,7 +1,8 @@
-//! Keeps a shard that had data on volumes from starting empty by itself. Pure.
+//! Prevents a shard that had data on volumes from automatically starting empty. Performs no I/O.
 //!
-//! The planner sees only nodes, and founds a shard when none of them has anything. This module knows which shards had data
-//! ([`founded`]), and holds that step back until the volumes return or a user consents ([`consent`]).
+//! The planner sees only nodes, and bootstraps ("founds") a shard whenever all of its nodes are empty. This
+//! module tracks which shards had data ([`founded`]), and blocks that step until the volumes return or a user
+//! confirms the loss ([`consent`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,26 +23,28 @@ mod act;
 mod tests;
 mod words;
 
-/// A shard that starts empty skips so many epochs, more than its lost volumes can know of.
+/// Number of epochs that a shard skips when it starts empty, to get past any epoch on its lost volumes.
 const SKIPPED_EPOCHS: u64 = 1 << 20;
 
-/// What is known of the shards that have data, and which of them have lost it.
+/// Tracks which shards have data and which have lost it.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     founded: BTreeMap<u16, Founded>,
     /// Whether the stored record was read.
     has_record: bool,
-    /// The last change of the record that was begun: from which text, and to which.
+    /// Old and new value of the most recently started record update.
     last_change: Option<(Option<String>, String)>,
-    /// Whether the volumes hold data that this KvCluster has never served. Then the free slots had a shard, too.
+    /// Whether the volumes contain data from a previous KvCluster. If so, unassigned slots must also have
+    /// belonged to a shard.
     is_inherited: bool,
-    /// The shards that have lost their data, by the last pass.
+    /// The shards that have lost their data, as of the last pass.
     lost: BTreeMap<u16, Lost>,
-    /// The shards that may start empty, until they are seen to have started.
+    /// Shards that are allowed to start empty but have not been observed to do so yet.
     starting: BTreeMap<u16, EmptyNodes>,
-    /// The last consent that each shard has used.
+    /// The last confirmation used by each shard.
     used: BTreeMap<u16, String>,
-    /// Whether the nodes have saved their data for a hibernation, whatever the directives say. It holds until all shards serve again.
+    /// Whether the nodes saved their data for hibernation, which they do regardless of persistence settings.
+    /// Stays true until all shards are serving again.
     pub has_hibernated: bool,
 }
 
@@ -53,7 +56,7 @@ struct Founded {
     keys: Option<u64>,
 }
 
-/// A shard whose nodes all answer, and have none of its data.
+/// A shard whose nodes all respond but have none of its data.
 #[derive(Debug)]
 struct Lost {
     nodes: EmptyNodes,
@@ -64,7 +67,8 @@ struct Lost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     AwaitsConsent,
-    /// It is not known which of the lost slots are this shard's, and another shard that may have them awaits consent.
+    /// This shard's slots are unknown, and another shard that may have owned them is still awaiting
+    /// confirmation.
     AwaitsOthers,
     Starts,
 }
@@ -72,12 +76,12 @@ enum State {
 /// A shard that has started empty.
 pub(super) struct Started {
     pub config: ShardConfig,
-    /// A sentence on what is gone.
+    /// Describes what was lost.
     pub message: String,
 }
 
 impl Losses {
-    /// Goes on from a status. For a cluster of an earlier release, that is the only record.
+    /// Resumes from a status, which is the only record for a cluster created by an earlier release.
     pub fn of(status: Option<&KvClusterStatus>, annotations: &Annotations) -> Self {
         let mut conditions = status.into_iter().flat_map(|status| &status.conditions);
         let has_hibernated =
@@ -88,7 +92,7 @@ impl Losses {
                 let slots = SlotSet::try_from(shard.slots.clone()).ok();
                 losses.founded.insert(shard.index, Founded { slots, epoch: Epoch(shard.epoch), keys: None });
             }
-            // The last operator may have acted on the consent, and ended before it said so.
+            // The previous operator may have acted on the confirmation and exited before reporting it.
             let empty = EmptyNodes::of(shard).filter(|nodes| is_consented(annotations, shard.index, nodes));
             losses.starting.extend(empty.map(|nodes| (shard.index, nodes)));
         }
@@ -121,7 +125,8 @@ impl Losses {
                 continue;
             }
             let lost = Lost::of(shard.index, Epoch(0), &reports, annotations);
-            // Of shards without a config, the planner founds one with a vote first, and above the epoch of that vote.
+            // Among unconfigured shards, the planner first bootstraps one that has a vote, using an epoch
+            // above that vote's.
             shard.witness = match shard.witness {
                 _ if lost.state == State::AwaitsConsent => None,
                 Some(vote) if lost.nodes.ids.contains(&vote.master) => Some(vote),
@@ -137,7 +142,8 @@ impl Losses {
         }
     }
 
-    /// Holds back each step of a plan that would start a shard empty without consent. Returns the shards that have just started so.
+    /// Blocks every step that would start a shard empty without confirmation. Returns the shards that have
+    /// just started empty.
     pub fn guard(
         &mut self,
         spec: &ClusterSpec,
@@ -159,7 +165,7 @@ impl Losses {
             let Reason::FoundingAnew { master } = reason.clone() else { continue };
             let reports = answering(spec, &observed.uid.0, seen);
             if was_empty(spec, config, seen.witness, &reports) {
-                // Snapshots alone do not show that no key was written since.
+                // A snapshot alone does not prove that no keys were written after it.
                 if has_log(spec) {
                     let old = config.member(config.master).map(|old| old.name.clone()).unwrap_or_default();
                     *reason = Reason::Promoting { loss: Loss::Restarted { master: old }, master };
@@ -191,11 +197,12 @@ impl Losses {
         started
     }
 
-    /// Takes in which shards have data. Only the word of serving masters removes a shard: other configs may be old.
+    /// Updates the set of shards with data. Only serving masters are trusted to remove a shard, because other
+    /// nodes' configurations may be stale.
     fn learn(&mut self, observed: &Observed, plan: &Plan, free: &SlotSet) {
         for shard in &plan.shards {
             let Some(config) = shard.config.as_ref() else { continue };
-            // A source still has the data of the shard that follows it.
+            // A shard that replicates from a source can recover its data from there.
             let has_data = config.source.is_none() && !(config.slots.is_empty() && config.given.is_empty());
             let leads = shard.serving || shard.follows;
             if has_data && (leads || !self.founded.contains_key(&shard.index)) {
@@ -210,7 +217,8 @@ impl Losses {
                 self.founded.remove(&shard.index);
             }
         }
-        // A shard whose slots all belong to others has nothing to lose: it was removed while this record was not kept.
+        // A shard whose slots are all owned by other shards has nothing to lose. It was removed while this
+        // record was not being updated.
         let with_config = || plan.shards.iter().filter(|shard| shard.config.is_some());
         if free.is_empty() && with_config().all(|shard| shard.serving || shard.follows) {
             let present: BTreeSet<u16> = with_config().map(|shard| shard.index).collect();
@@ -219,8 +227,8 @@ impl Losses {
         }
     }
 
-    /// Records the shards of a former KvCluster that have no volume left: in a cluster that is made again on old data, a shard
-    /// that would be founded with free slots.
+    /// In a cluster recreated on retained volumes, records the previous cluster's shards whose volumes are
+    /// all gone. These are the shards that would be bootstrapped with unassigned slots.
     fn inherit(&mut self, observed: &Observed, plan: &Plan, free: &SlotSet) {
         let has_old_data = |shard: &ShardObserved| {
             let mut reports = shard.nodes.iter().filter_map(|node| node.report.as_ref());
@@ -247,14 +255,16 @@ impl Losses {
         }
     }
 
-    /// Lets lost shards wait, and keeps their slots from all other shards. `free` are the slots that no config has.
+    /// Makes lost shards wait, and keeps their slots from being assigned to other shards. `free` is the set
+    /// of unassigned slots.
     fn hold(&mut self, plan: &mut Plan, free: &SlotSet) {
         let present: BTreeSet<u16> =
             plan.shards.iter().filter(|shard| shard.config.is_some()).map(|shard| shard.index).collect();
         let absent = || self.founded.iter().filter(|(index, _)| !present.contains(index));
         let recorded =
             absent().try_fold(SlotSet::default(), |all, (_, known)| Some(all.union(known.slots.as_ref()?)));
-        // If the record accounts for the free slots, each shard gets its own back. If not, the planner deals them out anew.
+        // If the record matches the unassigned slots, each shard gets its own back. Otherwise the planner
+        // redistributes them.
         let is_exact = absent().next().is_some() && recorded.as_ref() == Some(free);
         let starts = |index: &u16| self.lost.get(index).is_some_and(|lost| lost.state == State::Starts);
         let awaited: Vec<u16> =
@@ -289,7 +299,8 @@ impl Losses {
         }
     }
 
-    /// The text of the record, if the stored one differs. While slots move, it has none: they change too often.
+    /// The serialized record, if it differs from the stored one. Slots are omitted during migrations, because
+    /// they change too often.
     fn due_record(&self, annotations: &Annotations, plan: &Plan, uid: &str) -> Option<String> {
         let moves = !plan.under_way.is_empty() || (!plan.moves.is_empty() && plan.hindrance.is_none());
         let shards =
@@ -299,7 +310,8 @@ impl Losses {
         (stored.map_or(!self.founded.is_empty(), |stored| *stored != text)).then_some(text)
     }
 
-    /// Whether a consent is of no further use. While the nodes of a shard are not all heard, it may still fit.
+    /// Whether a confirmation can be removed. It may still match as long as some of the shard's nodes have
+    /// not responded.
     fn is_spent(&self, index: u16, plan: &Plan) -> bool {
         match self.lost.get(&index) {
             Some(lost) => lost.state == State::AwaitsConsent,
@@ -328,7 +340,7 @@ fn wait(shard: &mut ShardPlan, nodes: Vec<String>) {
     (shard.step, shard.needs_vote) = (Step::Wait(Reason::WaitingForNodes { nodes }), false);
 }
 
-/// The value of a directive of the spec, whose name may be in any case.
+/// Looks up a directive in the spec, ignoring case.
 fn directive<'a>(spec: &'a ClusterSpec, name: &str) -> Option<&'a String> {
     spec.config.iter().find(|(given, _)| given.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
@@ -343,7 +355,7 @@ fn has_files(spec: &ClusterSpec) -> bool {
     spec.durable && (has_log(spec) || saves)
 }
 
-/// The reports of the nodes of a shard that answer.
+/// Reports from a shard's responsive nodes.
 fn answering<'a>(spec: &ClusterSpec, uid: &str, shard: &'a ShardObserved) -> Vec<&'a NodeReport> {
     let alive = shard.nodes.iter();
     let alive = alive
@@ -355,7 +367,8 @@ fn answering<'a>(spec: &ClusterSpec, uid: &str, shard: &'a ShardObserved) -> Vec
         .collect()
 }
 
-/// Whether a shard without keys had none before: its master still has its files, and no lost node can have led since.
+/// Whether an empty shard was already empty before: its master still has its files, and no lost node can have
+/// become master since.
 fn was_empty(spec: &ClusterSpec, config: &ShardConfig, vote: Option<Vote>, reports: &[&NodeReport]) -> bool {
     let report = |id: NodeId| reports.iter().find(|report| report.id == id);
     let gone = config.members.iter().filter(|member| report(member.id).is_none()).count();
@@ -364,7 +377,7 @@ fn was_empty(spec: &ClusterSpec, config: &ShardConfig, vote: Option<Vote>, repor
         && vote.is_none_or(|vote| vote.epoch <= config.epoch || report(vote.master).is_some())
 }
 
-/// The slots that no config has, or has given to another shard.
+/// The slots that no shard configuration owns or has transferred to another shard.
 fn free_slots(plan: &Plan) -> SlotSet {
     let configs = plan.shards.iter().filter_map(|shard| shard.config.as_ref());
     let owned =

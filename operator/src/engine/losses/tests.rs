@@ -1,4 +1,4 @@
-//! Shards that lose their volumes, as passes see them.
+//! Tests of reconciliation passes for shards that lose their volumes.
 
 use kv_core::control::NodeState;
 use kv_core::id::ClusterUid;
@@ -80,7 +80,7 @@ impl Scene {
         (report.state, report.data, report.config) = (NodeState::Master, DataState::Live, Some(config));
     }
 
-    /// Makes a pass. Returns the first configs that it would send, and its status.
+    /// Runs a pass. Returns the bootstrap configurations that it would send, and the status.
     fn pass(&mut self) -> (Vec<ShardConfig>, ClusterStatus) {
         let mut observed = self.observed.clone();
         self.losses.look(&self.spec, &self.annotations, &mut observed);
@@ -116,7 +116,7 @@ impl Scene {
         self.annotations.insert(consent::annotation(index), nodes.consent());
     }
 
-    /// Another operator takes over. It finds the annotations, and this status.
+    /// Simulates a new operator that starts from the annotations and this status.
     fn restart(&mut self, status: Option<ClusterStatus>) {
         let status =
             status.map(|status| KvClusterStatus { shards: status.shards, ..KvClusterStatus::default() });
@@ -139,8 +139,8 @@ fn a_lost_shard_waits_and_says_what_is_gone_until_its_volume_is_back() {
     scene.wipe(1);
     let (founds, status) = scene.pass();
     assert_eq!(founds, []);
-    let told = "shard 1 has lost its data (slots 100-16383, 7 keys when last seen): nothing of it is on the volumes of a-1-0. \
-                It serves nothing until its volumes are back, or you let it start empty: `consent 1`";
+    let told = "shard 1 has lost its data (slots 100-16383, 7 keys when last seen): none of it is on the volumes of a-1-0. \
+                It is unavailable until its volumes are back, or you let it start empty: `consent 1`";
     for (condition, holds) in status.conditions.iter().zip([false, true, true]) {
         assert_eq!((condition.status, &*condition.reason, &*condition.message), (holds, "VolumesLost", told));
     }
@@ -161,7 +161,7 @@ fn a_consent_works_once_and_only_for_its_shard() {
     assert!(config.epoch.0 > SKIPPED_EPOCHS);
     scene.lead(config);
     assert_eq!(scene.founds(), NONE);
-    assert_eq!(scene.started, ["has started empty, by a user's consent: all data lost (slots 100-16383)"]);
+    assert_eq!(scene.started, ["has started empty, as confirmed by a user: all data lost (slots 100-16383)"]);
     scene.wipe(1);
     assert_eq!(scene.founds(), NONE, "the annotation is still there");
 }

@@ -1,4 +1,4 @@
-//! What users read of shards that have lost their data.
+//! User-facing messages about shards that have lost their data.
 
 use kv_core::plan::{ClusterStatus, ConditionKind, Problem, Reason};
 use kv_core::shard::ShardConfig;
@@ -7,11 +7,12 @@ use kv_core::slot::SlotSet;
 use super::{Losses, Lost, State};
 use crate::consent::{NO_DATA, VOLUMES_LOST};
 
-/// The most shards that a condition names, and the most ranges of slots.
+/// Maximum number of shards, and of slot ranges, listed in a condition.
 const SHOWN: usize = 3;
 
 impl Losses {
-    /// What each lost shard lacks, and what a user can do. `command` words the consent with this value for a shard.
+    /// Describes each shard's loss and the remedy. `command` formats the command that confirms an empty
+    /// start, given the shard and the annotation value.
     pub fn problems(&self, command: impl Fn(u16, &str) -> String) -> Vec<Problem> {
         let mut lost: Vec<_> = self.lost.iter().filter(|(_, lost)| lost.state != State::Starts).collect();
         lost.sort_by_key(|(_, lost)| lost.state != State::AwaitsConsent);
@@ -19,16 +20,15 @@ impl Losses {
             let slots = self.founded.get(&index).and_then(|known| known.slots.as_ref());
             let next = match lost.state {
                 State::AwaitsConsent => format!(
-                    "It serves nothing until its volumes are back, or you let it start empty: `{}`",
+                    "It is unavailable until its volumes are back, or you let it start empty: `{}`",
                     command(index, &lost.nodes.consent())
                 ),
-                _ => "It starts empty when the other lost shards do, or are back: its slots are not known"
+                _ => "Its slots are unknown, so it starts empty only once the other lost shards have \
+                     recovered or start empty too"
                     .to_owned(),
             };
             let (gone, names) = (self.gone(index, slots), lost.names.join(", "));
-            format!(
-                "shard {index} has lost its data{gone}: nothing of it is on the volumes of {names}. {next}"
-            )
+            format!("shard {index} has lost its data{gone}: none of it is on the volumes of {names}. {next}")
         };
         let mut messages: Vec<_> = lost.iter().take(SHOWN).map(told).collect();
         if lost.len() > SHOWN {
@@ -39,12 +39,12 @@ impl Losses {
 
     pub(super) fn told_start(&self, config: &ShardConfig) -> String {
         format!(
-            "has started empty, by a user's consent: all data lost{}",
+            "has started empty, as confirmed by a user: all data lost{}",
             self.gone(config.shard, Some(&config.slots))
         )
     }
 
-    /// The slots and keys of a shard in brackets, as far as they are known.
+    /// Formats a shard's slots and key count in parentheses, where known.
     fn gone(&self, index: u16, slots: Option<&SlotSet>) -> String {
         let slots = slots.map(|slots| match slots.ranges().len() {
             1..=SHOWN => format!("slots {slots}"),
@@ -56,7 +56,8 @@ impl Losses {
         if parts.is_empty() { String::new() } else { format!(" ({})", parts.join(", ")) }
     }
 
-    /// Marks the nodes of lost shards, and puts their part of `problems` in the place of the planner's words. Degraded has them already.
+    /// Marks the nodes of lost shards, and replaces the planner's messages with the matching `problems`. The
+    /// Degraded condition already includes them.
     pub fn explain(&self, status: &mut ClusterStatus, problems: &[Problem]) {
         for shard in &mut status.shards {
             let Some(lost) = self.lost.get(&shard.index) else { continue };

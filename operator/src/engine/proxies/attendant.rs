@@ -1,4 +1,5 @@
-//! The task that talks to one proxy: it sends each new map at once, and asks for the proxy's state in between.
+//! The background task ("attendant") for one proxy. It pushes each new cluster map immediately and polls the
+//! proxy's state in between.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,16 +17,16 @@ use crate::engine::client::{ClientError, NodeClient, Request};
 use crate::engine::dialer::Dialer;
 use crate::provider::SightedProxy;
 
-/// The time between two questions to a proxy that serves all slots.
+/// Polling interval for a proxy that serves all slots.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The time between two questions to any other proxy.
+/// Polling interval for any other proxy.
 const SOON: Duration = Duration::from_millis(250);
 
-/// The most characters of a proxy's reason that the status shows.
+/// Maximum length of a proxy's not-ready reason in the status.
 const LONGEST_REASON: usize = 300;
 
-/// What all proxies are to know.
+/// The routing information pushed to all proxies.
 #[derive(Debug)]
 pub(super) struct News {
     /// The digest of the map.
@@ -36,27 +37,28 @@ pub(super) struct News {
     pub zones: BTreeMap<String, String>,
 }
 
-/// What a proxy says of itself.
+/// A proxy's self-reported state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Info {
-    /// Why it is not ready; `None` if it is.
+    /// Why the proxy is not ready, or `None` if it is.
     pub not_ready: Option<String>,
-    /// For how many slots it reaches no master that takes writes. It is ready while it reaches any.
+    /// Number of slots with no reachable, writable master. The proxy stays ready as long as it reaches any
+    /// master.
     pub slots_down: u64,
-    /// Its connections, apart from the one that asks.
+    /// Number of client connections, excluding the operator's.
     pub clients: u64,
-    /// The digest of its file of certificates; `None` without TLS.
+    /// Digest of the proxy's certificate file, or `None` without TLS.
     pub tls_digest: Option<String>,
     /// Whether this process ever got a map from an operator.
     has_map: bool,
 }
 
 impl Info {
-    /// Reads the answer to `PROXY INFO`.
+    /// Parses the reply to `PROXY INFO`.
     pub fn read(text: &str) -> Self {
         let field = |name| kv_wire::info_field(text, name).map(str::trim).filter(|value| !value.is_empty());
         let count = |name| field(name).and_then(|count| count.parse::<u64>().ok()).unwrap_or_default();
-        let reason = || field("not_ready_reason").unwrap_or("it gives no reason");
+        let reason = || field("not_ready_reason").unwrap_or("no reason given");
         Self {
             not_ready: (field("ready") != Some("1")).then(|| reason().chars().take(LONGEST_REASON).collect()),
             slots_down: count("slots_down"),
@@ -67,10 +69,10 @@ impl Info {
     }
 }
 
-/// The last answer of a proxy, or why there was none.
+/// The result of the last request to a proxy.
 pub(super) type Heard = Result<Info, ClientError>;
 
-/// The task of one proxy. It ends when this is dropped.
+/// Handle to one proxy's task. Dropping it aborts the task.
 pub(super) struct Attendant {
     proxy: SightedProxy,
     heard: watch::Receiver<Option<Heard>>,
@@ -90,13 +92,13 @@ impl Attendant {
         Self { proxy: proxy.clone(), heard, task }
     }
 
-    /// Whether this is still the same process at the same place.
+    /// Whether `proxy` is still the same process, with the same address and zone.
     pub fn is_for(&self, proxy: &SightedProxy) -> bool {
         let own = &self.proxy;
         (&own.incarnation, &own.address, &own.zone) == (&proxy.incarnation, &proxy.address, &proxy.zone)
     }
 
-    /// The last answer; `None` before the first.
+    /// The latest result, or `None` before the first request completes.
     pub fn heard(&self) -> Option<Heard> {
         self.heard.borrow().clone()
     }
@@ -108,7 +110,7 @@ impl Drop for Attendant {
     }
 }
 
-/// A client of a proxy; `None` while it has no address.
+/// Creates a client for a proxy. Returns `None` if the proxy has no address yet.
 pub(super) fn client(proxy: &SightedProxy, passwords: Vec<String>, dialer: &Dialer) -> Option<NodeClient> {
     let (ip, port) = proxy.address.clone()?;
     let address = NodeAddress { ip, hostname: String::new(), port, bus_port: 0, external: None };
@@ -132,7 +134,7 @@ async fn attend(
     loop {
         let newest = if is_due { news.borrow_and_update().clone() } else { None };
         let now = exchange(&client, zone.as_deref(), newest.as_deref()).await;
-        // A proxy may have restarted before its provider shows that.
+        // The proxy may have restarted without the provider noticing yet.
         is_due = !now.as_ref().is_ok_and(|info| info.has_map);
         let is_well = now.as_ref().is_ok_and(|info| info.not_ready.is_none() && info.slots_down == 0);
         let pause = if is_well { PERIOD } else { SOON };

@@ -1,7 +1,8 @@
-//! How proxies count in the conditions of a cluster that needs them. Pure, apart from the time that it is given.
+//! Reflects proxy health in the conditions of a cluster that depends on proxies. Performs no I/O; the caller
+//! supplies the time.
 //!
-//! Kubernetes takes most of a minute to notice a lost machine, and the Service sends clients there meanwhile. So the conditions go by
-//! what the operator hears.
+//! Kubernetes takes almost a minute to notice a failed Kubernetes node, and the Service keeps routing clients
+//! to it meanwhile. The conditions are therefore based on the operator's own probes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,32 +14,33 @@ use super::attendant::Heard;
 use crate::crd::KvClusterStatus;
 use crate::provider::{SightedProxies, SightedProxy};
 
-/// How long a proxy that has served may fail before it counts as down.
+/// How long a previously healthy proxy may fail before it is considered down.
 const PASSING: Duration = Duration::from_secs(3);
 
-/// How long a proxy that runs may take to serve for the first time.
+/// How long a newly started proxy may take to become ready.
 const STARTING: Duration = Duration::from_secs(30);
 
-/// The most proxies that a message names.
+/// Maximum number of proxies listed in a message.
 const SHOWN: usize = 3;
 
-/// How the problem of a proxy begins that serves only some of the shards.
+/// Prefix of the problem message for a proxy that serves only some shards.
 const MISSES_SLOTS: &str = "it reaches no master for";
 
-/// What the operator knows of the masters.
+/// Master availability as seen by the operator.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Masters {
-    /// Whether any shard has one.
+    /// Whether any shard has a serving master.
     pub any_serves: bool,
-    /// Whether each shard has one that answers clients at this moment. Only then is it a proxy's own fault if it misses one.
+    /// Whether every shard's master is currently responding to clients. Only then is a proxy blamed for not
+    /// reaching a master.
     pub all_answer: bool,
 }
 
-/// What is known of a proxy that is meant to serve.
+/// The health of a proxy that should be serving.
 #[derive(Clone, Debug, Default)]
 struct Standing {
     has_served: bool,
-    /// Since when the proxy has failed for a cause of its own.
+    /// When the proxy started failing for reasons other than unavailable masters.
     failing: Option<Instant>,
     /// Why the proxy counts as down.
     down: Option<String>,
@@ -70,9 +72,9 @@ impl Standing {
                 why => why.filter(|_| masters.all_answer),
             },
             (Presence::Running, Some(Err(error))) => Some(error.to_string()),
-            // A new operator has not asked yet.
+            // A new operator has not polled the proxy yet.
             (Presence::Running, None) => return,
-            (Presence::Exited, _) => Some("it does not run".to_owned()),
+            (Presence::Exited, _) => Some("it is not running".to_owned()),
             (Presence::Starting | Presence::Leaving, _) => None,
         };
         self.failing = problem.as_ref().map(|_| self.failing.unwrap_or(now));
@@ -83,16 +85,16 @@ impl Standing {
     }
 }
 
-/// What the engine remembers of the proxies between passes.
+/// Proxy health carried over between reconciliation passes.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     standings: BTreeMap<String, Standing>,
-    /// Whether the Service has led to a proxy since the last time at which no shard served.
+    /// Whether the Service has had a ready proxy since the last time that all shards were down.
     has_served: bool,
 }
 
 impl Health {
-    /// Goes on from the status that the last engine left, so that no condition changes with the operator.
+    /// Resumes from the previous engine's status, so that an operator restart does not change the conditions.
     pub fn of(before: Option<&KvClusterStatus>) -> Self {
         let degraded =
             before.iter().flat_map(|before| &before.conditions).find(|one| one.type_ == "Degraded");
@@ -110,7 +112,7 @@ impl Health {
         Self { has_served: was_out || standings.values().any(|one| one.has_served), standings }
     }
 
-    /// Takes in what is seen and heard.
+    /// Records the provider's view and the latest poll results.
     pub fn note(
         &mut self,
         seen: &SightedProxies,
@@ -127,28 +129,28 @@ impl Health {
         self.has_served = (self.has_served || seen.outage.is_none()) && seen.wanted > 0 && masters.any_serves;
     }
 
-    /// Why a proxy counts as down that calls itself ready.
+    /// Why a proxy that reports itself as ready is considered down.
     pub fn missed_slots(&self, proxy: &str) -> Option<&String> {
         self.standings.get(proxy)?.missed_slots()
     }
 
-    /// The next time at which a proxy begins to count as down.
+    /// The next time at which a failing proxy will be considered down.
     pub fn next_change(&self) -> Option<Instant> {
         self.standings.values().filter_map(Standing::deadline).min()
     }
 
-    /// Adds the proxies to the conditions Ready, Progressing and Degraded.
+    /// Reflects proxy health in the Ready, Progressing and Degraded conditions.
     pub fn judge(&self, seen: &SightedProxies, status: &mut ClusterStatus) {
         let down = self.standings.iter().filter_map(|(name, one)| Some((name, one.down.as_ref()?)));
         let down: Vec<_> = down.map(|(name, why)| format!("proxy {name}: {why}")).collect();
         let is_out = |one: &Standing| one.down.is_some() && one.missed_slots().is_none();
         let none_answers = (!down.is_empty() && self.standings.values().all(is_out))
-            .then(|| format!("no proxy at {} serves", seen.address));
+            .then(|| format!("no proxy is available at {}", seen.address));
         let outage = seen.outage.clone().or(none_answers);
         let ready = self.standings.values().filter(|one| one.is_ready).count();
         let short = (ready < usize::from(seen.wanted))
             .then(|| format!("{ready} of {} proxies are ready", seen.wanted));
-        // While no shard serves, no proxy can. The reason then stays that of the nodes.
+        // Proxies cannot serve while all shards are down, so keep the nodes' reason in that case.
         let any_serves = !status.masters.starts_with("0/");
         for condition in &mut status.conditions {
             match (condition.kind, &outage, &short, &seen.rollout) {
@@ -161,7 +163,7 @@ impl Health {
                 }
                 (ConditionKind::Degraded, ..) => {
                     for text in down.iter().take(SHOWN) {
-                        // The provider may have named the proxy with a better cause.
+                        // The provider may already have reported a more specific cause for this proxy.
                         if text.split_once(": ").is_some_and(|(proxy, _)| !condition.message.contains(proxy))
                         {
                             add(condition, true, "ProxyDown", text);
@@ -177,10 +179,10 @@ impl Health {
     }
 }
 
-/// The reason of a condition while clients reach no proxy.
+/// Condition reason used while clients cannot reach any proxy.
 const NO_PROXY: &str = "NoProxyReady";
 
-/// Gives a condition this status. If it has the status already, its reason stays, and the message is added to its own.
+/// Sets a condition's status. If the status is unchanged, keeps the existing reason and appends the message.
 pub(super) fn add(condition: &mut Condition, status: bool, reason: &str, message: &str) {
     if std::mem::replace(&mut condition.status, status) == status {
         condition.message = format!("{}; {message}", condition.message);
@@ -224,7 +226,8 @@ mod tests {
             Self { health: Health::of(before), start: Instant::now(), outage: None, masters }
         }
 
-        /// Ready and Degraded, where they are not as they should be, after the proxies `a` and `b` have answered so.
+        /// Feeds in these replies from proxies `a` and `b`, and returns whichever of Ready and Degraded
+        /// indicate a problem.
         fn at(&mut self, second: u64, answers: [Option<&str>; 2]) -> Vec<String> {
             let instances = ["a", "b"].map(|name| super::super::tests::sighted(name, 1)).into();
             let (address, outage) = ("there".into(), self.outage.clone());
@@ -252,8 +255,8 @@ mod tests {
         assert_eq!(scene.health.next_change(), Some(scene.start + Duration::from_secs(4)));
         assert_eq!(scene.at(4, [SERVES, FAILS]), ONE_DOWN);
         scene.at(5, [FAILS, FAILS]);
-        let both = "ProxyDown: no proxy at there serves; proxy a: cut off; proxy b: cut off";
-        assert_eq!(scene.at(8, [FAILS, FAILS]), ["NoProxyReady: no proxy at there serves", both]);
+        let both = "ProxyDown: no proxy is available at there; proxy a: cut off; proxy b: cut off";
+        assert_eq!(scene.at(8, [FAILS, FAILS]), ["NoProxyReady: no proxy is available at there", both]);
         assert_eq!(scene.at(9, [SERVES, SERVES]), [""; 0]);
     }
 

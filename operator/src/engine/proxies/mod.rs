@@ -1,7 +1,7 @@
-//! The proxies of a cluster: they get each new map, and the status shows what they say of themselves.
+//! Pushes each new cluster map to the proxies and reports their state in the status.
 //!
-//! Each proxy has a task of its own (`attendant`). A pass only leaves the newest map for these tasks, and reads what they heard last. So
-//! a proxy that hangs delays nothing.
+//! Each proxy has its own task (`attendant`). A reconciliation pass only publishes the latest map to these
+//! tasks and reads their latest results, so a hung proxy cannot delay it.
 
 mod attendant;
 mod health;
@@ -26,7 +26,8 @@ use super::sight::SILENT_MS;
 use crate::crd::{KvClusterStatus, ProxyInstance, ProxyStatus};
 use crate::provider::{SightedNode, SightedProxies, SightedProxy};
 
-/// The map as proxies get it. It has the key groups, so that no proxy learns of a second shard before them.
+/// The cluster map as sent to proxies. It includes the key groups, so that a proxy never learns of a second
+/// shard before it knows the groups.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Map<'a> {
@@ -36,16 +37,16 @@ struct Map<'a> {
     key_groups: Option<&'a KeyGroups>,
 }
 
-/// What the engine knows of the proxies.
+/// The engine's proxy state.
 pub(super) struct Proxies {
-    /// What the provider showed last; `None` for a cluster without proxies.
+    /// The provider's latest view, or `None` for a cluster without proxies.
     seen: Option<SightedProxies>,
     attendants: BTreeMap<String, Attendant>,
     /// The passwords that proxies may have, the newest first. A changed Secret takes a while to reach the pods.
     passwords: Vec<String>,
     news: watch::Sender<Option<Arc<News>>>,
     wake: Arc<Notify>,
-    /// `None` if the proxies do not count in the conditions.
+    /// `None` if proxy health does not affect the conditions.
     health: Option<Health>,
 }
 
@@ -55,12 +56,12 @@ impl Proxies {
         Self { seen: None, attendants: BTreeMap::new(), passwords: Vec::new(), news, wake, health: None }
     }
 
-    /// Says whether the proxies count in the conditions. `before` is the status that the last engine left.
+    /// Sets whether proxy health affects the conditions. `before` is the previous engine's status.
     pub fn needed(self, are_needed: bool, before: Option<&KvClusterStatus>) -> Self {
         Self { health: are_needed.then(|| Health::of(before)), ..self }
     }
 
-    /// Gives each proxy that runs an attendant, and ends those of the others.
+    /// Starts a task for each running proxy and stops the tasks of all others.
     pub fn follow(&mut self, seen: Option<SightedProxies>, password: Option<String>, dialer: &Dialer) {
         if let Some(password) = password.filter(|password| self.passwords.first() != Some(password)) {
             self.passwords.truncate(1);
@@ -69,7 +70,7 @@ impl Proxies {
         }
         let mut before = std::mem::take(&mut self.attendants);
         let instances = seen.iter().flat_map(|seen| &seen.instances);
-        // A proxy that is leaving still serves its clients, and needs the map for them.
+        // A terminating proxy still needs the map to serve its remaining clients.
         for proxy in instances.filter(|proxy| matches!(proxy.presence, Presence::Running | Presence::Leaving))
         {
             let known = before.remove(&proxy.name).filter(|attendant| attendant.is_for(proxy));
@@ -82,7 +83,7 @@ impl Proxies {
         self.seen = seen;
     }
 
-    /// Leaves the map, the key groups and the zones of the nodes for the attendants, if any has changed.
+    /// Publishes the map, key groups and node zones to the proxy tasks if any of them changed.
     pub fn tell(&self, plan: &Plan, groups: Option<&State>, nodes: &[SightedNode]) {
         if self.attendants.is_empty() || plan.map.shards.is_empty() {
             return;
@@ -105,8 +106,8 @@ impl Proxies {
         self.attendants.get(&proxy.name)?.heard()
     }
 
-    /// The digest of the TLS that each proxy uses, by name; `None` for a proxy without TLS. Proxies that are leaving or silent are
-    /// left out, since no change of TLS can wait for them.
+    /// Each proxy's TLS digest by name, or `None` for a proxy without TLS. Terminating and unresponsive
+    /// proxies are omitted, because they must not block a TLS change.
     pub fn tls_digests(&self) -> BTreeMap<String, Option<String>> {
         let instances = self.seen.iter().flat_map(|seen| &seen.instances);
         let running = instances.filter(|proxy| proxy.presence == Presence::Running);
@@ -127,7 +128,7 @@ impl Proxies {
         Some(status(seen, seen.instances.iter().map(shown).collect()))
     }
 
-    /// Takes in which proxies serve now. `busy` has the nodes that one command keeps, by their names.
+    /// Updates proxy health. `busy` lists, by name, the nodes that are blocked by a long-running command.
     pub fn note(&mut self, observed: &Observed, plan: &Plan, busy: &BTreeMap<String, String>, now: Instant) {
         let Some(health) = &mut self.health else { return };
         let masters = masters(observed, plan, busy);
@@ -135,12 +136,13 @@ impl Proxies {
         health.note(self.seen.as_ref().unwrap_or(&SightedProxies::default()), heard, masters, now);
     }
 
-    /// The next time at which a proxy begins to count as down.
+    /// The next time at which a failing proxy will be considered down.
     pub fn next_change(&self) -> Option<Instant> {
         self.health.as_ref()?.next_change()
     }
 
-    /// Adds the proxies to the conditions. If the provider has judged their Spread, that is joined with the Spread of the nodes.
+    /// Reflects proxy health in the conditions. If the provider reported a Spread condition for the proxies,
+    /// merges it into the one for the nodes.
     pub fn judge(&self, status: &mut ClusterStatus) {
         let Some((seen, health)) = self.seen.as_ref().zip(self.health.as_ref()) else { return };
         health.judge(seen, status);
@@ -155,7 +157,8 @@ impl Proxies {
     }
 }
 
-/// A master counts as serving until `downAfter` is over, but proxies miss it after a second.
+/// The planner considers a master serving until `downAfter` has passed, but proxies report it as unreachable
+/// after one second.
 fn masters(observed: &Observed, plan: &Plan, busy: &BTreeMap<String, String>) -> Masters {
     let serves = |shard: &ShardPlan| shard.serving || shard.follows;
     let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
@@ -191,12 +194,12 @@ fn status(seen: &SightedProxies, instances: Vec<ProxyInstance>) -> ProxyStatus {
 fn instance(proxy: &SightedProxy, heard: Option<Heard>) -> ProxyInstance {
     let clients = heard.as_ref().and_then(|heard| heard.as_ref().ok()).map(|info| info.clients);
     let problem = match (proxy.presence, heard) {
-        (Presence::Leaving, _) => Some("it stops".to_owned()),
+        (Presence::Leaving, _) => Some("it is stopping".to_owned()),
         (Presence::Running, Some(Ok(info))) => info.not_ready,
         _ if proxy.problem.is_some() => proxy.problem.clone(),
         (Presence::Running, Some(Err(error))) => Some(error.to_string()),
-        (Presence::Exited, _) => Some("it does not run".to_owned()),
-        _ => Some("it starts".to_owned()),
+        (Presence::Exited, _) => Some("it is not running".to_owned()),
+        _ => Some("it is starting".to_owned()),
     };
     ProxyInstance { name: proxy.name.clone(), ready: problem.is_none(), clients, problem }
 }

@@ -5,7 +5,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::*;
 
-/// A proxy that gives this answer to `PROXY INFO`, and passes on all other requests as lines of words.
+/// A fake proxy that replies to `PROXY INFO` with `info`, and forwards all other requests to the receiver as
+/// text.
 async fn proxy(name: &str, info: &'static str) -> (SightedProxy, UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = sighted(name, listener.local_addr().unwrap().port());

@@ -1,4 +1,4 @@
-//! What is known of a change of master while it is under way, and the receipt that is made in the end.
+//! Collects the details of a failover or switchover while it is in progress, and turns them into a receipt.
 
 use crate::object::MicroTime;
 use jiff::Timestamp;
@@ -15,7 +15,7 @@ use crate::crd::{Candidate, Lost, Proposer, Receipt, ReceiptKind};
 pub(super) const ELECTED_BY_OTHERS: (&str, &str) =
     ("ElectedByOthers", "the nodes or a previous operator changed the master");
 
-/// A change of master that is under way, or that others have made.
+/// A failover or switchover that is in progress, or was performed by the nodes or a previous operator.
 #[derive(Debug)]
 pub struct Draft {
     kind: ReceiptKind,
@@ -25,7 +25,7 @@ pub struct Draft {
     last_served: Option<MicroTime>,
     /// The proposal of a new master, if it is known.
     proposed: Option<Proposed>,
-    /// How many bytes the old master was ahead of the new one, by its last report.
+    /// How many bytes the old master was ahead of the new one, according to its last report.
     beyond: Option<u64>,
     /// Whether no node held any data.
     anew: bool,
@@ -37,8 +37,8 @@ pub struct Draft {
 #[derive(Debug)]
 struct Proposed {
     epoch: Epoch,
-    /// If a node proposed the master: its name, the master before, and the epoch of that master's config. `None` if
-    /// this operator did.
+    /// The proposing node's name, the previous master's name and the previous epoch. `None` if this operator
+    /// made the proposal.
     by: Option<(String, String, Epoch)>,
     /// When enough nodes had promised.
     promised: MicroTime,
@@ -48,7 +48,7 @@ struct Proposed {
 }
 
 impl Draft {
-    /// A change that is needed from now on.
+    /// Starts a draft when the need for a new master is detected.
     pub fn new(cause: Cause, detected: MicroTime) -> Self {
         Self {
             kind: cause.planned.into(),
@@ -63,16 +63,16 @@ impl Draft {
         }
     }
 
-    /// A change that others have made without a record, and that is noticed now.
+    /// A draft for a newly noticed master whose election left no record.
     pub fn of_others(detected: MicroTime) -> Self {
         let (code, message) = ELECTED_BY_OTHERS;
         Self::new(Cause { planned: None, code: code.to_owned(), message: message.to_owned() }, detected)
     }
 
-    /// A shard that is founded again under this epoch, because no node has data or knows of the shard. `last_served` is
-    /// when its old master last took writes.
+    /// A draft for a shard that is bootstrapped again in `epoch`, because no node has its data or
+    /// configuration. `last_served` is when the old master last accepted writes.
     pub fn of_loss(epoch: Epoch, last_served: Option<MicroTime>, now: &MicroTime) -> Self {
-        let message = "every node answers and none holds its data".to_owned();
+        let message = "all nodes are reachable, but none has the shard's data".to_owned();
         let cause = Cause { planned: Some(false), code: "FoundingAnew".to_owned(), message };
         let proposed =
             Proposed { epoch, by: None, promised: now.clone(), accepted: None, candidates: Vec::new() };
@@ -84,7 +84,7 @@ impl Draft {
         self.anew
     }
 
-    /// The election of this epoch, if a node that held it reports it.
+    /// A draft for the election in `epoch`, if a node reports having run it.
     pub fn of_nodes(seen: &ShardObserved, epoch: Epoch) -> Option<Self> {
         let mut told = seen.nodes.iter().filter_map(|node| node.report.as_ref()?.election.as_deref());
         let told: Election = told.find(|election| election.epoch == epoch)?.clone();
@@ -99,7 +99,7 @@ impl Draft {
         Some(Self { last_served: time(told.served_ms), proposed: Some(proposed), anew: told.anew, ..draft })
     }
 
-    /// Takes in the reason for the next step.
+    /// Updates the draft with the reason for the next planned step.
     pub fn note(&mut self, reason: &Reason, cause: Cause, last_served: Option<MicroTime>) {
         self.forced = matches!(reason, Reason::Forcing { .. });
         self.anew = matches!(reason, Reason::FoundingAnew { .. });
@@ -110,7 +110,8 @@ impl Draft {
         self.last_served = last_served.or(self.last_served.take());
     }
 
-    /// Notes the candidates when a new master is proposed. `held` is the history and offset of the old master.
+    /// Records the candidates when a new master is proposed. `held` is the old master's replication ID and
+    /// offset.
     pub fn propose(
         &mut self,
         action: &Action,
@@ -144,7 +145,7 @@ impl Draft {
         self.proposed.as_ref().is_some_and(|proposed| proposed.epoch == epoch && proposed.by.is_none())
     }
 
-    /// Makes the receipt. `to` has become the master by this config.
+    /// Builds the receipt. `to` is the node that `config` makes the master.
     pub fn receipt(
         self,
         (mut from, mut epoch_before): (String, u64),
@@ -155,7 +156,7 @@ impl Draft {
     ) -> Receipt {
         let proposed = self.proposed.filter(|proposed| proposed.epoch == config.epoch);
         if self.anew && from == to {
-            last_served = None; // it tells of the new process
+            last_served = None; // the timestamp refers to the new process
         }
         let mut node = None;
         let beyond = self.beyond.filter(|bytes| *bytes > 0 && proposed.is_some());
@@ -182,8 +183,8 @@ impl Draft {
                 (Proposer::Operator, Some(promised), Some(now.clone()), candidates)
             }
             Some(Proposed { by: Some((by, old, epoch)), promised, accepted, candidates, .. }) => {
-                // Between the master that was known here and this one there may have been another. The clock of the
-                // node may differ from that of this machine.
+                // Use the node's record: there may have been an intermediate master that the operator missed,
+                // and the node's clock may differ from the operator's.
                 (node, from, epoch_before) = (Some(by), old, epoch.0);
                 last_served = None;
                 (Proposer::Nodes, Some(promised), accepted, candidates)
@@ -222,7 +223,7 @@ fn has_every_write(config: &ShardConfig, live: &[&Candidate]) -> bool {
     })
 }
 
-/// A node's time, in milliseconds since 1970; `None` if the number is out of range.
+/// Converts a node's Unix time in milliseconds. Returns `None` if it is out of range.
 pub fn time(ms: u64) -> Option<MicroTime> {
     Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok().map(MicroTime)
 }

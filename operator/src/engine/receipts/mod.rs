@@ -1,8 +1,8 @@
-//! Receipts of changes of master, made from what each pass sees: when the need was detected, when nodes promised and
-//! accepted, when the new master took writes, and what was lost. If others held the election, for instance while no
-//! operator ran, it is noticed by the new master.
+//! Builds receipts from the observations of each reconciliation pass. A receipt records a failover or
+//! switchover: when the need was detected, when the nodes promised and accepted, when writes resumed, and
+//! what was lost. Elections that this operator did not run are detected by observing a new master.
 //!
-//! Receipts also stand in the status, so that another operator can go on from there.
+//! Receipts are stored in the status, so they survive an operator restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,25 +31,25 @@ const KEPT: usize = 5;
 /// The receipts of a cluster.
 #[derive(Debug, Default)]
 pub struct Receipts {
-    /// The finished receipts, the latest first.
+    /// Completed receipts, newest first.
     kept: Vec<Receipt>,
     shards: BTreeMap<u16, Box<Shard>>,
     /// The restarts that have lost data, or may have.
     losses: BTreeMap<Extent, LossCount>,
 }
 
-/// What the engine remembers of a shard between passes.
+/// Per-shard state kept between reconciliation passes.
 #[derive(Debug, Default)]
 struct Shard {
     /// The last known master, and the epoch of its config.
     master: Option<(String, u64)>,
-    /// The history and offset that the master last reported.
+    /// The replication ID and offset that the master last reported.
     held: Option<(String, u64)>,
-    /// The number of keys when a master was last seen to take writes.
+    /// The key count when a master was last seen accepting writes.
     keys: u64,
-    /// A change of master that is under way.
+    /// The failover or switchover in progress.
     draft: Option<Draft>,
-    /// The receipt of a finished change, until the new master is seen to take writes.
+    /// The receipt of a completed election, held until the new master is seen accepting writes.
     open: Option<Receipt>,
     /// The run id of the master when it last accepted writes.
     run_id: Option<String>,
@@ -63,10 +63,11 @@ struct Shard {
     monitor: RestartMonitor,
 }
 
-/// News about a receipt.
+/// A receipt update to report as an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// The change is over: the new master takes writes, or was replaced before it did.
+    /// The failover or switchover is complete: the new master accepts writes, or was replaced before it
+    /// could.
     Changed(Receipt),
     /// The old master has returned, and reported how much it discarded.
     Returned(Receipt),
@@ -95,12 +96,13 @@ impl Receipts {
         Self { kept, shards, losses: record.losses }
     }
 
-    /// The last receipts, the latest first.
+    /// The most recent receipts, newest first.
     pub(crate) fn list(&self) -> &[Receipt] {
         &self.kept
     }
 
-    /// Has the next pass make a receipt for a shard that has started empty with this config, whatever is known of it before.
+    /// Makes the next pass create a receipt for a shard that started empty with this config, regardless of
+    /// its previously known state.
     pub(crate) fn note_loss(&mut self, config: &ShardConfig, now: Timestamp) {
         let state = self.shards.entry(config.shard).or_default();
         let new = || (config.member(config.master).map(|member| member.name.clone()).unwrap_or_default(), 0);
@@ -110,7 +112,8 @@ impl Receipts {
         state.draft = Some(Draft::of_loss(config.epoch, None, &MicroTime(micros(now))));
     }
 
-    /// Takes in a pass, and returns what is new. `served` says when a node was last seen to take writes.
+    /// Processes a reconciliation pass, and returns the updates to report. `served` returns when a node was
+    /// last seen accepting writes.
     pub fn look(
         &mut self,
         observed: &Observed,
@@ -121,7 +124,7 @@ impl Receipts {
     ) -> Vec<News> {
         let (now, mut news) = (MicroTime(micros(now)), Vec::new());
         let served = |name: &str| served(name).map(|time| MicroTime(micros(time)));
-        // A shard that was removed and comes back is a new one.
+        // A shard that is removed and added again starts with fresh state.
         let there: BTreeSet<u16> = plan.shards.iter().map(|shard| shard.index).collect();
         self.shards.retain(|index, _| there.contains(index));
         for shard in &plan.shards {
@@ -167,8 +170,8 @@ impl Receipts {
         news
     }
 
-    /// Inserts a receipt at this index. If the list is full, the oldest receipt goes, unless it is the only
-    /// one of a total loss.
+    /// Inserts a receipt at this index. If the list is full, the oldest receipt is dropped, unless it is the
+    /// only record of a total loss.
     fn keep(&mut self, index: usize, receipt: Receipt) {
         self.kept.insert(index, receipt);
         if self.kept.iter().position(|receipt| receipt.lost == Lost::All) == Some(KEPT) {
@@ -186,8 +189,8 @@ impl Receipts {
 }
 
 impl Shard {
-    /// Takes in a pass. Returns the receipt of a new change, and the receipt before it, if that one's master was never
-    /// seen to take writes.
+    /// Processes a reconciliation pass. If the master has changed, returns the new receipt, along with the
+    /// previous receipt if its master was never seen accepting writes.
     fn look(
         &mut self,
         plan: &ShardPlan,
@@ -218,7 +221,7 @@ impl Shard {
                 );
                 has_slots.then_some(receipt)
             }
-            // An older config than the known one changes nothing.
+            // Ignore configs older than the known one.
             Some(known) if known.1 > config.epoch.0 => {
                 self.master = Some(known);
                 return (None, None);
@@ -233,8 +236,8 @@ impl Shard {
         (made, over)
     }
 
-    /// Notes that a shard is founded as if it were new, though it had a master: all its data are gone, and no node
-    /// knows of it any more. The new master may have the same name as the old one.
+    /// Detects that a shard that once had a master is being bootstrapped again, because no node has its data
+    /// or configuration. The new master may have the same name as the old one.
     fn note_new_founding(
         &mut self,
         plan: &ShardPlan,
@@ -253,7 +256,7 @@ impl Shard {
         self.draft.as_ref().is_some_and(Draft::is_anew)
     }
 
-    /// Notes the progress of a change that is under way.
+    /// Records the progress of an ongoing failover or switchover.
     fn note(
         &mut self,
         plan: &ShardPlan,
@@ -278,8 +281,8 @@ impl Shard {
         };
         let cause = reason.and_then(|reason| Some((reason, reason.cause(self.draft.is_some())?)));
         let Some((reason, cause)) = cause else {
-            // While nodes are being asked, another step may be planned for a moment. The draft stays until the master
-            // takes writes again.
+            // An unrelated step may briefly be planned while requests to the nodes are in flight. Keep the
+            // draft until the master accepts writes again.
             if master.is_some_and(NodeReport::takes_writes) {
                 self.draft = None;
             }
@@ -292,7 +295,7 @@ impl Shard {
         }
     }
 
-    /// What is known of the change that made this config.
+    /// Returns the draft for the election that produced this config.
     fn draft(&mut self, config: &ShardConfig, seen: &ShardObserved, now: &MicroTime) -> Draft {
         let draft = self.draft.take();
         let own = draft.as_ref().is_some_and(|draft| draft.is_own(config.epoch));
@@ -300,12 +303,13 @@ impl Shard {
         told.or(draft).unwrap_or_else(|| Draft::of_others(now.clone()))
     }
 
-    /// Returns the receipt of the last change, once its master takes writes.
+    /// Completes and returns the open receipt once its master accepts writes.
     fn serve(&mut self, config: &ShardConfig, seen: &ShardObserved, now: &MicroTime) -> Option<Receipt> {
         let mut reports = seen.nodes.iter().filter_map(|node| node.report.as_ref());
         let leads = reports.find(|report| report.id == config.master && report.takes_writes())?;
         let mut receipt = self.open.take_if(|open| open.epoch <= config.epoch.0)?;
-        // The nodes changed the master some time before it is seen here.
+        // The operator sees an election by the nodes only after a delay, so prefer the master's own
+        // timestamp.
         let told = leads.serving_since_ms.and_then(draft::time).filter(|_| receipt.by == Proposer::Nodes);
         receipt.served = Some(told.unwrap_or_else(|| now.clone()));
         receipt.interruption = receipt.interruption_ms().map(|ms| format!("{ms}ms"));
@@ -323,7 +327,7 @@ fn find(observed: &Observed, index: u16) -> Option<&ShardObserved> {
     observed.shards.iter().find(|shard| shard.index == index)
 }
 
-/// A time in microseconds: the status keeps no finer ones.
+/// Truncates a timestamp to microseconds, the precision of the status.
 fn micros(time: Timestamp) -> Timestamp {
     Timestamp::from_microsecond(time.as_microsecond()).unwrap_or(time)
 }

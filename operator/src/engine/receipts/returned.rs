@@ -35,7 +35,7 @@ impl Receipts {
     }
 }
 
-/// Whether the answer to what was lost is final.
+/// Whether the receipt's loss assessment is final.
 fn is_settled(receipt: &Receipt) -> bool {
     match receipt.lost {
         Lost::None | Lost::Discarded | Lost::All => true,

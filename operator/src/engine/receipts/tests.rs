@@ -1,4 +1,4 @@
-//! Receipts of changes of master, as passes see them.
+//! Tests that build receipts from simulated reconciliation passes.
 
 use kv_core::control::{DataState, Discarded, NodeState};
 use kv_core::id::{ClusterUid, Epoch, NodeId};
@@ -31,7 +31,7 @@ fn config(epoch: u64, master: u8) -> ShardConfig {
     )
 }
 
-/// A node that does what the config says.
+/// A healthy node in the role that the config assigns to it.
 fn node(ordinal: u8, config: &ShardConfig, offset: u64) -> NodeObserved {
     let master = config.master == id(ordinal);
     let link = json!({"parent": config.master, "state": "Streaming", "silentMs": 0});
@@ -66,7 +66,7 @@ fn look(receipts: &mut Receipts, nodes: &[NodeObserved], ms: i64) -> Vec<News> {
     look_with(receipts, nodes, ms, 10, None)
 }
 
-/// `served`: when the node a-0-0 was last seen to take writes.
+/// `served` is when node a-0-0 was last seen accepting writes.
 fn look_with(
     receipts: &mut Receipts,
     nodes: &[NodeObserved],
@@ -245,7 +245,7 @@ fn what_others_decided_is_told_also_by_the_next_operator_and_few_are_kept() {
     let [News::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
     assert_eq!((receipt.by, receipt.kind), (Proposer::Others, ReceiptKind::Unknown));
     assert_eq!((receipt.lost, receipt.promised.is_none()), (Lost::Unknown, true));
-    // The old config of a node that is behind changes nothing.
+    // A stale config from a lagging node is ignored.
     assert_eq!(look(&mut receipts, &shard(&config(1, 0)), 600), []);
     for round in 1..=6 {
         let master = u8::try_from(round % 3).unwrap();
@@ -339,7 +339,7 @@ fn a_shard_whose_only_data_are_gone_tells_it_though_its_master_has_the_same_name
     assert_eq!(receipt.interruption.as_deref(), Some("190ms"), "the new process has the same name");
     assert_eq!((&*receipt.from, &*receipt.to, receipt.lost), ("a-0-0", "a-0-0", Lost::All));
     assert_eq!((receipt.kind, receipt.by), (ReceiptKind::Unplanned, Proposer::Operator));
-    assert!(receipt.to_string().starts_with("a-0-0 leads without its data under epoch "), "{receipt}");
+    assert!(receipt.to_string().starts_with("a-0-0 is the master without its data in epoch "), "{receipt}");
     assert_eq!(look(&mut receipts, &shard(&config(epoch + 1, 0)), 300), [], "it is told once");
 }
 

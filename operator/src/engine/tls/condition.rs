@@ -1,4 +1,4 @@
-//! Words the condition Secure, from what handshakes have shown.
+//! Builds the Secure condition from the results of TLS handshakes.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,16 @@ const NO_CERTIFICATE: &str = "NoCertificate";
 const ENABLING: &str = "EnablingTls";
 const DISABLING: &str = "DisablingTls";
 
-/// The text of an event, if the second state serves another certificate than the first.
+/// The event message to emit if `after` serves a different certificate than `before`.
 pub(super) fn renewal(before: Option<&State>, after: Option<&State>) -> Option<String> {
     let (before, after) = (&before?.current, &after?.current);
-    let of = if before.authorities == after.authorities { "" } else { " of a new CA" };
-    (before.certificate != after.certificate)
-        .then(|| format!("the nodes get a new certificate{of}, valid until {}", date(after.ends)))
+    let of = if before.authorities == after.authorities { "" } else { " from a new CA" };
+    (before.certificate != after.certificate).then(|| {
+        format!("the nodes are switching to a new certificate{of}, valid until {}", date(after.ends))
+    })
 }
 
-/// Everything that the condition is made from, beside the state.
+/// The inputs to the condition, other than the TLS state.
 pub(super) struct Seen<'a> {
     pub goal: Option<Mode>,
     pub requires_certificates: bool,
@@ -31,11 +32,13 @@ pub(super) struct Seen<'a> {
 }
 
 impl Seen<'_> {
-    /// The condition, and whether the cluster is on its way to the mode of the spec.
+    /// Returns the condition, and whether the cluster is still transitioning to the spec's TLS mode.
     pub fn condition(&self, state: Option<&State>) -> (Condition, bool) {
         let (status, reason, message) = match state.filter(|state| state.mode.is_some()) {
             Some(state) => self.judge(state),
-            None if self.goal.is_none() => (false, DISABLING, "the nodes restart without TLS".to_owned()),
+            None if self.goal.is_none() => {
+                (false, DISABLING, "the nodes are restarting without TLS".to_owned())
+            }
             None => (
                 false,
                 NO_CERTIFICATE,
@@ -55,10 +58,10 @@ impl Seen<'_> {
             let (reason, way) = match self.goal {
                 None => (DISABLING, "away from TLS"),
                 Some(Mode::Require) => (ENABLING, "to TLS only"),
-                Some(_) => (ENABLING, "to TLS beside plaintext"),
+                Some(_) => (ENABLING, "to TLS with plaintext allowed"),
             };
             let behind: Vec<_> = self.nodes.iter().filter(|node| !node.has(&digest)).collect();
-            return (false, reason, format!("the nodes move {way}{}", waiting(&behind)));
+            return (false, reason, format!("the nodes are moving {way}{}", waiting(&behind)));
         }
         let mut groups: BTreeMap<Option<&Shown>, Vec<&Node>> = BTreeMap::new();
         for node in self.nodes {
@@ -76,15 +79,15 @@ impl Seen<'_> {
         } else if self.requires_certificates
             && !state.clients.as_ref().is_some_and(|clients| clients.required)
         {
-            (false, "ClientsNotChecked", format!("{seen}; spec.tls.clientCertificates is not in force yet"))
+            (false, "ClientsNotChecked", format!("{seen}; spec.tls.clientCertificates is not in effect yet"))
         } else if !refuses {
-            (false, "PlaintextAllowed", format!("{seen}; spec.tls.plaintext lets in clients without TLS"))
+            (false, "PlaintextAllowed", format!("{seen}; spec.tls.plaintext allows clients without TLS"))
         } else if let Some(from) = state.next_from().filter(|from| *from > self.now) {
             (
                 true,
                 "Renewing",
                 format!(
-                    "{seen}; a certificate of another CA follows at {} (spec.tls.caGracePeriod)",
+                    "{seen}; a certificate from a new CA takes effect at {} (spec.tls.caGracePeriod)",
                     date(from)
                 ),
             )
@@ -103,10 +106,10 @@ impl Seen<'_> {
         };
         match shown {
             Some(Ok((serial, ends))) => {
-                format!("{who} showed the certificate {serial}, valid until {}", date(*ends))
+                format!("{who} presented certificate {serial}, valid until {}", date(*ends))
             }
             Some(Err(why)) => format!("the handshake with {who} failed: {why}"),
-            None => format!("{who} answered no handshake"),
+            None => format!("{who} did not answer the handshake"),
         }
     }
 }

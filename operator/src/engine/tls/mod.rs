@@ -1,5 +1,6 @@
-//! The TLS of a cluster. A round reads the Secrets, takes one step, and looks which certificate each node serves. A Secret holds the
-//! state, so a new engine goes on where the last one stopped.
+//! Reconciles a cluster's TLS. Each round reads the Secrets, advances the state by one step and checks which
+//! certificate each node serves. The state is stored in a Secret, so a new engine resumes where the previous
+//! one stopped.
 
 mod condition;
 mod nodes;
@@ -22,13 +23,14 @@ use super::{Engine, Wanted};
 use crate::provider::Provider;
 use crate::tls::{State, Uptake, WantedTls, ca_secret, state_secret};
 
-/// How often the Secrets are read. Those of users are not watched: they have no label to select them by.
+/// How often the Secrets are read. User-provided Secrets are not watched, because they have no label to
+/// select them by.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// The first pause while nodes or cert-manager are waited for. It doubles up to [`PERIOD`].
+/// Initial delay while waiting for nodes or cert-manager. It doubles up to [`PERIOD`].
 const SOON: Duration = Duration::from_secs(1);
 
-/// The facts that a round begins with. A change of them starts the next round at once.
+/// The inputs to a round. Any change starts the next round immediately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Facts {
     wanted: Option<Box<WantedTls>>,
@@ -39,7 +41,7 @@ struct Facts {
 }
 
 impl Facts {
-    /// The names of the proxies that use another state than that with this digest.
+    /// Names of the proxies whose TLS state does not match `digest`.
     fn lagging_proxies<'a>(&'a self, digest: &'a str) -> impl Iterator<Item = &'a String> {
         self.proxies
             .iter()
@@ -47,7 +49,8 @@ impl Facts {
             .map(|(name, _)| name)
     }
 
-    /// How many have the state with this digest. Proxies pin the certificates as nodes do, so a change waits for them, too.
+    /// How far the state with this digest has rolled out. Proxies pin certificates just like nodes, so a
+    /// change also waits for them.
     fn uptake(&self, digest: &str) -> Uptake {
         let of_proxies = if self.lagging_proxies(digest).next().is_some() {
             Uptake::Partial
@@ -60,18 +63,18 @@ impl Facts {
     }
 }
 
-/// What the engine knows of the cluster's TLS.
+/// The engine's view of the cluster's TLS.
 pub(super) struct Tls {
     /// Whether the stored state was read.
     is_loaded: bool,
-    /// Whether the workloads had TLS when the engine began. It counts while there is no state.
+    /// Whether the workloads had TLS when the engine started. Used while there is no stored state.
     was_on: bool,
     state: Option<Arc<State>>,
-    /// The facts of the last round.
+    /// The inputs to the last round.
     facts: Option<Facts>,
     handshakes: Handshakes,
     without_tls: WithoutTls,
-    /// When the next round is due, and the pause before it.
+    /// When the next round is due, and the current backoff delay.
     due: (Instant, Duration),
 }
 
@@ -92,23 +95,24 @@ impl Tls {
         self.state.as_ref().map_or(self.was_on, |state| state.mode.is_some())
     }
 
-    /// Whether the cluster has no nodes without TLS that would have to be moved over.
+    /// Whether TLS can start in its final mode, because there are no plaintext nodes to migrate.
     fn begins_at_once(&self, observed: &Observed) -> bool {
         is_new(observed) || (self.was_on && reports(observed).all(|report| report.tls.is_some()))
     }
 
-    /// Whether workloads must wait for the first certificate: their nodes would start without TLS.
+    /// Whether workloads must wait for the first certificate, so that their nodes do not start without TLS.
     pub fn holds_workloads(&self, wanted: &Wanted, observed: &Observed) -> bool {
         wanted.tls.is_some() && self.state.is_none() && is_new(observed)
     }
 
-    /// The warning while the nodes have TLS, and the spec has none.
+    /// The warning to report while the nodes still use TLS after its removal from the spec.
     pub fn removal(&self, wanted: &Wanted) -> Option<Problem> {
         (wanted.tls.is_none() && self.is_on()).then(|| Problem {
             reason: "TlsRemoved".to_owned(),
-            message: "the spec has no spec.tls, so the nodes restart without TLS, and clients that use it cannot connect; set \
-                      spec.tls to keep it"
-                .to_owned(),
+            message:
+                "spec.tls was removed, so the nodes will restart without TLS and TLS clients will not be \
+                 able to connect; set spec.tls to keep it"
+                    .to_owned(),
         })
     }
 
@@ -124,7 +128,8 @@ impl Tls {
     }
 }
 
-/// Whether the cluster has no workload yet. Nodes of a former cluster of its name may still be ending.
+/// Whether the cluster has no workloads yet. Nodes of a previous cluster with the same name may still be
+/// terminating.
 fn is_new(observed: &Observed) -> bool {
     observed.shards.iter().all(|shard| {
         shard.workload_nodes.is_none()
@@ -138,7 +143,7 @@ fn reports(observed: &Observed) -> impl Iterator<Item = &NodeReport> {
 }
 
 impl<P: Provider + 'static> Engine<P> {
-    /// Reads the stored state, once. Before that the engine knows neither how to reach the nodes nor how to start them.
+    /// Loads the stored state on the first call. The engine needs it to connect to nodes and to start them.
     pub(super) async fn load_tls(&mut self) -> Result<(), P::TlsError> {
         if !self.tls.is_loaded {
             let values = self.provider.own_secret(&state_secret(&self.identity.name)).await?;
@@ -156,7 +161,7 @@ impl<P: Provider + 'static> Engine<P> {
         self.provider.start_with_tls(self.tls.is_on());
     }
 
-    /// Starts a round if one is due. Returns whether a round has seen the present spec.
+    /// Starts a round if one is due. Returns whether a round has processed the current spec.
     pub(super) fn start_tls(&mut self, wanted: &Wanted, observed: &Observed) -> bool {
         if wanted.tls.is_none() && !self.tls.is_on() {
             self.reporter.failures.remove(&Job::Tls);
@@ -191,7 +196,7 @@ impl<P: Provider + 'static> Engine<P> {
         self.tls.facts.as_ref().is_some_and(|facts| facts.wanted == wanted.tls)
     }
 
-    /// Takes in the result of a round.
+    /// Applies the result of a round.
     pub(super) fn take_tls(&mut self, outcome: Outcome) {
         self.reporter.failed(Job::Tls, &outcome.problems);
         let has_changed = outcome.state != self.tls.state;
@@ -205,7 +210,8 @@ impl<P: Provider + 'static> Engine<P> {
         if has_changed && self.tls.state.is_none() && self.tls.was_on {
             let (lost, ca) = (state_secret(&self.identity.name), ca_secret(&self.identity.name));
             let text = format!(
-                "Secret {lost} was missing, and is made anew; clients may need the CA in Secret {ca} again"
+                "Secret {lost} was missing and has been recreated; clients may need to reload the CA from \
+                 Secret {ca}"
             );
             self.reporter.event(None, true, "TlsStateLost", text);
         }
@@ -215,7 +221,8 @@ impl<P: Provider + 'static> Engine<P> {
         (self.tls.facts, self.tls.handshakes) = (Some(outcome.facts), outcome.handshakes);
     }
 
-    /// The condition Secure, and whether the cluster is on its way to the mode of the spec. `None` for a cluster without TLS.
+    /// Returns the Secure condition, and whether the cluster is still transitioning to the spec's TLS mode.
+    /// Returns `None` for a cluster without TLS.
     pub(super) fn secure(&self, wanted: &Wanted, observed: &Observed) -> Option<(Condition, bool)> {
         (wanted.tls.is_some() || self.tls.is_on() || reports(observed).any(|report| report.tls.is_some()))
             .then(|| {

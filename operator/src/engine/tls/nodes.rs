@@ -1,4 +1,4 @@
-//! What the nodes report of their TLS, and which certificates they show in a handshake.
+//! The TLS state that nodes report, and the certificates that they present in handshakes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,13 +16,13 @@ use tokio_rustls::rustls::ClientConfig;
 use crate::engine::dialer::handshake;
 use crate::tls::{State, Uptake};
 
-/// A renewal does not wait for a node that has been silent for this many milliseconds.
+/// A renewal does not wait for a node that has been unresponsive for this many milliseconds.
 const ABSENT_MS: u64 = 10_000;
 
-/// The time limit for a handshake.
+/// Handshake timeout.
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// How many nodes are dealt with at a time.
+/// Number of nodes processed concurrently.
 pub(super) const AT_A_TIME: usize = 16;
 
 /// The part of an observed node that matters for TLS.
@@ -31,9 +31,9 @@ pub(super) struct Node {
     pub name: String,
     address: Option<(String, u16)>,
     runs: bool,
-    /// The run id of a node that answers.
+    /// The node's run ID, if it is responsive.
     run_id: Option<String>,
-    /// The last report of a node with TLS.
+    /// The node's last TLS report, if it uses TLS.
     pub tls: Option<TlsReport>,
 }
 
@@ -46,12 +46,13 @@ impl Node {
         self.tls.as_ref().is_some_and(|tls| tls.digest == digest)
     }
 
-    /// Whether the node runs, and may use an older state than that with this digest.
+    /// Whether the node is running and may still use a state older than `digest`.
     pub fn lags(&self, digest: &str) -> bool {
         self.runs && !self.has(digest) && (self.tls.is_some() || !self.answers())
     }
 
-    /// Differs whenever the node may serve another certificate; `None` if no handshake can be expected.
+    /// A value that changes whenever the node's certificate may have changed. `None` if no handshake is
+    /// possible.
     fn version(&self) -> Option<(String, String)> {
         Some((self.run_id.clone()?, self.tls.as_ref()?.digest.clone()))
     }
@@ -73,7 +74,7 @@ pub(super) fn of(observed: &Observed) -> Vec<Node> {
     observed.shards.iter().flat_map(|shard| &shard.nodes).map(node).collect()
 }
 
-/// How many of these nodes have the state with this digest.
+/// How far the state with this digest has rolled out to these nodes.
 pub(super) fn uptake(nodes: &[Node], digest: &str) -> Uptake {
     let lagging = || nodes.iter().filter(|node| node.lags(digest));
     if !nodes.is_empty() && nodes.iter().all(|node| node.has(digest)) {
@@ -87,20 +88,20 @@ pub(super) fn uptake(nodes: &[Node], digest: &str) -> Uptake {
     }
 }
 
-/// Serial number and end of the certificate that a node showed, or why the handshake failed.
+/// Serial number and expiry of the certificate that a node presented, or the handshake error.
 pub(super) type Shown = Result<(String, i64), String>;
 
-/// The last handshake with each node that answers, and the version of the node at that time.
+/// The last handshake result for each responsive node, with the node's version at that time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Handshakes(BTreeMap<String, ((String, String), Shown)>);
 
 impl Handshakes {
-    /// The certificate that a node showed last.
+    /// The certificate that a node last presented.
     pub fn of(&self, node: &Node) -> Option<&Shown> {
         self.0.get(&node.name).map(|(_, shown)| shown)
     }
 
-    /// Shakes hands with the nodes that have changed, or failed the last time.
+    /// Repeats the handshake with nodes that have changed or whose last handshake failed.
     pub async fn renewed(mut self, nodes: &[Node], state: &State) -> Self {
         let Ok(config) = state.bundle().client() else { return self };
         let mut looks = Vec::new();
@@ -115,7 +116,7 @@ impl Handshakes {
                         (Err(error), _) if error.kind() == io::ErrorKind::InvalidData => {
                             (version, Err(error.to_string()))
                         }
-                        // A node that cannot be reached has shown nothing new. The next round tries again.
+                        // Keep the previous result for an unreachable node. The next round retries.
                         (Err(_), known) => known?,
                     },
                 };

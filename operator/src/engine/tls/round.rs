@@ -1,4 +1,5 @@
-//! One round: reads the Secrets, stores the next state, publishes the CAs, and has nodes take up the change.
+//! One TLS reconciliation round: reads the Secrets, stores the next state, publishes the CAs and prompts the
+//! nodes to load the change.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,11 +18,11 @@ pub(super) struct Round<P> {
     pub provider: Arc<P>,
     pub cluster: String,
     pub facts: Facts,
-    /// The last state that is known to have been stored. It stands in for a Secret that somebody has deleted.
+    /// The last state known to be stored. Used to recover if the Secret has been deleted.
     pub state: Option<Arc<State>>,
-    /// Whether a first state may have the mode of the spec at once.
+    /// Whether the initial state may start directly in the spec's mode.
     pub at_once: bool,
-    /// Whether the round runs because its time has come. Only then are nodes hurried again.
+    /// Whether the round was triggered by its timer. Only then are lagging nodes prompted again.
     pub is_due: bool,
     pub problems: Vec<String>,
 }
@@ -32,7 +33,7 @@ pub struct Outcome {
     pub(super) state: Option<Arc<State>>,
     pub(super) handshakes: Handshakes,
     pub(super) was_due: bool,
-    /// Why something is not as the spec says. The cluster goes on with what it had.
+    /// Why parts of the spec could not be applied. The cluster keeps its previous settings for them.
     pub(super) problems: Vec<String>,
 }
 
@@ -78,7 +79,7 @@ impl<P: Provider> Round<P> {
         }
     }
 
-    /// The value of a result. An error becomes a problem of `subject`.
+    /// Returns the `Ok` value, or records the error as a problem prefixed with `subject`.
     fn note<T>(&mut self, subject: &str, result: Result<T, impl fmt::Display>) -> Option<T> {
         result.map_err(|error| self.problems.push(format!("{subject}: {error}"))).ok()
     }
@@ -108,14 +109,16 @@ impl<P: Provider> Round<P> {
         Some(())
     }
 
-    /// The next state. A part of the spec that cannot be had stays as it is; without TLS so far, everything does.
+    /// Computes the next state. Parts of the spec that cannot be resolved keep their current values. If TLS
+    /// is not enabled yet, any such part blocks the whole change.
     async fn next(&mut self, inherited: Option<OwnCa>) -> Option<State> {
         let now = jiff::Timestamp::now().as_second();
         let (state, wanted) = (self.state.clone(), self.facts.wanted.clone());
         let mut own = state.as_ref().and_then(|state| state.own.clone()).or(inherited);
         let (issued, clients) = match &wanted {
             Some(wanted) => (self.certificate(wanted, &mut own, now).await, self.clients(&wanted.spec).await),
-            // The state is lost, and only a file with some certificate can tell the nodes to accept plaintext.
+            // The state was lost. Telling the nodes to accept plaintext requires a bundle, which must contain
+            // some certificate.
             None if state.is_none() => {
                 let order = Order { cluster: self.cluster.clone(), lifetime: 24 * 3600, ..Order::default() };
                 (Some(self.note("spec.tls", OwnCa::renewed(None, order, now))?.issued), Some(None))
@@ -143,7 +146,7 @@ impl<P: Provider> Round<P> {
         Some(next)
     }
 
-    /// The certificate that the spec asks for; `None` if it cannot be had now.
+    /// The certificate that the spec requests, or `None` if it is currently unavailable.
     async fn certificate(&mut self, wanted: &WantedTls, own: &mut Option<OwnCa>, now: i64) -> Option<Issued> {
         let order = wanted.order(&self.cluster, self.facts.hosts.clone());
         let running = self.state.clone().filter(|state| state.mode.is_some());
@@ -158,7 +161,8 @@ impl<P: Provider> Round<P> {
             let (field, name) = ("spec.tls.issuerRef", tls::issued_secret(&self.cluster));
             let ordered = self.provider.order(issuer, &order).await;
             self.note(field, ordered);
-            // A missing certificate is no problem until the order is late. One whose renewal fails is still good.
+            // A missing certificate is not a problem until issuance is overdue. An existing certificate stays
+            // usable if its renewal fails.
             let values = self.provider.issued(&name).await;
             let values = self.note(field, values)??;
             return self.note(field, check(&values).map_err(|why| format!("Secret {name} {why}")));
@@ -167,7 +171,7 @@ impl<P: Provider> Round<P> {
         Some(own.insert(renewed).issued.clone())
     }
 
-    /// The check of clients that the spec asks for; `None` if its CAs cannot be had now.
+    /// The client certificate settings from the spec, or `None` if their CAs are currently unavailable.
     async fn clients(&mut self, spec: &crd::Tls) -> Option<Option<ClientCertificates>> {
         let Some(wanted) = &spec.client_certificates else { return Some(None) };
         let field = "spec.tls.clientCertificates.caSecretRef";

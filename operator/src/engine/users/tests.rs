@@ -17,7 +17,7 @@ use crate::engine::seen::tests::report;
 use crate::provider::SightedNode;
 use crate::provider::kubernetes::tests::{Server, provider};
 
-/// A node that keeps a table of users, and knows no rule with the word `nonsense`.
+/// A fake node that stores a user table and rejects rules containing `nonsense`.
 struct Node {
     number: u8,
     table: Arc<Mutex<Table>>,
@@ -133,7 +133,7 @@ async fn all_nodes_get_the_users_of_the_spec_and_of_each_other() {
         assert_eq!(node.table().rules().collect::<Vec<_>>(), expected);
     }
 
-    // Somebody changes users by hand, and others are deleted.
+    // One user is modified manually and another is deleted.
     nodes[1].table().change("app", Some("on +@all".into()), now_ms()).unwrap();
     nodes[1].table().change("vault", None, now_ms()).unwrap();
     exchange(&nodes, users(), vec![valid("aa"), valid("bb")]).await;
@@ -165,7 +165,7 @@ async fn users_and_rules_that_leave_the_spec_are_warned_of_once() {
     assert_eq!(exchange(&nodes, users, vec![valid("aa"), valid("bb")]).await.removals, [""; 0]);
     let unnamed = || vec![AccessUser { field: "spec.auth".into(), ..user(0, "default", "~* +@all") }];
     let removals = exchange(&nodes, unnamed(), vec![valid("aa")]).await.removals;
-    assert!(removals[0].ends_with(": app") && removals[1].contains("may do everything"), "{removals:?}");
+    assert!(removals[0].ends_with(": app") && removals[1].contains("has full permissions"), "{removals:?}");
     assert_eq!(exchange(&nodes, unnamed(), vec![valid("cc")]).await.removals, [""; 0]);
 }
 
@@ -189,7 +189,7 @@ async fn passwords_are_read_from_secrets_and_missing_ones_are_named() {
                 {name: c, passwordsFrom: [{secretRef: {name: none}}]}]}}";
     let access = crate::crd::read(text).unwrap().access(Some("shop-auth".into()));
     let found = passwords(&provider, &access).await;
-    // The SHA-256 of abc, from its standard.
+    // The standard SHA-256 test vector for "abc".
     let abc = valid("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
     let wrong = |index: usize, number: usize, name: &str, why: &str| {
         let field = format!("spec.users[{index}].passwordsFrom[{number}].secretRef");

@@ -1,4 +1,4 @@
-//! Writes the objects of a cluster where they differ from the wanted ones.
+//! Compares a cluster's Kubernetes objects with the desired state and writes those that differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -24,22 +24,22 @@ use super::{explain, lock, names, volumes};
 use crate::crd::ExternalType;
 use crate::provider::backup::BackupWork;
 
-/// Why an object is not as wanted.
+/// Why an object could not be reconciled.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// The API server refused a request, or did not answer.
+    /// The API server rejected a request or did not respond.
     #[error("cannot {verb} {kind} {name}: {why}")]
     Api {
-        /// What the request was to do.
+        /// The attempted operation.
         verb: &'static str,
         /// Kind of the object.
         kind: &'static str,
         /// Name of the object.
         name: String,
-        /// The answer of the API server.
+        /// The API server's response.
         why: String,
     },
-    /// An object of this name exists, and belongs to somebody else.
+    /// An object with this name exists but is not owned by this cluster.
     #[error(
         "{kind} {name} exists and does not belong to this cluster; delete or rename it, or rename the cluster"
     )]
@@ -49,9 +49,10 @@ pub enum ApplyError {
         /// Name of the object.
         name: String,
     },
-    /// An object of this name belongs to a deleted cluster with the same name. Kubernetes will collect it.
+    /// The object belongs to a deleted cluster with the same name, and will be garbage collected.
     #[error(
-        "{kind} {name} is left over from a deleted cluster of this name; Kubernetes is about to delete it"
+        "{kind} {name} is left over from a deleted cluster with the same name; Kubernetes is about to \
+         delete it"
     )]
     Leftover {
         /// Kind of the object.
@@ -59,9 +60,10 @@ pub enum ApplyError {
         /// Name of the object.
         name: String,
     },
-    /// Somebody else keeps changing a field back.
+    /// Another writer keeps reverting a field.
     #[error(
-        "{kind} {name} does not keep its {field}: something else writes it again and again; make that stop"
+        "another controller or tool keeps overwriting {field} of {kind} {name}; stop it from changing \
+         this field"
     )]
     Contested {
         /// Kind of the object.
@@ -71,14 +73,14 @@ pub enum ApplyError {
         /// The path of the field.
         field: String,
     },
-    /// A volume cannot grow to the wanted size.
+    /// A volume cannot be expanded to the desired size.
     #[error("PersistentVolumeClaim {name} cannot grow to {size}: {why}")]
     Growth {
-        /// Name of the claim.
+        /// Name of the PVC.
         name: String,
-        /// The wanted size.
+        /// The desired size.
         size: String,
-        /// The answer of the API server.
+        /// The API server's response.
         why: String,
     },
 }
@@ -86,53 +88,54 @@ pub enum ApplyError {
 /// One write to the API server.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// Create or change an object.
+    /// Create or update an object.
     Apply {
-        /// The object as wanted.
+        /// The desired object.
         built: Built,
         /// The first field that differs; `None` if the object does not exist.
         field: Option<String>,
     },
-    /// Delete an object that is no longer wanted.
+    /// Delete an object that is no longer needed.
     Delete {
         /// Kind of the object.
         kind: Kind,
         /// Name of the object.
         name: String,
-        /// UID of the object, so that no later object of this name is deleted.
+        /// UID precondition, which protects a recreated object with the same name.
         uid: String,
     },
-    /// Let a volume grow.
+    /// Expand a volume.
     Grow {
-        /// Name of the claim.
+        /// Name of the PVC.
         name: String,
-        /// The wanted size.
+        /// The desired size.
         size: String,
     },
-    /// Reduce the request of a claim whose volume could not grow.
+    /// Reduce a PVC's storage request after a failed expansion.
     TakeBack {
-        /// Name of the claim.
+        /// Name of the PVC.
         name: String,
-        /// The new size in the request.
+        /// The new requested size.
         size: String,
     },
-    /// Remove a label from a volume that earlier releases set, and by which Argo CD could delete the volume.
+    /// Remove a PVC label that older releases set, because it could cause Argo CD to delete the volume.
     Spare {
-        /// Name of the claim.
+        /// Name of the PVC.
         name: String,
     },
-    /// Give the claim of a volume the labels and annotations of the spec.
+    /// Apply the spec's labels and annotations to a PVC.
     Describe {
-        /// Name of the claim.
+        /// Name of the PVC.
         name: String,
-        /// The labels and annotations. The API server removes those that were applied before and are missing now.
+        /// The labels and annotations. The API server removes previously applied ones that are no longer
+        /// listed.
         metadata: Value,
     },
-    /// Restore the labels by which a pod is selected.
+    /// Restore a pod's selector labels.
     Label {
         /// Name of the pod.
         name: String,
-        /// UID of the pod, so that no later pod of this name gets the labels.
+        /// UID precondition, which protects a recreated pod with the same name.
         uid: String,
         /// The labels.
         labels: Value,
@@ -146,7 +149,7 @@ impl Change {
         matches!(self, Self::Apply { field: None, .. })
     }
 
-    /// Whether the cluster is as wanted without the change, too.
+    /// Whether the change is optional cleanup that is not needed to reach the desired state.
     #[must_use]
     pub const fn is_courtesy(&self) -> bool {
         matches!(self, Self::TakeBack { .. } | Self::Delete { kind: Kind::Service, .. })
@@ -163,7 +166,8 @@ impl Change {
         })
     }
 
-    /// Differs between changes. It is short, since it is kept for minutes for each object.
+    /// Returns a digest that identifies the change. It is short because one is kept per object for several
+    /// minutes.
     #[must_use]
     pub fn digest(&self) -> String {
         digest(format!("{self:?}").as_bytes())
@@ -194,19 +198,19 @@ impl std::fmt::Display for Change {
             Self::Delete { kind, name, .. } => write!(f, "delete {} {name}", kind.name()),
             Self::Grow { name, size } => write!(f, "grow PersistentVolumeClaim {name} to {size}"),
             Self::TakeBack { name, size } => {
-                write!(f, "have PersistentVolumeClaim {name} ask for {size} again")
+                write!(f, "reset the request of PersistentVolumeClaim {name} to {size}")
             }
             Self::Spare { name } => {
-                write!(f, "take the label {} from PersistentVolumeClaim {name}", names::INSTANCE)
+                write!(f, "remove the label {} from PersistentVolumeClaim {name}", names::INSTANCE)
             }
             Self::Describe { name, .. } => write!(f, "label PersistentVolumeClaim {name}"),
-            Self::Label { name, .. } => write!(f, "give Pod {name} back its labels"),
+            Self::Label { name, .. } => write!(f, "restore the labels of Pod {name}"),
         }
     }
 }
 
-/// Objects that the API server stored otherwise than they were written, because admission changes them, as with GKE
-/// Autopilot and Kyverno. The stored form counts as wanted until somebody changes the object again.
+/// Tracks objects that were mutated on admission, for example by GKE Autopilot or Kyverno. The stored form is
+/// treated as the desired state until someone changes the object again.
 #[derive(Debug, Default)]
 pub struct Admitted(Mutex<BTreeMap<Object, Kept>>);
 
@@ -218,7 +222,7 @@ struct Kept {
 }
 
 impl Admitted {
-    /// Takes in what the API server stored for an object.
+    /// Records what the API server stored for an object.
     fn note(&self, built: &Built, live: &Value) {
         let object = (built.kind.name(), built.name.clone());
         let mut kept = lock(&self.0);
@@ -229,12 +233,12 @@ impl Admitted {
         let came = in_place_of(&built.object, live);
         let is_news = kept.get(&object).is_none_or(|before| before.came != came);
         if is_news {
-            tracing::info!(kind = object.0, name = %object.1, %field, "the API server has changed a field; the operator leaves it like that");
+            tracing::info!(kind = object.0, name = %object.1, %field, "the API server modified a field; keeping the modified value");
         }
         kept.insert(object, Kept { asked: built.object.clone(), came });
     }
 
-    /// Whether an object is still as it was stored when the same was last written.
+    /// Whether `wanted` is what was last written, and `live` still matches what the API server stored for it.
     fn holds(&self, built: &Built, wanted: &Value, live: &Value) -> bool {
         let kept = lock(&self.0);
         let kept = kept.get(&(built.kind.name(), built.name.clone()));
@@ -242,8 +246,8 @@ impl Admitted {
     }
 }
 
-/// The changes that make the cluster as wanted, and an error for each object that belongs to somebody else. `hidden`
-/// are pods of the cluster that the watches do not show.
+/// Returns the changes needed to reach the desired state, plus an error for each object that the cluster does
+/// not own. `hidden` lists the cluster's pods that are missing from the watches.
 #[must_use]
 pub fn changes(
     cluster: &Cluster,
@@ -256,9 +260,9 @@ pub fn changes(
     changes_for(None, cluster, &Inheritance::default(), workloads, stores, hidden, (admitted, &rollout, None))
 }
 
-/// Like [`changes`], with NetworkPolicies that let in only the operators of this namespace, and for a cluster that may
-/// have nodes of a former one. Its orphans get neither a change nor an error. `rollout` keeps the proxies to the update windows.
-/// `backup` is the work of `kv-backup`.
+/// Like [`changes`], but NetworkPolicies only allow operators from `operator_namespace`, and the cluster may
+/// have inherited nodes from a previous KvCluster. Orphaned objects produce neither changes nor errors.
+/// `rollout` restricts proxy updates to the update windows, and `backup` is the work for `kv-backup`.
 pub(crate) fn changes_for(
     operator_namespace: Option<&str>,
     cluster: &Cluster,
@@ -288,7 +292,8 @@ pub(crate) fn changes_for(
     for built in objects {
         let wanted = stamped(built.object.clone());
         let field = match stores.get(built.kind, &cluster.namespace, &built.name) {
-            // The operator that created or deleted this Service knew whether it is needed.
+            // It is unknown whether this Service is needed, so trust the operator that last created or
+            // deleted it.
             None if cluster.is_whole.is_none() && is_for_plain_clients(cluster, &built.name) => continue,
             None => None,
             Some(_) if orphans.iter().any(|one| one.kind == built.kind && one.name == built.name) => continue,
@@ -297,8 +302,8 @@ pub(crate) fn changes_for(
                     refused.push(error);
                     continue;
                 }
-                // First the comparison without the stamp: it names the field that differs. The stamp only says that
-                // something does.
+                // Compare without the digest stamp first, to find the field that differs. The stamp only
+                // shows that something changed.
                 match difference(&built.object, &live).or_else(|| difference(&wanted, &live)) {
                     None => continue,
                     Some(_) if admitted.holds(&built, &wanted, &live) => continue,
@@ -334,17 +339,17 @@ pub(crate) fn changes_for(
     (changes, refused)
 }
 
-/// The deletion of an object, if it belongs to this cluster and to a shard that is no longer wanted.
+/// Returns a deletion if the object is owned by this cluster and its shard is no longer needed.
 fn surplus(cluster: &Cluster, workloads: &[Workload], kind: Kind, meta: &ObjectMeta) -> Option<Change> {
     let (name, uid) = (meta.name.clone()?, meta.uid.clone()?);
-    // By the name, since labels can be lost.
+    // Identify the shard by name, because labels can be removed.
     let shard = names::shard_of_set(&cluster.name, &name)?;
     let is_wanted = workloads.iter().any(|workload| workload.shard == shard);
     (is_alive_and_own(cluster, meta) && !is_wanted).then_some(Change::Delete { kind, name, uid })
 }
 
-/// The deletions of external Services that are no longer wanted. A removed node keeps its Service while it still
-/// redirects clients.
+/// Returns deletions for external Services that are no longer needed. A node being removed keeps its Service
+/// while it still redirects clients.
 fn surplus_external(cluster: &Cluster, wanted: &[Built], stores: &Stores, key: &Key) -> Vec<Change> {
     let wanted: BTreeSet<_> = wanted.iter().map(|built| &built.name).collect();
     let has_services =
@@ -362,8 +367,8 @@ fn surplus_external(cluster: &Cluster, wanted: &[Built], stores: &Stores, key: &
     stores.services_of(key).iter().filter_map(deletion).collect()
 }
 
-/// The deletions of the objects of proxies and `kv-backup` that are no longer wanted. The proxies' Secret stays: its password
-/// opens nothing once the nodes have dropped the user.
+/// Returns deletions for proxy and `kv-backup` objects that are no longer needed. The proxy Secret is kept,
+/// because its password is useless once the nodes have dropped the user.
 fn surplus_beside_nodes(cluster: &Cluster, wanted: &[Built], stores: &Stores) -> Vec<Change> {
     let deletion = |(kind, name): (Kind, String)| {
         let live = stores.get(kind, &cluster.namespace, &name)?;
@@ -389,7 +394,7 @@ fn is_alive_and_own(cluster: &Cluster, meta: &ObjectMeta) -> bool {
     is_own && meta.deletion_timestamp.is_none()
 }
 
-/// Whether a Service of this name is for clients that know no cluster.
+/// Whether the named Service is for non-cluster-aware clients.
 fn is_for_plain_clients(cluster: &Cluster, name: &str) -> bool {
     [names::master(&cluster.name), names::readonly(&cluster.name)].iter().any(|service| service == name)
 }
@@ -421,7 +426,7 @@ fn owned(cluster: &Cluster, kind: &'static str, name: &str, live: &Value) -> Res
     }
 }
 
-/// The error for an object that is not the cluster's own, by its owner references.
+/// Builds the error for an object that the cluster does not own, based on its owner references.
 pub(super) fn foreign(
     cluster: &Cluster,
     kind: &'static str,
@@ -435,10 +440,10 @@ pub(super) fn foreign(
     }
 }
 
-/// Writes one change. Returns false if nothing had to be written: the watches may have been late.
+/// Applies one change. Returns false if there was nothing to write, which can happen when the watches lag.
 ///
 /// # Errors
-/// If the API server refuses it, or the object belongs to somebody else.
+/// Fails if the API server rejects the change, or the cluster does not own the object.
 pub async fn write(
     client: &Client,
     cluster: &Cluster,
@@ -473,7 +478,7 @@ pub async fn write(
         },
         Change::TakeBack { name, size } => match resize(client, cluster, name, size).await {
             Ok(()) => Ok(true),
-            // Before Kubernetes 1.32, no claim can request less. The volume has the right size all the same.
+            // Before Kubernetes 1.32, a PVC's request cannot be reduced. The volume still has the right size.
             Err(kube::Error::Api(status)) if status.code == 422 => Ok(false),
             Err(source) => Err(failed("patch", "PersistentVolumeClaim", name, source)),
         },
@@ -497,7 +502,7 @@ pub async fn write(
                 .await
             {
                 Ok(_) => Ok(true),
-                // The claim is gone, and another one of this name may exist.
+                // The PVC was deleted, and may have been recreated.
                 Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(false),
                 Err(source) => Err(failed("label", "PersistentVolumeClaim", name, source)),
             }

@@ -1,4 +1,5 @@
-//! The pod of `kv-backup`: what it is to do, where it runs or why it does not, and its last report.
+//! Tracks the `kv-backup` pod: its assigned work, its address or the reason it is not running, and its latest
+//! report.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,20 +27,20 @@ const PROGRAM: Program = Program {
     memory_field: "resources.limits.memory in spec.backup or spec.restore",
 };
 
-/// For how many seconds a pod may wait for its volumes before the cause is asked for.
+/// Seconds that a pod may wait for its volumes before the operator looks up the cause.
 const PATIENCE_SECONDS: i64 = 30;
 
-/// What a provider knows of `kv-backup`.
+/// The provider's state for `kv-backup`.
 #[derive(Default)]
 pub(super) struct Backups {
-    /// The pods of all clusters' `kv-backup`.
+    /// The `kv-backup` pods of all clusters.
     pods: Option<Objects<Pod>>,
     work: Option<BackupWork>,
     /// The names of the KvBackups that are running.
     pub requested: Vec<String>,
-    /// The last report, and when it came.
+    /// The latest report and when it was received.
     report: Option<(Arc<Report>, Instant)>,
-    /// Why there is no newer one.
+    /// The error from the last attempt to fetch a report, if it failed.
     silence: Option<String>,
 }
 
@@ -52,45 +53,45 @@ impl Backups {
     }
 }
 
-/// The backups of a cluster with `spec.backup`, as far as they are known.
+/// The last known backup state of a cluster with `spec.backup`.
 #[derive(Clone, Debug)]
 pub(crate) struct BackupState {
     /// `NAME/UID`, as in the store.
     pub cluster: String,
     pub spec: Backup,
-    /// The last report, and when it came.
+    /// The latest report and when it was received.
     pub report: Option<(Arc<Report>, Instant)>,
-    /// Why there is no newer one.
+    /// The error from the last attempt to fetch a report, if it failed.
     pub silence: Option<String>,
 }
 
-/// What the link of a cluster with `spec.sites` has said.
+/// The state reported by the cross-site replicator of a cluster with `spec.sites`.
 #[derive(Clone, Debug)]
 pub(crate) struct SiteState {
-    /// The last report, and when it came.
+    /// The latest report and when it was received.
     pub report: Option<(SiteReport, Instant)>,
     pub answers: bool,
 }
 
 impl BackupState {
-    /// The report, or why the last one may be out of date.
+    /// Returns the current report, or the reason why none is available.
     pub(crate) fn present(&self) -> Result<&Report, &str> {
         match (&self.silence, &self.report) {
             (Some(why), _) => Err(why),
             (None, Some((report, _))) => Ok(report),
-            (None, None) => Err("kv-backup has not answered yet"),
+            (None, None) => Err("kv-backup has not responded yet"),
         }
     }
 }
 
 impl KubernetesProvider {
-    /// Looks for the pod of `kv-backup` in this watch.
+    /// Sets the watch that is used to find the `kv-backup` pod.
     pub(crate) fn watching_backups(self, pods: Option<Objects<Pod>>) -> Self {
         lock(&self.backups).pods = pods;
         self
     }
 
-    /// Works out what `kv-backup` is to do, from the last valid spec and the newest annotations.
+    /// Recomputes the work for `kv-backup` from the last valid spec and the latest annotations.
     pub(super) fn renew_backup_work(&self) {
         let cluster = self.cluster();
         let metadata = ObjectMeta {
@@ -109,13 +110,13 @@ impl KubernetesProvider {
         backups.work = work;
     }
 
-    /// What `kv-backup` is to do; `None` if it is not to run.
+    /// Returns the work for `kv-backup`, or `None` if it should not run.
     pub(crate) fn backup_work(&self) -> Option<BackupWork> {
         let is_awake = self.cluster().spec.state() != WantedState::Hibernated;
         lock(&self.backups).work.clone().filter(|_| is_awake)
     }
 
-    /// `None` without `spec.backup`, and while the cluster is hibernated or being restored.
+    /// Returns `None` if `spec.backup` is unset, or while the cluster is hibernated or being restored.
     pub(crate) fn backup_state(&self) -> Option<BackupState> {
         let cluster = self.cluster();
         let is_awake = !lock(&self.orders).stops_nodes;
@@ -129,7 +130,7 @@ impl KubernetesProvider {
         })
     }
 
-    /// `None` without `spec.sites`, and while the cluster is hibernated.
+    /// Returns `None` if `spec.sites` is unset, or while the cluster is hibernated.
     pub(crate) fn site_state(&self) -> Option<SiteState> {
         self.backup_work()?.link?;
         let backups = lock(&self.backups);
@@ -137,12 +138,13 @@ impl KubernetesProvider {
         Some(SiteState { answers: report.is_some() && backups.silence.is_none(), report })
     }
 
-    /// Replaces the names of the backups that users have asked for.
+    /// Replaces the list of requested backups.
     pub(crate) fn request_backups(&self, names: Vec<String>) {
         lock(&self.backups).requested = names;
     }
 
-    /// The pods that are not being deleted, the newest first; none if the program is not to run.
+    /// Returns the `kv-backup` pods that are not being deleted, newest first. Empty if `kv-backup` should not
+    /// run.
     fn backup_pods(&self) -> Vec<Arc<Pod>> {
         let cluster = self.cluster();
         let backups = lock(&self.backups);
@@ -157,7 +159,7 @@ impl KubernetesProvider {
         self.backup_pods().into_iter().find(|pod| !deployed::has_ended(pod))
     }
 
-    /// The question why the pod does not start, if it has waited on its machine for long.
+    /// Returns a diagnostic query for the pod if it is scheduled but has been starting for too long.
     pub(super) fn backup_question(&self, now: Timestamp) -> Option<Question> {
         let pod = self.backup_pod()?;
         let age = now.as_second() - pod.metadata.creation_timestamp.as_ref()?.0.as_second();
@@ -184,7 +186,7 @@ impl KubernetesProvider {
         }
         let told = || match self.inquiry.answers().remove(&self.backup_question(now)?)? {
             Answer::Wrong(why) => Some(why),
-            Answer::Hidden => Some("it does not start; `kubectl describe pod` tells why".to_owned()),
+            Answer::Hidden => Some("it is not starting; see `kubectl describe pod`".to_owned()),
             Answer::Fine | Answer::Pulling => None,
         };
         let why = container.and_then(|container| PROGRAM.trouble(container));
@@ -194,14 +196,15 @@ impl KubernetesProvider {
     }
 }
 
-/// Why a pod of a restore was evicted, if the newest one has its template. Each successor begins anew, and may end in the same way.
+/// Reports the eviction of a restore pod that had the same template as the newest pod. Each replacement
+/// starts over and may be evicted for the same reason.
 fn eviction(pods: &[Arc<Pod>]) -> Option<String> {
     let newest = pods.first().filter(|pod| pod.annotations().contains_key(names::RESTORE_ID))?;
     let template = newest.labels().get(names::TEMPLATE_HASH);
     pods.iter().filter(|pod| pod.labels().get(names::TEMPLATE_HASH) == template).find_map(|pod| {
         let status = pod.status.as_ref().filter(|status| status.reason.as_deref() == Some("Evicted"))?;
         let why = deployed::short(status.message.as_deref().unwrap_or_default());
-        let remedy = "ask for enough ephemeral-storage and memory in spec.restore.resources";
+        let remedy = "request enough ephemeral-storage and memory in spec.restore.resources";
         Some(format!("pod {} was evicted ({}); {remedy}", pod.name_any(), why.trim_end_matches([' ', '.'])))
     })
 }

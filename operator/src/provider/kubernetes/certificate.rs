@@ -1,7 +1,8 @@
-//! The Certificate for cert-manager, and the Secret that cert-manager makes of it.
+//! Manages the cert-manager Certificate and reads the Secret issued for it.
 //!
-//! cert-manager overwrites whatever Secret a Certificate names, and leaves the Secret when the Certificate goes. So there is no
-//! Certificate while the Secret is somebody else's, and the Secret counts only while cert-manager calls the Certificate ready.
+//! cert-manager overwrites any Secret that a Certificate names, and leaves the Secret behind when the
+//! Certificate is deleted. The operator therefore creates no Certificate while the Secret belongs to someone
+//! else, and only trusts the Secret while the Certificate is Ready.
 
 use std::net::IpAddr;
 
@@ -26,26 +27,27 @@ use crate::tls::{Order, issued_secret};
 /// Annotation on a Certificate: the digest of the spec that the operator wrote.
 const ORDERED: &str = "kvcluster.io/ordered";
 
-/// Annotation by which cert-manager names the Certificate of a Secret.
+/// Annotation in which cert-manager records the Certificate that a Secret was issued for.
 const ISSUED_FOR: &str = "cert-manager.io/certificate-name";
 
-/// How long cert-manager may work on a certificate before users are told.
+/// How long issuance may take before the delay is reported.
 const PATIENCE: SignedDuration = SignedDuration::from_secs(30);
 
-/// The same for a renewal, during which the present certificate is good.
+/// How long a renewal may take before the delay is reported. The current certificate is still valid during
+/// that time.
 const RENEWAL_PATIENCE: SignedDuration = SignedDuration::from_mins(10);
 
-/// The Certificate of a cluster at one moment. It may not exist.
+/// A snapshot of a cluster's Certificate, which may not exist.
 pub(super) struct Certificate<'a> {
     client: &'a Client,
     cluster: &'a Cluster,
-    /// Name of the Certificate, and of its Secret.
+    /// Name of both the Certificate and its Secret.
     name: String,
     live: Option<DynamicObject>,
 }
 
 impl<'a> Certificate<'a> {
-    /// Reads it from the API server.
+    /// Reads the Certificate from the API server.
     pub(super) async fn of(client: &'a Client, cluster: &'a Cluster) -> Result<Self, ApplyError> {
         let mut this = Self { client, cluster, name: issued_secret(&cluster.name), live: None };
         match this.api("Certificate").get(&this.name).await {
@@ -56,7 +58,7 @@ impl<'a> Certificate<'a> {
         Ok(this)
     }
 
-    /// The Certificate that orders this; `None` if the same order stands.
+    /// Returns the Certificate to apply for `order`, or `None` if the existing one already matches.
     pub(super) async fn due(&self, issuer: &IssuerRef, order: &Order) -> Result<Option<Value>, TlsError> {
         let (cluster, name) = (self.cluster, &self.name);
         if let Some(live) = self.live.as_ref().filter(|_| self.own().is_none()) {
@@ -91,10 +93,12 @@ impl<'a> Certificate<'a> {
         ))
     }
 
-    /// Writes what is [`Self::due`]. Returns false if the Certificate has changed since it was read.
+    /// Applies the object returned by [`Self::due`]. Returns false if the Certificate has changed since it
+    /// was read.
     pub(super) async fn write(&self, object: Value) -> Result<bool, TlsError> {
         let name = &self.name;
-        // Without force, a Certificate that somebody has made since the look stays theirs.
+        // Do not force on creation, to avoid taking over a Certificate that someone created since it was
+        // read.
         let params = PatchParams { force: self.live.is_some(), ..PatchParams::apply(names::MANAGER) };
         match self.api("Certificate").patch(name, &params, &Patch::Apply(object)).await {
             Ok(_) => Ok(true),
@@ -104,7 +108,8 @@ impl<'a> Certificate<'a> {
         }
     }
 
-    /// The values of the Secret, if cert-manager has found that they fit the cluster's Certificate as it is now.
+    /// Returns the Secret's data if cert-manager has confirmed that it matches the cluster's current
+    /// Certificate.
     pub(super) async fn issued(&self) -> Result<Option<SecretValues>, ApplyError> {
         if !self.own().is_some_and(|own| Status::of(own).is_ready()) {
             return Ok(None);
@@ -112,7 +117,7 @@ impl<'a> Certificate<'a> {
         Ok(self.secret().await?.filter(|secret| self.may_overwrite(secret)).map(secrets::values_of))
     }
 
-    /// Deletes the Certificate, if it is the cluster's own.
+    /// Deletes the Certificate if the cluster owns it.
     pub(super) async fn withdraw(&self) -> Result<(), ApplyError> {
         let Some(own) = self.own() else { return Ok(()) };
         let only = Preconditions { uid: own.uid(), resource_version: None };
@@ -129,7 +134,7 @@ impl<'a> Certificate<'a> {
         Api::namespaced_with(self.client.clone(), &self.cluster.namespace, &kind)
     }
 
-    /// The Certificate, if it belongs to this cluster, or is an orphan of one with the same name.
+    /// Returns the Certificate if this cluster owns it, or if a cluster with the same name orphaned it.
     fn own(&self) -> Option<&DynamicObject> {
         self.live.as_ref().filter(|live| match live.owner_references() {
             [] => {
@@ -145,9 +150,11 @@ impl<'a> Certificate<'a> {
         api.get_opt(&self.name).await.map_err(|source| failed("get", "Secret", &self.name, source))
     }
 
-    /// Whether the Secret was issued for this cluster, or for a former one of the same name. That takes two of three signs, since
-    /// each alone can mislead: the Secret of an Ingress `NAME` has the same annotation, also in its copies; a certificate that a user
-    /// has made has the same names; and a Secret may have been replaced since cert-manager last looked.
+    /// Whether the Secret was issued for this cluster or a previous one with the same name. Two of three
+    /// indicators must agree, because each can be misleading on its own:
+    /// - The annotation also appears on the Secret of an Ingress called `NAME`, and on its copies.
+    /// - A user-provided certificate has the same DNS names.
+    /// - The Secret may have been replaced since cert-manager last checked it.
     fn may_overwrite(&self, secret: &Secret) -> bool {
         let is_annotated = secret.annotations().get(ISSUED_FOR) == Some(&self.name);
         let chain = secret.data.as_ref().and_then(|data| data.get("tls.crt"));
@@ -159,7 +166,7 @@ impl<'a> Certificate<'a> {
         [is_annotated, names_nodes, was_issued].into_iter().filter(|sign| *sign).count() >= 2
     }
 
-    /// Why cert-manager has not issued or renewed the certificate, if it has failed or takes too long.
+    /// Returns the reason if issuance or renewal has failed or is overdue.
     async fn delay(&self, live: &DynamicObject) -> Option<String> {
         let status = Status::of(live);
         let issuing = status.condition("Issuing");
@@ -180,10 +187,11 @@ impl<'a> Certificate<'a> {
         }
         let told = self.pending_request(live, status.revision + 1).await;
         let told = told.or_else(|| Some(waiting?.message.clone()));
-        Some(told.unwrap_or_else(|| "cert-manager has not looked at it".to_owned()))
+        Some(told.unwrap_or_else(|| "cert-manager has not processed it".to_owned()))
     }
 
-    /// What the CertificateRequest for a revision waits for, if it can be read. Only there does cert-manager name a missing issuer.
+    /// Explains why a revision's CertificateRequest is pending, if it can be read. This is the only place
+    /// where cert-manager reports a missing issuer.
     async fn pending_request(&self, live: &DynamicObject, revision: u64) -> Option<String> {
         let name = format!("{}-{revision}", self.name);
         let request = self.api("CertificateRequest").get(&name).await.ok()?;
@@ -191,7 +199,7 @@ impl<'a> Certificate<'a> {
         let status = Status::of(&request);
         let why = match (status.condition("Ready"), status.condition("Approved")) {
             (Some(ready), _) => ready.message.as_str(),
-            (None, Some(_)) => "no issuer has taken it up",
+            (None, Some(_)) => "no issuer has picked it up",
             (None, None) => "it is not approved",
         };
         Some(format!("CertificateRequest {name}: {why}"))
@@ -203,7 +211,7 @@ impl<'a> Certificate<'a> {
 #[serde(default)]
 struct Status {
     conditions: Vec<Condition>,
-    /// How often the certificate was issued.
+    /// Number of times the certificate has been issued.
     revision: u64,
     /// The generation of the object.
     #[serde(skip)]
@@ -226,7 +234,7 @@ impl Status {
         Self { generation: object.metadata.generation, ..status.unwrap_or_default() }
     }
 
-    /// The condition of this type, unless it is about an older spec.
+    /// Returns the condition of this type, unless it refers to an older generation.
     fn condition(&self, kind: &str) -> Option<&Condition> {
         let found = self.conditions.iter().find(|condition| condition.r#type == kind);
         found.filter(|found| {

@@ -1,4 +1,4 @@
-//! Finds the claims of volumes that are being deleted while nodes use them, and those that no node uses any more. Pure.
+//! Pure functions that find PVCs which are being deleted while still in use, or which no node uses any more.
 
 use std::sync::Arc;
 
@@ -14,15 +14,15 @@ use super::{names, view};
 use crate::crd::{KvClusterStatus, UNUSED_VOLUMES};
 use crate::provider::VOLUME_BEING_DELETED;
 
-/// The most claims that a message names.
+/// Maximum number of PVCs listed in a message.
 const SHOWN: usize = 50;
 
-/// The name of a node's claim.
+/// Returns the name of a node's PVC.
 pub(super) fn name(node: &str) -> String {
     format!("{}-{node}", names::VOLUME)
 }
 
-/// The claims of the cluster's nodes, each with its node's shard and ordinal.
+/// Returns the cluster's PVCs, each with its node's shard and ordinal.
 fn of_nodes(
     cluster: &Cluster,
     stores: &Stores,
@@ -38,14 +38,14 @@ fn node(cluster: &Cluster, shard: u16, ordinal: u16) -> String {
     format!("{}-{ordinal}", names::shard(&cluster.name, shard))
 }
 
-/// The first names, and a text on the others.
+/// Truncates `names`, and returns them with a suffix that counts the rest.
 fn shown(mut names: Vec<String>) -> (Vec<String>, String) {
     let more = names.len().saturating_sub(SHOWN);
     names.truncate(SHOWN);
     (names, if more > 0 { format!(" and {more} more") } else { String::new() })
 }
 
-/// Whether a node's volume goes when its pod stops.
+/// Whether a node's PVC will be deleted as soon as its pod stops.
 pub(super) fn is_deleted(cluster: &Cluster, stores: &Stores, node: &str) -> bool {
     stores
         .claims
@@ -53,7 +53,7 @@ pub(super) fn is_deleted(cluster: &Cluster, stores: &Stores, node: &str) -> bool
         .is_some_and(|claim| claim.metadata.deletion_timestamp.is_some())
 }
 
-/// The problem of claims that are being deleted, and that only their running pods still hold.
+/// Reports PVCs that are being deleted and are only kept alive by their running pods.
 pub(super) fn deleted_in_use(cluster: &Cluster, stores: &Stores) -> Option<Problem> {
     let doomed = of_nodes(cluster, stores).filter(|(claim, shard, ordinal)| {
         let pod = || stores.pods.get(&cluster.namespace, &node(cluster, *shard, *ordinal));
@@ -63,20 +63,21 @@ pub(super) fn deleted_in_use(cluster: &Cluster, stores: &Stores) -> Option<Probl
     let (claims, more) = shown(doomed.map(|(claim, ..)| claim.name_any()).collect());
     let first = claims.first()?.strip_prefix(&name(""))?;
     let before = if cluster.spec.replicas_per_shard == 0 {
-        "Raise spec.replicasPerShard, and then give"
+        "Increase spec.replicasPerShard, then give"
     } else {
         "Give"
     };
     let message = format!(
-        "claims in use are being deleted, and each loses its data when its pod stops: {}{more}. {before} their nodes new volumes, one \
-         at a time: `kubectl kv rebuild -n {} {first}`",
+        "PVCs in use are being deleted, and each will lose its data when its pod stops: {}{more}. \
+         {before} their nodes new volumes, one at a time: `kubectl kv rebuild -n {} {first}`",
         claims.join(", "),
         cluster.namespace
     );
     Some(Problem { reason: VOLUME_BEING_DELETED.into(), message })
 }
 
-/// Names the claims of nodes that the spec and the StatefulSets no longer have. Those with an owner are deleted by Kubernetes.
+/// Returns a message that lists the PVCs of nodes which are no longer in the spec or the StatefulSets. PVCs
+/// with an owner are skipped, because Kubernetes deletes them.
 fn unused(cluster: &Cluster, stores: &Stores) -> Option<String> {
     let unused = of_nodes(cluster, stores).filter(|(claim, shard, ordinal)| {
         let is_specified = *shard < cluster.spec.shards && *ordinal <= cluster.spec.replicas_per_shard;
@@ -84,7 +85,7 @@ fn unused(cluster: &Cluster, stores: &Stores) -> Option<String> {
             let set = stores.set(&cluster.namespace, &names::shard(&cluster.name, *shard));
             let nodes =
                 set.and_then(|set| view::workload(&cluster.name, &set)).map(|workload| workload.nodes);
-            // A StatefulSet without pods may get them back.
+            // A StatefulSet that is scaled to zero may be scaled up again.
             nodes.is_some_and(|nodes| *ordinal < nodes || (nodes == 0 && *shard >= cluster.spec.shards))
                 || stores.pods.get(&cluster.namespace, &node(cluster, *shard, *ordinal)).is_some()
         };
@@ -96,13 +97,17 @@ fn unused(cluster: &Cluster, stores: &Stores) -> Option<String> {
     let (claims, more) = shown(unused.map(|(claim, ..)| claim.name_any()).collect());
     (!claims.is_empty()).then(|| {
         let (namespace, claims) = (&cluster.namespace, claims.join(" "));
-        format!("removed nodes have left claims that the cluster does not need; delete them with `kubectl delete pvc -n {namespace} {claims}`{more}")
+        format!(
+            "removed nodes have left unused PVCs behind; delete them with `kubectl delete pvc -n \
+             {namespace} {claims}`{more}"
+        )
     })
 }
 
-/// Adds the condition on unused claims to a status. Returns its message if that is new.
+/// Adds the condition for unused PVCs to a status, and returns its message if it has changed.
 ///
-/// Claims are first named while the cluster is Ready. Otherwise they may hold slots that no shard serves.
+/// PVCs are not reported until the cluster is Ready, because they might otherwise hold data for slots that no
+/// shard serves.
 pub(crate) fn note_unused(
     status: &mut KvClusterStatus,
     before: Option<&KvClusterStatus>,

@@ -1,4 +1,4 @@
-//! Finds the cluster that a KvCluster asks for in its namespace.
+//! Derives the desired [`Cluster`] from a KvCluster and its namespace.
 
 use k8s_openapi::api::core::v1::LimitRange;
 use kube::api::{Api, ListParams};
@@ -8,7 +8,7 @@ use super::build::Cluster;
 use crate::crd::KvCluster;
 
 impl Cluster {
-    /// The cluster that a KvCluster asks for; `None` if the object does not come from an API server.
+    /// Returns the desired cluster for a KvCluster, or `None` if the object did not come from an API server.
     #[must_use]
     pub fn of(object: &KvCluster, default_image: &str) -> Option<Self> {
         Some(Self {
@@ -23,18 +23,18 @@ impl Cluster {
         })
     }
 
-    /// Notes whether the namespace has defaults for containers without requests and limits.
+    /// Records whether the namespace sets defaults for containers without requests and limits.
     #[must_use]
     pub fn limited(self, is_limited: bool) -> Self {
         Self { is_limited, ..self }
     }
 }
 
-/// Whether a LimitRange of the namespace has defaults for containers without requests and limits. If the operator may
-/// not read LimitRanges, it assumes so.
+/// Whether a LimitRange in the namespace sets defaults for containers without requests and limits. Assumed to
+/// be true if the operator is not allowed to read LimitRanges.
 ///
 /// # Errors
-/// If the API server does not answer.
+/// Fails if the API server does not respond.
 pub async fn is_limited(client: &Client, namespace: &str) -> Result<bool, kube::Error> {
     let api: Api<LimitRange> = Api::namespaced(client.clone(), namespace);
     match api.list(&ListParams::default()).await {
@@ -48,7 +48,8 @@ pub async fn is_limited(client: &Client, namespace: &str) -> Result<bool, kube::
     }
 }
 
-/// Whether the first shard serves all slots, according to the status. Without shards in the status, the spec decides.
+/// Whether the first shard serves all slots, according to the status. Falls back to the spec if the status
+/// lists no shards.
 fn is_whole(object: &KvCluster) -> Option<bool> {
     let shards = object.status.as_ref().map(|status| status.shards.as_slice()).unwrap_or_default();
     let mut serving = shards.iter().filter(|shard| !shard.slots.is_empty());

@@ -1,6 +1,8 @@
-//! The content of the Secret `NAME-connection`: all that an application needs. Pure.
+//! Pure functions that compute the Secret `NAME-connection`, which has everything an application needs to
+//! connect.
 //!
-//! An application may read the Secret at any moment. So a new password, address or scheme shows only when it works.
+//! Applications may read the Secret at any time, so a new password, address or scheme is only published once
+//! it works.
 
 use kv_core::users::DEFAULT;
 use kv_tls::Mode;
@@ -18,12 +20,12 @@ const HOST_KEY: &str = "host";
 /// All but the unreserved characters of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// What the Secret is made from.
+/// The inputs for the Secret.
 pub(super) struct Connection<'a> {
     pub cluster: &'a Cluster,
-    /// What the Secret has had so far.
+    /// The Secret's previous data.
     pub before: Option<&'a SecretValues>,
-    /// The password of the user `default` as its own Secret has it.
+    /// The `default` user's password, as stored in its own Secret.
     pub password: Option<Vec<u8>>,
     /// The hash of the password that the nodes are known to accept.
     pub accepted: Option<&'a str>,
@@ -43,7 +45,7 @@ impl Connection<'_> {
             values.extend([("username".to_owned(), DEFAULT.into()), (PASSWORD_KEY.to_owned(), password)]);
         }
         let tls = self.tls.filter(|state| state.mode.is_some());
-        // In the first mode, some nodes or proxies may run without TLS.
+        // In `Accept` mode, some nodes or proxies may still be running without TLS.
         let scheme =
             if tls.is_some_and(|state| state.mode > Some(Mode::Accept)) { "rediss" } else { "redis" };
         let authorities = tls.map(State::authorities).filter(|text| !text.is_empty());
@@ -65,7 +67,8 @@ impl Connection<'_> {
         accepted.or_else(|| self.before?.get(PASSWORD_KEY)).or(newest).cloned()
     }
 
-    /// The Service that serves a client of a single server, if there is one. Otherwise that of all nodes.
+    /// Returns the Service for non-cluster-aware clients if there is one, otherwise the Service for all
+    /// nodes.
     fn host(&self) -> String {
         let Cluster { name, namespace, spec, is_whole, .. } = self.cluster;
         let [proxy, master, all] = [names::proxy(name), names::master(name), name.clone()]
@@ -73,7 +76,7 @@ impl Connection<'_> {
         let had = |host: &str| {
             self.before.and_then(|before| before.get(HOST_KEY)).is_some_and(|had| had == host.as_bytes())
         };
-        // The certificate that names the proxies' Service may still be on its way.
+        // The certificate that covers the proxy Service may not have been rolled out yet.
         let proxies_serve = self.has_ready_proxy && !self.tls.is_some_and(State::is_renewing);
         let has_proxies = spec.proxy.as_ref().is_some_and(|proxy| proxy.replicas > 0);
         if has_proxies && (proxies_serve || self.before.is_none() || had(&proxy)) {
@@ -129,7 +132,7 @@ mod tests {
             (proxied, Some(true), Some("shop-master"), true, "shop-proxy"),
             (proxied, Some(true), Some("shop-proxy"), false, "shop-proxy"),
             ("{shards: 1}", Some(true), Some("shop-proxy"), true, "shop-master"),
-            // No slot has moved yet; the last ones have not come back; nobody knows.
+            // Scale-out has not migrated any slots yet; scale-in is unfinished; slot ownership is unknown.
             ("{shards: 2}", Some(true), Some("shop-master"), false, "shop-master"),
             ("{shards: 1}", Some(false), Some("shop"), false, "shop"),
             ("{shards: 2}", None, Some("shop-master"), false, "shop-master"),

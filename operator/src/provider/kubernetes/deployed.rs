@@ -1,26 +1,27 @@
-//! Why the pods of a Deployment do not run: those of proxies, and that of `kv-backup`. Pure.
+//! Pure functions that diagnose why the pods of the proxy or `kv-backup` Deployment are not running.
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
-/// How long a pod may wait for a machine before that is a fault. An autoscaler may be adding one.
+/// How long a pod may be unschedulable before that is reported. An autoscaler may be adding a Kubernetes
+/// node.
 const PATIENCE: SignedDuration = SignedDuration::from_secs(60);
 
-/// The most characters of a message of Kubernetes, or of a program, that the status shows.
+/// Maximum number of characters copied into the status from a Kubernetes or container message.
 const LONGEST: usize = 300;
 
-/// The program of a container, and the fields of the spec that advice names.
+/// A container's binary, and the spec fields to mention in error messages.
 pub(super) struct Program {
     pub path: &'static str,
-    /// The program's own field for its image, and all that can give it one.
+    /// The component's own image field, followed by all fields that can set its image.
     pub image_field: &'static str,
     pub image_fields: &'static str,
     pub memory_field: &'static str,
 }
 
-/// Whether a pod will never run again. Evicted pods stay until Kubernetes collects them.
+/// Whether a pod has terminated permanently. Evicted pods remain until they are garbage collected.
 pub(super) fn has_ended(pod: &Pod) -> bool {
     matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Failed" | "Succeeded"))
 }
@@ -30,7 +31,7 @@ pub(crate) fn container<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerSta
     pod.status.as_ref()?.container_statuses.iter().flatten().find(|container| container.name == name)
 }
 
-/// Why the API server refuses the pods of a Deployment, or why they have not become ready for minutes.
+/// Returns the reason if the API server rejects a Deployment's pods, or its rollout has stalled for minutes.
 pub(super) fn refusal(deployment: &Deployment) -> Option<String> {
     let mut conditions = deployment.status.as_ref()?.conditions.iter().flatten();
     let failed = conditions.find(|one| {
@@ -42,16 +43,17 @@ pub(super) fn refusal(deployment: &Deployment) -> Option<String> {
     Some(format!("Deployment {}: {}", deployment.name_any(), short(failed.message.as_deref()?)))
 }
 
-/// Why a pod has waited for a machine for long.
+/// Returns the reason if a pod has been unschedulable for too long.
 pub(super) fn no_machine(pod: &Pod, now: Timestamp) -> Option<String> {
     let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
     let waits = conditions.find(|one| one.type_ == "PodScheduled" && one.status == "False")?;
     let is_late = now.duration_since(waits.last_transition_time.as_ref()?.0) >= PATIENCE;
-    is_late.then(|| format!("it finds no machine: {}", short(waits.message.as_deref().unwrap_or_default())))
+    is_late
+        .then(|| format!("it cannot be scheduled: {}", short(waits.message.as_deref().unwrap_or_default())))
 }
 
 impl Program {
-    /// Why a container does not run, unless it is just starting.
+    /// Explains why a container is not running, unless it is just starting.
     pub(super) fn trouble(&self, container: &ContainerStatus) -> Option<String> {
         let Self { path, image_field, image_fields, memory_field } = self;
         let image = &container.image;
@@ -63,7 +65,7 @@ impl Program {
         let message = message.or(waiting.and_then(|waiting| waiting.message.as_deref())).unwrap_or_default();
         let how = ended.and_then(|ended| ended.reason.as_deref()).unwrap_or(reason);
         if message.contains(*path) && message.to_lowercase().contains("no such file") {
-            Some(format!("its image {image} has no {path}; name a newer release in {image_fields}"))
+            Some(format!("its image {image} has no {path}; specify a newer release in {image_fields}"))
         } else if reason.contains("Image") {
             Some(format!(
                 "its image {image} cannot be pulled ({reason}); check {image_field} and spec.imagePullSecrets"

@@ -1,4 +1,4 @@
-//! Compares live objects with wanted ones. Pure.
+//! Pure functions that compare live objects with desired ones.
 
 use kv_core::control::digest;
 use serde_json::{Value, json};
@@ -17,8 +17,8 @@ pub fn stamped(mut object: Value) -> Value {
     object
 }
 
-/// The path of the first field in which a live object differs from the wanted one; `None` if it has everything that is
-/// wanted. Fields that others added do not count.
+/// Returns the path of the first field in which `live` differs from `wanted`, or `None` if all desired fields
+/// match. Fields added by others are ignored.
 #[must_use]
 pub fn difference(wanted: &Value, live: &Value) -> Option<String> {
     match (wanted, live) {
@@ -41,7 +41,7 @@ pub fn difference(wanted: &Value, live: &Value) -> Option<String> {
     }
 }
 
-/// Whether a live object has list entries that the wanted one lacks.
+/// Whether `live` has list entries that are not in `wanted`.
 #[must_use]
 pub fn has_more(wanted: &Value, live: &Value) -> bool {
     match (wanted, live) {
@@ -55,7 +55,7 @@ pub fn has_more(wanted: &Value, live: &Value) -> bool {
     }
 }
 
-/// The values that a live object has in the fields of the wanted one; null for fields that it lacks.
+/// Projects `live` onto the fields of `wanted`, using null for missing fields.
 #[must_use]
 pub fn in_place_of(wanted: &Value, live: &Value) -> Value {
     match (wanted, live) {
@@ -83,7 +83,7 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// The API server changes the notation of quantities: 1024Mi becomes 1Gi.
+/// Compares quantities by value, because the API server normalizes them: 1024Mi becomes 1Gi.
 fn same_quantity(wanted: &Value, live: &Value) -> bool {
     let number = |value: &Value| match value {
         Value::String(text) => quantity(text),

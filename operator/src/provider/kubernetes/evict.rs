@@ -1,5 +1,5 @@
-//! Evicts pods that are to be restarted, instead of deleting them. So a rolling update and a drain of machines share
-//! one disruption budget, and together never take two nodes of a shard.
+//! Restarts pods by evicting rather than deleting them. Rolling updates and Kubernetes node drains thus share
+//! one disruption budget, and never take down two nodes of a shard between them.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -16,15 +16,15 @@ use kv_core::plan::Problem;
 
 use super::lock;
 
-/// When to try again to evict a pod after a refusal, unless its disruption budget changes before. It is less than the
-/// longest time between two passes.
+/// Delay before retrying a rejected eviction, unless the disruption budget changes first. It is shorter than
+/// the maximum interval between reconciliation passes.
 const AGAIN: Duration = Duration::from_secs(4);
 
-/// How long a refusal counts that was not repeated.
+/// How long a rejection is remembered if it is not repeated.
 const FRESH: Duration = Duration::from_secs(20);
 
-/// For how long evictions of a pod must have been refused before users are told. Disruption budgets follow pods with a
-/// delay.
+/// How long a pod's eviction must keep being rejected before that is reported. Disruption budgets lag behind
+/// their pods.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The result of an eviction.
@@ -34,7 +34,7 @@ pub enum Outcome {
     Evicted,
     /// The shard must not lose a node at the moment, or the pod has changed since it was seen.
     Later,
-    /// Kubernetes cannot evict the pod, whoever asks.
+    /// The pod cannot be evicted by anyone.
     Impossible,
 }
 
@@ -42,7 +42,7 @@ pub enum Outcome {
 pub struct Evictions {
     client: Client,
     refused: Mutex<BTreeMap<String, Refused>>,
-    /// Whether the log says already that pods are deleted instead.
+    /// Whether the fallback to deleting pods has already been logged.
     warned: AtomicBool,
 }
 
@@ -51,7 +51,7 @@ pub struct Evictions {
 struct Refused {
     /// UID of the pod.
     uid: Option<String>,
-    /// The version of its disruption budget at that time.
+    /// Resource version of the disruption budget when the eviction was rejected.
     budget: Option<String>,
     since: Instant,
     asked: Instant,
@@ -75,17 +75,18 @@ impl Refused {
 }
 
 impl Evictions {
-    /// `client` must not repeat refused requests by itself: [`Evictions::evict`] decides when to try again.
+    /// `client` must not retry rejected requests automatically, because [`Evictions::evict`] decides when to
+    /// retry.
     #[must_use]
     pub fn new(client: Client) -> Self {
         Self { client, refused: Mutex::default(), warned: AtomicBool::new(false) }
     }
 
-    /// Evicts a pod, unless it has changed since it was seen. `budget` is the version of its disruption budget: after a
-    /// refusal, the API server is not asked again at once while the version is the same.
+    /// Evicts a pod unless it has changed since it was observed. `budget` is the resource version of its
+    /// disruption budget. After a rejection, retries are delayed while that version stays the same.
     ///
     /// # Errors
-    /// If the API server does not answer, or refuses for a reason that does not pass by itself.
+    /// Fails if the API server does not respond or returns a non-transient error.
     pub async fn evict(&self, pod: &Pod, budget: Option<String>) -> Result<Outcome, kube::Error> {
         let name = pod.name_any();
         let before = lock(&self.refused).get(&name).cloned();
@@ -93,8 +94,9 @@ impl Evictions {
             return Ok(Outcome::Later);
         }
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace().unwrap_or_default());
-        // The API server takes an eviction from the budget before it checks preconditions, and gives it back only after
-        // two minutes. So the version is compared here. The precondition only protects another pod of the same name.
+        // The API server charges an eviction to the budget before checking preconditions, and only refunds it
+        // after two minutes, so compare the version here. The precondition only protects a recreated pod with
+        // the same name.
         match api.get_metadata(&name).await {
             Ok(now) if now.uid() == pod.uid() && now.resource_version() == pod.resource_version() => {}
             Ok(_) => return Ok(Outcome::Later),
@@ -119,7 +121,7 @@ impl Evictions {
             Err(kube::Error::Api(status)) if is_impossible(&status) => {
                 if !self.warned.swap(true, Ordering::Relaxed) {
                     let why = status.message;
-                    tracing::warn!(pod = %name, %why, "pods of this cluster cannot be evicted; they are deleted instead");
+                    tracing::warn!(pod = %name, %why, "this cluster's pods cannot be evicted; deleting them instead");
                 }
                 Outcome::Impossible
             }
@@ -129,7 +131,7 @@ impl Evictions {
         Ok(outcome)
     }
 
-    /// A problem for each pod whose eviction has been refused for long.
+    /// Returns a problem for each pod whose eviction has been blocked for too long.
     pub fn problems(&self) -> Vec<Problem> {
         let now = Instant::now();
         let mut refused = lock(&self.refused);
@@ -138,7 +140,7 @@ impl Evictions {
         long.map(|(pod, refused)| Problem {
             reason: "EvictionRefused".into(),
             message: format!(
-                "pod {pod} is to be started anew, and may not be evicted: {}; see kubectl get pdb",
+                "pod {pod} needs a restart, but cannot be evicted: {}; see kubectl get pdb",
                 refused.why
             ),
         })
@@ -146,7 +148,7 @@ impl Evictions {
     }
 }
 
-/// The answer of the API server, with the budget that forbids the eviction.
+/// Formats the API server's response, including the budget that blocks the eviction.
 fn reasons(status: &Status) -> String {
     let causes = status.details.iter().flat_map(|details| &details.causes);
     let texts = std::iter::once(&status.message).chain(causes.map(|cause| &cause.message));
@@ -155,9 +157,9 @@ fn reasons(status: &Status) -> String {
     texts.join(": ")
 }
 
-/// Whether nobody can evict the pod, so that it is safe to delete it: the role in an older chart lacks the right, or
-/// several disruption budgets select the pod. A refusal by an admission webhook does not count: it may concern only
-/// this eviction.
+/// Whether eviction is impossible, making it safe to delete the pod instead: an older chart's role lacks the
+/// permission, or several disruption budgets select the pod. A rejection by an admission webhook does not
+/// count, because it may apply only to this eviction.
 fn is_impossible(status: &Status) -> bool {
     let says = |text| status.message.contains(text);
     (status.code == 403 && says("cannot create resource \"pods/eviction\""))

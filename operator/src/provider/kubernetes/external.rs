@@ -1,4 +1,4 @@
-//! Reads from Services, pods and machines where clients outside the pods' network reach a cluster. Pure.
+//! Pure functions that derive a cluster's external addresses from its Services, pods and Kubernetes nodes.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -18,27 +18,31 @@ use super::stores::{Key, Stores, containers};
 use crate::crd::{External, ExternalStatus, ExternalType, MachineAddress};
 use crate::provider::Sighting;
 
-/// How many awaited things the condition names.
+/// Maximum number of pending items listed in the condition.
 const SHOWN: usize = 3;
 
-/// Up to this many addresses, the certificate names all machines, so that it need not change when a pod moves. More would swell
-/// each handshake, and change with each machine that comes or goes.
+/// Up to this many addresses, the certificate covers all Kubernetes nodes so that it stays valid when a pod
+/// moves. A longer list would bloat every handshake and change whenever a Kubernetes node is added or
+/// removed.
 const MOST_MACHINE_ADDRESSES: usize = 64;
 
 /// Why an external address is not known yet, or may not work.
 #[derive(Debug, thiserror::Error)]
 enum Awaited {
-    #[error("Service {0} is not as specified yet")]
+    #[error("Service {0} does not match the spec yet")]
     Service(String),
-    #[error("Service {0} waits for the address of its load balancer")]
+    #[error("Service {0} is waiting for a load balancer address")]
     LoadBalancer(String),
-    #[error("pod {0} gets its external ports when it is renewed")]
+    #[error("pod {0} will get its external ports when it is recreated")]
     Renewal(String),
-    #[error("the pods wait for machines")]
+    #[error("the pods are waiting to be scheduled")]
     Machine,
-    #[error("the machine of pod {0} has no address of an IP family of its Service (spec.service.ipFamilies)")]
+    #[error(
+        "the Kubernetes node of pod {0} has no address in its Service's IP families \
+         (spec.service.ipFamilies)"
+    )]
     Family(String),
-    #[error("clients may not reach {0} before {1} (spec.service.external.settleTime)")]
+    #[error("clients may not be able to reach {0} before {1} (spec.service.external.settleTime)")]
     Settling(String, Timestamp),
 }
 
@@ -53,10 +57,10 @@ impl Awaited {
     }
 }
 
-/// A host, with its ports for data and for the Sentinel protocol.
+/// A host with its data and Sentinel ports.
 type Place = (String, [u16; 2]);
 
-/// A cluster with `spec.service.external`, as the watches show it.
+/// The observed state of a cluster with `spec.service.external`.
 pub struct Exposure<'a> {
     cluster: &'a Cluster,
     external: &'a External,
@@ -65,15 +69,15 @@ pub struct Exposure<'a> {
 }
 
 impl<'a> Exposure<'a> {
-    /// `None` if the cluster has no access from outside.
+    /// Returns `None` if external access is not enabled.
     #[must_use]
     pub fn of(cluster: &'a Cluster, stores: &'a Stores) -> Option<Self> {
         let external = cluster.spec.external()?;
         Some(Self { cluster, external, stores, key: (cluster.namespace.clone(), cluster.name.clone()) })
     }
 
-    /// Adds the nodes' external addresses and the condition `Exposed` to a sighting. `hidden` are pods that the watches
-    /// miss.
+    /// Adds the nodes' external addresses and the `Exposed` condition to `sighting`. `hidden` lists pods that
+    /// are missing from the watches.
     pub fn add_to(&self, sighting: &mut Sighting, hidden: &[Arc<Pod>]) {
         let (mut awaited, mut settling) = (Vec::new(), Vec::new());
         for node in &mut sighting.nodes {
@@ -102,7 +106,7 @@ impl<'a> Exposure<'a> {
         sighting.advice.extend(self.advice());
     }
 
-    /// The names of the nodes whose pod or address is younger than `settleTime`.
+    /// Returns the nodes whose pod or address is newer than `settleTime`.
     pub(crate) fn settling(&self, hidden: &[Arc<Pod>]) -> BTreeSet<String> {
         let pods = self.stores.pods_of(&self.key);
         let young = pods.iter().chain(hidden).filter(|pod| self.settles_at(pod).is_some());
@@ -114,7 +118,7 @@ impl<'a> Exposure<'a> {
         settles_at(self.cluster, service.as_deref(), Some(pod), Timestamp::now())
     }
 
-    /// The load balancers without an address of nodes that do not run yet.
+    /// Returns the load balancers that have no address yet, for nodes that are not running yet.
     fn balancers_without_pods(&self, sighting: &Sighting) -> Vec<Awaited> {
         let running = sighting.nodes.iter().filter(|node| node.address.is_some());
         let running: BTreeSet<_> = running.map(|node| node.name.as_str()).collect();
@@ -128,14 +132,15 @@ impl<'a> Exposure<'a> {
         self.stores.services_of(&self.key).iter().filter_map(waits).collect()
     }
 
-    /// Where clients start; `None` while that is not known.
+    /// Returns the seed address for external clients, or `None` if it is not known yet.
     #[must_use]
     pub fn status(&self) -> Option<ExternalStatus> {
         let (host, [port, sentinel_port]) = self.bootstrap().ok()?;
         Some(ExternalStatus { host, port, sentinel_port })
     }
 
-    /// All DNS names and IP addresses that clients may dial. Nodes that the spec asks for count before they exist.
+    /// Returns all DNS names and IP addresses that clients may connect to, including those of nodes in the
+    /// spec that do not exist yet.
     #[must_use]
     pub fn hosts(&self) -> BTreeSet<String> {
         let (spec, pods) = (&self.cluster.spec, self.stores.pods_of(&self.key));
@@ -192,7 +197,7 @@ impl<'a> Exposure<'a> {
         Ok((self.name(None).unwrap_or(host), ports))
     }
 
-    /// Where an external Service is reached. For a NodePort that is at `machine`.
+    /// Returns the address of an external Service. A NodePort Service uses the host `machine`.
     fn service(&self, node: Option<(u16, u16)>, machine: Result<String, Awaited>) -> Result<Place, Awaited> {
         let name = names::external(&self.cluster.name, node);
         let Some(service) = self.own_service(node) else { return Err(Awaited::Service(name)) };
@@ -206,7 +211,8 @@ impl<'a> Exposure<'a> {
         Ok((machine?, ports))
     }
 
-    /// An external Service. Clients send their passwords there, so it must be the cluster's own, or an orphan that it adopts.
+    /// Looks up an external Service. Clients send passwords to it, so it must be owned by the cluster or be
+    /// an adoptable orphan.
     fn own_service(&self, node: Option<(u16, u16)>) -> Option<Arc<Service>> {
         let name = names::external(&self.cluster.name, node);
         let service = self.stores.services.get(&self.cluster.namespace, &name);
@@ -216,8 +222,9 @@ impl<'a> Exposure<'a> {
         })
     }
 
-    /// The address of a pod's machine at which an external Service is open, or without one the pod's host ports. An operator that may
-    /// not watch machines knows only those in the pod's status.
+    /// Returns the address on the pod's Kubernetes node that serves the external Service or, if there is
+    /// none, the pod's host ports. Without permission to watch Kubernetes nodes, only the addresses in the
+    /// pod's status are known.
     fn machine(&self, pod: &Pod, node: Option<(u16, u16)>) -> Result<String, Awaited> {
         let status = pod.status.as_ref();
         let families: Vec<_> = match self.own_service(node) {
@@ -248,7 +255,7 @@ impl<'a> Exposure<'a> {
         let mut parts = Vec::new();
         match self.bootstrap() {
             Ok((host, [port, _])) => {
-                parts.push(format!("clients from outside start at {}", with_port(&host, port)))
+                parts.push(format!("external clients connect to {}", with_port(&host, port)))
             }
             Err(cause) => awaited.insert(0, cause),
         }
@@ -272,14 +279,15 @@ impl<'a> Exposure<'a> {
         });
         (self.external.host_template.is_some() && !by_name).then(|| Problem {
             reason: "HostNamesUnused".into(),
-            message: "clients are not told the names of spec.service.external.hostTemplate: set \
-                      cluster-preferred-endpoint-type: hostname in spec.config"
-                .into(),
+            message:
+                "the host names from spec.service.external.hostTemplate are not announced to clients: set \
+                 cluster-preferred-endpoint-type: hostname in spec.config"
+                    .into(),
         })
     }
 }
 
-/// The IP family of an address, as Services name it.
+/// Returns an address's IP family, as spelled in a Service spec.
 pub(super) fn family(address: &str) -> &'static str {
     if address.parse::<Ipv6Addr>().is_ok() { "IPv6" } else { "IPv4" }
 }

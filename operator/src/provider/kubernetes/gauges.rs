@@ -1,5 +1,6 @@
-//! The statuses of KvClusters as gauges for Prometheus. They are read from the objects, so they also cover clusters
-//! that have no engine, and stay the same when another operator takes over. Those of backups come from the reports of `kv-backup`.
+//! Exports KvCluster statuses as Prometheus gauges. The values are read from the objects, so they also cover
+//! clusters without a running engine, and survive a change of operator. Backup gauges come from `kv-backup`
+//! reports.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +15,20 @@ use super::stores::Key;
 use crate::crd::{KvCluster, KvClusterStatus, ReceiptKind, Stream};
 use crate::restarts::{self, Extent};
 
-/// The name of a gauge, and its description.
+/// A gauge's name and help text.
 type Gauge = (&'static str, &'static str);
 
-/// The name of a label, and its value.
+/// A label's name and value.
 type Label = (&'static str, String);
 
 const CONDITION: Gauge = ("kv_cluster_condition", "Whether a condition of the KvCluster is true");
-const SHARDS: Gauge = ("kv_cluster_shards", "Shards that the cluster should have");
-const SERVING: Gauge = ("kv_cluster_shards_serving", "Shards that take writes");
-const NODES: Gauge = ("kv_cluster_nodes", "Nodes that the cluster should have");
-const READY: Gauge = ("kv_cluster_nodes_ready", "Nodes that serve or copy data as they should");
+const SHARDS: Gauge = ("kv_cluster_shards", "Desired number of shards");
+const SERVING: Gauge = ("kv_cluster_shards_serving", "Number of shards that accept writes");
+const NODES: Gauge = ("kv_cluster_nodes", "Desired number of nodes");
+const READY: Gauge =
+    ("kv_cluster_nodes_ready", "Number of nodes that are serving or replicating as expected");
 const FAILOVER: Gauge =
-    ("kv_cluster_last_failover_timestamp_seconds", "When the latest loss of a master was noticed");
+    ("kv_cluster_last_failover_timestamp_seconds", "When the latest master failure was detected");
 const LAST_LOSS: Gauge = (
     "kv_cluster_last_data_loss_timestamp_seconds",
     "When the latest restart of a shard with missing data was reported",
@@ -36,33 +38,38 @@ const LAST_LOSS: Gauge = (
 const EXTENTS: [(Extent, &str); 3] =
     [(Extent::All, "all"), (Extent::Partial, "partial"), (Extent::Unknown, "unknown")];
 
-const BACKUP_UP: Gauge = ("kv_backup_up", "Whether kv-backup answers the operator");
-const PROBLEMS: Gauge =
-    ("kv_backup_problems", "Parts of its work that fail: store, backup, retention, marks, and each shard");
+const BACKUP_UP: Gauge = ("kv_backup_up", "Whether the operator can reach kv-backup");
+const PROBLEMS: Gauge = (
+    "kv_backup_problems",
+    "Number of failing backup tasks: store, backup, retention, marks, and one per shard",
+);
 const STREAMS: Gauge = ("kv_backup_continuous", "Whether writes are archived between backups");
-const LAG: Gauge = ("kv_backup_lag_seconds", "Seconds of writes that would be lost with the cluster now");
+const LAG: Gauge =
+    ("kv_backup_lag_seconds", "Seconds of writes that would be unrecoverable if the cluster were lost now");
 const BACKUPS: Gauge = ("kv_backup_backups", "Backups in the store");
 const FROM: Gauge = ("kv_backup_restorable_from_timestamp_seconds", "The earliest time that can be restored");
-const LAST_BACKUP: Gauge = ("kv_backup_last_timestamp_seconds", "The moment of the newest backup");
-const NEXT_BACKUP: Gauge = ("kv_backup_due_timestamp_seconds", "When the next backup is due, or was");
+const LAST_BACKUP: Gauge = ("kv_backup_last_timestamp_seconds", "Recovery point of the newest backup");
+const NEXT_BACKUP: Gauge =
+    ("kv_backup_due_timestamp_seconds", "When the next backup is due; in the past if overdue");
 const DRILL_FAILED: Gauge = ("kv_backup_drill_failed", "Whether the last drill has failed");
 const GOOD_DRILL: Gauge =
-    ("kv_backup_drill_passed_timestamp_seconds", "When the last drill began that passed");
-const NEXT_DRILL: Gauge = ("kv_backup_drill_due_timestamp_seconds", "When the next drill is due, or was");
+    ("kv_backup_drill_passed_timestamp_seconds", "Start time of the last successful drill");
+const NEXT_DRILL: Gauge =
+    ("kv_backup_drill_due_timestamp_seconds", "When the next drill is due; in the past if overdue");
 
-const LINK_UP: Gauge = ("kv_site_link_up", "Whether the link to the other site answers the operator");
-const PRIMARY: Gauge = ("kv_site_primary", "Whether this site takes writes");
-const SITE_EPOCH: Gauge = ("kv_site_epoch", "The site epoch, which each promotion raises");
+const LINK_UP: Gauge = ("kv_site_link_up", "Whether the operator can reach the cross-site replicator");
+const PRIMARY: Gauge = ("kv_site_primary", "Whether this site accepts writes");
+const SITE_EPOCH: Gauge = ("kv_site_epoch", "The site epoch, which increases with each promotion");
 const SITE_LAG: Gauge = (
     "kv_site_lag_seconds",
-    "Seconds of writes that the standby may lack, or an active-active site of its peer",
+    "Seconds by which the standby may lag the primary, or an active-active site may lag its peer",
 );
 const SLOTS_TO_COPY: Gauge =
-    ("kv_site_slots_to_copy", "Slots that the standby has yet to copy, or an active-active site to merge");
+    ("kv_site_slots_to_copy", "Slots not yet copied by the standby or merged by an active-active site");
 const CONFLICTS: Gauge =
-    ("kv_site_conflicts", "Conflicts that the masters of an active-active site have met since their start");
+    ("kv_site_conflicts", "Conflicts seen by the masters of an active-active site since they started");
 
-/// Adds the gauges of these clusters, their backups and their sites to a page of metrics.
+/// Registers the cluster, backup and site gauges.
 pub(super) fn register<'a>(
     registry: &mut Registry,
     clusters: impl IntoIterator<Item = &'a KvCluster>,
@@ -96,7 +103,7 @@ pub(super) fn register<'a>(
         }
     }
     if let Some(losses) = losses {
-        registry.register("kv_cluster_data_losses", "Restarts of shards that lost data, or may have", losses);
+        registry.register("kv_cluster_data_losses", "Shard restarts that lost or may have lost data", losses);
     }
     let backups = backups.iter().map(|(key, state)| (key, None, backup_samples(state)));
     let peers = sites.iter().flat_map(|(key, state)| {
@@ -119,9 +126,9 @@ pub(super) fn register<'a>(
     }
 }
 
-/// The values of one cluster, each with its additional label.
+/// The samples for one cluster, each with an optional extra label.
 fn samples(status: &KvClusterStatus) -> Vec<(Gauge, Option<Label>, i64)> {
-    // Other programs may add conditions, and only those with plain names are shown.
+    // Other controllers may add conditions. Only export those with alphanumeric names.
     let conditions = status.conditions.iter().filter(|one| one.type_.chars().all(char::is_alphanumeric));
     let mut samples: Vec<_> = conditions
         .map(|one| (CONDITION, Some(("condition", one.type_.clone())), i64::from(one.status == "True")))
@@ -136,7 +143,8 @@ fn samples(status: &KvClusterStatus) -> Vec<(Gauge, Option<Label>, i64)> {
     samples
 }
 
-/// The values of one cluster's backups. While `kv-backup` is silent they are those of its last report, and the lag grows.
+/// The backup samples for one cluster. While `kv-backup` is unresponsive, they come from its last report, and
+/// the lag keeps growing.
 fn backup_samples(state: &BackupState) -> Vec<(Gauge, u64)> {
     let spec = &state.spec;
     let mut samples = vec![
@@ -170,7 +178,8 @@ fn backup_samples(state: &BackupState) -> Vec<(Gauge, u64)> {
     samples
 }
 
-/// The values of one site. While its link is silent they are those of the last report, and the lag grows.
+/// The samples for one site. While its cross-site replicator is unresponsive, they come from the last report,
+/// and the lag keeps growing.
 fn site_samples(state: &SiteState) -> Vec<(Gauge, u64)> {
     let mut samples = vec![(LINK_UP, u64::from(state.answers))];
     let Some((report, _)) = &state.report else { return samples };
@@ -184,7 +193,7 @@ fn site_samples(state: &SiteState) -> Vec<(Gauge, u64)> {
     samples
 }
 
-/// The values of each peer of an active-active site.
+/// The samples for each peer of an active-active site.
 fn peer_samples(state: &SiteState) -> impl Iterator<Item = (&String, Vec<(Gauge, u64)>)> {
     let peers = state.report.iter().flat_map(|(report, _)| &report.peers);
     peers.map(|(name, peer)| (name, lag_samples(state, peer.lag_ms, peer.slots_to_copy)))

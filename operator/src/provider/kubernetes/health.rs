@@ -56,7 +56,7 @@ impl Default for Metrics {
         let changes = Family::<Kind, Histogram>::new_with_constructor(|| {
             Histogram::new(BOUNDS_MS.into_iter().map(seconds))
         });
-        // A series that begins at 0 lets `increase` see the first change, too.
+        // Initialize each series to 0 so that `increase` also sees the first event.
         for kind in [ReceiptKind::Planned, ReceiptKind::Unplanned, ReceiptKind::Unknown] {
             drop(changes.get_or_create(&[("kind", label(kind))]));
         }
@@ -73,12 +73,12 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Notes that this operator acts from now on.
+    /// Records that this operator has become the leader.
     pub fn lead(&self) {
         self.leads.set(1);
     }
 
-    /// Notes that this operator no longer acts. What it knew of clusters is no longer shown.
+    /// Records that this operator is no longer the leader, and stops exporting cluster metrics.
     pub(crate) fn step_down(&self) {
         self.leads.set(0);
         self.clusters.set(0);
@@ -92,17 +92,17 @@ impl Metrics {
         self.clusters.set(i64::try_from(number).unwrap_or(i64::MAX));
     }
 
-    /// Shows the statuses of these KvClusters from now on.
+    /// Starts exporting status metrics for these KvClusters.
     pub fn show(&self, objects: &Store<KvCluster>) {
         *lock(&self.objects) = Some(objects.clone());
     }
 
-    /// Shows the backups of these clusters, in place of the former ones.
+    /// Replaces the exported backup states.
     pub(crate) fn show_backups(&self, backups: Vec<(Key, BackupState)>) {
         *lock(&self.backups) = backups;
     }
 
-    /// The same for their sites.
+    /// Replaces the exported site states.
     pub(crate) fn show_sites(&self, sites: Vec<(Key, SiteState)>) {
         *lock(&self.sites) = sites;
     }
@@ -112,7 +112,7 @@ impl Metrics {
         self.writes.get_or_create(&[("kind", kind)]).inc();
     }
 
-    /// Counts a change of master. `ms` is how long no master was seen to take writes.
+    /// Records a failover or switchover. `ms` is the observed write downtime.
     pub fn changed_master(&self, kind: ReceiptKind, ms: u64) {
         self.changes.get_or_create(&[("kind", label(kind))]).observe(seconds(ms));
     }
@@ -120,13 +120,22 @@ impl Metrics {
     fn text(&self) -> String {
         let mut registry = Registry::default();
         // The library appends the suffixes, for `kv_operator_info` and `kv_operator_api_writes_total`.
-        registry.register("kv_operator", "The release that runs", Info::new([("version", kv_core::VERSION)]));
-        registry.register("kv_operator_leader", "Whether this operator acts", self.leads.clone());
-        registry.register("kv_operator_clusters", "Clusters that it keeps", self.clusters.clone());
+        registry.register(
+            "kv_operator",
+            "Version of the running operator",
+            Info::new([("version", kv_core::VERSION)]),
+        );
+        registry.register("kv_operator_leader", "Whether this operator is the leader", self.leads.clone());
+        registry.register(
+            "kv_operator_clusters",
+            "Number of clusters that this operator manages",
+            self.clusters.clone(),
+        );
         registry.register("kv_operator_api_writes", "Writes to the API server, by kind", self.writes.clone());
         registry.register(
             "kv_operator_master_change_seconds",
-            "Time between the last sign that a master takes writes and the first that its successor does",
+            "Time from when the old master was last seen accepting writes until the new master was first \
+             seen accepting them",
             self.changes.clone(),
         );
         let objects = lock(&self.objects).as_ref().map(Store::state).unwrap_or_default();
@@ -143,12 +152,12 @@ impl Metrics {
     }
 }
 
-/// Serves `/healthz`, `/readyz` and `/metrics` until the process ends. The probes do not depend on the API server: a restart
-/// would not bring it back. On a machine without IPv6, `[::]` stands for all
-/// addresses of IPv4.
+/// Serves `/healthz`, `/readyz` and `/metrics` until the process exits. The probes do not depend on the API
+/// server, because restarting the operator would not fix it. On a host without IPv6, `[::]` falls back to all
+/// IPv4 addresses.
 ///
 /// # Errors
-/// If the address cannot be listened on.
+/// Fails if the address cannot be bound.
 pub async fn serve(address: SocketAddr, metrics: Arc<Metrics>) -> std::io::Result<()> {
     let instead = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
     let addresses =

@@ -1,5 +1,5 @@
-//! Finds pods whose labels somebody removed. The watches select pods by the labels of a cluster, so such a pod seems to
-//! be gone, and its StatefulSet no longer counts it. But its node still runs, and may be a master.
+//! Finds "hidden" pods, whose labels have been removed. The watches select by label, so such a pod appears to
+//! be gone and its StatefulSet no longer counts it. Its node is still running, however, and may be a master.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -15,22 +15,22 @@ use super::build::Cluster;
 use super::stores::{Key, Stores, containers};
 use super::{lock, names};
 
-/// The most pods that are searched for in one pass.
+/// Maximum number of pods looked up per reconciliation pass.
 const MOST: usize = 16;
 
-/// The time limit of a search, so that the loss of a node is noticed soon.
+/// Lookup timeout. It is short so that it barely delays failure detection.
 const LIMIT: Duration = Duration::from_millis(300);
 
-/// For how long a found pod is shown without another search. By then it usually has its labels again.
+/// How long a found pod is cached. By then its labels have usually been restored.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// The missing pods that were searched for, by name.
+/// Cached lookups of missing pods, keyed by name.
 #[derive(Default)]
 pub struct Hidden(Mutex<BTreeMap<String, Found>>);
 
 struct Found {
     at: Instant,
-    /// Whether the API server has answered.
+    /// Whether the API server responded.
     sure: bool,
     pod: Option<Arc<Pod>>,
 }
@@ -42,8 +42,8 @@ impl Found {
 }
 
 impl Hidden {
-    /// The pods of the cluster that the watches do not show. Each missing pod is searched for once. A later pod of the
-    /// same name has its labels, so the watches show it.
+    /// Returns the cluster's pods that are missing from the watches. A pod that does not exist is only looked
+    /// up once, because a recreated pod has its labels and appears in the watches.
     pub async fn find(&self, client: &Client, cluster: &Cluster, stores: &Stores) -> Vec<Arc<Pod>> {
         let missing = missing(cluster, stores);
         let unknown: Vec<String> = {
@@ -82,7 +82,7 @@ fn missing(cluster: &Cluster, stores: &Stores) -> BTreeSet<String> {
     wanted.filter(|name| !shown.contains(name.as_str())).collect()
 }
 
-/// The flag by which a node gets the UID of its cluster.
+/// The flag that passes the cluster UID to a node.
 pub const UID_FLAG: &str = "--kv-cluster-uid";
 
 /// Whether a pod runs a node of this cluster, whatever its labels are.
@@ -93,7 +93,7 @@ pub fn is_node_of(cluster: &Cluster, pod: &Pod) -> bool {
     names::node_of(&cluster.name, &pod.name_any()).is_some() && args.windows(2).any(ours)
 }
 
-/// The labels that select a pod, if it lacks any of them.
+/// Returns the pod's selector labels if any of them are missing.
 #[must_use]
 pub fn lost_labels(cluster: &Cluster, pod: &Pod) -> Option<Value> {
     let (shard, _) = names::node_of(&cluster.name, pod.metadata.name.as_deref()?)?;
@@ -104,7 +104,7 @@ pub fn lost_labels(cluster: &Cluster, pod: &Pod) -> Option<Value> {
     (lacks && alive && is_node_of(cluster, pod)).then_some(wanted)
 }
 
-/// The pod of this name, if the watches show it.
+/// Looks up a pod in the watch cache.
 #[must_use]
 pub fn shown(stores: &Stores, namespace: &str, name: &str) -> Option<Arc<Pod>> {
     stores.pods.get(namespace, name)

@@ -1,8 +1,8 @@
-//! Chooses which of several operators acts: the one that holds a Lease.
+//! Leader election among operators, using a Lease.
 //!
-//! kube has no leader election, and the crates that offer one need older releases of kube. If the Lease is lost, all
-//! work is dropped, and the operator stands for election like one that has just started. Nothing that matters is in its
-//! memory, and epochs keep late steps from doing harm.
+//! kube has no leader election, and the crates that provide it require older kube releases. An operator that
+//! loses the Lease drops all work and rejoins the election as if it had just started. This is safe because it
+//! keeps no essential state in memory, and epochs fence off late steps.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -22,22 +22,24 @@ use crate::provider::tenure::{self, Tenure};
 /// How long a Lease is valid after it was renewed.
 pub const DURATION: Duration = Duration::from_secs(10);
 
-/// A holder that could not renew the Lease for this long stops, well before another operator may take over.
+/// The holder steps down if it cannot renew the Lease for this long, well before another operator may take
+/// over.
 const RENEW_DEADLINE: Duration = tenure::LASTS;
 
 /// How often the holder renews the Lease, and others check it.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// How soon the holder renews the Lease if somebody waits for that. The short delay lets one renewal serve several.
+/// Delay before an on-demand renewal. It lets one renewal serve several waiters.
 const SOON: Duration = Duration::from_millis(100);
 
-/// After this time without an answer, a renewal is sent again. The first one stays under way: the API server may only be slow.
+/// If there is no response within this time, another renewal is sent. The first stays in flight, because the
+/// API server may just be slow.
 const LATE: Duration = Duration::from_millis(1500);
 
-/// How soon a renewal that has failed is tried again.
+/// Delay before retrying a failed renewal.
 const AGAIN: Duration = Duration::from_millis(250);
 
-/// The time limit for acquiring the Lease, and for giving it back.
+/// Timeout for acquiring or releasing the Lease.
 const LIMIT: Duration = Duration::from_secs(6);
 
 /// Why the Lease is no longer held.
@@ -48,10 +50,10 @@ pub enum Lost {
     Taken {
         /// Name of the Lease.
         name: String,
-        /// The present holder; empty if there is none.
+        /// The current holder, or empty if there is none.
         holder: String,
     },
-    /// Somebody has deleted the Lease.
+    /// The Lease was deleted.
     #[error("the lease {name} was deleted")]
     Deleted {
         /// Name of the Lease.
@@ -62,7 +64,7 @@ pub enum Lost {
     Expired {
         /// Name of the Lease.
         name: String,
-        /// The last error of the API server.
+        /// The last error from the API server.
         last: String,
     },
 }
@@ -72,8 +74,8 @@ pub struct Elector {
     api: Api<Lease>,
     name: String,
     identity: String,
-    /// The last version of the Lease, and when it was first seen by this machine's clock. The clocks of other machines
-    /// are not trusted.
+    /// The Lease's latest resource version, and when it was first seen on the local clock. Other hosts'
+    /// clocks are not trusted.
     seen: Option<(String, Instant)>,
 }
 
@@ -84,12 +86,13 @@ pub struct Held {
     /// Name of the Lease.
     pub name: String,
     identity: String,
-    /// How often the Lease had been acquired by then. If the number has changed, another operator held it in between,
-    /// or this operator has restarted.
+    /// The Lease's transition count at acquisition. A different count means that another operator has held
+    /// the Lease since, or that this operator has restarted.
     transitions: i32,
-    /// The Lease as this operator last wrote it. With its version, a renewal takes one request.
+    /// The Lease as this operator last wrote it. Knowing its resource version allows renewal in a single
+    /// request.
     written: Arc<Mutex<Lease>>,
-    /// The tenure, which the leases of masters depend on.
+    /// The leadership term, on which the masters' leases depend.
     pub tenure: Arc<Tenure>,
 }
 
@@ -97,7 +100,7 @@ impl Held {
     /// Asks the API server whether this operator still holds the Lease.
     ///
     /// # Errors
-    /// If the API server does not answer.
+    /// Fails if the API server does not respond.
     pub async fn confirm(&self) -> Result<bool, kube::Error> {
         let lease = self.api.get_opt(&self.name).await?;
         Ok(lease.and_then(|lease| lease.spec).is_some_and(|spec| self.is_this(&spec)))
@@ -112,7 +115,7 @@ impl Held {
     pub async fn hold(&self) -> Lost {
         loop {
             let renewed = self.tenure.times().renewed;
-            let mut last = "no answer".to_owned();
+            let mut last = "no response".to_owned();
             let renewal = async {
                 tokio::select! {
                     () = sleep_until(renewed + PERIOD) => {}
@@ -133,7 +136,8 @@ impl Held {
         }
     }
 
-    /// Sends renewals until one has an outcome. The tenure counts from before the first. `last` gets the last error.
+    /// Retries the renewal until it succeeds or the Lease is lost. The term is extended from the start of the
+    /// first attempt. `last` receives the latest error.
     async fn renew(&self, last: &mut String) -> Result<(), Lost> {
         let asked = self.tenure.ask();
         let (mut under_way, mut next) = (FuturesUnordered::new(), asked);
@@ -158,7 +162,7 @@ impl Held {
     async fn try_renewal(&self) -> Result<Result<(), Lost>, kube::Error> {
         let written = lock(&self.written).clone();
         match self.write(written).await {
-            // Somebody has written the Lease since, perhaps this operator by a request whose answer was lost.
+            // The Lease has been modified, possibly by one of our own requests whose response was lost.
             Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => {}
             outcome => return outcome.map(Ok),
         }
@@ -171,7 +175,7 @@ impl Held {
         self.write(found).await.map(Ok)
     }
 
-    /// The API server refuses the write unless `lease` is the present version.
+    /// Updates the renewal time. The API server rejects the write unless `lease` is the current version.
     async fn write(&self, mut lease: Lease) -> Result<(), kube::Error> {
         lease.spec.get_or_insert_default().renew_time = Some(MicroTime(Timestamp::now()));
         let written = self.api.replace(&self.name, &PostParams::default(), &lease).await?;
@@ -179,7 +183,7 @@ impl Held {
         Ok(())
     }
 
-    /// Gives the Lease back, so that another operator need not wait.
+    /// Releases the Lease so that another operator does not have to wait for it to expire.
     pub async fn release(&self) {
         let release = async {
             let mut lease = self.api.get(&self.name).await?;
@@ -194,14 +198,14 @@ impl Held {
 }
 
 impl Elector {
-    /// An operator with this identity.
+    /// Creates an elector for the operator with this identity.
     #[must_use]
     pub fn new(api: Api<Lease>, name: String, identity: String) -> Self {
         Self { api, name, identity, seen: None }
     }
 
-    /// Runs `act` whenever this operator holds the Lease, and drops its future when the Lease is lost. Returns when `act` has
-    /// returned, or if `stop` comes while nothing runs.
+    /// Runs `act` whenever this operator holds the Lease, and drops its future when the Lease is lost.
+    /// Returns when `act` returns, or when `stop` completes while waiting for the Lease.
     pub(crate) async fn run<F: Future<Output = ()>>(
         mut self,
         stop: impl Future<Output = ()> + Clone,
@@ -213,14 +217,14 @@ impl Elector {
                 () = stop.clone() => return,
                 held = self.acquire() => held,
             };
-            tracing::info!(lease = %self.name, "this operator holds the lease and acts");
+            tracing::info!(lease = %self.name, "this operator holds the lease and is now the leader");
             let lost = tokio::select! {
                 biased;
                 lost = held.hold() => Some(lost),
                 () = act(held.clone()) => None,
             };
             let Some(lost) = lost else { return held.release().await };
-            tracing::warn!(lease = %self.name, "{lost}; this operator stops acting, and stands for election again");
+            tracing::warn!(lease = %self.name, "{lost}; stepping down and rejoining the leader election");
         }
     }
 
@@ -232,7 +236,7 @@ impl Elector {
                 Ok(Ok(Err(holder))) => tracing::debug!(%holder, "another operator holds the lease"),
                 Ok(Err(error)) => tracing::warn!(%error, lease = %self.name, "the lease cannot be acquired"),
                 Err(_) => {
-                    tracing::warn!(lease = %self.name, "the API server does not answer; trying again");
+                    tracing::warn!(lease = %self.name, "the API server is not responding; retrying");
                     continue;
                 }
             }
@@ -267,7 +271,7 @@ impl Elector {
         };
         let params = PostParams::default();
         let written = match found {
-            // The request names the version of the object: if two operators try at once, one gets a conflict.
+            // The request includes the resource version, so if two operators race, one gets a conflict.
             Some(Lease { metadata, .. }) => {
                 self.api.replace(&self.name, &params, &Lease { metadata, spec: Some(next) }).await?
             }

@@ -1,9 +1,8 @@
-//! `spec.state`, `spec.updates` and requested restarts on Kubernetes.
+//! Implements `spec.state`, `spec.updates` and restart requests on Kubernetes.
 //!
-//! A hibernated cluster has all its objects but those of `kv-backup`, and no replicas in StatefulSets and Deployment. A paused one is not
-//! compared with its objects.
-//! Outside of the update windows the Deployment of the proxies is paused: Kubernetes then scales it and replaces lost pods, but rolls
-//! nothing out.
+//! A hibernated cluster keeps all objects except those for `kv-backup`, with its StatefulSets and Deployment
+//! scaled to zero. A paused cluster's objects are not reconciled. Outside the update windows, the proxy
+//! Deployment is paused: Kubernetes still scales it and replaces lost pods, but does not roll out changes.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,29 +26,29 @@ use crate::lifecycle::Restarts;
 use crate::provider::local::launch::RESTARTED;
 use crate::provider::{Applied, SightedNode, SightedProxy, Sighting};
 
-/// An annotation of a StatefulSet without replicas: with how many nodes it wakes.
+/// Annotation on a hibernated StatefulSet: the number of nodes to restore when it resumes.
 const HIBERNATED_NODES: &str = "kvcluster.io/hibernated-nodes";
 
-/// What the provider was told, and has seen.
+/// The provider's lifecycle instructions and last observed rollout state.
 #[derive(Debug, Default)]
 pub(super) struct Orders {
     /// Whether the engine lets the nodes of a hibernating cluster stop.
     pub stops_nodes: bool,
     pub restarts: Restarts,
-    /// The rollout that the objects were last compared with.
+    /// The rollout state at the last reconciliation.
     rollout: ProxyRollout,
 }
 
-/// How the Deployment of the proxies rolls out.
+/// Rollout state of the proxy Deployment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProxyRollout {
     is_paused: bool,
-    /// The time of the last restart that was asked for.
+    /// Time of the last restart request.
     restarted: Option<String>,
 }
 
 impl ProxyRollout {
-    /// How the Deployment rolls out now.
+    /// Returns the Deployment's current rollout state.
     pub(crate) fn present(cluster: &Cluster, stores: &Stores) -> Self {
         let live = stores.deployments.get(&cluster.namespace, &names::proxy(&cluster.name));
         let Some(spec) = live.as_ref().and_then(|live| live.spec.as_ref()) else { return Self::default() };
@@ -60,7 +59,7 @@ impl ProxyRollout {
         }
     }
 
-    /// How the Deployment is to roll out at this time.
+    /// Returns the desired rollout state at `now`.
     pub(crate) fn wanted(cluster: &Cluster, stores: &Stores, restarts: &Restarts, now: Timestamp) -> Self {
         let pods = stores.proxies.of(&key(cluster));
         let is_alive = |pod: &&Arc<Pod>| {
@@ -71,18 +70,19 @@ impl ProxyRollout {
         let is_closed = cluster.spec.added::<Updates>().is_some_and(|updates| updates.at(now).is_closed());
         let asked = restarts.due(None, || oldest, now);
         Self {
-            // A Deployment that is paused from its beginning makes no pods.
+            // A Deployment that is created paused never creates any pods.
             is_paused: is_closed
                 && oldest.is_some()
                 && asked.is_none()
                 && !are_proxies_broken(cluster, stores, now),
-            // The time stays in the template. Otherwise the removal of the request would restart the proxies again.
+            // Keep the time in the template, or removing the request would restart the proxies again.
             restarted: asked.map(|time| time.to_string()).or(Self::present(cluster, stores).restarted),
         }
     }
 }
 
-/// Whether a proxy cannot start, or none serves. A new template may be the repair. For a lost machine it is none.
+/// Whether a proxy cannot start, or none is serving. A new template may fix that, unlike a failed Kubernetes
+/// node.
 fn are_proxies_broken(cluster: &Cluster, stores: &Stores, now: Timestamp) -> bool {
     let mut sighting = Sighting::default();
     proxies::add_to(&mut sighting, cluster, stores, now);
@@ -92,14 +92,15 @@ fn are_proxies_broken(cluster: &Cluster, stores: &Stores, now: Timestamp) -> boo
         .is_some_and(|proxies| proxies.outage.is_some() || proxies.instances.iter().any(cannot_start))
 }
 
-/// With how many nodes a hibernated StatefulSet wakes; `None` for any other. The annotation alone says nothing: the operator cannot
-/// remove one that another field manager has written, as in a restore.
+/// Returns the number of nodes with which a hibernated StatefulSet resumes, or `None` if it is not
+/// hibernated. The annotation alone is not conclusive, because the operator cannot remove it if another field
+/// manager wrote it, for example during a restore.
 pub(super) fn hibernated_nodes(set: &StatefulSet) -> Option<i32> {
     set.spec.as_ref()?.replicas.filter(|replicas| *replicas == 0)?;
     set.annotations().get(HIBERNATED_NODES)?.parse().ok()
 }
 
-/// Changes the wanted objects by `spec.state`, and by the rollout of the proxies.
+/// Adjusts the desired objects for `spec.state` and the proxy rollout state.
 pub(super) fn adjust(cluster: &Cluster, rollout: &ProxyRollout, objects: &mut [Built]) {
     let hibernates = cluster.spec.state() == WantedState::Hibernated;
     for Built { kind, name, object } in objects {
@@ -118,7 +119,7 @@ pub(super) fn adjust(cluster: &Cluster, rollout: &ProxyRollout, objects: &mut [B
                 (false, false) => {}
             }
         } else if *kind == Kind::StatefulSet && hibernates {
-            // Kubernetes would delete the volumes of a cluster with the retention Delete.
+            // Otherwise scaling to zero would delete the volumes if the retention policy is Delete.
             set("/spec/persistentVolumeClaimRetentionPolicy", json!({ "whenScaled": "Retain" }));
             let nodes = object.pointer_mut("/spec/replicas").map(|nodes| std::mem::replace(nodes, json!(0)));
             if let Some((metadata, nodes)) = object.get_mut("metadata").zip(nodes) {
@@ -142,7 +143,7 @@ pub(crate) fn is_hibernated(cluster: &Cluster, stores: &Stores) -> bool {
     !sets.is_empty() && sets.iter().all(|set| hibernated_nodes(set).is_some())
 }
 
-/// Whether a user has asked for the restart of this pod.
+/// Whether a user has requested a restart of this pod.
 pub(crate) fn is_restart_due(restarts: &Restarts, stores: &Stores, namespace: &str, node: &str) -> bool {
     let created = || created(hidden::shown(stores, namespace, node)?.as_ref());
     restarts.due(Some(node), created, Timestamp::now()).is_some()
@@ -153,28 +154,29 @@ fn paused_proxies(cluster: &Cluster, stores: &Stores) -> Option<Arc<Deployment>>
     live.filter(|live| live.spec.as_ref().is_some_and(|spec| spec.paused == Some(true)))
 }
 
-/// Whether proxies wait for an update window.
+/// Whether a proxy rollout is waiting for an update window.
 pub(crate) fn are_proxies_deferred(cluster: &Cluster, stores: &Stores) -> bool {
     let live = paused_proxies(cluster, stores);
     let status = live.as_ref().and_then(|live| live.status.as_ref());
     status.is_some_and(|status| status.updated_replicas.unwrap_or(0) < status.replicas.unwrap_or(0))
 }
 
-/// The spec that the objects were last made from, with which a pause goes on.
+/// Returns the last applied spec, which stays in effect during a pause.
 pub(crate) fn applied_spec(cluster: &Cluster, stores: &Stores) -> Option<KvClusterSpec> {
     let config = stores.configs.get(&cluster.namespace, &names::config(&cluster.name))?;
     config.owner_references().iter().find(|owner| owner.uid == cluster.uid)?;
     serde_json::from_str(config.annotations().get(names::VALID_SPEC)?).ok()
 }
 
-/// What a pause writes, in words.
+/// Describes the changes that pausing the cluster makes.
 pub(crate) fn pause_changes(cluster: &Cluster, stores: &Stores) -> Vec<String> {
     let patches = pause_patches(cluster, stores).into_iter();
     patches.map(|((kind, name), _)| format!("update {kind} {name} for the pause")).collect()
 }
 
-/// The next operator must know of the pause even if the spec is invalid by then. And whoever scales a StatefulSet for maintenance
-/// must not lose its volumes.
+/// Returns the patches for a pause. They store the spec, so that the next operator knows about the pause even
+/// if the spec is invalid by then, and they retain volumes in case someone scales down a StatefulSet for
+/// maintenance.
 fn pause_patches(cluster: &Cluster, stores: &Stores) -> Vec<(Object, Value)> {
     let is_own = |owners: &[OwnerReference]| owners.iter().any(|owner| owner.uid == cluster.uid);
     let spec = serde_json::to_string(&cluster.spec).unwrap_or_default();
@@ -201,19 +203,20 @@ fn pause_patches(cluster: &Cluster, stores: &Stores) -> Vec<(Object, Value)> {
 }
 
 impl KubernetesProvider {
-    /// Whether a user has asked for the restart of this pod.
+    /// Whether a user has requested a restart of this pod.
     pub(super) fn is_asked_to_restart(&self, namespace: &str, node: &str) -> bool {
         is_restart_due(&lock(&self.orders).restarts, &self.stores, namespace, node)
     }
 
-    /// Counts a node as outdated if a user has asked for its restart.
+    /// Marks a node as outdated if a user has requested its restart.
     pub(super) fn mark_restart(&self, namespace: &str, node: &mut SightedNode) {
         if node.template == Template::Current && self.is_asked_to_restart(namespace, &node.name) {
             node.template = Template::Outdated;
         }
     }
 
-    /// Adds to a sighting which nodes are to be restarted, and takes out of it what the proxies lack on purpose.
+    /// Marks the nodes in `sighting` that are due for a restart, and hides a proxy rollout that is
+    /// deliberately paused.
     pub(super) fn see_lifecycle(&self, cluster: &Cluster, sighting: &mut Sighting) {
         sighting.nodes.iter_mut().for_each(|node| self.mark_restart(&cluster.namespace, node));
         let Some(proxies) = &mut sighting.proxies else { return };
@@ -224,7 +227,7 @@ impl KubernetesProvider {
         }
     }
 
-    /// How the proxies roll out now. After a change, all objects are compared again.
+    /// Returns the desired proxy rollout state. A change forces all objects to be compared again.
     pub(super) fn proxy_rollout(&self, cluster: &Cluster, now: Timestamp) -> ProxyRollout {
         let mut orders = lock(&self.orders);
         let rollout = ProxyRollout::wanted(cluster, &self.stores, &orders.restarts, now);
@@ -236,7 +239,8 @@ impl KubernetesProvider {
         rollout
     }
 
-    /// Whether the objects stay as they are: in a pause, and until the nodes of a hibernating cluster may stop.
+    /// Whether objects must be left unchanged: during a pause, and until the nodes of a hibernating cluster
+    /// are allowed to stop.
     pub(super) fn leaves_objects(&self, cluster: &Cluster) -> bool {
         match cluster.spec.state() {
             WantedState::Running => false,
@@ -245,7 +249,8 @@ impl KubernetesProvider {
         }
     }
 
-    /// Writes only what a pause needs. `secrets` stands for the check of the Secrets, which goes on.
+    /// Applies only the changes that a pause requires. `secrets` is the retry key for the Secret check, which
+    /// continues during a pause.
     pub(super) async fn apply_pause(&self, cluster: &Cluster, secrets: &Object) -> Applied<Error> {
         let mut applied = Applied::default();
         let patches = if cluster.spec.state() == WantedState::Paused {

@@ -1,5 +1,6 @@
-//! The machines that pods run on (Nodes, in Kubernetes' words): their zones and addresses, whether they are being
-//! drained, and whether they are silent. An operator that may not watch Nodes works without this.
+//! Tracks Kubernetes nodes, called "machines" in identifiers to distinguish them from KV nodes: their zones
+//! and addresses, and whether they are draining or unresponsive. The operator also works without permission
+//! to watch them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,11 +19,11 @@ use super::stores::Wakers;
 use super::{explain, lock};
 use crate::crd::MachineAddress;
 
-/// The label of machines and pods that names their zone.
+/// The zone label on Kubernetes nodes and pods.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Taints of machines that are about to go: by `kubectl cordon` and `drain`, cluster-autoscaler, Karpenter, and
-/// Karpenter before 1.0.
+/// Taints that mark a Kubernetes node for removal. They are set by `kubectl cordon` and `drain`,
+/// cluster-autoscaler, Karpenter, and Karpenter before 1.0.
 const LEAVING: [&str; 5] = [
     "node.kubernetes.io/unschedulable",
     "node.kubernetes.io/out-of-service",
@@ -31,26 +32,26 @@ const LEAVING: [&str; 5] = [
     "karpenter.sh/disruption",
 ];
 
-/// How long an operator that starts waits for the list of machines.
+/// How long the operator waits at startup for the list of Kubernetes nodes.
 const LISTING: Duration = Duration::from_secs(10);
 
-/// A machine.
+/// A Kubernetes node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// The machine's zone.
+    /// The Kubernetes node's zone.
     pub zone: Option<String>,
-    /// Whether the machine is being drained.
+    /// Whether the Kubernetes node is being drained.
     pub draining: bool,
-    /// Whether the machine is `NotReady`, or its kubelet has been silent for a while.
+    /// Whether the Kubernetes node is `NotReady`, or its kubelet has stopped reporting.
     pub silent: bool,
-    /// Its address in the machines' own network.
+    /// The address on the internal network.
     pub internal_ip: Option<String>,
-    /// Its public address.
+    /// The public address.
     pub external_ip: Option<String>,
 }
 
 impl Machine {
-    /// Reads a machine from its Node.
+    /// Extracts the relevant fields from a Node object.
     #[must_use]
     pub fn of(node: &Node) -> Self {
         let spec = node.spec.as_ref();
@@ -72,7 +73,7 @@ impl Machine {
     }
 }
 
-/// A machine, with its first address of each kind and IP family.
+/// A Kubernetes node with its first address of each type and IP family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     machine: Machine,
@@ -97,23 +98,23 @@ impl Entry {
     }
 }
 
-/// All machines, by name.
+/// All Kubernetes nodes, keyed by name.
 #[derive(Clone, Debug, Default)]
 pub struct Machines(Arc<Mutex<Known>>);
 
 #[derive(Debug, Default)]
 struct Known {
     machines: BTreeMap<String, Entry>,
-    /// The machines in a list that has not arrived completely.
+    /// Buffer for a listing that is still in progress.
     listed: BTreeMap<String, Entry>,
-    /// Why the machines are not known, if they are not.
+    /// The error from the watch, if it is failing.
     error: Option<String>,
-    /// Whether the first list has neither arrived nor failed.
+    /// Whether the initial listing is still pending.
     listing: watch::Sender<bool>,
 }
 
 impl Machines {
-    /// Starts the watch. It runs until the set of tasks is dropped.
+    /// Starts the watch, which runs until `tasks` is dropped.
     pub fn watch(client: &Client, wakers: &Wakers, tasks: &mut JoinSet<()>) -> Self {
         let machines = Self::default();
         lock(&machines.0).listing.send_replace(true);
@@ -128,20 +129,21 @@ impl Machines {
         machines
     }
 
-    /// Waits until the machines are known, or cannot be. Before that, external clients would be told wrong addresses.
+    /// Waits until the initial listing completes or fails. Until then, external clients would be given wrong
+    /// addresses.
     pub async fn ready(&self) {
         let mut listing = lock(&self.0).listing.subscribe();
         let _in_time = tokio::time::timeout(LISTING, listing.wait_for(|listing| !listing)).await.is_ok();
     }
 
-    /// The addresses of all machines.
+    /// Returns the addresses of all Kubernetes nodes.
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         let known = lock(&self.0);
         known.machines.values().flat_map(|one| &one.addresses).map(|(_, address)| address.clone()).collect()
     }
 
-    /// The addresses of the machine that a pod runs on, those of the preferred kind first.
+    /// Returns the addresses of a pod's Kubernetes node, with the preferred type first.
     pub(super) fn addresses_of(&self, pod: &Pod, preferred: MachineAddress) -> Vec<String> {
         let name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
         let found = name.and_then(|name| Some(lock(&self.0).machines.get(name)?.addresses.clone()));
@@ -150,25 +152,26 @@ impl Machines {
         addresses.into_iter().map(|(_, address)| address).collect()
     }
 
-    /// The machine that a pod runs on, if it is known.
+    /// Returns the Kubernetes node that a pod runs on, if known.
     #[must_use]
     pub fn of_pod(&self, pod: &Pod) -> Option<Machine> {
         self.get(pod.spec.as_ref()?.node_name.as_ref()?)
     }
 
-    /// The machine of this name, if it is known.
+    /// Looks up a Kubernetes node by name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<Machine> {
         lock(&self.0).machines.get(name).map(|entry| entry.machine.clone())
     }
 
-    /// Why machines are not known; `None` if they are.
+    /// Returns the error if Kubernetes nodes cannot be watched.
     #[must_use]
     pub fn error(&self) -> Option<String> {
         lock(&self.0).error.clone()
     }
 
-    /// Takes in an event of the watch. Returns whether it brings news: Nodes are written often, mostly without any.
+    /// Applies a watch event and returns whether anything relevant changed. Node objects are updated often,
+    /// mostly in irrelevant ways.
     fn take(&self, event: Result<Event<Node>, watcher::Error>) -> bool {
         let mut known = lock(&self.0);
         let is_forbidden = matches!(&event, Err(watcher::Error::InitialListFailed(kube::Error::Api(status))) if status.code == 403);
@@ -204,7 +207,7 @@ impl Machines {
                 let text = why(&error);
                 let news = known.error.replace(text.clone()).as_ref() != Some(&text);
                 if news {
-                    tracing::warn!(error = %text, "the machines that pods run on cannot be watched; trying again");
+                    tracing::warn!(error = %text, "cannot watch Kubernetes nodes; retrying");
                 }
                 news
             }
@@ -221,7 +224,7 @@ fn why(error: &watcher::Error) -> String {
 
 #[cfg(test)]
 impl Machines {
-    /// Machines for a test.
+    /// Builds a set of fake Kubernetes nodes for tests.
     pub fn made_up(nodes: &[serde_json::Value]) -> Self {
         let machines = Self::default();
         for node in nodes {

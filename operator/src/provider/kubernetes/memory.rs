@@ -1,4 +1,5 @@
-//! The memory limits that pods really have, and whether they may get the one in the spec. Pure.
+//! Pure functions that read the pods' actual memory limits and decide whether the spec's limit is safe to
+//! apply.
 
 use std::sync::Arc;
 
@@ -14,9 +15,9 @@ use crate::crd::template::NODE;
 use crate::crd::{Resources, memory};
 use crate::provider::MemoryLimits;
 
-/// A limit that the data do not fit.
+/// A memory limit that was rejected because the data does not fit.
 pub(super) struct Refused {
-    /// The resources that pods get instead: those that they had.
+    /// The previous resources, which the pods keep.
     pub kept: Option<Resources>,
     pub problem: Problem,
 }
@@ -27,8 +28,8 @@ fn resources(containers: Vec<Container>) -> Option<Resources> {
     Some(Resources { limits, requests }).filter(|resources| *resources != Resources::default())
 }
 
-/// Refuses a lower limit while the largest shard takes `used` bytes that do not fit it. An update that has begun is taken back
-/// if the data outgrow the new limit.
+/// Rejects a lower limit if the largest shard's `used` bytes do not fit. An update in progress is rolled back
+/// if the data outgrows the new limit.
 pub(super) fn refused(
     cluster: &Cluster,
     sets: &[Arc<StatefulSet>],
@@ -39,7 +40,8 @@ pub(super) fn refused(
     if memory::fits(wanted, used) {
         return None;
     }
-    // The data are under such a limit already. So a higher one that no machine has room for can be taken back.
+    // Allow the limit if the masters already run with no more than it, so that an unschedulable increase can
+    // be reverted.
     let is_master = |pod: &&Arc<Pod>| pod.labels().get(names::ROLE).is_some_and(|role| role == "master");
     let has_more = |pod: &Arc<Pod>| memory::is_lower(wanted, resources(containers(pod)).as_ref());
     let masters = || pods.iter().filter(is_master);
@@ -59,7 +61,8 @@ pub(super) fn refused(
     Some(Refused { kept, problem })
 }
 
-/// The `maxmemory` of each pod by its own limit, unless the spec sets one. A limit from a LimitRange alone sets none.
+/// Derives each pod's `maxmemory` from its own limit, unless the spec sets `maxmemory`. A limit that comes
+/// only from a LimitRange is ignored.
 pub(super) fn limits(cluster: &Cluster, pods: &[Arc<Pod>], refused: Option<Refused>) -> MemoryLimits {
     let has_limit = memory::maxmemory(cluster.spec.resources.as_ref()).is_some();
     let derives = memory::is_derived(&cluster.spec) && (has_limit || !cluster.is_limited);

@@ -1,28 +1,30 @@
-//! Clusters on Kubernetes: a StatefulSet for each shard, and the Services, Secrets and other objects around them.
+//! The Kubernetes provider. Runs each shard as a StatefulSet, with supporting Services, Secrets and other
+//! objects.
 //!
-//! These modules are pure:
-//! - `build` makes the wanted objects, and `differ` compares them with the live ones.
-//! - `view` reads pods as nodes, `proxies` as proxies, and `external` their addresses outside the pods' network.
-//! - `backup` finds the pod of `kv-backup`, and `deployed` says why it or a proxy does not run.
-//! - `volumes` compares the sizes of volumes with the spec, and `claims` finds those that are deleted or left over.
-//! - `memory` compares the memory limits of pods with the spec and with the data.
-//! - `settling` says from when these addresses work.
+//! Pure modules:
+//! - `build` builds the desired objects, and `differ` compares them with the live ones.
+//! - `view` and `proxies` derive node and proxy state from pods, and `external` derives external addresses.
+//! - `settling` determines when external addresses can be expected to work.
+//! - `backup` finds the `kv-backup` pod, and `deployed` diagnoses why it or a proxy is not running.
+//! - `volumes` compares volume sizes with the spec, and `claims` finds deleted and unused PVCs.
+//! - `memory` compares pod memory limits with the spec and the data size.
 //!
-//! These talk to the API server:
-//! - `cluster` finds what a KvCluster asks for, `sight` gathers what there is, and `reconcile` removes the differences.
-//! - `apply` writes objects, and `retries` says when to try again what failed.
-//! - `removal` removes pods that are to be restarted or rebuilt, and `evict` does so within disruption budgets.
+//! Modules that talk to the API server:
+//! - `cluster` derives the desired state, `sight` observes the actual state, and `reconcile` resolves the
+//!   differences.
+//! - `apply` writes objects, and `retries` schedules retries of failed writes.
+//! - `removal` removes pods for restarts and rebuilds, and `evict` does so within disruption budgets.
 //! - `object` reads and annotates the KvCluster, and publishes its events.
-//! - `stores` holds what the watches show, `machines` likewise for Nodes, and `hidden` finds pods that the watches
-//!   miss.
-//! - `witness` stores the operator's votes, and `lease` chooses which of several operators acts.
-//! - `tls` stores certificates, and `certificate` orders them from cert-manager.
-//! - `own_secrets` keeps the generated Secrets, among them `recovery` and `connection`.
-//! - `orphans` adopts the objects of a former cluster.
-//! - `lifecycle` pauses and hibernates a cluster, and keeps its proxies to the update windows.
-//! - `retired` knows the nodes of removed shards before Kubernetes stops them.
-//! - `revisions` gives running pods new labels.
-//! - `trouble` finds out why nodes do not start, and `refused` has refused pods tried again.
+//! - `stores` caches watched objects, `machines` caches Kubernetes nodes, and `hidden` finds pods that the
+//!   watches miss.
+//! - `witness` stores the operator's votes, and `lease` implements leader election.
+//! - `tls` stores certificates, and `certificate` requests them from cert-manager.
+//! - `own_secrets` maintains the generated Secrets, including `recovery` and `connection`.
+//! - `orphans` adopts the objects of a previous cluster.
+//! - `lifecycle` pauses and hibernates a cluster, and restricts proxy rollouts to the update windows.
+//! - `retired` tracks the nodes of removed shards until Kubernetes stops them.
+//! - `revisions` relabels running pods.
+//! - `trouble` diagnoses why nodes do not start, and `refused` triggers retries of rejected pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -116,20 +118,20 @@ use stores::{Key, SecretWatch, Stores};
 use trouble::inquiry::Inquiry;
 use witness::{Witness, WitnessError};
 
-/// Limits how many objects are written at a time, for all clusters together. An overloaded API server would answer many
-/// requests too late.
+/// Limits concurrent object writes across all clusters. If the API server were overloaded, many requests
+/// would time out.
 static WRITERS: Semaphore = Semaphore::const_new(16);
 
-/// One cluster on Kubernetes.
+/// The provider for one cluster on Kubernetes.
 pub struct KubernetesProvider {
     client: Client,
     pub(crate) stores: Stores,
     pub(crate) metrics: Arc<Metrics>,
     cluster: Mutex<Arc<Cluster>>,
-    /// Warnings of the keys without a value in the manifest that was applied last.
+    /// Warnings about keys without a value in the last applied manifest.
     keys_without_value: Mutex<Vec<String>>,
     annotations: Mutex<Annotations>,
-    /// The bytes that the data of the largest shard take.
+    /// Data size of the largest shard, in bytes.
     used: AtomicU64,
     memory: Mutex<Memory>,
     secrets: Mutex<OwnSecrets>,
@@ -147,20 +149,20 @@ pub struct KubernetesProvider {
     backups: Mutex<Backups>,
 }
 
-/// What saves work. Nothing is lost without it.
+/// Cached state. Losing it only causes extra work.
 struct Memory {
-    /// Everything that was compared when nothing differed last. While it stays the same, nothing needs to be compared
-    /// again.
+    /// The inputs of the last comparison that found no differences. The comparison is skipped while they are
+    /// unchanged.
     clean: Option<(Fingerprint, Option<BackupWork>)>,
-    /// The passwords in the Secrets, in case somebody deletes the Secrets.
+    /// A copy of the passwords, in case their Secrets are deleted.
     passwords: Passwords,
     /// The writes that failed.
     retries: Retries<Error>,
-    /// The pods without labels that the last sighting found.
+    /// Unlabelled pods found by the last observation.
     hidden: Vec<Arc<Pod>>,
-    /// The StatefulSets whose pods are refused by the API server.
+    /// StatefulSets whose pods the API server rejects.
     refused: Vec<String>,
-    /// The pods that lack only labels and annotations of the present template.
+    /// Pods that differ from the current template only in labels and annotations.
     relabellings: Vec<Relabelling>,
 }
 
@@ -207,20 +209,20 @@ impl KubernetesProvider {
         }
     }
 
-    /// Uses another client for evictions, see [`Evictions::new`].
+    /// Uses a separate client for evictions. See [`Evictions::new`].
     #[must_use]
     pub fn evicting(self, client: Client) -> Self {
         Self { evictions: Evictions::new(client), ..self }
     }
 
-    /// For an operator that acts as long as it holds this Lease.
+    /// Sets the leader election Lease that this operator holds.
     #[must_use]
     pub fn elected(self, lease: Option<Held>) -> Self {
         Self { witness: Witness::new(lease), ..self }
     }
 
-    /// Makes the cluster fit for an engine: adopts its orphans, and restores or generates its Secrets. Returns `None` if that
-    /// must wait a moment for Kubernetes.
+    /// Prepares the cluster for its engine: adopts orphaned objects, and restores or generates Secrets.
+    /// Returns `None` if the caller must wait for Kubernetes and retry.
     pub(crate) async fn prepared(
         mut self,
         object: &KvCluster,
@@ -235,7 +237,8 @@ impl KubernetesProvider {
         lock(&self.secrets).watch = watch;
         let orphans = self.inheritance.orphans(&cluster, &self.stores);
         let adopted = self.adopt(&cluster, &orphans).await;
-        // No other object is worth a cluster without failover. The engine tries those again, and reports them.
+        // Only StatefulSets are important enough to delay the engine, and thus failover. The engine retries
+        // and reports the other objects.
         if orphans.iter().any(|orphan| orphan.kind == build::Kind::StatefulSet) {
             return adopted.map(|()| None);
         }
@@ -250,13 +253,13 @@ impl KubernetesProvider {
         Ok(Some((self, identity)))
     }
 
-    /// The cluster as it is wanted now.
+    /// Returns the current desired cluster.
     #[must_use]
     pub fn cluster(&self) -> Arc<Cluster> {
         Arc::clone(&lock(&self.cluster))
     }
 
-    /// Replaces the wanted cluster. Whether its nodes start with TLS stays as the engine has said.
+    /// Replaces the desired cluster, but keeps `has_tls`, which the engine controls.
     pub fn set_cluster(&self, cluster: Cluster) {
         let mut current = lock(&self.cluster);
         let cluster = Cluster { has_tls: current.has_tls, ..cluster };
@@ -267,8 +270,8 @@ impl KubernetesProvider {
         self.renew_backup_work();
     }
 
-    /// Takes note of the manifest that `kubectl apply` keeps in an annotation. Only there does a key without a value still show.
-    /// Also takes note of the requests for restarts.
+    /// Records restart requests, and checks the last-applied annotation from `kubectl apply` for keys without
+    /// a value, which are not visible anywhere else.
     pub(crate) fn set_manifest(&self, object: &KvCluster) {
         lock(&self.orders).restarts = crate::lifecycle::Restarts::of(&object.metadata);
         let annotations = object.metadata.annotations.as_ref();
@@ -278,7 +281,7 @@ impl KubernetesProvider {
             manifest.map(|text| crate::crd::keys_without_value(text)).unwrap_or_default();
     }
 
-    /// Takes note of the annotations that the engine reads. Returns whether they have changed.
+    /// Records the annotations that the engine reads. Returns whether they have changed.
     pub(crate) fn set_annotations(&self, object: &KvCluster) -> bool {
         let now = own_annotations(&object.metadata);
         let have_changed = std::mem::replace(&mut *lock(&self.annotations), now.clone()) != now;
@@ -288,14 +291,14 @@ impl KubernetesProvider {
         have_changed
     }
 
-    /// All DNS names and IP addresses that clients outside the pods' network may dial.
+    /// Returns all DNS names and IP addresses that external clients may connect to.
     #[must_use]
     pub fn external_hosts(&self) -> BTreeSet<String> {
         Exposure::of(&self.cluster(), &self.stores).map(|exposure| exposure.hosts()).unwrap_or_default()
     }
 }
 
-/// Why a cluster on Kubernetes is not as wanted.
+/// An error while reconciling a cluster on Kubernetes.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// An object could not be read or written.
@@ -310,7 +313,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the error will soon pass by itself.
+    /// Whether the error is transient.
     #[must_use]
     pub const fn is_in_passing(&self) -> bool {
         matches!(
@@ -470,7 +473,7 @@ impl Provider for KubernetesProvider {
     }
 }
 
-/// The error as a text; of an answer of the API server, only the message.
+/// Formats an error. For API errors, returns only the server's message.
 #[must_use]
 pub fn explain(error: &kube::Error) -> String {
     match error {

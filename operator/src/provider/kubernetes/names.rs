@@ -1,47 +1,47 @@
-//! Names and labels of the objects of a cluster. Changing one would orphan clusters that run.
+//! Names and labels of a cluster's objects. Changing any of them would orphan running clusters.
 
 use serde_json::{Value, json};
 
-/// The field manager of everything that is applied.
+/// The field manager for all applied objects.
 pub const MANAGER: &str = "kv-operator";
 
-/// The finalizer that earlier releases gave to KvClusters.
+/// The finalizer that older releases added to KvClusters.
 pub const FINALIZER: &str = "kvcluster.io/cleanup";
 
 /// Label: name of the KvCluster.
 pub const CLUSTER: &str = "kvcluster.io/cluster";
 
-/// Label on the pods of proxies, in place of [`CLUSTER`]: name of the KvCluster.
+/// Label on proxy pods, used instead of [`CLUSTER`]: name of the KvCluster.
 pub const PROXY_OF: &str = "kvcluster.io/proxy-of";
 
 /// Label: the part of a cluster that an object belongs to.
 pub const COMPONENT: &str = "app.kubernetes.io/component";
 
-/// The component of proxies, and the name of their container.
+/// Component label value and container name for proxies.
 pub const PROXY: &str = "proxy";
 
-/// The program of proxies in their image.
+/// Path of the proxy binary in its image.
 pub const PROXY_PROGRAM: &str = "/kv-proxy";
 
-/// Annotation on the pods of proxies: their configuration file.
+/// Annotation on proxy pods: the contents of their configuration file.
 pub const PROXY_CONFIG: &str = "kvcluster.io/proxy-config";
 
-/// Label on the pod of `kv-backup`, in place of [`CLUSTER`]: name of the KvCluster.
+/// Label on the `kv-backup` pod, used instead of [`CLUSTER`]: name of the KvCluster.
 pub(crate) const BACKUP_OF: &str = "kvcluster.io/backup-of";
 
-/// The component of `kv-backup`, and the name of its container.
+/// Component label value and container name for `kv-backup`.
 pub(crate) const BACKUP: &str = "backup";
 
-/// The program `kv-backup` in the nodes' image.
+/// Path of the `kv-backup` binary in the node image.
 pub(crate) const BACKUP_PROGRAM: &str = "/kv-backup";
 
-/// Annotation on the pod of `kv-backup`: its configuration file.
+/// Annotation on the `kv-backup` pod: the contents of its configuration file.
 pub(crate) const BACKUP_CONFIG: &str = "kvcluster.io/backup-config";
 
-/// Annotation on the pod of `kv-backup`: digest of the restore that it was started for.
+/// Annotation on the `kv-backup` pod: digest of the restore that it was started for.
 pub(crate) const RESTORE_ID: &str = "kvcluster.io/restore-id";
 
-/// Label that Kubernetes gives the pods of proxies. It differs between their templates.
+/// Label that Kubernetes sets on a Deployment's pods to identify their template.
 pub(crate) const TEMPLATE_HASH: &str = "pod-template-hash";
 
 /// Label: index of the shard.
@@ -53,19 +53,19 @@ pub const ROLE: &str = "kvcluster.io/role";
 /// Label: the installation that an object belongs to.
 pub const INSTANCE: &str = "app.kubernetes.io/instance";
 
-/// Label: the program that has made an object.
+/// Label: the tool that manages an object.
 pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 
-/// Annotation on a KvCluster: the Lease (`NAMESPACE/NAME`) of the operator that takes care of it.
+/// Annotation on a KvCluster: the Lease (`NAMESPACE/NAME`) of the operator that manages it.
 pub const OPERATOR: &str = "kvcluster.io/operator";
 
 /// Annotation: digest of the object as it was last applied.
 pub const APPLIED: &str = "kvcluster.io/applied";
 
-/// Annotation on the claim of a volume: the size to which the operator last let the volume grow.
+/// Annotation on a PVC: the target size of the operator's last expansion.
 pub const GROWS_TO: &str = "kvcluster.io/grows-to";
 
-/// Annotation on a StatefulSet whose pods are refused: when it was last made to try again.
+/// Annotation on a StatefulSet whose pods are rejected: when the operator last triggered a retry.
 pub const TRIED: &str = "kvcluster.io/pods-tried";
 
 /// Annotation on pods: digest of the directives that take effect only when a node starts.
@@ -77,36 +77,36 @@ pub const VALID_SPEC: &str = "kvcluster.io/valid-spec";
 /// Name of a node's volume; its PersistentVolumeClaim is named after it and the node.
 pub const VOLUME: &str = "data";
 
-/// Port of clients, replication and control.
+/// Port for clients, replication and control commands.
 pub const CLIENT_PORT: u16 = 6379;
 
 /// Port that is announced for the cluster bus.
 pub const BUS_PORT: u16 = 16379;
 
-/// Port of the Sentinel protocol.
+/// Port for the Sentinel protocol.
 pub const SENTINEL_PORT: u16 = 26379;
 
-/// A port of the nodes' container for clients outside the pods' network.
+/// A node container port for clients outside the pod network.
 #[derive(Clone, Copy, Debug)]
 pub struct ExternalPort {
-    /// The name by which Services find it.
+    /// The port name that Services target.
     pub name: &'static str,
-    /// Its number.
+    /// The port number.
     pub number: u16,
-    /// The flag that makes a node open it.
+    /// The flag that makes a node listen on the port.
     pub flag: &'static str,
 }
 
-/// The external ports for data, and for the Sentinel protocol.
+/// The external data and Sentinel ports.
 pub const EXTERNAL_PORTS: [ExternalPort; 2] = [
     ExternalPort { name: "external", number: 6380, flag: "--kv-external-port" },
     ExternalPort { name: "ext-sentinel", number: 26380, flag: "--kv-external-sentinel-port" },
 ];
 
-/// Port of health and metrics.
+/// Port for health checks and metrics.
 pub const HEALTH_PORT: u16 = 9121;
 
-/// The selector of the masters' pods.
+/// Label selector for master pods.
 #[must_use]
 pub fn masters(cluster: &str) -> String {
     format!("{CLUSTER}={cluster},{ROLE}=master")
@@ -118,21 +118,21 @@ pub fn shard(cluster: &str, shard: u16) -> String {
     format!("{cluster}-{shard}")
 }
 
-/// The shard whose StatefulSet has this name; `None` if it is no such name.
+/// Parses the shard index from a StatefulSet name. Returns `None` for any other name.
 #[must_use]
 pub fn shard_of_set(cluster: &str, set: &str) -> Option<u16> {
     let index = set.strip_prefix(cluster)?.strip_prefix('-')?.parse().ok()?;
     (shard(cluster, index) == set).then_some(index)
 }
 
-/// Shard and ordinal of the node with this name; `None` if it is no name of a node.
+/// Parses the shard and ordinal from a node name. Returns `None` for any other name.
 #[must_use]
 pub fn node_of(cluster: &str, node: &str) -> Option<(u16, u16)> {
     let (set, ordinal) = node.rsplit_once('-')?;
     Some((shard_of_set(cluster, set)?, ordinal.parse().ok()?))
 }
 
-/// Shard and ordinal of the node whose PersistentVolumeClaim has this name; `None` if it is no such name.
+/// Parses the shard and ordinal from a node's PVC name. Returns `None` for any other name.
 #[must_use]
 pub fn node_of_claim(cluster: &str, claim: &str) -> Option<(u16, u16)> {
     node_of(cluster, claim.strip_prefix(VOLUME)?.strip_prefix('-')?)
@@ -144,19 +144,20 @@ pub fn nodes(cluster: &str) -> String {
     format!("{cluster}-nodes")
 }
 
-/// Name of the Service of the masters.
+/// Name of the master Service.
 #[must_use]
 pub fn master(cluster: &str) -> String {
     format!("{cluster}-master")
 }
 
-/// Name of the Service of the replicas.
+/// Name of the replica Service.
 #[must_use]
 pub fn readonly(cluster: &str) -> String {
     format!("{cluster}-readonly")
 }
 
-/// Name of the external Service of the node with this shard and ordinal, or of the one that leads to all nodes.
+/// Name of the external Service for the node with this shard and ordinal, or for all nodes if `node` is
+/// `None`.
 #[must_use]
 pub fn external(cluster: &str, node: Option<(u16, u16)>) -> String {
     match node {
@@ -165,7 +166,7 @@ pub fn external(cluster: &str, node: Option<(u16, u16)>) -> String {
     }
 }
 
-/// Name of the node or cluster that an external Service leads to; `None` for other Services.
+/// Returns the name of the node or cluster that an external Service routes to, or `None` for other Services.
 #[must_use]
 pub fn behind_external<'a>(cluster: &str, service: &'a str) -> Option<&'a str> {
     service
@@ -173,18 +174,18 @@ pub fn behind_external<'a>(cluster: &str, service: &'a str) -> Option<&'a str> {
         .filter(|behind| *behind == cluster || node_of(cluster, behind).is_some())
 }
 
-/// Name of the objects of the proxies, and of the Secret with their password.
+/// Name of the proxy objects, including the password Secret.
 #[must_use]
 pub fn proxy(cluster: &str) -> String {
     format!("{cluster}-proxy")
 }
 
-/// Name of the headless Service of the proxies.
+/// Name of the headless proxy Service.
 pub(crate) fn proxies(cluster: &str) -> String {
     format!("{cluster}-proxies")
 }
 
-/// Name of the objects of `kv-backup`.
+/// Name of the `kv-backup` objects.
 pub(crate) fn backup(cluster: &str) -> String {
     format!("{cluster}-backup")
 }
@@ -201,13 +202,13 @@ pub fn auth(cluster: &str) -> String {
     format!("{cluster}-auth")
 }
 
-/// Name of the Secret of the control protocol.
+/// Name of the Secret that holds the control protocol password.
 #[must_use]
 pub fn control(cluster: &str) -> String {
     format!("{cluster}-control")
 }
 
-/// Name of the Secret with all that an application needs.
+/// Name of the Secret with connection details for applications.
 pub(crate) fn connection(cluster: &str) -> String {
     format!("{cluster}-connection")
 }
@@ -223,7 +224,7 @@ pub fn hostname(cluster: &str, namespace: &str, node: &str) -> String {
     format!("{node}.{}.{namespace}.svc", nodes(cluster))
 }
 
-/// Labels of an object of a cluster, or of a shard.
+/// Labels for an object that belongs to a cluster or one of its shards.
 #[must_use]
 pub fn labels(cluster: &str, shard: Option<u16>) -> Value {
     let mut labels = json!({
@@ -237,8 +238,8 @@ pub fn labels(cluster: &str, shard: Option<u16>) -> Value {
     labels
 }
 
-/// Labels of the volumes of a shard. They lack `app.kubernetes.io/instance`: by that label, Argo CD before version 3
-/// would take a retained volume for a part of an Application, and delete it with the Application.
+/// Labels for a shard's PVCs. They omit `app.kubernetes.io/instance`, because Argo CD before version 3 would
+/// treat a retained PVC with that label as part of an Application and delete it with the Application.
 #[must_use]
 pub fn claim_labels(cluster: &str, shard: u16) -> Value {
     let mut labels = labels(cluster, Some(shard));
@@ -248,7 +249,7 @@ pub fn claim_labels(cluster: &str, shard: u16) -> Value {
     labels
 }
 
-/// Annotations of volumes that keep Argo CD from deleting them.
+/// PVC annotations that prevent deletion by Argo CD.
 #[must_use]
 pub fn claim_annotations() -> Value {
     json!({ "argocd.argoproj.io/sync-options": "Prune=false,Delete=false" })
@@ -263,29 +264,29 @@ pub fn selector(cluster: &str, shard: Option<u16>) -> Value {
     }
 }
 
-/// Labels that select the pods of a cluster's proxies.
+/// Selector labels for a cluster's proxy pods.
 #[must_use]
 pub fn proxy_selector(cluster: &str) -> Value {
     json!({ PROXY_OF: cluster })
 }
 
-/// Labels of the pods of a cluster's proxies. No selector of nodes matches them.
+/// Labels for a cluster's proxy pods. The KV node selectors do not match them.
 #[must_use]
 pub fn proxy_labels(cluster: &str) -> Value {
     labels_beside_nodes(cluster, PROXY, PROXY_OF)
 }
 
-/// Labels that select the pod of a cluster's `kv-backup`.
+/// Selector labels for a cluster's `kv-backup` pod.
 pub(crate) fn backup_selector(cluster: &str) -> Value {
     json!({ BACKUP_OF: cluster })
 }
 
-/// Labels of the pod of a cluster's `kv-backup`. No selector of nodes or proxies matches them.
+/// Labels for a cluster's `kv-backup` pod. The KV node and proxy selectors do not match them.
 pub(crate) fn backup_labels(cluster: &str) -> Value {
     labels_beside_nodes(cluster, BACKUP, BACKUP_OF)
 }
 
-/// Labels of pods that name their cluster by the label `of`.
+/// Labels for pods that identify their cluster with the label `of`.
 fn labels_beside_nodes(cluster: &str, component: &str, of: &str) -> Value {
     let mut labels = labels(cluster, None);
     merge(&mut labels, json!({ COMPONENT: component, of: cluster }));

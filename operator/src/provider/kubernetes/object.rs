@@ -12,12 +12,12 @@ use super::build::Cluster;
 use super::{Error, KubernetesProvider, names};
 use crate::crd::KvCluster;
 
-/// How many attempts to annotate the KvCluster may fail because of other writes to it.
+/// Maximum number of attempts to annotate the KvCluster when writes conflict.
 const ANNOTATE_TRIES: usize = 5;
 
 impl KubernetesProvider {
-    /// Whether the KvCluster still exists. After a deletion, its objects may vanish or become orphans before this operator
-    /// hears of it. An orphan that gets its owner back is deleted with it.
+    /// Whether the KvCluster still exists. Its objects may be deleted or orphaned before this operator sees
+    /// its deletion, and re-adopting an orphan would then get it garbage collected.
     pub(super) async fn stands(&self, cluster: &Cluster) -> Result<bool, ApplyError> {
         let api: Api<KvCluster> = Api::namespaced(self.client.clone(), &cluster.namespace);
         match api.get_metadata(&cluster.name).await {
@@ -30,7 +30,8 @@ impl KubernetesProvider {
         }
     }
 
-    /// Sets an annotation of the KvCluster, or removes it, if `due` says so for the present metadata.
+    /// Sets or removes an annotation on the KvCluster, provided that `due` returns true for the current
+    /// metadata.
     pub(super) async fn annotate(
         &self,
         name: &str,
@@ -56,7 +57,7 @@ impl KubernetesProvider {
                     self.metrics.wrote("KvCluster");
                     return Ok(());
                 }
-                // The object was changed in between, for instance its status.
+                // The object was modified concurrently, for example by a status update.
                 Err(kube::Error::Api(status)) if status.code == 409 && tries_left > 0 => {}
                 Err(source) => return failed("patch", source),
             }
@@ -64,7 +65,7 @@ impl KubernetesProvider {
         Ok(())
     }
 
-    /// Publishes a normal event. It needs no engine.
+    /// Publishes a Normal event. Works without an engine.
     pub(super) async fn tell(&self, cluster: &Cluster, reason: &str, note: String) {
         tracing::info!(namespace = %cluster.namespace, cluster = %cluster.name, reason, "{note}");
         let regarding = ObjectReference {

@@ -1,8 +1,8 @@
-//! Adopts the objects that a former KvCluster of the same name has left running: after `--cascade=orphan`, or a restore
-//! from a backup.
+//! Adopts objects left behind by a previous KvCluster with the same name, after `--cascade=orphan` or a
+//! restore from a backup.
 //!
-//! A node gets the UID of its cluster when it starts. So the nodes keep the UID that they have, also in later pods, and
-//! the UID of the new KvCluster only says who owns the objects.
+//! A node is given its cluster UID at startup. Adopted nodes keep the old UID, even in new pods, and the new
+//! KvCluster's UID is only used for object ownership.
 
 use std::borrow::Cow;
 
@@ -20,18 +20,18 @@ use super::stores::{Key, Objects, Stores, containers, unfolded};
 use super::{Error, KubernetesProvider, names};
 use crate::crd::KvCluster;
 
-/// The flag by which a node gets its DNS name, which has the namespace in it.
+/// The flag that passes a node its DNS name, which includes the namespace.
 pub(super) const HOSTNAME_FLAG: &str = "--cluster-announce-hostname";
 
-/// The label by which Velero marks all objects of one restore.
+/// The label that Velero sets on all objects of a restore.
 const RESTORE: &str = "velero.io/restore-name";
 
-/// What a KvCluster has from a former one of its name.
+/// What a KvCluster inherits from a previous one with the same name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inheritance {
-    /// The UID that the nodes know their cluster by, if it has had nodes before.
+    /// The cluster UID used by existing nodes, if there are any.
     nodes_uid: Option<String>,
-    /// When the KvCluster was created, and by which restore.
+    /// The KvCluster's creation time, and the Velero restore that created it.
     created: Option<Time>,
     restore: Option<String>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Orphan {
 }
 
 impl Inheritance {
-    /// What this KvCluster inherits. A backup may bring back pods before their StatefulSet.
+    /// Determines what this KvCluster inherits. A restore may recreate pods before their StatefulSet.
     pub fn of(object: &KvCluster, cluster: &Cluster, stores: &Stores) -> Self {
         let this = Self::without_nodes(object);
         let key = key(cluster);
@@ -73,8 +73,8 @@ impl Inheritance {
         }
     }
 
-    /// Whether a StatefulSet still names a deleted KvCluster as its owner. Either Kubernetes is about to collect it, or the
-    /// watch has yet to show that it is an orphan.
+    /// Whether a StatefulSet is still owned by a deleted KvCluster. Either it is about to be garbage
+    /// collected, or the watch has not yet seen it being orphaned.
     pub fn is_undecided(object: &KvCluster, cluster: &Cluster, stores: &Stores) -> bool {
         let this = Self::without_nodes(object);
         stores.sets_of(&key(cluster)).iter().any(|set| {
@@ -84,7 +84,7 @@ impl Inheritance {
         })
     }
 
-    /// The cluster with the UID that its nodes know.
+    /// Returns the cluster with the UID that its nodes use.
     pub fn of_nodes<'a>(&self, cluster: &'a Cluster) -> Cow<'a, Cluster> {
         match self.nodes_uid.as_ref().filter(|uid| **uid != cluster.uid) {
             Some(uid) => Cow::Owned(Cluster { uid: uid.clone(), ..cluster.clone() }),
@@ -92,11 +92,11 @@ impl Inheritance {
         }
     }
 
-    /// Whether an object has the cluster's label, and no owner that exists. The objects of a KvCluster that was deleted with
-    /// its dependents do not count: Kubernetes is collecting them.
+    /// Whether an object has the cluster's label but no existing owner. Excludes objects that are being
+    /// garbage collected after a cascading deletion.
     pub fn is_orphan(&self, cluster: &Cluster, meta: &ObjectMeta) -> bool {
         let label = |name: &str| meta.labels.as_ref().and_then(|labels| labels.get(name));
-        // Times have whole seconds.
+        // Timestamps only have one-second resolution.
         let is_newer = self.created.is_some() && meta.creation_timestamp > self.created;
         let is_restored = is_newer || (self.restore.is_some() && label(RESTORE) == self.restore.as_ref());
         let mut owners = meta.owner_references.iter().flatten();
@@ -105,10 +105,12 @@ impl Inheritance {
             && owners.all(|owner| is_restored && is_former(cluster, owner))
     }
 
-    /// The orphans that the operator has made for a cluster of this name. A user's copy of such an object has another name.
+    /// Returns the orphaned objects that the operator created for a cluster with this name. User-made copies
+    /// are excluded because their names differ.
     pub fn orphans(&self, cluster: &Cluster, stores: &Stores) -> Vec<Orphan> {
         let mut found = self.among(cluster, Kind::StatefulSet, &stores.sets);
-        // Nodes with another UID could not be managed. Those of another namespace are copies of a cluster that may still run.
+        // Nodes with a different UID cannot be managed. Nodes configured for another namespace are copies of
+        // a cluster that may still be running.
         found.retain(|orphan| {
             let uid = stores.set(&cluster.namespace, &orphan.name).and_then(|set| uid_of_set(cluster, &set));
             uid.is_some_and(|uid| uid == self.of_nodes(cluster).uid)
@@ -145,12 +147,12 @@ pub(super) fn is_owned(cluster: &Cluster, meta: &ObjectMeta) -> bool {
     meta.owner_references.iter().flatten().any(|owner| owner.uid == cluster.uid)
 }
 
-/// Whether an owner is a former KvCluster of this name.
+/// Whether `owner` is a previous KvCluster with the same name.
 pub(super) fn is_former(cluster: &Cluster, owner: &OwnerReference) -> bool {
     owner.kind == "KvCluster" && owner.name == cluster.name && owner.uid != cluster.uid
 }
 
-/// Whether a cluster of this name has such an object, with any spec.
+/// Whether the cluster could own an object with this kind and name under any spec.
 fn is_own_name(cluster: &Cluster, kind: Kind, name: &str) -> bool {
     let own = &cluster.name;
     let is_of_shard = names::shard_of_set(own, name).is_some();
@@ -178,7 +180,8 @@ fn uid_of_set(cluster: &Cluster, set: &StatefulSet) -> Option<String> {
     uid_in(cluster, &unfolded(set).spec?.template.spec?.containers)
 }
 
-/// The UID that these containers start a node with, if the node was made for the cluster's name and namespace.
+/// Returns the cluster UID from the container arguments, if they were built for this cluster's name and
+/// namespace.
 fn uid_in(cluster: &Cluster, containers: &[Container]) -> Option<String> {
     let value = |flag: &str| {
         let mut pairs = containers.iter().flat_map(|one| &one.args).flat_map(|args| args.windows(2));
@@ -189,8 +192,8 @@ fn uid_in(cluster: &Cluster, containers: &[Container]) -> Option<String> {
 }
 
 impl KubernetesProvider {
-    /// Takes in the cluster that a KvCluster asks for. The spec does not tell how adopted nodes have shared out the slots, so the
-    /// Services for clients of a single server stay as they are until the status does.
+    /// Updates the desired cluster. The spec does not say how slots are distributed among adopted nodes, so
+    /// the Services for non-cluster-aware clients are left unchanged until the status shows it.
     pub(crate) fn follow(&self, object: &KvCluster, mut cluster: Cluster) {
         let is_adopted = self.inheritance.of_nodes(&cluster).uid != cluster.uid;
         let mut shards = object.status.iter().flat_map(|status| &status.shards);
@@ -200,8 +203,8 @@ impl KubernetesProvider {
         self.set_cluster(cluster);
     }
 
-    /// Makes the KvCluster the owner of these objects. While it is being deleted, its objects are orphans on purpose. An object
-    /// that is refused holds up no other.
+    /// Makes the KvCluster the owner of `orphans`. Does nothing while it is being deleted, because its
+    /// objects are then orphaned deliberately. A failure on one object does not block the others.
     pub(super) async fn adopt(&self, cluster: &Cluster, orphans: &[Orphan]) -> Result<(), Error> {
         if orphans.is_empty() || !self.stands(cluster).await? {
             return Ok(());
@@ -217,7 +220,7 @@ impl KubernetesProvider {
                     self.metrics.wrote(kind.name());
                     adopted.push(format!("{} {name}", kind.name()));
                 }
-                // The object has changed, and is looked at again.
+                // The object has changed and will be checked again.
                 Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => {}
                 Err(source) => refused = refused.or(Some(failed("adopt", kind.name(), name, source))),
             }
@@ -225,7 +228,7 @@ impl KubernetesProvider {
         if let Some((first, others)) = adopted.split_first() {
             let more =
                 if others.is_empty() { String::new() } else { format!(" and {} more objects", others.len()) };
-            self.tell(cluster, "Adopted", format!("adopted {first}{more}, which had lost the owner")).await;
+            self.tell(cluster, "Adopted", format!("adopted orphaned {first}{more}")).await;
         }
         refused.map_or(Ok(()), |error| Err(error.into()))
     }

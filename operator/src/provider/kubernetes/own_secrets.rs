@@ -1,7 +1,7 @@
-//! Keeps the Secrets that the operator makes for a cluster: restores deleted ones, adopts orphans, and writes
+//! Maintains a cluster's operator-generated Secrets: restores deleted ones, adopts orphans, and writes
 //! `NAME-recovery` and `NAME-connection`.
 //!
-//! A watch of their metadata says when to read them.
+//! A metadata watch determines when the Secrets need to be read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,29 +28,30 @@ use crate::crd::PROXY_PASSWORD_KEY;
 use crate::provider::SecretValues;
 use crate::tls::{State, ca_secret, state_secret};
 
-/// How often the Secrets are read although nothing is known to have changed. The role in an older chart permits no watch.
+/// Interval for re-reading the Secrets even if no change was observed. The role in older charts does not
+/// allow watching them.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// What the provider remembers of its Secrets, beside the passwords.
+/// The provider's cached Secret state, apart from the passwords.
 pub(super) struct OwnSecrets {
     pub watch: Option<SecretWatch>,
-    /// The hash of the password of the user `default` that the nodes accept.
+    /// Hash of the `default` user's password that the nodes currently accept.
     pub accepted: Option<String>,
-    /// The last content of the Secrets, by name.
+    /// Last known contents of the Secrets, keyed by name.
     copies: BTreeMap<String, SecretValues>,
-    /// When the Secrets were last found in order; `None` if they are due.
+    /// Time of the last successful check, or `None` if a check is due.
     checked: Option<Instant>,
-    /// What they were made from then.
+    /// The inputs at the last successful check.
     facts: Option<Facts>,
-    /// Counts the writes of the engine.
+    /// Number of Secret writes by the engine.
     writes: u64,
-    /// Restored Secrets that users have not been told of.
+    /// Restored Secrets that have not been reported yet.
     restored: Vec<Problem>,
-    /// The Secrets that are not written, since others have their names.
+    /// Secrets that cannot be written because their names are taken.
     taken: BTreeMap<String, Problem>,
 }
 
-/// A change of any of these has the Secrets read again.
+/// Inputs that trigger a new check of the Secrets when they change.
 #[derive(Debug, PartialEq)]
 struct Facts {
     cluster: Arc<Cluster>,
@@ -61,20 +62,20 @@ struct Facts {
     claims: Vec<OwnerReference>,
 }
 
-/// What there is under the name of a Secret.
+/// The result of looking up a Secret by name.
 enum Found {
     Nothing,
     Own(Secret),
-    /// It belongs to somebody else, or is left of a deleted cluster.
+    /// The Secret belongs to someone else, or is left over from a deleted cluster.
     Other(Secret),
 }
 
-/// What a check of the Secrets that pods need has found.
+/// The result of checking the Secrets that pods mount.
 struct Checked {
     recovery: Found,
-    /// The TLS state in force.
+    /// The TLS state in effect.
     tls: Option<SecretValues>,
-    /// Why the password of clients or proxies is missing. The operator can manage the nodes without it.
+    /// Why the client or proxy password is missing. The operator can still manage the nodes without it.
     missing: Option<SecretError>,
 }
 
@@ -92,13 +93,13 @@ impl OwnSecrets {
         }
     }
 
-    /// Takes in a Secret that the engine has written.
+    /// Records a Secret that the engine has written.
     pub fn wrote(&mut self, name: &str, values: &SecretValues) {
         self.copies.insert(name.to_owned(), values.clone());
         self.writes += 1;
     }
 
-    /// What users are to be warned of.
+    /// Returns the warnings to report to users.
     pub fn advice(&mut self) -> Vec<Problem> {
         self.restored.drain(..).chain(self.taken.values().cloned()).collect()
     }
@@ -114,13 +115,14 @@ impl Found {
 }
 
 impl KubernetesProvider {
-    /// Makes sure that the Secrets exist that an engine needs. Returns false if the KvCluster is being deleted.
+    /// Ensures that the Secrets required by the engine exist. Returns false if the KvCluster is being
+    /// deleted.
     pub(super) async fn prepare_secrets(&self, cluster: &Cluster) -> Result<bool, Error> {
         lock(&self.secrets).checked = None;
         Ok(self.check_mounted(cluster).await?.is_some())
     }
 
-    /// Brings all Secrets in order, if that is due.
+    /// Reconciles all Secrets if a check is due.
     pub(super) async fn keep_secrets(&self, cluster: &Arc<Cluster>, object: Object) {
         let facts = self.facts(cluster);
         let known = lock(&self.memory).passwords.clone();
@@ -180,7 +182,7 @@ impl KubernetesProvider {
         {
             self.write_own(cluster, &name, Found::Nothing, values, &[]).await?;
         }
-        // Orphans that the present spec does not use are to go with the cluster, too.
+        // Also adopt orphans that the current spec does not use, so that they are deleted with the cluster.
         let unused = [names::auth, names::proxy, state_secret, ca_secret].map(|name| name(&cluster.name));
         let watched = lock(&self.secrets).watch.as_ref().map(|watch| watch.of(&key(cluster)));
         for secret in watched.unwrap_or_default() {
@@ -240,7 +242,7 @@ impl KubernetesProvider {
         let tls = self.tls_state(cluster, &sets, &copy).await?;
         let known = Some(passwords.control).filter(|known| !known.is_empty());
         let known = known.or_else(|| copied(recovery::CONTROL));
-        // Only nodes that have started have this password, so without them a new one does no harm.
+        // Only nodes that have started know this password, so generating a new one is safe if there are none.
         let nodes = view::sighting(&self.stores, &cluster.namespace, own, &[]).nodes;
         let has_started = nodes.iter().any(|node| node.presence != Presence::Starting);
         let users = if has_started { sets.as_slice() } else { &[] };
@@ -253,8 +255,8 @@ impl KubernetesProvider {
         Ok(Some(Checked { recovery, tls, missing }))
     }
 
-    /// The password in a Secret. A missing Secret gets the `known` one, or a new one unless one of `sets` mounts it.
-    /// Returns `None` if the KvCluster is being deleted.
+    /// Returns the password in a Secret. A missing Secret is recreated with the `known` password, or with a
+    /// new one if none of `sets` mounts it. Returns `None` if the KvCluster is being deleted.
     async fn password(
         &self,
         cluster: &Cluster,
@@ -280,8 +282,8 @@ impl KubernetesProvider {
         }
     }
 
-    /// The content of the Secret with the TLS state. Pods that mount it get it back as it was. Other clusters get only the CA,
-    /// and begin with the certificate and the mode of their spec.
+    /// Returns the contents of the TLS state Secret, restoring it if it is missing. If pods mount it, it is
+    /// restored in full. Otherwise only the CA is restored, and the certificate and mode come from the spec.
     async fn tls_state(
         &self,
         cluster: &Cluster,
@@ -290,7 +292,8 @@ impl KubernetesProvider {
     ) -> Result<Option<SecretValues>, Error> {
         let name = state_secret(&cluster.name);
         let is_mounted = cluster.has_tls || sets.iter().any(|set| secrets::uses(set, &cluster.uid, &name));
-        // The CA of a former cluster must be in place before the engine needs one, also if TLS is switched on later.
+        // A previous cluster's CA must be in place before the engine needs one, even if TLS is only enabled
+        // later.
         let inherits = sets.is_empty() && matches!(State::of_secret(Some(recovery)), Ok(Some(_)));
         if !is_mounted && !inherits && cluster.spec.tls.is_none() {
             return Ok(None);
@@ -300,7 +303,7 @@ impl KubernetesProvider {
             Found::Own(secret) => return Ok(Some(values_of(secret))),
             Found::Other(secret) => match foreign(cluster, "Secret", &name, secret.owner_references()) {
                 left @ ApplyError::Leftover { .. } => return Err(left.into()),
-                // The engine reports it.
+                // The engine reports this conflict.
                 _ => return Ok(None),
             },
             Found::Nothing => {}
@@ -321,7 +324,7 @@ impl KubernetesProvider {
         let cluster = &*facts.cluster;
         let is_first = cluster.spec.tls.is_some() && self.stores.sets_of(&key(cluster)).is_empty();
         if tls.is_none() && (cluster.has_tls || is_first) {
-            // The certificates are about to be made.
+            // The certificates are about to be issued.
             return Ok(());
         }
         let password = match cluster.spec.password_secret() {
@@ -357,7 +360,7 @@ impl KubernetesProvider {
         Ok(Found::Own(secret))
     }
 
-    /// Reads a Secret whose whole content the operator derives from others.
+    /// Reads a Secret that the operator derives entirely from other Secrets.
     async fn find_generated(&self, cluster: &Cluster, name: &str) -> Result<Found, Error> {
         let Some(secret) = self.get(cluster, name).await? else { return Ok(Found::Nothing) };
         let is_own = is_owned(cluster, &secret.metadata)
@@ -372,7 +375,7 @@ impl KubernetesProvider {
         api.get_opt(name).await.map_err(|source| failed("get", "Secret", name, source))
     }
 
-    /// A Secret that a user has made, or names in the spec, stays the user's.
+    /// Whether a Secret can be adopted. Secrets that a user created or references in the spec never are.
     fn may_adopt(&self, cluster: &Cluster, meta: &ObjectMeta) -> bool {
         is_generated(meta)
             && self.inheritance.is_orphan(cluster, meta)
@@ -383,7 +386,8 @@ impl KubernetesProvider {
         lock(&self.secrets).copies.get(name).cloned()
     }
 
-    /// Gives a Secret these values, and as owners the KvCluster and `claims`. Leaves somebody else's Secret alone.
+    /// Writes `values` to a Secret owned by the KvCluster and `claims`. A Secret that belongs to someone else
+    /// is left unchanged.
     async fn write_own(
         &self,
         cluster: &Cluster,
@@ -401,7 +405,8 @@ impl KubernetesProvider {
             Found::Nothing => None,
             Found::Other(secret) if !is_left(&secret) => {
                 let message = format!(
-                    "Secret {name} belongs to somebody else, so the operator does not write its own of this name; rename it"
+                    "Secret {name} does not belong to this cluster, so the operator cannot create its own \
+                     Secret with this name; rename the existing one"
                 );
                 let mut secrets = lock(&self.secrets);
                 secrets.taken.insert(name.to_owned(), Problem { reason: "SecretNameTaken".into(), message });
@@ -427,7 +432,8 @@ impl KubernetesProvider {
         Ok(())
     }
 
-    /// Creates a Secret, or replaces `live`. Returns false if the KvCluster is being deleted, or somebody was faster.
+    /// Creates a Secret, or replaces `live`. Returns false if the KvCluster is being deleted or the write
+    /// conflicts.
     async fn put(
         &self,
         cluster: &Cluster,
@@ -459,7 +465,7 @@ impl KubernetesProvider {
                 self.metrics.wrote("Secret");
                 Ok(true)
             }
-            // The watch shows that change, and the Secret is read again.
+            // The watch will report the concurrent change, which triggers another check.
             Err(kube::Error::Api(status)) if status.code == 409 || (exists && status.code == 404) => {
                 Ok(false)
             }
@@ -469,7 +475,7 @@ impl KubernetesProvider {
 
     async fn note_restored(&self, cluster: &Cluster, name: &str) {
         if self.stores.sets_of(&key(cluster)).is_empty() {
-            let text = format!("Secret {name} is taken over from the former cluster of this name");
+            let text = format!("Secret {name} was inherited from the previous cluster with this name");
             self.tell(cluster, "SecretInherited", text).await;
         } else {
             let message = format!("Secret {name} was deleted; the operator has restored it");
@@ -482,7 +488,7 @@ fn key(cluster: &Cluster) -> Key {
     (cluster.namespace.clone(), cluster.name.clone())
 }
 
-/// Whether an operator has made the Secret.
+/// Whether an operator generated the Secret.
 fn is_generated(meta: &ObjectMeta) -> bool {
     meta.labels
         .as_ref()

@@ -1,4 +1,4 @@
-//! Reads the proxies from their pods and their Deployment, without asking any of them. Pure.
+//! Pure functions that derive the proxies' state from their pods and Deployment, without contacting them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const PROGRAM: Program = Program {
     memory_field: "spec.proxy.resources.limits.memory",
 };
 
-/// Adds the proxies to a sighting, and the first fault that keeps one from running.
+/// Adds the proxies to `sighting`, along with the first problem that prevents one from running.
 pub fn add_to(sighting: &mut Sighting, cluster: &Cluster, stores: &Stores, now: Timestamp) {
     let Some(proxy) = &cluster.spec.proxy else { return };
     let name = names::proxy(&cluster.name);
@@ -38,7 +38,7 @@ pub fn add_to(sighting: &mut Sighting, cluster: &Cluster, stores: &Stores, now: 
     });
     let refused = deployment.as_deref().and_then(refusal).map(|message| problem("ProxyNotStarted", message));
     sighting.problems.extend(faults.chain(refused).next());
-    // Where shards have replicas, they decide whether the condition holds.
+    // If shards have replicas, the proxies can only make the condition false, not true.
     let counts = |spread: &Condition| !spread.status || cluster.spec.replicas_per_shard == 0;
     sighting.conditions.extend(spread(&pods).filter(|spread| proxy.replicas > 1 && counts(spread)));
     let is_out = proxy.replicas > 0 && !pods.iter().any(|pod| serves(pod));
@@ -47,8 +47,8 @@ pub fn add_to(sighting: &mut Sighting, cluster: &Cluster, stores: &Stores, now: 
         wanted: proxy.replicas,
         address: format!("{name}.{}.svc:{}", cluster.namespace, names::CLIENT_PORT),
         instances,
-        rollout: (!is_rolled_out).then(|| format!("waits for the pods of Deployment {name}")),
-        outage: is_out.then(|| format!("Service {name} leads to no proxy; status.proxy says why")),
+        rollout: (!is_rolled_out).then(|| format!("waiting for the pods of Deployment {name}")),
+        outage: is_out.then(|| format!("Service {name} has no ready proxy; see status.proxy")),
     });
 }
 
@@ -63,7 +63,7 @@ fn sighted(pod: &Pod, machines: &Machines, now: Timestamp) -> SightedProxy {
         _ if pod.metadata.deletion_timestamp.is_some() => None,
         Presence::Running => {
             let lost = machine(pod).filter(|_| place.as_ref().is_some_and(|place| place.silent));
-            lost.map(|machine| format!("its machine {machine} is not Ready"))
+            lost.map(|machine| format!("its Kubernetes node {machine} is not Ready"))
         }
         _ => container.and_then(|container| PROGRAM.trouble(container)).or_else(|| no_machine(pod, now)),
     };
@@ -81,20 +81,21 @@ fn machine(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref()
 }
 
-/// The proxies' part of the condition Spread; `None` while none has a machine.
+/// Returns the proxies' contribution to the Spread condition, or `None` if none is scheduled yet.
 fn spread(pods: &[Arc<Pod>]) -> Option<Condition> {
     let staying = pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
     let placed: Vec<_> =
         staying.filter_map(|pod| Some((machine(pod)?, pod.labels().get(names::TEMPLATE_HASH)))).collect();
     let (first, _) = *placed.first()?;
-    // During an update a pod may share its machine with the one that it replaces.
+    // During a rollout, a pod may share a Kubernetes node with the pod that it replaces.
     let has_twins = placed.iter().collect::<BTreeSet<_>>().len() < placed.len();
     let is_shared = has_twins && placed.iter().all(|(machine, _)| *machine == first);
     let (reason, message) = if is_shared {
-        let remedy = "if that machine is lost, their clients are cut off; make room on others, and delete one of these pods";
-        ("SharedMachine", format!("all proxies are on the machine {first}: {remedy}"))
+        let remedy = "if it fails, their clients lose access; free up capacity on other Kubernetes nodes and \
+             delete one of these pods";
+        ("SharedMachine", format!("all proxies are on Kubernetes node {first}: {remedy}"))
     } else {
-        ("OnSeveralMachines", "the proxies do not share one machine".to_owned())
+        ("OnSeveralMachines", "the proxies are not all on the same Kubernetes node".to_owned())
     };
     Some(Condition { kind: ConditionKind::Spread, status: !is_shared, reason: reason.into(), message })
 }
@@ -105,7 +106,7 @@ fn serves(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_none() && ready.is_some_and(|ready| ready.status == "True")
 }
 
-/// Whether as many pods as wanted are ready, and all pods have the present template.
+/// Whether the desired number of pods are ready and all use the current template.
 fn is_rolled_out(deployment: &Deployment, wanted: u16) -> bool {
     let Some(status) = &deployment.status else { return false };
     let counts = [status.replicas, status.updated_replicas, status.ready_replicas];

@@ -1,4 +1,4 @@
-//! One pass over a cluster's objects: writes those that differ from the wanted ones.
+//! A reconciliation pass over a cluster's objects, which writes those that differ from the desired state.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ pub(super) type Fingerprint =
     (Arc<Cluster>, Vec<Workload>, Vec<(Kind, String, String)>, Vec<String>, Vec<String>, usize);
 
 impl KubernetesProvider {
-    /// Makes the objects as the spec and `wanted` ask.
+    /// Reconciles the objects with the spec and the `wanted` workloads.
     pub(super) async fn reconcile(&self, wanted: &[Workload]) -> Applied<Error> {
         let cluster = self.applicable();
         let secrets: Object = ("Secret", String::new());
@@ -35,7 +35,7 @@ impl KubernetesProvider {
         let fingerprint = (self.fingerprint(Arc::clone(&cluster), wanted, &hidden), backup.clone());
         let mut applied = Applied::default();
         if lock(&self.memory).clean.as_ref() != Some(&fingerprint) {
-            // In a pod, the default namespace is that of the pod.
+            // Inside a pod, the client's default namespace is the pod's namespace.
             let own_namespace = Some(self.client.default_namespace());
             let (changes, refused) = apply::changes_for(
                 own_namespace,
@@ -52,7 +52,7 @@ impl KubernetesProvider {
                 .await;
             let (passing, refused): (Vec<_>, Vec<_>) =
                 refused.into_iter().map(Error::from).partition(Error::is_in_passing);
-            // Written a moment ago, and the watches do not show it yet.
+            // A change stays pending until the watches reflect it, even if it was just written.
             applied.pending =
                 !(changes.iter().all(Change::is_courtesy) && passing.is_empty() && orphans.is_empty());
             let own: Object = ("KvCluster", cluster.name.clone());
@@ -71,7 +71,8 @@ impl KubernetesProvider {
                 {
                     continue;
                 }
-                // Noted before the spec is read again, so that every pass with a later spec knows of it.
+                // Record the deletion before re-reading the spec, so that every pass with a newer spec sees
+                // it.
                 let retires = match change {
                     Change::Delete { kind: Kind::StatefulSet, uid, .. } => {
                         self.retired.add(uid).then_some(uid)
@@ -79,7 +80,8 @@ impl KubernetesProvider {
                     _ => None,
                 };
                 let stays = || retires.into_iter().for_each(|uid| self.retired.keep(uid));
-                // The user may want the shard again by now, and then slots move there.
+                // The user may have scaled out again by now, in which case slots will be migrated to this
+                // shard.
                 if let Change::Delete { name, .. } = change
                     && names::shard_of_set(&cluster.name, name)
                         .is_some_and(|shard| shard < self.cluster().spec.shards)
@@ -141,7 +143,8 @@ impl KubernetesProvider {
         applied
     }
 
-    /// The cluster as its objects are made: with the resources that its pods had, while a lower memory limit is refused.
+    /// Returns the cluster to build objects from. While a lower memory limit is rejected, it keeps the pods'
+    /// previous resources.
     pub(super) fn applicable(&self) -> Arc<Cluster> {
         let mut cluster = self.cluster();
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
@@ -164,14 +167,14 @@ impl KubernetesProvider {
         (cluster, wanted.to_vec(), self.stores.version_of(&key), claims, unlabelled, pods.len())
     }
 
-    /// Whether Kubernetes has yet to take in a change of a StatefulSet.
+    /// Whether the StatefulSet controller has yet to observe a change.
     pub(super) fn is_pending(&self, cluster: &Cluster) -> bool {
         let sets = self.stores.sets_of(&(cluster.namespace.clone(), cluster.name.clone()));
         let observed = |set: &StatefulSet| set.status.as_ref().and_then(|status| status.observed_generation);
         sets.iter().any(|set| observed(set) < set.metadata.generation)
     }
 
-    /// Runs `work` for an object, unless it failed a short while ago. Returns the result, if there is one.
+    /// Runs `work` for an object unless it is backing off. Returns the result if `work` ran and succeeded.
     pub(super) async fn attempt<T>(
         &self,
         object: Object,

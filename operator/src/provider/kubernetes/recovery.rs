@@ -1,7 +1,9 @@
-//! The Secret `NAME-recovery`: a copy of the generated passwords and of the TLS state. Pure.
+//! Pure functions that compute the Secret `NAME-recovery`, a copy of the generated passwords and the TLS
+//! state.
 //!
-//! An operator that has never seen a deleted Secret restores it from this copy. The claims that outlive the KvCluster
-//! own the copy, too. So it stays as long as they do, and a cluster that is made again on them finds it.
+//! The copy lets an operator restore a deleted Secret that it has never seen. PVCs that outlive the KvCluster
+//! are co-owners of the copy, so it exists as long as they do and is available to a cluster recreated on
+//! them.
 
 use std::sync::Arc;
 
@@ -14,15 +16,16 @@ use super::names;
 use super::secrets::Passwords;
 use crate::provider::SecretValues;
 
-/// Keys of the passwords. The TLS state has the keys of its own Secret.
+/// Secret keys for the passwords. The TLS state uses the same keys as in its own Secret.
 pub(super) const CONTROL: &str = "control-password";
 pub(super) const AUTH: &str = "password";
 pub(super) const PROXY: &str = "proxy-password";
 
-/// The most claims that own the Secret.
+/// Maximum number of PVCs listed as owners of the Secret.
 const MOST_CLAIMS: usize = 64;
 
-/// The values of the Secret. What the cluster does not use at present stays as it was `before`.
+/// Computes the Secret's data. Entries that the cluster does not currently use keep their values from
+/// `before`.
 pub(super) fn values(
     mut before: SecretValues,
     passwords: &Passwords,
@@ -36,7 +39,8 @@ pub(super) fn values(
     before
 }
 
-/// The claims that are to own the Secret: those that stay when the KvCluster is deleted, first one of each shard.
+/// Selects the PVCs that should own the Secret: those that survive deletion of the KvCluster, starting with
+/// one per shard.
 pub(super) fn claims(cluster: &Cluster, claims: &[Arc<PersistentVolumeClaim>]) -> Vec<OwnerReference> {
     let mut staying: Vec<_> = claims
         .iter()
@@ -49,7 +53,7 @@ pub(super) fn claims(cluster: &Cluster, claims: &[Arc<PersistentVolumeClaim>]) -
     staying.into_iter().take(MOST_CLAIMS).filter_map(|(_, claim)| claim.owner_ref(&())).collect()
 }
 
-/// Whether one of these claims keeps the Secret from being collected.
+/// Whether any of these PVCs protects the Secret from garbage collection.
 pub(super) fn is_retained(secret: &Secret, claims: &[Arc<PersistentVolumeClaim>]) -> bool {
     let owns = |claim: &Arc<PersistentVolumeClaim>| {
         secret.owner_references().iter().any(|owner| Some(&owner.uid) == claim.metadata.uid.as_ref())
@@ -57,7 +61,8 @@ pub(super) fn is_retained(secret: &Secret, claims: &[Arc<PersistentVolumeClaim>]
     claims.iter().any(|claim| stays(claim) && owns(claim))
 }
 
-/// With the retention `Delete`, a StatefulSet or a pod owns the claim.
+/// Whether a PVC outlives the cluster. With the `Delete` retention policy, it is owned by a StatefulSet or
+/// pod.
 fn stays(claim: &PersistentVolumeClaim) -> bool {
     let goes_with = |owner: &OwnerReference| ["StatefulSet", "Pod"].contains(&owner.kind.as_str());
     claim.metadata.deletion_timestamp.is_none() && !claim.owner_references().iter().any(goes_with)

@@ -1,6 +1,6 @@
-//! Pods that the API server refuses, for example because of a ResourceQuota. The StatefulSet controller waits for up to
-//! 17 minutes before it tries again, but it looks at once at a StatefulSet that has changed. So the operator changes an
-//! annotation once a minute.
+//! Speeds up retries for pods that the API server rejects, for example because of a ResourceQuota. The
+//! StatefulSet controller backs off for up to 17 minutes, but reacts immediately when a StatefulSet changes,
+//! so the operator updates an annotation once a minute.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,15 +14,15 @@ use serde_json::json;
 
 use super::{lock, names};
 
-/// The time between two attempts.
+/// Interval between retries.
 const EVERY: Duration = Duration::from_secs(60);
 
-/// When the controller was last made to try again, by name of the StatefulSet.
+/// When a retry was last triggered, keyed by StatefulSet name.
 #[derive(Debug, Default)]
 pub struct Attempts(Mutex<BTreeMap<String, Instant>>);
 
 impl Attempts {
-    /// The StatefulSets whose next attempt is due. The controller makes the first attempts by itself.
+    /// Returns the StatefulSets that are due for a retry. The first retries are left to the controller.
     fn due(&self, refused: &[String], now: Instant) -> Vec<String> {
         let mut last = lock(&self.0);
         last.retain(|set, _| refused.contains(set));
@@ -37,8 +37,8 @@ impl Attempts {
         due.cloned().collect()
     }
 
-    /// Makes the controller try again for those of these StatefulSets that are due. After a failed write, the next
-    /// attempt is a minute later.
+    /// Triggers a retry for each StatefulSet in `refused` that is due. If the write fails, the next attempt
+    /// is a minute later.
     pub async fn renew(&self, client: &Client, namespace: &str, refused: &[String], now: Instant) {
         let sets: Api<StatefulSet> = Api::namespaced(client.clone(), namespace);
         for set in self.due(refused, now) {
@@ -46,7 +46,7 @@ impl Attempts {
                 json!({ "metadata": { "annotations": { names::TRIED: Timestamp::now().to_string() } } });
             if let Err(error) = sets.patch_metadata(&set, &PatchParams::default(), &Patch::Merge(patch)).await
             {
-                tracing::warn!(namespace, set, %error, "cannot make Kubernetes try refused pods again");
+                tracing::warn!(namespace, set, %error, "cannot trigger a retry of the rejected pods");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Removes a node's pod, so that its StatefulSet makes it anew.
+//! Removes a node's pod so that its StatefulSet recreates it.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{Api, DeleteParams, Preconditions};
@@ -9,8 +9,8 @@ use super::evict::Outcome;
 use super::{Error, KubernetesProvider, apply, claims, hidden, names, view};
 
 impl KubernetesProvider {
-    /// The pod is deleted only if it has not changed since it was seen. A pod that never worked is deleted whatever
-    /// disruption budgets say, since nobody misses it.
+    /// Removes a pod, provided that it has not changed since it was observed. A pod that never worked is
+    /// deleted regardless of disruption budgets, because nothing depends on it.
     pub(super) async fn replace_pod(&self, node: &str, seen: Template) -> Result<bool, Error> {
         let cluster = self.cluster();
         let sets = self.stores.sets_of(&(cluster.namespace.clone(), cluster.name.clone()));
@@ -21,7 +21,7 @@ impl KubernetesProvider {
             return Ok(true);
         };
         if cluster.spec.replicas_per_shard == 0 && claims::is_deleted(&cluster, &self.stores, node) {
-            // The only copy of the data would go with the pod.
+            // Removing the pod would destroy the only copy of the data.
             return Ok(false);
         }
         if seen == Template::Outdated {
@@ -50,13 +50,14 @@ impl KubernetesProvider {
         Ok(true)
     }
 
-    /// The claim goes first. Kubernetes keeps it until the pod has stopped, and the StatefulSet then makes both anew.
+    /// Deletes a node's PVC and then its pod. Kubernetes keeps the PVC until the pod has stopped, after which
+    /// the StatefulSet recreates both.
     pub(super) async fn wipe_node(&self, node: &str) -> Result<(), Error> {
         let (namespace, name) = (self.cluster().namespace.clone(), claims::name(node));
         if let Some(claim) = self.stores.claims.get(&namespace, &name) {
             self.delete::<PersistentVolumeClaim>("PersistentVolumeClaim", &claim).await?;
         } else if self.cluster().volume().is_some() {
-            // The watch misses a claim that a user has made without the cluster's label.
+            // The watch misses PVCs that a user created without the cluster label.
             let mut claim = PersistentVolumeClaim::default();
             claim.metadata.name = Some(name);
             self.delete("PersistentVolumeClaim", &claim).await?;
@@ -67,7 +68,7 @@ impl KubernetesProvider {
         }
     }
 
-    /// Deletes an object, unless it is gone or a later one has its name.
+    /// Deletes an object, unless it is already gone or has been recreated.
     async fn delete<K>(&self, kind: &'static str, object: &K) -> Result<(), Error>
     where
         K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,

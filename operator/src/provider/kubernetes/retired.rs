@@ -1,5 +1,6 @@
-//! The StatefulSets of surplus shards that were deleted. Kubernetes deletes their pods a moment later, and until then the nodes look
-//! well. If the shard is wanted again in that moment, they must get no slots: the data would go with them.
+//! Tracks the deleted StatefulSets of surplus shards. Their nodes look healthy until Kubernetes deletes the
+//! pods a moment later. If the shard is added back in that window, these nodes must not receive slots,
+//! because the data would be lost with them.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -12,22 +13,24 @@ use super::lock;
 use super::stores::Stores;
 use crate::provider::SightedNode;
 
-/// The UIDs of these StatefulSets.
+/// UIDs of the deleted StatefulSets.
 #[derive(Debug, Default)]
 pub(super) struct Retired(Mutex<BTreeSet<String>>);
 
 impl Retired {
-    /// Takes note of a StatefulSet that is about to be deleted. Returns false if an earlier pass has deleted it.
+    /// Records a StatefulSet that is about to be deleted. Returns false if an earlier pass already deleted
+    /// it.
     pub(super) fn add(&self, uid: &str) -> bool {
         lock(&self.0).insert(uid.to_owned())
     }
 
-    /// Takes note that it stays after all.
+    /// Records that a StatefulSet was not deleted after all.
     pub(super) fn keep(&self, uid: &str) {
         lock(&self.0).remove(uid);
     }
 
-    /// Shows their nodes as stopped on purpose, and forgets the StatefulSets of which nothing is left.
+    /// Marks the nodes of deleted StatefulSets as deliberately stopping, and forgets StatefulSets that are
+    /// completely gone.
     pub(super) fn mark(&self, cluster: &Cluster, stores: &Stores, nodes: &mut [SightedNode]) {
         let mut retired = lock(&self.0);
         if retired.is_empty() {

@@ -1,28 +1,30 @@
-//! Remembers failed writes for each object, and when to try again. Pure.
+//! Per-object backoff for writes. This module performs no I/O.
 //!
-//! An object that cannot be written must not delay the others, nor be tried without a pause. Successful writes are
-//! remembered as well: a change is not repeated at once if the watch is late, or if somebody else keeps undoing it.
+//! An object that cannot be written must not delay the others or be retried in a tight loop. Successful
+//! writes are also tracked, so that a change is not repeated immediately if the watch lags or another writer
+//! keeps reverting it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long an object is left alone after its first failure. Each further failure doubles the time.
+/// Initial backoff. It doubles with each further failure.
 const FIRST: Duration = Duration::from_secs(1);
 
-/// The longest that an object is left alone.
+/// Maximum backoff.
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// For how long a written change must have stayed to count as settled. Tools that undo changes may take minutes for it.
+/// How long a change must persist to be considered settled. Tools that revert changes may take minutes to do
+/// so.
 const SETTLED: Duration = Duration::from_secs(300);
 
-/// How often the same change must have been undone before users are told. A single time may be a user who tries
-/// something.
+/// Number of times a change must be reverted before that is reported. A single revert may just be a user
+/// experimenting.
 const CONTEST: u32 = 3;
 
 /// Kind and name of an object.
 pub type Object = (&'static str, String);
 
-/// The failed and the recent writes.
+/// Tracks failed and recent writes.
 #[derive(Debug)]
 pub struct Retries<E> {
     failed: BTreeMap<Object, Failed<E>>,
@@ -35,11 +37,11 @@ struct Written<E> {
     what: String,
     wait: Duration,
     not_before: Instant,
-    /// Whether the same change is needed again, or does not show yet.
+    /// Whether the same change is needed again, or is not visible in the watch yet.
     needed: bool,
-    /// Whether the object has been seen as it was written.
+    /// Whether the written state has been observed.
     stood: bool,
-    /// How often the same change was undone.
+    /// Number of times the same change has been reverted.
     undone: u32,
     /// The error to report if somebody keeps undoing the change.
     contest: Option<E>,
@@ -47,7 +49,7 @@ struct Written<E> {
 
 #[derive(Debug)]
 struct Failed<E> {
-    /// A digest of the change. Another change of the object may be tried at once.
+    /// Digest of the change. A different change to the object can be tried immediately.
     what: String,
     wait: Duration,
     not_before: Instant,
@@ -61,14 +63,14 @@ impl<E> Default for Retries<E> {
 }
 
 impl<E: Clone> Retries<E> {
-    /// Whether the change `what` of an object may be tried now.
+    /// Whether the change `what` may be applied to `object` now.
     pub fn may_try(&self, object: &Object, what: &str, now: Instant) -> bool {
         self.failed.get(object).is_none_or(|failed| failed.what != what || failed.not_before <= now)
             && self.written.get(object).is_none_or(|done| done.what != what || done.not_before <= now)
     }
 
-    /// Takes in a successful write. If the same change is needed again, it is written after a pause, which doubles each
-    /// time. `contest` is the error to report if somebody keeps undoing the change.
+    /// Records a successful write. Repeating the same change is subject to exponential backoff. `contest` is
+    /// the error to report if the change keeps being reverted.
     pub fn wrote(&mut self, object: Object, what: String, contest: Option<E>, now: Instant) {
         let before = self.written.get(&object).filter(|done| done.what == what);
         let wait = before.map_or(FIRST, |done| (done.wait * 2).min(LONGEST));
@@ -78,7 +80,7 @@ impl<E: Clone> Retries<E> {
         self.written.insert(object, done);
     }
 
-    /// Takes in the result of an attempt.
+    /// Records the result of an attempt.
     pub fn note(&mut self, object: Object, what: String, outcome: Result<(), E>, now: Instant) {
         let Err(error) = outcome else {
             self.failed.remove(&object);
@@ -89,7 +91,7 @@ impl<E: Clone> Retries<E> {
         self.failed.insert(object, Failed { what, wait, not_before: now + wait, error });
     }
 
-    /// Takes in which objects need a change, and forgets those that have needed none for long.
+    /// Records which objects still need a change, and forgets those that have settled.
     pub fn keep(&mut self, needed: impl Fn(&Object) -> bool, now: Instant) {
         self.failed.retain(|object, _| needed(object));
         self.written.retain(|object, done| {
@@ -99,15 +101,14 @@ impl<E: Clone> Retries<E> {
         });
     }
 
-    /// The failures to report, in order of the objects: changes that could not be written, and changes that somebody
-    /// keeps undoing.
+    /// Returns the errors to report, sorted by object: failed writes, then changes that keep being reverted.
     pub fn errors(&self, now: Instant) -> Vec<E> {
         let undone = |done: &&Written<E>| done.undone >= CONTEST && now < done.not_before + SETTLED;
         let contests = self.written.values().filter(undone).filter_map(|done| done.contest.clone());
         self.failed.values().map(|failed| failed.error.clone()).chain(contests).collect()
     }
 
-    /// When the next object may be tried again.
+    /// Returns the time of the earliest pending retry.
     pub fn next(&self) -> Option<Instant> {
         let written = self.written.values().filter(|done| done.needed).map(|done| done.not_before);
         self.failed.values().map(|failed| failed.not_before).chain(written).min()
@@ -150,7 +151,7 @@ mod tests {
             now += Duration::from_secs(seconds);
             assert!(retries.may_try(&object("a"), "same", now));
         }
-        retries.keep(|_| false, now); // it shows
+        retries.keep(|_| false, now); // the watch shows the write
         assert_eq!((retries.next(), retries.errors(now)), (None, vec![]));
     }
 
@@ -160,8 +161,8 @@ mod tests {
         let mut now = start;
         for (undone, told) in [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1)] {
             retries.wrote(object("a"), "same".into(), Some("undone"), now);
-            retries.keep(|_| false, now); // it shows
-            retries.keep(|_| true, now); // and was undone at once
+            retries.keep(|_| false, now); // the watch shows the write
+            retries.keep(|_| true, now); // and it is reverted immediately
             assert_eq!(retries.errors(now).len(), told, "{undone}");
             assert!(!retries.may_try(&object("a"), "same", now));
             now = retries.next().unwrap();

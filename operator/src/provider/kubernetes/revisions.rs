@@ -1,5 +1,5 @@
-//! Gives running pods new labels and annotations. For Kubernetes, a pod is outdated after any change of the template in its
-//! StatefulSet. If only labels and annotations have changed, a restart would achieve nothing.
+//! Updates labels and annotations on running pods in place. Kubernetes considers a pod outdated after any
+//! change to its StatefulSet's template, but a restart is pointless if only labels and annotations changed.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -21,19 +21,20 @@ use super::view::REVISION;
 use super::{lock, names};
 use crate::provider::SightedNode;
 
-/// The most pairs of revisions that are compared in one pass.
+/// Maximum number of revision pairs compared per reconciliation pass.
 const MOST: usize = 64;
 
-/// The time limit of these comparisons.
+/// Timeout for fetching the revisions to compare.
 const LIMIT: Duration = Duration::from_millis(300);
 
-/// For how long a restart waits for its comparison. A slow API server must not hold up an update for ever.
+/// Maximum time that a restart waits for the comparison, so that a slow API server cannot block an update
+/// forever.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// By this annotation of a template, `kubectl rollout restart` asks for new pods.
+/// The template annotation that `kubectl rollout restart` sets to force new pods.
 const RESTARTED: &str = "kubectl.kubernetes.io/restartedAt";
 
-/// The revision of a pod, and that of its StatefulSet.
+/// A pod's revision and its StatefulSet's update revision.
 type Pair = (String, String);
 
 /// New labels and annotations for a running pod.
@@ -44,18 +45,18 @@ pub struct Relabelling {
     metadata: Value,
 }
 
-/// What outdated pods lack.
+/// Tracks how outdated pods differ from the current template.
 #[derive(Debug, Default)]
 pub struct Revisions {
-    /// What the compared revisions differ in: the changes of labels and annotations, or `None` if it is more.
+    /// The label and annotation changes for each compared pair, or `None` if anything else differs.
     known: Mutex<BTreeMap<Pair, Option<Value>>>,
     /// The pods whose revisions could not be compared yet, and since when.
     undecided: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Revisions {
-    /// Counts nodes as current whose pods lack only new labels and annotations. Returns the changes of these pods. Until it
-    /// is known what a pod lacks, it stays outdated.
+    /// Marks nodes as current if their pods only need new labels and annotations, and returns those changes.
+    /// A pod stays outdated until its revisions have been compared.
     pub async fn settle(
         &self,
         client: &Client,
@@ -97,12 +98,12 @@ impl Revisions {
         settled.collect()
     }
 
-    /// Whether the restart of a pod should wait, since new labels may be all that it lacks.
+    /// Whether a pod's restart should wait because relabelling may turn out to be enough.
     pub fn holds_back(&self, pod: &str) -> bool {
         lock(&self.undecided).get(pod).is_some_and(|since| since.elapsed() < PATIENCE)
     }
 
-    /// Compares the pairs that are not known yet, and forgets all others.
+    /// Compares the pairs that are not cached yet, and drops cached pairs that are no longer needed.
     async fn compare<'a>(
         &self,
         client: &Client,
@@ -139,7 +140,7 @@ impl Revisions {
     }
 }
 
-/// The changes of labels and annotations between two pod templates; `None` if pods must be made anew.
+/// Returns the label and annotation changes between two pod templates, or `None` if pods must be recreated.
 fn relabelled(old: &Value, new: &Value) -> Option<Value> {
     let rest = |template: &Value| {
         let mut fields = template.as_object()?.clone();
@@ -167,8 +168,8 @@ fn relabelled(old: &Value, new: &Value) -> Option<Value> {
     Some(json!({ "labels": changes("labels")?, "annotations": changes("annotations")? }))
 }
 
-/// Changes the labels and annotations of a running pod, which then counts as made from the present template. Returns false if
-/// the pod has changed since it was seen.
+/// Updates a running pod's labels and annotations, and marks it as using the current revision. Returns false
+/// if the pod has changed since it was observed.
 pub(super) async fn write(
     client: &Client,
     cluster: &Cluster,

@@ -28,13 +28,13 @@ const USERNAME_KEY: &str = "username";
 /// Why a Secret cannot be used.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum SecretError {
-    /// The API server refused, or the Secret belongs to somebody else.
+    /// The API server rejected the request, or the cluster does not own the Secret.
     #[error(transparent)]
     Apply(#[from] ApplyError),
-    /// The Secret exists, and lacks its key.
+    /// The Secret exists but is missing the required key.
     #[error(
-        "Secret {name} has no key {key}; add the key with the password that the nodes have (if nobody knows it, with a \
-         new one, and then delete all pods of the cluster)"
+        "Secret {name} has no key {key}; add the key with the nodes' current password (if it is unknown, \
+         use a new one and then delete all of the cluster's pods)"
     )]
     NoKey {
         /// Name of the Secret.
@@ -42,12 +42,13 @@ pub enum SecretError {
         /// The key.
         key: &'static str,
     },
-    /// The Secret is gone, and nodes still use its password. With a new password, nobody could log in to them.
+    /// The Secret was deleted while nodes still use its password, so a new password would not be accepted.
     #[error(
-        "Secret {name} is gone, and so is its copy in Secret {cluster}-recovery; restore one of them, or create {name} \
-         with the label {label}={cluster} and the old password under the key {key} (if nobody knows it, with a new one{pods})",
+        "Secret {name} is gone, and so is its copy in Secret {cluster}-recovery; restore one of them, or \
+         create {name} with the label {label}={cluster} and the old password under the key {key} (if it is \
+         unknown, use a new one{pods})",
         label = names::CLUSTER,
-        pods = if *.key == CONTROL_KEY { ", and then delete all pods of the cluster" } else { "" }
+        pods = if *.key == CONTROL_KEY { " and then delete all of the cluster's pods" } else { "" }
     )]
     Lost {
         /// Name of the Secret.
@@ -57,41 +58,42 @@ pub enum SecretError {
         /// The key.
         key: &'static str,
     },
-    /// The Secret of a source does not exist, or has no password.
+    /// The source's credentials Secret does not exist or has no password.
     #[error(
-        "Secret {0}, which spec.source.secretRef names, has no key password; create it in the namespace of the KvCluster, \
-         with the keys password and, if the user is not the default one, username"
+        "Secret {0} (spec.source.secretRef) has no key password; create it in the KvCluster's namespace \
+         with the key password, plus username for a non-default user"
     )]
     NoLogin(String),
-    /// The Secret with the certificates of a source does not exist, or has none.
+    /// The source's TLS Secret does not exist or contains no certificates.
     #[error(
-        "Secret {0}, which spec.source.tls.secretRef names, has no certificates in PEM; create it in the namespace of the KvCluster, \
-         with the key ca.crt (who signs the source's certificate), or the keys tls.crt and tls.key (what the source asks \
-         for), or all three"
+        "Secret {0} (spec.source.tls.secretRef) has no certificates in PEM format; create it in the \
+         KvCluster's namespace with the key ca.crt (the source's CA), the keys tls.crt and tls.key (the \
+         client certificate), or all three"
     )]
     NoCertificates(String),
-    /// The system provides no random bytes.
-    #[error("no random bytes for a password: {0}")]
+    /// The system's random number generator failed.
+    #[error("cannot generate a random password: {0}")]
     Random(getrandom::Error),
 }
 
 /// The passwords in the generated Secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Passwords {
-    /// Password of the control protocol.
+    /// The control protocol password.
     pub control: String,
-    /// Password of clients; `None` if the user provides the Secret.
+    /// The client password, or `None` if the user provides the Secret.
     pub auth: Option<String>,
-    /// Password of the proxies; `None` without `spec.proxy`.
+    /// The proxy password, or `None` if `spec.proxy` is unset.
     pub proxy: Option<String>,
 }
 
-/// Creates missing Secrets, and returns the passwords of all. A lost Secret gets the password in `known`. If that is
-/// not known, a new one is generated, but only if no StatefulSet of the cluster uses the Secret.
+/// Creates missing Secrets and returns all passwords. A deleted Secret is restored from `known`. If the
+/// password is unknown, a new one is generated, provided that none of the cluster's StatefulSets uses the
+/// Secret.
 ///
 /// # Errors
-/// If a Secret cannot be read or created.
-#[deprecated(since = "0.2.0", note = "KubernetesProvider keeps the Secrets of its cluster")]
+/// Fails if a Secret cannot be read or created.
+#[deprecated(since = "0.2.0", note = "KubernetesProvider now manages its cluster's Secrets")]
 pub async fn ensure(
     client: &Client,
     cluster: &Cluster,
@@ -116,19 +118,19 @@ pub async fn ensure(
     Ok(Passwords { control, auth, proxy })
 }
 
-/// The control password, if its Secret exists.
+/// Returns the control password, if its Secret exists.
 ///
 /// # Errors
-/// If the Secret cannot be read, or belongs to somebody else.
+/// Fails if the Secret cannot be read or does not belong to the cluster.
 pub async fn control_password(client: &Client, cluster: &Cluster) -> Result<Option<String>, SecretError> {
     find(client, cluster, &names::control(&cluster.name), CONTROL_KEY).await
 }
 
-/// Reads the Secrets that a source names. They have the keys of the types kubernetes.io/basic-auth and
-/// kubernetes.io/tls.
+/// Reads the Secrets referenced by a source. They use the same keys as the kubernetes.io/basic-auth and
+/// kubernetes.io/tls Secret types.
 ///
 /// # Errors
-/// If a Secret cannot be read, does not exist, or lacks a key.
+/// Fails if a Secret cannot be read, does not exist, or is missing a key.
 pub async fn login(client: &Client, cluster: &Cluster, source: &Source) -> Result<Login, SecretError> {
     let mut login = Login::default();
     if let Some(name) = &source.secret {
@@ -144,10 +146,10 @@ pub async fn login(client: &Client, cluster: &Cluster, source: &Source) -> Resul
     Ok(login)
 }
 
-/// Reads a Secret of the cluster's namespace; `None` if it does not exist.
+/// Reads a Secret in the cluster's namespace, or returns `None` if it does not exist.
 ///
 /// # Errors
-/// If the Secret cannot be read.
+/// Fails if the Secret cannot be read.
 pub async fn values(
     client: &Client,
     cluster: &Cluster,
@@ -162,7 +164,7 @@ pub(super) fn values_of(secret: Secret) -> SecretValues {
     secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect()
 }
 
-/// The metadata of a Secret that the operator makes.
+/// Builds the metadata for an operator-generated Secret.
 pub(super) fn metadata(cluster: &Cluster, name: &str) -> Value {
     json!({
         "name": name,
@@ -172,8 +174,8 @@ pub(super) fn metadata(cluster: &Cluster, name: &str) -> Value {
     })
 }
 
-/// The password in a Secret, which is created if it is missing: with the password `known`, or with a new one unless one of
-/// `sets` mounts it.
+/// Returns the password in a Secret. A missing Secret is created with the `known` password, or with a new one
+/// if none of `sets` mounts it.
 pub(super) async fn ensure_one(
     client: &Client,
     cluster: &Cluster,
@@ -202,7 +204,7 @@ pub(super) async fn ensure_one(
     let api: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace);
     match api.create(&params, &secret).await {
         Ok(_) => Ok(value),
-        // Another operator has created the Secret first. Its password is valid.
+        // Another operator created the Secret first, so use its password.
         Err(kube::Error::Api(status)) if status.code == 409 => {
             find(client, cluster, &name, key).await?.ok_or(SecretError::NoKey { name, key })
         }
@@ -232,7 +234,7 @@ pub(super) fn password_in(secret: &Secret, name: &str, key: &'static str) -> Res
     password.ok_or_else(|| SecretError::NoKey { name: name.to_owned(), key })
 }
 
-/// Whether the Secret belongs to this cluster. A Secret that a user has created again has no owner, and is recognised
+/// Whether the Secret belongs to this cluster. A Secret that a user recreated has no owner and is recognized
 /// by its label.
 pub(super) fn is_ours(secret: &Secret, cluster: &Cluster) -> bool {
     let owners = secret.owner_references();
@@ -240,7 +242,7 @@ pub(super) fn is_ours(secret: &Secret, cluster: &Cluster) -> bool {
         || (owners.is_empty() && secret.labels().get(names::CLUSTER) == Some(&cluster.name))
 }
 
-/// Whether the pods of a StatefulSet of this cluster mount the Secret.
+/// Whether `set` belongs to this cluster and its pods mount the Secret.
 pub(super) fn uses(set: &StatefulSet, uid: &str, secret: &str) -> bool {
     let is_ours = set.owner_references().iter().any(|owner| owner.uid == uid);
     let set = unfolded(set);

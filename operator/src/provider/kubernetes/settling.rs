@@ -1,6 +1,7 @@
-//! `spec.service.external.settleTime`: a load balancer has its address long before it leads to a pod.
+//! Implements `spec.service.external.settleTime`. A load balancer gets its address long before it actually
+//! routes traffic to a pod.
 //!
-//! The times come from the API server's records, so they hold for every operator.
+//! Timestamps come from the API server, so every operator instance sees the same ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -17,13 +18,16 @@ use super::stores::Stores;
 use super::{lock, names};
 use crate::crd::ExternalType;
 
-/// The annotation under which the watch keeps the time of a Service's address. No key in Kubernetes has a space.
+/// Cache-only annotation for the time when a Service got its address. The space prevents collisions with real
+/// Kubernetes keys.
 const ADDRESS_SINCE: &str = "address since";
 
-/// The longest time for which new pods wait for an address. Some load balancers get none before they have a pod.
+/// Maximum time that pod creation waits for an address. Some load balancers only get one once they have a
+/// pod.
 const PODS_WAIT: Duration = Duration::from_secs(60);
 
-/// Keeps the time at which a Service's addresses were last written, which only its list of field managers has.
+/// Saves the time when a Service's addresses were last written, which is only available from its managed
+/// fields.
 pub(super) fn keep_address_time(service: &mut Service) {
     let writers = service.managed_fields().iter().filter(|entry| {
         let fields = entry.fields_v1.as_ref();
@@ -34,7 +38,7 @@ pub(super) fn keep_address_time(service: &mut Service) {
     }
 }
 
-/// From when clients can be expected to get through a Service, and to the node in a pod; `None` if they can by `now`.
+/// Returns when clients can be expected to reach `pod` through `service`, or `None` if that time has passed.
 pub(super) fn settles_at(
     cluster: &Cluster,
     service: Option<&Service>,
@@ -50,7 +54,8 @@ pub(super) fn settles_at(
     (!time.is_zero() && now < end).then_some(end)
 }
 
-/// When the node's process started, or else its pod. Before that it fails the health checks of a load balancer.
+/// Returns the start time of the node's process, falling back to that of the pod. Load balancer health checks
+/// fail until then.
 fn started(pod: &Pod) -> Option<Timestamp> {
     let status = pod.status.as_ref()?;
     let node = status.container_statuses.iter().flatten().find(|container| container.name == "node");
@@ -58,14 +63,15 @@ fn started(pod: &Pod) -> Option<Timestamp> {
     running.or(status.start_time.as_ref()).map(|time| time.0)
 }
 
-/// Has the pods of added nodes wait for the addresses of their load balancers: AWS gives a readiness gate only to a pod that is made
-/// after its load balancer. This holds since when each Service that does not exist has been wanted.
+/// Delays creating pods for new nodes until their load balancers have addresses, because AWS only adds a
+/// readiness gate to pods created after their load balancer. Stores when each missing Service was first
+/// needed.
 #[derive(Debug, Default)]
 pub(super) struct NewPods(Mutex<BTreeMap<String, Timestamp>>);
 
 impl NewPods {
-    /// The names of the StatefulSets that must not be written yet. Nothing waits in a cluster whose load balancers have no addresses
-    /// at all, and no node that has a volume.
+    /// Returns the StatefulSets that must not be written yet. There is no delay if none of the cluster's load
+    /// balancers has an address, or for nodes that already have a volume.
     pub(super) fn held(
         &self,
         cluster: &Cluster,

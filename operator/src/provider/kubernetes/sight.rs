@@ -1,4 +1,4 @@
-//! Gathers what Kubernetes shows of a cluster, with its problems and advice.
+//! Observes a cluster's state on Kubernetes (a "sighting"), including problems and advice.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use super::{Error, KubernetesProvider, claims, lock, proxies, trouble, view, vol
 use crate::provider::Sighting;
 
 impl KubernetesProvider {
-    /// The cluster as it is now.
+    /// Returns the cluster's current state.
     pub(super) async fn look(&self) -> Result<Sighting, Error> {
         let cluster = self.cluster();
         let hidden = self.hidden.find(&self.client, &self.inheritance.of_nodes(&cluster), &self.stores).await;
@@ -54,13 +54,13 @@ impl KubernetesProvider {
         Ok(sighting)
     }
 
-    /// The problem of a spec that names a zone, if the zones of machines are not known.
+    /// Reports a problem if the spec has a preferred zone but the zones of Kubernetes nodes are unknown.
     fn zones_unknown(&self, cluster: &Cluster) -> Option<Problem> {
         cluster.spec.failover.preferred.as_ref()?.zone.as_ref()?;
         let error = self.stores.machines.error()?;
         let message = format!(
-            "spec.failover.preferred.zone has no effect: the zones of the machines are not known: {error}; let the \
-             operator list and watch nodes (value watchNodes of the chart)"
+            "spec.failover.preferred.zone has no effect because the zones of Kubernetes nodes are \
+             unknown: {error}; allow the operator to list and watch nodes (chart value watchNodes)"
         );
         Some(Problem { reason: "ZonesUnknown".into(), message })
     }

@@ -1,4 +1,4 @@
-//! The objects of all clusters, as the API server reports them: one watch for each kind, kept in memory.
+//! In-memory caches of all clusters' objects, fed by one watch per resource kind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -33,7 +33,7 @@ use super::settling::keep_address_time;
 /// Namespace and name of a KvCluster.
 pub type Key = (String, String);
 
-/// How long an operator that starts waits for the list of Deployments.
+/// How long the operator waits at startup for the list of Deployments.
 const LISTING: Duration = Duration::from_secs(2);
 
 /// Wakes the engine of a cluster when one of the cluster's objects changes.
@@ -41,12 +41,12 @@ const LISTING: Duration = Duration::from_secs(2);
 pub struct Wakers(Arc<Mutex<BTreeMap<Key, Arc<Notify>>>>);
 
 impl Wakers {
-    /// Notifies `notify` from now on when an object of the cluster changes.
+    /// Registers `notify` for changes to the cluster's objects.
     pub fn insert(&self, key: Key, notify: Arc<Notify>) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(key, notify);
     }
 
-    /// Notifies nobody any more about this cluster.
+    /// Unregisters the cluster's waker.
     pub fn remove(&self, key: &Key) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
     }
@@ -69,8 +69,8 @@ impl Wakers {
     }
 }
 
-/// The objects of one kind that carry the label of a cluster. They can be looked up by cluster: there are many
-/// clusters, and each asks for its own objects in every pass.
+/// Cached objects of one kind that have a cluster label. They are indexed by cluster, because each of many
+/// clusters looks up its objects in every reconciliation pass.
 pub struct Objects<K: Resource<DynamicType = ()> + 'static> {
     pub(crate) store: Store<K>,
     names: Arc<RwLock<Names>>,
@@ -84,22 +84,22 @@ impl<K: Resource<DynamicType = ()> + Clone + 'static> Clone for Objects<K> {
     }
 }
 
-/// The names of each cluster's objects. Some of these objects may be gone.
+/// Object names indexed by cluster. May include deleted objects.
 #[derive(Debug, Default)]
 struct Names {
     known: BTreeMap<Key, BTreeSet<String>>,
-    /// The names in a list that has not arrived completely.
+    /// Buffer for a listing that is still in progress.
     listed: BTreeMap<Key, BTreeSet<String>>,
 }
 
 impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
-    /// Wraps a store whose objects name their cluster by this label.
+    /// Wraps a store whose objects have their cluster name in `label`.
     pub fn new(store: Store<K>, label: &'static str) -> Self {
         Self { store, names: Arc::default(), label }
     }
 
-    /// Takes in an event. Must be called before the store takes it in, so that nothing is missing once the store is
-    /// ready.
+    /// Updates the index for a watch event. Must be called before the store applies the event, so that the
+    /// index is complete once the store is ready.
     pub fn note(&self, event: &Event<K>) {
         let mut names = self.names.write().unwrap_or_else(PoisonError::into_inner);
         match event {
@@ -120,13 +120,13 @@ impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
         }
     }
 
-    /// The object of this name.
+    /// Looks up an object by name.
     #[must_use]
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
         self.store.get(&ObjectRef::new(name).within(namespace))
     }
 
-    /// The objects of a cluster, in order of their names.
+    /// Returns a cluster's objects, sorted by name.
     #[must_use]
     pub fn of(&self, key: &Key) -> Vec<Arc<K>> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
@@ -147,14 +147,14 @@ fn add(names: &mut BTreeMap<Key, BTreeSet<String>>, label: &str, object: &impl R
     }
 }
 
-/// All objects that carry the label of a cluster.
+/// Caches of all objects that have a cluster label.
 #[derive(Clone)]
 pub struct Stores {
-    /// Pods of nodes.
+    /// Node pods.
     pub pods: Objects<Pod>,
-    /// Pods of proxies.
+    /// Proxy pods.
     pub proxies: Objects<Pod>,
-    /// Deployments of proxies and of `kv-backup`.
+    /// Proxy and `kv-backup` Deployments.
     pub deployments: Objects<Deployment>,
     /// StatefulSets.
     pub sets: Objects<StatefulSet>,
@@ -168,12 +168,12 @@ pub struct Stores {
     pub policies: Objects<NetworkPolicy>,
     /// PersistentVolumeClaims.
     pub claims: Objects<PersistentVolumeClaim>,
-    /// The machines that pods run on, if this operator may watch them.
+    /// Kubernetes nodes, if this operator is allowed to watch them.
     pub machines: Machines,
 }
 
 impl Stores {
-    /// Starts the watches, in one namespace or in all. They run until the set of tasks is dropped.
+    /// Starts the watches for one namespace or all namespaces. They run until `tasks` is dropped.
     pub fn start(client: &Client, namespace: Option<&str>, wakers: &Wakers, tasks: &mut JoinSet<()>) -> Self {
         Self {
             pods: watch(names::CLUSTER, client, namespace, wakers, tasks, trim_pod),
@@ -189,10 +189,10 @@ impl Stores {
         }
     }
 
-    /// Waits until every kind has been listed once.
+    /// Waits for the initial listing of every kind.
     ///
     /// # Errors
-    /// If a watch has ended.
+    /// Fails if a watch has terminated.
     pub async fn ready(&self) -> Result<(), WriterDropped> {
         self.machines.ready().await;
         // The role in an older chart does not permit this watch, and clusters without proxies do not need it.
@@ -223,55 +223,55 @@ impl Stores {
         }
     }
 
-    /// The pods of a cluster, in order of their name.
+    /// Returns a cluster's pods, sorted by name.
     #[must_use]
     pub fn pods_of(&self, key: &Key) -> Vec<Arc<Pod>> {
         self.pods.of(key)
     }
 
-    /// The StatefulSet of this name.
+    /// Looks up a StatefulSet by name.
     #[must_use]
     pub fn set(&self, namespace: &str, name: &str) -> Option<Arc<StatefulSet>> {
         self.sets.get(namespace, name)
     }
 
-    /// The StatefulSets of a cluster, in order of their name.
+    /// Returns a cluster's StatefulSets, sorted by name.
     #[must_use]
     pub fn sets_of(&self, key: &Key) -> Vec<Arc<StatefulSet>> {
         self.sets.of(key)
     }
 
-    /// The Services of a cluster, in order of their name.
+    /// Returns a cluster's Services, sorted by name.
     #[must_use]
     pub fn services_of(&self, key: &Key) -> Vec<Arc<Service>> {
         self.services.of(key)
     }
 
-    /// The PodDisruptionBudgets of a cluster, in order of their name.
+    /// Returns a cluster's PodDisruptionBudgets, sorted by name.
     #[must_use]
     pub fn budgets_of(&self, key: &Key) -> Vec<Arc<PodDisruptionBudget>> {
         self.budgets.of(key)
     }
 
-    /// The PodDisruptionBudget of this name.
+    /// Looks up a PodDisruptionBudget by name.
     #[must_use]
     pub fn budget(&self, namespace: &str, name: &str) -> Option<Arc<PodDisruptionBudget>> {
         self.budgets.get(namespace, name)
     }
 
-    /// The NetworkPolicies of a cluster, in order of their name.
+    /// Returns a cluster's NetworkPolicies, sorted by name.
     #[must_use]
     pub fn policies_of(&self, key: &Key) -> Vec<Arc<NetworkPolicy>> {
         self.policies.of(key)
     }
 
-    /// The PersistentVolumeClaims of a cluster, in order of their name.
+    /// Returns a cluster's PersistentVolumeClaims, sorted by name.
     #[must_use]
     pub fn claims_of(&self, key: &Key) -> Vec<Arc<PersistentVolumeClaim>> {
         self.claims.of(key)
     }
 
-    /// Changes whenever one of the cluster's applied objects changes.
+    /// Returns a fingerprint that changes whenever one of the cluster's applied objects changes.
     #[must_use]
     pub fn version_of(&self, key: &Key) -> Vec<(Kind, String, String)> {
         let mut versions = Vec::new();
@@ -285,22 +285,22 @@ impl Stores {
     }
 }
 
-/// The metadata of the Secrets that carry the label of a cluster. Their content is not watched.
+/// Metadata of Secrets that have a cluster label. Their data is not watched.
 pub(crate) type SecretWatch = Objects<PartialObjectMeta<Secret>>;
 
-/// Starts the watch of Secrets. It runs until the set of tasks is dropped.
+/// Starts the Secret watch, which runs until `tasks` is dropped.
 pub(crate) fn watch_secrets(
     client: &Client,
     namespace: Option<&str>,
     wakers: &Wakers,
     tasks: &mut JoinSet<()>,
 ) -> SecretWatch {
-    // `kubectl apply` keeps the content in an annotation.
+    // Drop annotations, because `kubectl apply` stores the Secret's data in one.
     let trim = |secret: &mut PartialObjectMeta<Secret>| secret.metadata.annotations = None;
     watch(names::CLUSTER, client, namespace, wakers, tasks, trim)
 }
 
-/// Starts the watch of the pods of `kv-backup`. It runs until the set of tasks is dropped.
+/// Starts the watch for `kv-backup` pods, which runs until `tasks` is dropped.
 pub(crate) fn watch_backup_pods(
     client: &Client,
     namespace: Option<&str>,
@@ -328,19 +328,19 @@ where
     serde_json::to_value(&*objects.get(namespace, name)?).ok()
 }
 
-/// The options of all watches. The API server ends a watch after this time, and the next one continues it. So a dead
-/// connection is noticed within 25 seconds, instead of five minutes by default.
+/// Configuration for all watches. The API server closes a watch after the timeout, and the next request
+/// resumes it. A dead connection is thus detected within 25 seconds instead of the default five minutes.
 pub fn watch_config() -> watcher::Config {
     watcher::Config::default().timeout(25)
 }
 
-/// Removes the parts of a pod that the operator does not use, which are most of it.
+/// Strips the fields that the operator does not use, which make up most of a pod.
 fn trim_pod(pod: &mut Pod) {
     let Some(spec) = &mut pod.spec else { return };
     (spec.affinity, spec.tolerations, spec.topology_spread_constraints, spec.volumes) =
         (None, None, None, None);
     for container in &mut spec.containers {
-        // After a resize in place, the status has the resources that are in force.
+        // After an in-place resize, the status has the effective resources.
         let mut statuses = pod.status.iter().flat_map(|status| &status.container_statuses).flatten();
         let in_force =
             statuses.find(|status| status.name == container.name).and_then(|status| status.resources.clone());
@@ -370,19 +370,19 @@ fn trim_pod(pod: &mut Pod) {
     }
 }
 
-/// The containers in the spec of a pod, as far as they are kept.
+/// Returns a cached pod's containers, with the fields that survived trimming.
 pub(super) fn containers(pod: &Pod) -> Vec<Container> {
     let folded = pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(FOLDED));
     let folded = folded.and_then(|text| serde_json::from_str(text).ok());
     folded.or_else(|| Some(pod.spec.as_ref()?.containers.clone())).unwrap_or_default()
 }
 
-/// The annotation that holds the specs of pods and containers as text. Keys in Kubernetes have no spaces, so no user
-/// can have the same key.
+/// Cache-only annotation that holds serialized pod and container specs. The space prevents collisions with
+/// real Kubernetes keys.
 const FOLDED: &str = "kept as text";
 
-/// Turns the pod template into text. It is needed only when something has changed, and text takes a fifth of the
-/// memory.
+/// Serializes the pod template, which cuts its memory usage to a fifth. It is only needed when something
+/// changes.
 fn fold(set: &mut StatefulSet) {
     let Some(template) = set.spec.as_mut().map(|spec| &mut spec.template) else { return };
     if let Some(Ok(text)) = template.spec.take().map(|spec| serde_json::to_string(&spec)) {
@@ -439,9 +439,7 @@ where
     tasks.spawn(async move {
         let kind = K::kind(&());
         events
-            .inspect_err(
-                |error| tracing::warn!(%kind, %error, "a watch was interrupted; it is started again"),
-            )
+            .inspect_err(|error| tracing::warn!(%kind, %error, "a watch was interrupted; restarting it"))
             .for_each(|event| {
                 if let Ok(Event::Apply(object) | Event::Delete(object) | Event::InitApply(object)) = event {
                     wakers.wake(label, &object);

@@ -1,4 +1,4 @@
-//! The provider against a fake API server: which requests it sends.
+//! Tests the requests that the provider sends to a fake API server.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -43,7 +43,7 @@ pub(crate) const UID: &str = "8c5c3ef0-0000-4000-8000-000000000001";
 /// A request: method, path without the namespace, and body.
 pub(crate) type Request = (Method, String, Value);
 
-/// A fake API server. It answers as a test says, and remembers the requests.
+/// A fake API server that returns scripted responses and records all requests.
 pub(crate) struct Server {
     pub(crate) client: Client,
     pub(crate) requests: Arc<Mutex<Vec<Request>>>,
@@ -129,7 +129,7 @@ where
     known
 }
 
-/// What the provider knows of this cluster in the namespace `market`.
+/// Builds the provider's [`Cluster`] for a KvCluster in the namespace `market`.
 pub(super) fn shop(cluster: crd::KvCluster) -> Cluster {
     Cluster {
         name: "shop".into(),
@@ -190,7 +190,7 @@ pub(crate) fn labels(revision: &str) -> Value {
     })
 }
 
-/// A KvCluster as JSON, with some of its metadata.
+/// Builds a KvCluster as JSON, with `metadata` merged in.
 pub(crate) fn object(metadata: &Value) -> Value {
     let mut object = json!({
         "apiVersion": "kvcluster.io/v1alpha1", "kind": "KvCluster",
@@ -225,10 +225,10 @@ async fn an_object_that_is_refused_holds_up_no_other_and_is_left_alone_for_a_whi
     let again = provider.apply(&WORKLOADS).await;
     assert_eq!(again.failures.len(), 1, "it is still told");
     let tried = server.count(&Method::PATCH, "services/shop");
-    // On a busy machine the pause may be over.
+    // On a busy host, the backoff may already have expired.
     assert!(tried == 1 || Instant::now() >= next, "it is not tried again at once");
 
-    // With another spec, the write is tried at once.
+    // A changed spec is written immediately.
     refuses.store(0, Ordering::Relaxed);
     let mut fixed = (*provider.cluster()).clone();
     fixed.uid = "another".into();
@@ -237,7 +237,7 @@ async fn an_object_that_is_refused_holds_up_no_other_and_is_left_alone_for_a_whi
     assert!(fixed.failures.is_empty(), "{:?}", fixed.failures);
     assert_eq!(server.count(&Method::PATCH, "services/shop"), tried + 1);
 
-    // The watch does not show what was written. It is not written again at once.
+    // The watch does not reflect the write yet, but it is not repeated immediately.
     let next = fixed.retry.unwrap();
     let again = provider.apply(&WORKLOADS).await;
     let written = server.count(&Method::PATCH, "services/shop");

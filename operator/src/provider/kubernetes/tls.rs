@@ -1,4 +1,4 @@
-//! The certificates of a cluster on Kubernetes: their names, and the operator's Secrets.
+//! TLS support on Kubernetes: the host names for certificates, and the Secrets that store them.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -18,7 +18,8 @@ use crate::crd::IssuerRef;
 use crate::provider::{SecretValues, TlsProvider};
 use crate::tls::{DamagedState, Order, State, state_secret};
 
-/// Annotation on a pod. A kubelet refreshes mounted Secrets about once a minute, and at once when the pod changes.
+/// Pod annotation used to trigger a Secret refresh. The kubelet refreshes mounted Secrets about once a
+/// minute, or immediately when the pod changes.
 const REFRESHED: &str = "kvcluster.io/secrets-refreshed";
 
 /// The DNS domain of this Kubernetes cluster, which the kubelet writes into the search list of each pod.
@@ -33,27 +34,29 @@ static DOMAIN: LazyLock<String> = LazyLock::new(|| {
         .to_owned()
 });
 
-/// Why certificates cannot be had or stored.
+/// Why certificates cannot be obtained or stored.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The API server refused, or an object belongs to somebody else.
+    /// The API server rejected the request, or the cluster does not own the object.
     #[error(transparent)]
     Apply(#[from] ApplyError),
-    /// The operator's Secret cannot be understood.
+    /// The operator's Secret cannot be parsed.
     #[error("Secret {0}: {1}")]
     Damaged(String, DamagedState),
-    /// The API server knows no Certificates.
-    #[error("cert-manager is not installed; install it, or remove the field to get a CA of the operator")]
+    /// The Certificate CRD is not installed.
+    #[error("cert-manager is not installed; install it, or remove the field to use an operator-managed CA")]
     NoCertManager,
-    /// cert-manager does not issue the certificate.
-    #[error("Certificate {0} is not issued: {1}; check the issuer, and `kubectl describe certificate {0}`")]
+    /// cert-manager has not issued the certificate.
+    #[error(
+        "Certificate {0} is not issued: {1}; check the issuer and run `kubectl describe certificate {0}`"
+    )]
     NotIssued(String, String),
 }
 
-/// The stored TLS of a cluster; `None` if it never had any.
+/// Reads a cluster's stored TLS state, or returns `None` if it has never used TLS.
 ///
 /// # Errors
-/// If the Secret cannot be read, or is damaged.
+/// Fails if the Secret cannot be read or is corrupt.
 pub async fn state(client: &Client, cluster: &Cluster) -> Result<Option<State>, TlsError> {
     let name = state_secret(&cluster.name);
     State::of_secret(own_values(client, cluster, &name).await?.as_ref())
@@ -70,7 +73,7 @@ async fn own_values(
     Ok(found.filter(|secret| secrets::is_ours(secret, cluster)).map(secrets::values_of))
 }
 
-/// Whether a user has given the cluster's label to a Secret with other contents, such as the CA of an issuer.
+/// Whether a user has put the cluster label on a Secret with unrelated contents, such as an issuer's CA.
 fn has_other_use(live: &Secret, values: &SecretValues) -> bool {
     let is_managed = live.labels().get(names::MANAGED_BY).is_some_and(|by| by == names::MANAGER);
     let has_more = live.data.iter().flatten().any(|(key, _)| !values.contains_key(key));
@@ -149,7 +152,9 @@ impl TlsProvider for KubernetesProvider {
         let _turn = WRITERS.acquire().await;
         match api.patch_metadata(node, &PatchParams::default(), &Patch::Merge(patch)).await {
             Ok(_) => self.metrics.wrote("Pod"),
-            Err(error) => tracing::debug!(node, %error, "the kubelet refreshes the pod's Secrets later"),
+            Err(error) => {
+                tracing::debug!(node, %error, "cannot trigger a refresh of the pod's Secrets; the kubelet will refresh them later")
+            }
         }
     }
 

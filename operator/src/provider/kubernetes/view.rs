@@ -1,4 +1,4 @@
-//! Reads nodes from pods and StatefulSets, without asking any node. Pure.
+//! Pure functions that derive node state from pods and StatefulSets, without contacting the nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,20 +16,21 @@ use super::names;
 use super::stores::Stores;
 use crate::provider::{SightedNode, Sighting};
 
-/// The label of a pod that names the revision of its StatefulSet.
+/// The pod label that holds its StatefulSet revision.
 pub(super) const REVISION: &str = "controller-revision-hash";
 
-/// The kubelet reports a new pod as not ready within this many seconds from its start. Kubernetes keeps times in whole
-/// seconds.
+/// The kubelet reports a new pod as unready within this many seconds of its start. Kubernetes timestamps have
+/// one-second resolution.
 const START_SECONDS: i64 = 1;
 
-/// For how long a pod that has just become ready still counts as starting.
+/// How long a pod is still considered to be starting after it becomes ready.
 const SETTLES: SignedDuration = SignedDuration::from_secs(15);
 
-/// How long to wait for all nodes of new shards, so that the shards are founded together.
+/// How long to wait for all nodes of new shards, so that the shards are bootstrapped together.
 const PATIENCE: SignedDuration = SignedDuration::from_secs(20);
 
-/// The workload of a StatefulSet. The name tells its shard, since labels can be lost. A hibernated one has the nodes that it wakes with.
+/// Returns a StatefulSet's workload. The shard is parsed from the name, because labels can be removed. A
+/// hibernated StatefulSet reports the node count that it will resume with.
 #[must_use]
 pub fn workload(cluster: &str, set: &StatefulSet) -> Option<Workload> {
     if set.metadata.deletion_timestamp.is_some() {
@@ -42,15 +43,15 @@ pub fn workload(cluster: &str, set: &StatefulSet) -> Option<Workload> {
     })
 }
 
-/// The StatefulSet of a shard. `sets` must be in order of their names.
+/// Finds a shard's StatefulSet. `sets` must be sorted by name.
 fn set_of<'a>(cluster: &str, shard: u16, sets: &'a [Arc<StatefulSet>]) -> Option<&'a Arc<StatefulSet>> {
     let name = names::shard(cluster, shard);
     let at = sets.binary_search_by(|set| set.metadata.name.as_deref().cmp(&Some(&name)));
     at.ok().and_then(|at| sets.get(at))
 }
 
-/// The node of a pod, if it belongs to the cluster. The name tells, since labels can be lost. `sets` must be in order
-/// of their names.
+/// Returns the node for a pod that belongs to the cluster. Membership is determined by name, because labels
+/// can be removed. `sets` must be sorted by name.
 #[must_use]
 pub fn node(cluster: &str, namespace: &str, pod: &Pod, sets: &[Arc<StatefulSet>]) -> Option<SightedNode> {
     let name = pod.name_any();
@@ -92,12 +93,12 @@ fn shard_of(cluster: &str, set: &StatefulSet) -> Option<u16> {
     names::shard_of_set(cluster, &set.name_any())
 }
 
-/// Whether the status of a StatefulSet is about its present spec.
+/// Whether a StatefulSet's status reflects its current spec.
 fn is_observed(set: &StatefulSet) -> bool {
     set.status.as_ref().is_some_and(|status| status.observed_generation >= set.metadata.generation)
 }
 
-/// Whether a pod was made from the present spec of its StatefulSet.
+/// Determines whether a pod was created from its StatefulSet's current spec.
 #[must_use]
 pub fn template(pod: &Pod, set: Option<&Arc<StatefulSet>>) -> Template {
     let wanted = set.and_then(|set| {
@@ -130,7 +131,8 @@ fn is_stuck(pod: &Pod) -> bool {
     never_ready(status) || (loops && !is_ready)
 }
 
-/// Whether a container beside the node's keeps the pod from being ready. An init container that has succeeded is ready.
+/// Whether a container other than the node is keeping the pod unready. A completed init container counts as
+/// ready.
 fn is_sidecar_down(pod: &Pod) -> bool {
     let lists =
         pod.status.iter().flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
@@ -145,13 +147,13 @@ fn never_ready(status: &PodStatus) -> bool {
     let Some(ready) = ready_condition(status) else { return true };
     let since = ready.last_transition_time.as_ref().map(|time| time.0.as_second());
     let started = status.start_time.as_ref().map(|time| time.0.as_second());
-    // The condition has changed again since the start of the pod, so the pod has been ready.
+    // If the condition has changed again since the pod started, the pod was ready at some point.
     ready.status != "True"
         && since.zip(started).is_none_or(|(since, started)| since - started <= START_SECONDS)
 }
 
-/// Whether a pod is still starting after its predecessor was deleted on purpose: it has not been ready for long, and
-/// has not crashed.
+/// Whether a pod is still starting after a deliberate replacement: it has not crashed, and became ready only
+/// recently or not yet.
 fn is_renewed(pod: &Pod, now: Timestamp) -> bool {
     let Some(status) = &pod.status else { return true };
     let containers = status.container_statuses.iter().flatten();
@@ -159,18 +161,18 @@ fn is_renewed(pod: &Pod, now: Timestamp) -> bool {
         let last = container.last_state.as_ref().and_then(|last| last.terminated.as_ref());
         container.restart_count > 0 || last.is_some()
     };
-    // A pod that stops being ready has failed, or its machine has, unless it is being deleted.
+    // Unless it is being deleted, a pod only turns unready if it or its Kubernetes node has failed.
     let is_meant =
         |ready: &&PodCondition| ready.status == "True" || pod.metadata.deletion_timestamp.is_some();
     let ready = ready_condition(status).filter(is_meant);
     let since = ready.and_then(|ready| Some(ready.last_transition_time.as_ref()?.0));
-    // A node that the kubelet calls ready may need a moment to be in sync.
+    // A node that the kubelet reports as ready may need a moment to get in sync.
     let just_ready = since.is_some_and(|since| now.duration_since(since) < SETTLES);
     (never_ready(status) || just_ready) && !containers.into_iter().any(ended)
 }
 
-/// The shards that can hold no older data: their workload has existed for a while, and none of its volumes is older. An
-/// older volume was retained, or comes from a backup.
+/// Returns the shards that cannot hold pre-existing data: their StatefulSet has existed for a while, and none
+/// of their PVCs predates it. An older PVC was retained or restored from a backup.
 fn new_shards(
     cluster: &str,
     sets: &[Arc<StatefulSet>],
@@ -191,7 +193,8 @@ fn new_shards(
     sets.filter_map(|set| names::shard_of_set(cluster, &set.name_any())).collect()
 }
 
-/// Whether Kubernetes gave up a pod because its machine is silent. The process may still run there.
+/// Whether a pod was garbage collected because its Kubernetes node is unresponsive. The process may still be
+/// running there.
 fn is_given_up(pod: &Pod) -> bool {
     let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     conditions.into_iter().any(|condition| condition.reason.as_deref() == Some("DeletionByPodGC"))
@@ -217,7 +220,7 @@ pub(crate) fn presence(pod: &Pod, container: Option<&ContainerStatus>) -> Presen
     }
 }
 
-/// What the watches show of a cluster, with the pods in `hidden`, which they miss.
+/// Builds a cluster's observed state from the watches, plus the `hidden` pods that they miss.
 #[must_use]
 pub fn sighting(stores: &Stores, namespace: &str, cluster: &str, hidden: &[Arc<Pod>]) -> Sighting {
     let key = (namespace.to_owned(), cluster.to_owned());

@@ -1,6 +1,6 @@
-//! Compares the volumes of nodes with the size in the spec. Pure.
+//! Pure functions that compare node volumes with the size in the spec.
 //!
-//! Volumes can grow and never shrink. But a request for more that has failed can be taken back.
+//! Volumes can grow but never shrink. However, a failed expansion request can be reverted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,30 +17,31 @@ use super::build::Cluster;
 use super::names;
 use crate::crd::{Metadata, Volume, bytes, quantity};
 
-/// How long a file system may take to grow before users are told. Most grow within a minute while they are in use.
+/// How long a file system resize may be pending before that is reported. Most are resized online within a
+/// minute.
 const PENDING_SECONDS: i64 = 120;
 
-/// How many claims a message names.
+/// Maximum number of PVCs listed in messages.
 const SHOWN: usize = 3;
 
-/// The most characters of a driver's error that are shown.
+/// Maximum number of characters quoted from a storage driver's error.
 const LONGEST: usize = 300;
 
-/// The size that a claim requests.
+/// Returns the size that a PVC requests.
 #[must_use]
 pub fn requested(claim: &PersistentVolumeClaim) -> Option<&str> {
     let resources = claim.spec.as_ref()?.resources.as_ref()?;
     resources.requests.as_ref()?.get("storage").map(|quantity| quantity.0.as_str())
 }
 
-/// The size of the claim's volume; `None` before there is one.
+/// Returns a PVC's actual capacity, or `None` if it has no volume yet.
 fn capacity(claim: &PersistentVolumeClaim) -> Option<&str> {
     let capacity = claim.status.as_ref()?.capacity.as_ref()?;
     capacity.get("storage").map(|quantity| quantity.0.as_str())
 }
 
-/// The changes of a cluster's claims. Only claims of wanted nodes get another size. Those of former nodes, and those
-/// that users made, stay as they are.
+/// Returns the changes to a cluster's PVCs. Only the PVCs of desired nodes are resized, not those of removed
+/// nodes or those that users created.
 pub(super) fn changes<'a>(
     cluster: &'a Cluster,
     workloads: &'a [Workload],
@@ -62,7 +63,8 @@ pub(super) fn changes<'a>(
     })
 }
 
-/// Gives a claim the labels and annotations of the spec. A digest of them shows later which ones are to be removed.
+/// Returns the change that applies the spec's labels and annotations to a PVC. Their digest is stored so that
+/// later removals are detected.
 fn describe(claim: &PersistentVolumeClaim, volume: &Volume) -> Option<Change> {
     let Metadata { labels, mut annotations } = volume.metadata.clone();
     let before = claim.annotations().get(names::APPLIED);
@@ -79,7 +81,7 @@ fn describe(claim: &PersistentVolumeClaim, volume: &Volume) -> Option<Change> {
         !annotations.is_empty() && has(claim.labels(), &labels) && has(claim.annotations(), &annotations);
     let name = claim.name_any();
     (!is_done).then(|| {
-        // With the UID, no claim is created and no later one of this name is changed.
+        // Including the UID prevents creating a PVC, or modifying a recreated one with the same name.
         let metadata =
             json!({ "name": name, "uid": claim.uid(), "labels": labels, "annotations": annotations });
         Change::Describe { name, metadata }
@@ -88,25 +90,25 @@ fn describe(claim: &PersistentVolumeClaim, volume: &Volume) -> Option<Change> {
 
 fn resize(claim: &PersistentVolumeClaim, size: &str) -> Option<Change> {
     let name = claim.name_any();
-    // The size in a claim cannot be changed before there is a volume.
+    // A PVC cannot be resized until it is bound.
     let has = quantity(capacity(claim)?)?;
     let (wanted, asked) = (quantity(size)?, quantity(requested(claim)?)?);
     if asked < wanted {
         return Some(Change::Grow { name, size: size.to_owned() });
     }
-    // Somebody may have requested more by hand, and the volume is just growing.
+    // Leave the request alone if someone raised it manually and the expansion may still be in progress.
     let in_vain =
         claim.annotations().get(names::GROWS_TO).map(String::as_str) == requested(claim) || is_refused(claim);
     if asked <= wanted || asked <= has || !in_vain {
         return None;
     }
-    // Kubernetes accepts a smaller request only if it exceeds the present size.
+    // Kubernetes only accepts a reduced request if it still exceeds the current capacity.
     let least = has + 1.0;
     let size = if wanted >= least { size.to_owned() } else { format!("{least:.0}") };
     (asked > least).then_some(Change::TakeBack { name, size })
 }
 
-/// A condition of a claim that holds.
+/// Finds a PVC condition of one of these types whose status is True.
 fn condition<'a>(
     claim: &'a PersistentVolumeClaim,
     types: &[&str],
@@ -119,13 +121,13 @@ fn failure(claim: &PersistentVolumeClaim) -> Option<&PersistentVolumeClaimCondit
     condition(claim, &["ControllerResizeError", "NodeResizeError"])
 }
 
-/// Whether the driver or the machine failed to let the volume grow.
+/// Whether volume expansion failed in the driver or on the Kubernetes node.
 fn is_refused(claim: &PersistentVolumeClaim) -> bool {
     let statuses = claim.status.iter().flat_map(|status| status.allocated_resource_statuses.iter().flatten());
     failure(claim).is_some() || statuses.into_iter().any(|(_, status)| status.ends_with("Infeasible"))
 }
 
-/// A problem for volumes that cannot be created, or do not reach the size in the spec.
+/// Reports volumes that cannot be provisioned or do not reach the size in the spec.
 pub(super) fn problems(
     cluster: &Cluster,
     claims: &[Arc<PersistentVolumeClaim>],
@@ -138,7 +140,7 @@ pub(super) fn problems(
     let more = messages.len().saturating_sub(SHOWN);
     messages.truncate(SHOWN);
     if more > 0 {
-        messages.push(format!("{more} more volumes do not grow"));
+        messages.push(format!("{more} more volumes have not been expanded"));
     }
     messages.into_iter().map(|message| Problem { reason: "VolumeTooSmall".into(), message }).collect()
 }
@@ -151,8 +153,8 @@ fn trouble(claim: &PersistentVolumeClaim, size: &str, now: Timestamp) -> Option<
             let node = name.trim_start_matches(names::VOLUME).trim_start_matches('-');
             let set = node.rsplit_once('-').map_or(node, |(set, _)| set);
             format!(
-                "PersistentVolumeClaim {name} waits for a volume of {asked}, and cannot ask for less: delete it, StatefulSet {set} and \
-                 pod {node}; they are made anew"
+                "PersistentVolumeClaim {name} is waiting for a volume of {asked}, and its request cannot \
+                 be reduced: delete it, StatefulSet {set} and pod {node}; they will be recreated"
             )
         });
     };
@@ -162,20 +164,22 @@ fn trouble(claim: &PersistentVolumeClaim, size: &str, now: Timestamp) -> Option<
     if let Some(failure) = failure(claim) {
         let why: String = failure.message.iter().flat_map(|text| text.chars()).take(LONGEST).collect();
         return Some(format!(
-            "PersistentVolumeClaim {name} does not grow from {has} to {size}: {why}; set spec.storage.volume.size to a size that is available"
+            "PersistentVolumeClaim {name} cannot grow from {has} to {size}: {why}; set \
+             spec.storage.volume.size to a size that is available"
         ));
     }
     let pending = condition(claim, &["FileSystemResizePending"])?;
     let since = pending.last_transition_time.as_ref()?.0;
     (now.as_second() - since.as_second() >= PENDING_SECONDS).then(|| {
         format!(
-            "PersistentVolumeClaim {name} grows from {has} to {size} when its pod starts anew: delete the pods of the shard one by one, \
-             replicas first"
+            "PersistentVolumeClaim {name} will grow from {has} to {size} when its pod is recreated: \
+             delete the shard's pods one by one, replicas first"
         )
     })
 }
 
-/// The size of the smallest volume of a wanted node. The spec may ask for no less.
+/// Returns the size of the smallest volume among the desired nodes, which is the minimum that the spec may
+/// request.
 #[must_use]
 pub fn smallest(cluster: &Cluster, claims: &[Arc<PersistentVolumeClaim>]) -> Option<String> {
     let is_wanted = |claim: &&Arc<PersistentVolumeClaim>| {
@@ -189,7 +193,8 @@ pub fn smallest(cluster: &Cluster, claims: &[Arc<PersistentVolumeClaim>]) -> Opt
     sizes.min_by(|one, other| one.0.total_cmp(&other.0)).map(|(_, size)| size.to_owned())
 }
 
-/// The bytes of each node's volume, by the node's name: those of the spec, or fewer while the volume has not grown.
+/// Returns each node's volume size in bytes, keyed by node name. This is the spec's size, or less while
+/// expansion is pending.
 pub(super) fn sizes(
     cluster: &Cluster,
     nodes: impl Iterator<Item = String>,
@@ -221,7 +226,7 @@ mod tests {
         shop(testing::cluster(&format!("storage: {{volume: {{size: {size}}}}}")))
     }
 
-    /// A claim with a requested size and a present size. Its condition holds since 1970.
+    /// A PVC with the given request and capacity. Its condition has been True since 1970.
     fn claim(
         name: &str,
         asked: &str,
@@ -252,16 +257,16 @@ mod tests {
     fn growth_that_was_in_vain_is_taken_back() {
         let name = "data-shop-0-1";
         let grow = |size: &str| Some(format!("grow PersistentVolumeClaim {name} to {size}"));
-        let back = |size: &str| Some(format!("have PersistentVolumeClaim {name} ask for {size} again"));
+        let back = |size: &str| Some(format!("reset the request of PersistentVolumeClaim {name} to {size}"));
         let failed = Some("ControllerResizeError");
         let cases = [
             ("20Gi", claim(name, "10Gi", Some("10Gi"), None), grow("20Gi")),
             ("20Gi", claim(name, "20Gi", Some("10Gi"), failed), None),
             ("15Gi", claim(name, "100Ti", Some("10Gi"), failed), back("15Gi")),
-            // Kubernetes refuses a request for exactly the present size.
+            // Kubernetes rejects a request for exactly the current capacity.
             ("10Gi", claim(name, "100Ti", Some("10Gi"), failed), back("10737418241")),
             ("10Gi", claim(name, "10737418241", Some("10Gi"), failed), None),
-            ("10Gi", claim(name, "20Gi", Some("10Gi"), None), None), // somebody makes it grow by hand
+            ("10Gi", claim(name, "20Gi", Some("10Gi"), None), None), // manual expansion
             ("10Gi", claim(name, "20Gi", Some("20Gi"), failed), None),
             ("10Gi", claim(name, "20Gi", None, None), None),
             ("20Gi", claim(name, "10Gi", None, None), None),
@@ -284,11 +289,11 @@ mod tests {
         };
         let claim = |asked, has, condition| claim("data-shop-0-1", asked, has, condition);
         let text = told(claim("20Gi", Some("10Gi"), Some("ControllerResizeError")), 0).unwrap();
-        assert!(text.contains("data-shop-0-1 does not grow from 10Gi to 20Gi: no room; set spec."), "{text}");
+        assert!(text.contains("data-shop-0-1 cannot grow from 10Gi to 20Gi: no room; set spec."), "{text}");
         let pending = Some("FileSystemResizePending");
         assert_eq!(told(claim("20Gi", Some("10Gi"), pending), 119), None, "it may be growing");
         let text = told(claim("20Gi", Some("10Gi"), pending), 120).unwrap();
-        assert!(text.contains("when its pod starts anew"), "{text}");
+        assert!(text.contains("when its pod is recreated"), "{text}");
         assert_eq!(told(claim("20Gi", Some("20Gi"), pending), 999), None);
         assert_eq!(told(claim("20Gi", Some("10Gi"), None), 999), None);
         assert_eq!(told(claim("20Gi", None, None), 999), None, "the pod tells what it waits for");

@@ -1,10 +1,10 @@
-//! The operator's votes: in elections of shards with an even number of nodes, and on who founds a shard. Each vote is
-//! stored in an annotation of the shard's StatefulSet, so that the next operator knows of it. The API server refuses a
-//! write if the object has changed since it was read.
+//! Stores the operator's witness votes, which it casts in shards with an even number of nodes and when a
+//! shard is bootstrapped. Each vote is stored in an annotation on the shard's StatefulSet so that the next
+//! operator sees it. Writes use optimistic concurrency.
 //!
-//! An operator that was suspended may vote before it notices that another one has replaced it, and has granted a lease
-//! since. So after a vote is stored, the operator checks that it still holds its Lease. Only then does the vote count:
-//! whoever gets the Lease later reads the vote first.
+//! An operator that was suspended may vote before noticing that another operator has replaced it and granted
+//! a lease. A vote therefore only counts if the operator still holds its Lease after storing it. Any later
+//! Lease holder is then guaranteed to read the vote.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use super::{apply, names};
 /// The annotation that stores the vote.
 const VOTE: &str = "kvcluster.io/witness-vote";
 
-/// The field manager that keeps the vote of a new StatefulSet, see [`hold`].
+/// The field manager that preserves the vote on a new StatefulSet. See [`hold`].
 const KEEPER: &str = "kv-operator-votes";
 
-/// How many attempts to store a vote may fail because of other writes to the same object.
+/// Maximum number of attempts to store a vote when writes conflict.
 const TRIES: usize = 5;
 
 /// Why a vote was not stored.
@@ -36,22 +36,22 @@ pub enum WitnessError {
     /// The object could not be read or written.
     #[error(transparent)]
     Apply(#[from] apply::ApplyError),
-    /// Another operator voted meanwhile.
-    #[error("another operator has voted in shard {shard}, under epoch {}", .vote.epoch)]
+    /// Another operator has voted in the meantime.
+    #[error("another operator has already voted in shard {shard} for epoch {}", .vote.epoch)]
     Outvoted {
         /// The shard.
         shard: u16,
         /// The other operator's vote.
         vote: Vote,
     },
-    /// Another operator has taken the place of this one.
-    #[error("another operator acts by now: the vote in shard {shard} does not count")]
+    /// Another operator has become the leader.
+    #[error("another operator is now the leader, so the vote in shard {shard} does not count")]
     Replaced {
         /// The shard.
         shard: u16,
     },
-    /// Others kept changing the object.
-    #[error("the vote in shard {shard} could not be kept: StatefulSet {name} changes all the time")]
+    /// Every attempt conflicted with another write.
+    #[error("cannot store the vote in shard {shard}: StatefulSet {name} keeps changing")]
     Busy {
         /// The shard.
         shard: u16,
@@ -60,26 +60,26 @@ pub enum WitnessError {
     },
 }
 
-/// The votes of this operator and of those before it.
+/// The votes cast by this operator and its predecessors.
 pub struct Witness {
-    /// The last known vote in each shard; `None` before they were read.
+    /// The last known vote in each shard, or `None` until the votes are first read.
     votes: Mutex<Option<BTreeMap<u16, Vote>>>,
     /// The operator's Lease; `None` if there is only one operator.
     pub lease: Option<Held>,
 }
 
 impl Witness {
-    /// The votes of an operator that acts as long as it holds `lease`.
+    /// Creates the witness for an operator that is the leader while it holds `lease`.
     #[must_use]
     pub fn new(lease: Option<Held>) -> Self {
         Self { votes: Mutex::default(), lease }
     }
 
-    /// All votes. The first call reads them from the API server. Later calls also take in those in `sets`: another
-    /// operator may have voted, or the answer to a vote was lost.
+    /// Returns all votes. The first call reads them from the API server. Later calls merge in the votes from
+    /// `sets`, in case another operator has voted or the response to a write was lost.
     ///
     /// # Errors
-    /// If the votes cannot be read.
+    /// Fails if the votes cannot be read.
     pub async fn votes(
         &self,
         client: &Client,
@@ -108,7 +108,8 @@ impl Witness {
         Ok(found)
     }
 
-    /// Adds the shard's vote to a change that creates a StatefulSet: somebody may have deleted the one that had it.
+    /// Adds the shard's vote to a change that creates a StatefulSet, in case the StatefulSet that stored it
+    /// was deleted.
     pub async fn endow(&self, cluster: &Cluster, change: &Change) -> Change {
         let mut change = change.clone();
         if let Change::Apply { built, field: None } = &mut change
@@ -121,11 +122,11 @@ impl Witness {
         change
     }
 
-    /// Stores a vote, and makes sure that it counts.
+    /// Stores a vote and confirms that this operator is still the leader.
     ///
     /// # Errors
-    /// If it cannot be stored, if another operator has voted under this epoch or a newer one, or if another operator
-    /// has replaced this one.
+    /// Fails if the vote cannot be stored, or if another operator has voted in this or a later epoch or has
+    /// become the leader.
     pub async fn vote(
         &self,
         client: &Client,
@@ -184,9 +185,9 @@ fn shard_of(cluster: &Cluster, built: &Built) -> Option<u16> {
     (built.kind == Kind::StatefulSet).then(|| names::shard_of_set(&cluster.name, &built.name))?
 }
 
-/// Keeps the vote that a StatefulSet was created with. The next apply lacks the vote, and so would remove it, unless
-/// another field manager owns the annotation, too.
-/// Fails if the API server does not answer.
+/// Preserves the vote that a StatefulSet was created with by making a second field manager own the
+/// annotation. Otherwise the next apply, which omits the vote, would remove it. Fails if the API server does
+/// not respond.
 pub(super) async fn hold(client: &Client, set: &StatefulSet) -> Result<(), apply::ApplyError> {
     let Some(vote) = set.annotations().get(VOTE) else { return Ok(()) };
     let (name, namespace) = (set.name_any(), set.namespace().unwrap_or_default());
@@ -195,7 +196,8 @@ pub(super) async fn hold(client: &Client, set: &StatefulSet) -> Result<(), apply
     let patch = json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata });
     match api.patch_metadata(&name, &PatchParams::apply(KEEPER), &Patch::Apply(patch)).await {
         Ok(_) => Ok(()),
-        // A newer vote is there, which no apply removes; or another StatefulSet, which the next pass will see.
+        // Either there is a newer vote, which an apply does not remove, or the StatefulSet was recreated,
+        // which the next pass will see.
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
         Err(source) => Err(apply::failed("annotate", "StatefulSet", &name, source)),
     }

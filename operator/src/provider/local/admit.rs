@@ -1,5 +1,5 @@
-//! Takes a KvCluster into the folder of a local cluster, by the rules of an API server. If anything is wrong, the whole
-//! KvCluster is refused, and the running cluster stays as it is.
+//! Admission for local clusters: validates a KvCluster as an API server would, and stores it in the cluster
+//! directory. An invalid KvCluster is rejected as a whole, leaving the running cluster unchanged.
 
 use std::path::PathBuf;
 
@@ -14,13 +14,14 @@ use crate::quote::quoted_path;
 use crate::restore::{Record, Stage, under_way};
 use crate::wish::annotation;
 
-/// The beginning of the names of annotations that the operator or its commands set.
+/// Prefix of the annotations that the operator and its commands set.
 const OURS: &str = "kvcluster.io/";
 
-/// The most nodes of a local cluster. A higher number is a mistake: no machine could run so many.
+/// Maximum number of nodes in a local cluster. A higher number must be a mistake, because no single host
+/// could run that many.
 const MOST_NODES: u32 = 200;
 
-/// Why a KvCluster was refused.
+/// Why a KvCluster was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmitError {
     /// The file cannot be read.
@@ -36,21 +37,21 @@ pub enum AdmitError {
     Invalid {
         /// Name of the file.
         place: String,
-        /// The fields that are wrong.
+        /// The invalid fields.
         fields: Vec<InvalidField>,
     },
-    /// The folder cannot be used.
+    /// The cluster directory cannot be used.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The folder has nodes, and its `cluster.yaml` is gone.
+    /// The directory contains nodes, but its `cluster.yaml` is missing.
     #[error(
-        "{path} is gone, though {} holds nodes of that cluster: put it back, or stop them and remove their data with \
-         `kv-operator local down --purge --dir {}`", .dir.display(), quoted_path(.dir)
+        "{path} is missing, but {} still contains the cluster's nodes: restore the file, or stop the \
+         nodes and remove their data with `kv-operator local down --purge --dir {}`", .dir.display(), quoted_path(.dir)
     )]
     Gone {
         /// The file.
         path: PathBuf,
-        /// The folder.
+        /// The cluster directory.
         dir: PathBuf,
     },
     /// The KvCluster could not be written as YAML.
@@ -58,20 +59,20 @@ pub enum AdmitError {
     Unwritable(String),
 }
 
-/// The KvCluster of a folder, and its spec for the planner; `None` if the folder is new.
+/// Loads the stored KvCluster and its spec for the planner. Returns `None` for a new directory.
 ///
 /// # Errors
-/// If the KvCluster cannot be read, or is not valid.
+/// Fails if the KvCluster is unreadable or invalid.
 pub fn load(layout: &Layout) -> Result<Option<(KvCluster, ClusterSpec)>, AdmitError> {
     let path = layout.cluster();
     let Some(text) = read(&path)? else { return Ok(None) };
     parse(&text, &path.display().to_string()).map(Some)
 }
 
-/// Reads and checks a KvCluster.
+/// Parses and validates a KvCluster.
 ///
 /// # Errors
-/// If it cannot be read, or is not valid.
+/// Fails if the KvCluster is malformed or invalid.
 pub fn parse(text: &str, place: &str) -> Result<(KvCluster, ClusterSpec), AdmitError> {
     let cluster = crd::read(text)
         .map_err(|error| AdmitError::Unreadable { place: place.to_owned(), source: Box::new(error) })?;
@@ -79,16 +80,16 @@ pub fn parse(text: &str, place: &str) -> Result<(KvCluster, ClusterSpec), AdmitE
     Ok((cluster, spec))
 }
 
-/// Replaces the folder's KvCluster, and the Secrets that stand in the same file. Adds what an API server would: a UID,
-/// the time of creation, and a generation that grows with each change of the spec.
+/// Stores a KvCluster and any Secrets in the same manifest. Like an API server, it adds a UID, a creation
+/// timestamp, and a generation that increases with each spec change.
 ///
 /// # Errors
-/// If the KvCluster is not valid, or the folder cannot be written.
+/// Fails if the KvCluster is invalid or the directory is not writable.
 pub fn admit(layout: &Layout, text: &str, place: &str) -> Result<(KvCluster, ClusterSpec), AdmitError> {
     admit_over(layout, text, place, None)
 }
 
-/// Like [`admit`], for a text that was made from this generation of the folder's KvCluster. It is refused if there is a later one.
+/// Like [`admit`], but rejects the manifest if the stored KvCluster has changed since `generation`.
 pub(crate) fn admit_over(
     layout: &Layout,
     text: &str,
@@ -107,7 +108,7 @@ pub(crate) fn admit_over(
     if generation.is_some() && old.as_ref().is_some_and(|old| old.metadata.generation != generation) {
         fields.push(InvalidField {
             field: "spec".into(),
-            reason: "somebody has changed it meanwhile; try again".into(),
+            reason: "was modified in the meantime; try again".into(),
         });
     }
     if !fields.is_empty() {
@@ -124,7 +125,7 @@ pub(crate) fn admit_over(
             keep_ours(old, meta);
         }
         None if !layout.node_names()?.is_empty() => {
-            // With a new UID it would be another cluster, beside nodes that may still run.
+            // A new UID would create a different cluster while the old nodes may still be running.
             return Err(AdmitError::Gone { path: layout.cluster(), dir: layout.dir().to_owned() });
         }
         None => {
@@ -139,14 +140,14 @@ pub(crate) fn admit_over(
             layout.save_secret(&name, &key, &value)?;
         }
     }
-    // No `up` may run that knows the spec before a pause.
+    // Save the pre-pause spec here, because there may be no running `up` to remember it.
     super::lifecycle::in_force(layout, &cluster, &old.as_ref().unwrap_or(&cluster).spec)?;
     save(layout, &cluster)?;
     Ok((cluster, spec))
 }
 
-/// Keeps the annotations of the operator and its commands, as `kubectl apply` does: wishes for a master, and the record
-/// of a used permission.
+/// Preserves annotations set by the operator and its commands, as `kubectl apply` does. These include
+/// switchover requests and the record of a used forced failover.
 fn keep_ours(old: &KvCluster, meta: &mut ObjectMeta) {
     let ours = old.metadata.annotations.iter().flatten().filter(|(name, _)| name.starts_with(OURS));
     let ours: Vec<_> = ours.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -156,10 +157,10 @@ fn keep_ours(old: &KvCluster, meta: &mut ObjectMeta) {
     }
 }
 
-/// Writes the folder's KvCluster again if the file is gone. Returns false if it is there.
+/// Restores the KvCluster file if it is missing. Returns false if it exists.
 ///
 /// # Errors
-/// If the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn restore(layout: &Layout, cluster: &KvCluster) -> Result<bool, AdmitError> {
     let _alone = layout.edit()?;
     let gone = !layout.cluster().exists();
@@ -174,19 +175,19 @@ fn save(layout: &Layout, cluster: &KvCluster) -> Result<(), AdmitError> {
     Ok(write(&layout.cluster(), text.as_bytes())?)
 }
 
-/// Asks for `node` as the master of a shard. Without a node, takes back the wish.
+/// Requests a switchover to `node`, or withdraws the request if `node` is `None`.
 ///
 /// # Errors
-/// If the folder cannot be read or written.
+/// Fails if the directory cannot be read or written.
 pub fn wish(layout: &Layout, shard: u16, node: Option<&str>) -> Result<(), AdmitError> {
     annotate(layout, &annotation(shard), |_| Some(node.map(str::to_owned)))
 }
 
-/// Sets or removes an annotation of the folder's KvCluster. `change` gets the present metadata, and returns `None` to
-/// leave the annotation as it is.
+/// Sets or removes an annotation on the stored KvCluster. `change` receives the current metadata and returns
+/// `None` to leave the annotation unchanged.
 ///
 /// # Errors
-/// If the folder cannot be read or written.
+/// Fails if the directory cannot be read or written.
 pub fn annotate(
     layout: &Layout,
     name: &str,
@@ -204,7 +205,7 @@ pub fn annotate(
     save(layout, &cluster)
 }
 
-/// The present time, in whole seconds as Kubernetes writes it.
+/// Returns the current time, truncated to seconds like a Kubernetes timestamp.
 #[must_use]
 pub fn now() -> Timestamp {
     let now = Timestamp::now();
@@ -214,12 +215,14 @@ pub fn now() -> Timestamp {
 fn too_many(spec: &ClusterSpec) -> Option<InvalidField> {
     let nodes = u32::from(spec.shards) * u32::from(spec.nodes_per_shard());
     let reason = || {
-        format!("with their replicas these would be {nodes} processes; {MOST_NODES} can run on one machine")
+        format!(
+            "would need {nodes} processes including replicas; the limit for a local cluster is {MOST_NODES}"
+        )
     };
     (nodes > MOST_NODES).then(|| InvalidField { field: "spec.shards".into(), reason: reason() })
 }
 
-/// The fields that must not change in an existing cluster, as far as they concern local processes.
+/// Returns the changes to immutable fields, limited to the fields that apply to local clusters.
 fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
     let mut fields = Vec::new();
     let mut require = |holds: bool, field: &str, reason: String| {
@@ -231,7 +234,11 @@ fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
     require(
         name(old) == name(new),
         "metadata.name",
-        format!("the folder holds the cluster {:?}; choose another --dir for {:?}", name(old), name(new)),
+        format!(
+            "the directory already contains the cluster {:?}; choose another --dir for {:?}",
+            name(old),
+            name(new)
+        ),
     );
     let volumes = (old.volume(), new.volume());
     require(
@@ -242,7 +249,7 @@ fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
                 "cannot be removed after creation; keep `storage: {{volume: {{size: {}}}}}` in the spec",
                 volume.size
             ),
-            None => "cannot be added after creation; a cluster in another --dir can have one".into(),
+            None => "cannot be added after creation; create a new cluster in another --dir".into(),
         },
     );
     let size = |cluster: &KvCluster| cluster.volume().and_then(|volume| crd::quantity(&volume.size));
@@ -255,7 +262,7 @@ fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
     fields
 }
 
-/// Why `spec.restore` must not change like this.
+/// Returns the reason if this change to `spec.restore` is not allowed.
 fn restore_refusal(old: &KvCluster, new: &KvCluster) -> Option<&'static str> {
     let (was, record) = (old.spec.added::<Restore>(), Record::of(old));
     let stage = record.as_ref().map(|record| record.stage);
@@ -288,7 +295,7 @@ mod tests {
         let (later, _) = admit_over(&layout, &text("a", "{shards: 3}"), "f", Some(1)).unwrap();
         let error =
             admit_over(&layout, &text("a", "{shards: 2, replicasPerShard: 2}"), "f", Some(1)).unwrap_err();
-        assert!(error.to_string().contains("changed it meanwhile"), "{error}");
+        assert!(error.to_string().contains("modified in the meantime"), "{error}");
         assert_eq!(load(&layout).unwrap().unwrap().0, later);
     }
 
@@ -315,11 +322,7 @@ mod tests {
         for (name, spec, field) in [
             ("b", "{shards: 2}", "metadata.name"),
             ("a", "{shards: 0}", "spec.shards"),
-            (
-                "a",
-                "{shards: 101, replicasPerShard: 1}",
-                "spec.shards: with their replicas these would be 202 processes",
-            ),
+            ("a", "{shards: 101, replicasPerShard: 1}", "spec.shards: would need 202 processes"),
             ("a", "{shards: 2, storage: {volume: {size: 1Gi}}}", "spec.storage.volume"),
             ("a", "{shards: 2, config: {nonsense: 1}}", "spec.config.nonsense"),
             ("a", "{shards: 2, replica: 1}", "spec.replica"),

@@ -1,26 +1,26 @@
-//! How long to wait before a node that has ended is started again. The times grow as those of a kubelet.
+//! Restart backoff for a process that has exited. The delays grow exponentially, like the kubelet's.
 
 use std::time::Duration;
 
 const FIRST: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(10);
 
-/// After running for this long, a process counts as sound again.
+/// A process that has run for this long is considered healthy again.
 const SOUND: Duration = Duration::from_secs(10);
 
-/// Pauses between starts: they double from 1 s up to 10 s, and begin anew after a process has run for 10 s.
+/// Delay between restarts. It doubles from 1 s up to 10 s, and resets once a process has run for 10 s.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backoff {
     last: Option<Duration>,
 }
 
 impl Backoff {
-    /// Whether the process has ended early several times in a row.
+    /// Whether the process has exited early several times in a row.
     pub fn is_growing(self) -> bool {
         self.last.is_some_and(|last| last > FIRST)
     }
 
-    /// The pause after a process that ran for `ran`.
+    /// Returns the delay before restarting a process that ran for `ran`.
     pub fn after(&mut self, ran: Duration) -> Duration {
         let wait = match self.last {
             Some(last) if ran < SOUND => (last * 2).min(LONGEST),

@@ -1,4 +1,4 @@
-//! The `kv-backup` of a local cluster: its process, its configuration, and the backups that users have asked for.
+//! Manages a local cluster's `kv-backup`: its process, its configuration, and pending backup requests.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use super::process::Record;
 use crate::provider::SightedBackup;
 use crate::provider::backup::{Archiving, BackupPlace, BackupWork, PROGRAM};
 
-/// The most requests that are passed on at a time.
+/// Maximum number of backup requests forwarded at a time.
 const MOST_REQUESTS: usize = 64;
 
 /// The name of a cluster's `kv-backup` in events and logs.
@@ -25,12 +25,12 @@ pub(crate) fn name(cluster: &str) -> String {
     format!("{cluster}-backup")
 }
 
-/// Where it listens. Only nodes and operator connect, so `--bind` adds nothing.
+/// Returns the listen address. Only the nodes and the operator connect, so `--bind` does not apply.
 pub(crate) fn address(base_port: u16) -> (String, u16) {
     (Ipv4Addr::LOCALHOST.to_string(), base_port.saturating_add(BACKUP_OFFSET))
 }
 
-/// Its log.
+/// Path of the `kv-backup` log.
 pub(crate) fn log(layout: &Layout) -> PathBuf {
     layout.backup().join("backup.log")
 }
@@ -40,29 +40,29 @@ fn files(layout: &Layout) -> Files {
     Files { config, log: log(layout), process, arguments: &["run", "--config"] }
 }
 
-/// Its process, if it runs.
+/// Returns the `kv-backup` process, if it is running.
 pub(crate) fn running(layout: &Layout) -> Option<Record> {
     files(layout).running()
 }
 
-/// The folder with an empty file for each backup that is asked for.
+/// Directory that holds an empty file for each requested backup.
 fn requests(layout: &Layout) -> PathBuf {
     layout.backup().join("requests")
 }
 
-/// Asks `up` for a backup. The request ends when the backup is complete.
+/// Requests a backup from `up`. The request is removed when the backup completes.
 pub(crate) fn request(layout: &Layout, name: &str) -> Result<(), LayoutError> {
     create_dir(&requests(layout))?;
     let path = requests(layout).join(name);
     std::fs::write(&path, b"").map_err(|source| LayoutError::Write { path, source })
 }
 
-/// Takes a request back.
+/// Withdraws a backup request.
 pub(crate) fn withdraw(layout: &Layout, name: &str) -> Result<(), LayoutError> {
     remove(&requests(layout).join(name))
 }
 
-/// The names of the backups that are asked for.
+/// Returns the names of the requested backups.
 pub(super) fn requested(layout: &Layout) -> Vec<String> {
     let files = std::fs::read_dir(requests(layout)).into_iter().flatten().flatten();
     files
@@ -72,26 +72,27 @@ pub(super) fn requested(layout: &Layout) -> Vec<String> {
         .collect()
 }
 
-/// Ends the requests whose backups are complete. Otherwise they would be made again after their retention.
+/// Removes the requests for completed backups. Otherwise they would be taken again once retention deletes
+/// them.
 pub(super) fn end_requests(layout: &Layout, report: &Report) {
     let is_made =
         |name: &String| report.archive.iter().flat_map(|all| &all.backups).any(|made| made.name == *name);
-    // A request that cannot be removed now is found again with the next report.
+    // A failed removal is retried with the next report.
     requested(layout).into_iter().filter(is_made).for_each(|name| _ = withdraw(layout, &name));
 }
 
-/// What is seen of it; `state` is `None` before the first nodes.
+/// Returns the observed state of `kv-backup`. `state` is `None` until the first nodes have started.
 pub(super) fn sighted(base_port: u16, state: Option<State>) -> SightedBackup {
     let mut seen = SightedBackup { source: Some(address(base_port)), ..SightedBackup::default() };
     if let Some(State { presence, record, problem }) = state {
         seen.address = (presence == Presence::Running).then(|| address(base_port));
         seen.restore_id = record.and_then(|record| Some(record.template?.split_once(' ')?.1.to_owned()));
-        seen.problem = problem.map(|why| format!("{PROGRAM} does not run: {why}"));
+        seen.problem = problem.map(|why| format!("{PROGRAM} is not running: {why}"));
     }
     seen
 }
 
-/// The program for its keeper.
+/// The [`Program`] implementation for `kv-backup`.
 pub(super) struct BackupProgram {
     pub cluster: String,
     pub layout: Layout,
@@ -117,7 +118,7 @@ impl BackupProgram {
 
 impl Program for BackupProgram {
     const FILE: &'static str = PROGRAM;
-    const REMEDY: &'static str = "do without spec.backup, spec.restore and spec.sites";
+    const REMEDY: &'static str = "remove spec.backup, spec.restore and spec.sites";
     const EVENTS: [&'static str; 3] =
         ["BackupProgramStarted", "BackupProgramExited", "BackupProgramNotStarted"];
 
@@ -133,7 +134,8 @@ impl Program for BackupProgram {
         files(&self.layout)
     }
 
-    /// A digest, and after a space the id of the restore. The nodes are no part of it: the program learns of them by itself.
+    /// Returns a digest of the settings, followed by a space and the restore ID if there is one. The node
+    /// list is excluded because `kv-backup` discovers nodes automatically.
     fn template(&self, launch: &Launch) -> Option<String> {
         let work = Archiving::of(&launch.config).work?;
         let parts = (self.settings(&work, launch, Vec::new()), &launch.restarted);

@@ -9,50 +9,52 @@ use super::ports::PortError;
 /// Why the local provider failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
-    /// A file of the cluster's folder cannot be used.
+    /// A file in the cluster directory cannot be used.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The KvCluster in the folder is missing or not valid.
+    /// The stored KvCluster is missing or invalid.
     #[error(transparent)]
     Admit(#[from] admit::AdmitError),
-    /// The password of the source is missing.
+    /// The source's password is missing.
     #[error(
-        "spec.source.secretRef.name: without Kubernetes the password of the source is read from {0}, and its user, if it \
-         is not the default one, from the file username beside it; put it there"
+        "spec.source.secretRef.name: in local mode, the source's password is read from {0}; create that \
+         file, plus a file named username in the same directory for a non-default user"
     )]
     NoSecret(PathBuf),
-    /// The certificates of the source are missing.
+    /// The source's certificates are missing.
     #[error(
-        "spec.source.tls.secretRef.name: without Kubernetes the authorities that sign the source's certificate are read from \
-         {0}, and the certificate that it asks for, if it does, from the files tls.crt and tls.key beside it; put them there, in PEM"
+        "spec.source.tls.secretRef.name: in local mode, the source's CA certificates are read from {0}, \
+         and the client certificate, if required, from tls.crt and tls.key in the same directory; create \
+         these files in PEM format"
     )]
     NoCertificates(PathBuf),
-    /// The spec names an issuer of cert-manager.
+    /// The spec references a cert-manager issuer.
     #[error(
-        "cert-manager needs Kubernetes; use spec.tls.secretRef, or neither field for a CA of the operator"
+        "cert-manager needs Kubernetes; use spec.tls.secretRef, or omit both fields to use an \
+         operator-managed CA"
     )]
     NoIssuer,
-    /// A Secret of the user has a name that the operator needs.
-    #[error("the operator needs the folder {0} for a Secret of its own; give your Secret another name")]
+    /// A user's Secret has a name that the operator needs.
+    #[error("the operator needs the directory {0} for its own Secret; rename your Secret")]
     SecretTaken(PathBuf),
-    /// The folder is a copy of one whose nodes run.
+    /// The directory is a copy of a running cluster's directory.
     #[error(
-        "{dir} is a copy of a cluster that runs: the process {pid} works in {other}; two of the same nodes must not run. Stop \
-         that cluster with `kv-operator local down` first, or make a new one in another folder with `kv-operator local up -f \
-         FILE --dir NEW`"
+        "{dir} is a copy of a running cluster (process {pid} is using {other}), and the same node must \
+         not run twice. Stop that cluster with `kv-operator local down` first, or create a new one in \
+         another directory with `kv-operator local up -f FILE --dir NEW`"
     )]
     Copy {
-        /// The folder.
+        /// The cluster directory.
         dir: PathBuf,
-        /// The folder in which a node of the original runs.
+        /// The directory of a running node in the original cluster.
         other: PathBuf,
         /// Process id of that node.
         pid: i32,
     },
-    /// The control password is gone, and a node still uses it.
+    /// The control password file is missing while a node still uses the password.
     #[error(
-        "{path} is gone, and {node} runs (process {pid}), which takes no other password: put the file back, or stop the nodes \
-         with `kv-operator local down`; the next `up` starts them with a new one"
+        "{path} is missing, and {node} is still running with that password (process {pid}): restore the \
+         file, or stop the nodes with `kv-operator local down`; the next `up` will generate a new password"
     )]
     NoControlPassword {
         /// The file.
@@ -62,7 +64,7 @@ pub enum LocalError {
         /// Process id of that node.
         pid: i32,
     },
-    /// A port of a node cannot be used.
+    /// One of a node's ports cannot be used.
     #[error("{node}: {source}")]
     Port {
         /// Name of the node.

@@ -1,4 +1,4 @@
-//! Writes files so that readers never see a part of one.
+//! File helpers. Writes are atomic, so readers never see a partial file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -10,10 +10,10 @@ use serde::de::DeserializeOwned;
 
 use super::layout::LayoutError;
 
-/// 128 random bits from the kernel, in hex.
+/// Returns 128 random bits from the kernel, in hex.
 ///
 /// # Errors
-/// If the kernel provides none.
+/// Fails if `getrandom` fails.
 pub fn random_hex() -> io::Result<String> {
     let mut bytes = [0; 16];
     let mut filled = 0;
@@ -23,18 +23,18 @@ pub fn random_hex() -> io::Result<String> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Creates a folder with its parents.
+/// Creates a directory and its parents.
 ///
 /// # Errors
-/// If it cannot be created.
+/// Fails if a directory cannot be created.
 pub fn create_dir(path: &Path) -> Result<(), LayoutError> {
     fs::create_dir_all(path).map_err(|source| LayoutError::Write { path: path.to_owned(), source })
 }
 
-/// The text of a file; `None` if the file does not exist.
+/// Reads a text file, or returns `None` if it does not exist.
 ///
 /// # Errors
-/// If the file exists and cannot be read.
+/// Fails if the file exists but cannot be read.
 pub fn read(path: &Path) -> Result<Option<String>, LayoutError> {
     decode(path, kv_tls::text)
 }
@@ -52,10 +52,10 @@ fn decode(path: &Path, text: fn(&[u8]) -> io::Result<String>) -> Result<Option<S
     }
 }
 
-/// Writes a file. A reader sees either the old text or the new one.
+/// Writes a file atomically: readers see either the old or the new contents.
 ///
 /// # Errors
-/// If the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn write(path: &Path, bytes: &[u8]) -> Result<(), LayoutError> {
     write_with(path, bytes, 0o644, true)
 }
@@ -71,7 +71,8 @@ pub(super) fn write_with(path: &Path, bytes: &[u8], mode: u32, sync: bool) -> Re
         }
         fs::rename(&temporary, path)?;
         match path.parent().filter(|_| sync) {
-            // Otherwise the old file may return after a power cut, with an older vote of the operator.
+            // Sync the directory, or a power failure could bring back the old file with an older operator
+            // vote.
             Some(dir) => File::open(dir)?.sync_all(),
             None => Ok(()),
         }
@@ -96,23 +97,23 @@ pub(super) fn remove(path: &Path) -> Result<(), LayoutError> {
     }
 }
 
-/// The name that a file has while this process writes it.
+/// Returns the temporary path that this process uses while writing `path`.
 pub(super) fn temporary(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.tmp", std::process::id()));
     path.with_file_name(name)
 }
 
-/// Whether a file with this name was being written.
+/// Whether `name` is a temporary file from an unfinished write.
 pub(super) fn is_temporary(name: &str) -> bool {
     let pid = name.strip_suffix(".tmp").and_then(|name| name.rsplit_once('.'));
     pid.is_some_and(|(_, pid)| pid.parse::<u32>().is_ok())
 }
 
-/// The JSON in a file; `None` if the file does not exist.
+/// Reads a JSON file, or returns `None` if it does not exist.
 ///
 /// # Errors
-/// If the file cannot be read, or holds something else.
+/// Fails if the file cannot be read or parsed.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LayoutError> {
     let Some(text) = read(path)? else { return Ok(None) };
     serde_json::from_str(&text)

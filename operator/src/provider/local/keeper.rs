@@ -1,5 +1,5 @@
-//! Keeps a program beside the nodes running as it is wanted: takes over a running process or starts one, and replaces one that ends or
-//! is outdated.
+//! Supervises an auxiliary program (the proxy or `kv-backup`). The supervising task, or "keeper", adopts a
+//! running process or starts one, and replaces it when it exits or becomes outdated.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,15 +22,15 @@ use super::supervisor::{Incident, LOG_LOOK, LOG_MAX, Order, last_words, ordered_
 use super::unsupervised::same_file;
 use super::{LocalProvider, node_name};
 
-/// The most nodes that a configuration names.
+/// Maximum number of seed nodes in a configuration.
 const SEEDS: usize = 16;
 
 /// Why a program was not started.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StartError {
-    #[error("there is no program {program} beside kv-operator, nor on PATH; install it, or {remedy}")]
+    #[error("cannot find {program} next to kv-operator or on PATH; install it, or {remedy}")]
     NoProgram { program: &'static str, remedy: &'static str },
-    #[error("there is no Secret {name}; put it into the file of the KvCluster, or its keys as files into {}", folder.display())]
+    #[error("there is no Secret {name}; add it to the KvCluster's manifest, or create one file per key in {}", folder.display())]
     NoSecret { name: String, folder: PathBuf },
     #[error(transparent)]
     Port(#[from] PortError),
@@ -40,27 +40,27 @@ pub(super) enum StartError {
     Spawn { program: PathBuf, source: std::io::Error },
 }
 
-/// A program that runs beside the nodes.
+/// An auxiliary program that runs alongside the nodes.
 pub(super) trait Program: Send + Sync + 'static {
-    /// The name of its file.
+    /// File name of the binary.
     const FILE: &'static str;
-    /// What a user can do instead of installing it.
+    /// What the user can do instead of installing the binary.
     const REMEDY: &'static str;
-    /// The reasons of the events that it has started, has ended, and cannot be started.
+    /// Event reasons for when the program starts, exits, and fails to start.
     const EVENTS: [&'static str; 3];
 
-    /// Its name in events.
+    /// The name shown in events.
     fn name(&self) -> String;
 
-    /// The port that events name.
+    /// The port shown in events.
     fn port(&self) -> u16;
 
     fn files(&self) -> Files;
 
-    /// What tells the settings that it is to be started with from others; `None` if it is not wanted.
+    /// Returns a fingerprint of the desired startup settings, or `None` if the program should not run.
     fn template(&self, launch: &Launch) -> Option<String>;
 
-    /// Makes ready what it needs, and returns its configuration; `None` if it is not wanted.
+    /// Prepares for startup and returns the configuration, or `None` if the program should not run.
     fn prepare(&self, launch: &Launch) -> Result<Option<String>, StartError>;
 
     /// Whether an outdated process may be stopped now.
@@ -71,22 +71,24 @@ pub(super) trait Program: Send + Sync + 'static {
 pub(super) struct Files {
     pub config: PathBuf,
     pub log: PathBuf,
-    /// The record of its process.
+    /// The process record file.
     pub process: PathBuf,
-    /// The arguments in front of the path of the configuration.
+    /// The arguments that precede the configuration path.
     pub arguments: &'static [&'static str],
 }
 
 impl Files {
-    /// The process according to its record.
+    /// Returns the recorded process, if it is still running.
     pub fn recorded(&self) -> Option<Record> {
         let record: Record = read_json(&self.process).ok().flatten()?;
-        // A copied folder has the record of the original's process. A folder that was moved has a record with the old path.
+        // Ignore the record in a copied directory, which refers to the original's process. Accept it in a
+        // moved directory, where the recorded path no longer exists.
         let config = std::path::Path::new(&record.mark);
         (record.runs() && (same_file(config, &self.config) || !config.exists())).then_some(record)
     }
 
-    /// The running process. Without a record, because `up` was killed too early or the folder was deleted, searches all processes.
+    /// Returns the running process. Searches all processes if there is no record, which happens if `up` was
+    /// killed before writing it or the directory was deleted.
     pub fn running(&self) -> Option<Record> {
         let config = self.config.to_string_lossy().into_owned();
         let arguments = [self.arguments, &[config.as_str()]].concat();
@@ -94,7 +96,7 @@ impl Files {
     }
 }
 
-/// The addresses of the first nodes of a cluster.
+/// Returns the addresses of a cluster's first few nodes, for use as seeds.
 pub(super) fn seeds(layout: &Layout, cluster: &str) -> Result<Vec<String>, LayoutError> {
     let settings = layout.load_settings()?.unwrap_or_default();
     let seats = settings.workloads.iter().flat_map(|workload| LocalProvider::seats(*workload));
@@ -103,7 +105,7 @@ pub(super) fn seeds(layout: &Layout, cluster: &str) -> Result<Vec<String>, Layou
     Ok(ports.take(SEEDS).map(|ports| format!("127.0.0.1:{}", ports.data)).collect())
 }
 
-/// Looks for a program beside this one, beside that of the nodes, and on PATH.
+/// Looks for a binary next to the current executable, next to the node binary, and on PATH.
 fn find(file: &str, launch: &Launch) -> Option<PathBuf> {
     let beside = std::env::current_exe().into_iter().chain([launch.program.clone()]);
     let folders = std::env::var_os("PATH").unwrap_or_default();
@@ -111,12 +113,12 @@ fn find(file: &str, launch: &Launch) -> Option<PathBuf> {
     beside.map(|program| program.with_file_name(file)).chain(on_path).find(|path| path.is_file())
 }
 
-/// What others can see of the process.
+/// The observable state of the process.
 #[derive(Clone)]
 pub(super) struct State {
     pub presence: Presence,
     pub record: Option<Record>,
-    /// Why it does not run.
+    /// Why the process is not running.
     pub problem: Option<String>,
 }
 
@@ -143,12 +145,12 @@ impl Keeper {
         Self { state, order, task: tokio::spawn(work.run()) }
     }
 
-    /// The process as it is now.
+    /// Returns the current state of the process.
     pub fn state(&self) -> State {
         self.state.borrow().clone()
     }
 
-    /// Stops the program, and waits until its process has ended.
+    /// Stops the program and waits for its process to exit.
     pub async fn stop(self) {
         self.order.send_replace(Order::Stop);
         // If the task has panicked, there is nothing to wait for.
@@ -183,9 +185,9 @@ impl<P: Program> Work<P> {
             };
             self.set(Presence::Exited, None, fault.as_ref().map(|(_, why)| why.clone()));
             let wait = backoff.after(began.elapsed());
-            // An obstacle that lasts is reported once.
+            // Report a persistent failure only once.
             if let Some((reason, why)) = fault.as_ref().filter(|_| fault != told || !backoff.is_growing()) {
-                self.tell(true, reason, format!("does not run, and the nodes go on without it: {why}"));
+                self.tell(true, reason, format!("is not running, and the nodes continue without it: {why}"));
             }
             told = fault;
             tokio::select! {
@@ -196,7 +198,7 @@ impl<P: Program> Work<P> {
         }
     }
 
-    /// Starts the process; `None` if none is wanted.
+    /// Starts the process. Returns `None` if it should not run.
     fn start(&self) -> Result<Option<Process>, StartError> {
         let (files, launch) = (self.program.files(), self.launch.borrow().clone());
         let Some(template) = self.program.template(&launch) else { return Ok(None) };
@@ -220,11 +222,12 @@ impl<P: Program> Work<P> {
         Ok(Some(process))
     }
 
-    /// Waits until a process ends, and returns how. Returns `None` if it was stopped here, by order or since it is outdated.
+    /// Waits for the process to exit and describes how. Returns `None` if this task stopped it, on request or
+    /// because it was outdated.
     async fn attend(&mut self, mut process: Process) -> Option<String> {
         let (record, log) = (process.record.clone(), self.program.files().log);
         self.set(Presence::Running, Some(record.clone()), None);
-        // A process without a template must count as outdated also while none is wanted.
+        // A process without a recorded template must count as outdated even if the program should not run.
         let started_as = Some(record.template.as_deref().unwrap_or_default());
         let mut look = interval(LOG_LOOK);
         loop {
@@ -239,7 +242,7 @@ impl<P: Program> Work<P> {
             }
         }
         self.set(Presence::Leaving, Some(record), None);
-        // One signal only, so that a proxy answers the requests that it has.
+        // Send only one signal, so that a proxy finishes its in-flight requests.
         stop(&mut process, &mut watch::channel(Order::Remove).1).await;
         None
     }
@@ -251,12 +254,12 @@ impl<P: Program> Work<P> {
 
     fn tell(&self, warning: bool, reason: &'static str, what: String) {
         let message = format!("{} {what}", self.program.name());
-        // The receiver is gone when `up` ends.
+        // The receiver is dropped when `up` exits.
         let _ = self.incidents.send(Incident { shard: None, warning, reason, message });
     }
 }
 
-/// Waits until the program is to be started from another template than this one.
+/// Waits until the desired template differs from `from`.
 async fn outdated(program: &impl Program, launch: &mut watch::Receiver<Launch>, from: Option<&str>) {
     if launch.wait_for(|launch| program.template(launch).as_deref() != from).await.is_err() {
         std::future::pending().await

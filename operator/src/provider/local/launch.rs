@@ -1,4 +1,4 @@
-//! How local nodes are started: the program and its arguments.
+//! The binary and arguments used to start local nodes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,37 +17,37 @@ pub const RESTARTED: &str = "kvcluster.io/restarted";
 /// The settings that all nodes of a cluster are started with.
 #[derive(Clone, Debug)]
 pub struct Launch {
-    /// The program.
+    /// Path to the node binary.
     pub program: PathBuf,
     /// The cluster's UID.
     pub uid: String,
     /// Whether nodes keep their data on disk.
     pub durable: bool,
-    /// The directives of the spec.
+    /// The directives from the spec.
     pub config: BTreeMap<String, String>,
     /// File with the password of the default user, if it has one.
     pub password_file: Option<PathBuf>,
-    /// Whether the user `default` is off until a node has its rules.
+    /// Whether the `default` user is disabled until a node receives its ACL rules.
     pub awaits_users: bool,
-    /// File with the certificates, if nodes speak TLS.
+    /// The certificate bundle, if nodes use TLS.
     pub tls_file: Option<PathBuf>,
-    /// The address at which nodes serve clients beside the loopback address; an unspecified address stands for all.
+    /// Address that nodes listen on in addition to loopback. The unspecified address means all interfaces.
     pub bind: Option<IpAddr>,
     /// When a user last asked for a restart of all nodes.
     pub restarted: Option<String>,
-    /// The settings of the proxy; `None` if the cluster is to have none.
+    /// The proxy settings, or `None` if the cluster has no proxy.
     pub proxy: Option<ProxySettings>,
 }
 
-/// The program `kv-node` could not be found.
+/// The `kv-node` binary could not be found.
 #[derive(Debug, thiserror::Error)]
-#[error("no kv-node program at {}, nor on PATH; install it, or name it with --node-binary or $KV_NODE", .0.display())]
+#[error("cannot find kv-node at {} or on PATH; install it, or specify it with --node-binary or $KV_NODE", .0.display())]
 pub struct NoNodeBinary(pub PathBuf);
 
-/// Finds the program of the nodes: `given`, or otherwise `kv-node` beside this program, or on PATH.
+/// Finds the node binary: `given` if set, otherwise `kv-node` next to the current executable or on PATH.
 ///
 /// # Errors
-/// If there is no such file.
+/// Fails if the file does not exist.
 pub fn find_program(given: Option<&Path>) -> Result<PathBuf, NoNodeBinary> {
     let beside = || std::env::current_exe().unwrap_or_default().with_file_name("kv-node");
     let path = given.map_or_else(beside, Path::to_owned);
@@ -58,7 +58,7 @@ pub fn find_program(given: Option<&Path>) -> Result<PathBuf, NoNodeBinary> {
 }
 
 impl Launch {
-    /// The arguments of a node.
+    /// Builds a node's command-line arguments.
     #[must_use]
     pub fn arguments(&self, layout: &Layout, name: &str, shard: u16, ports: Ports) -> Vec<String> {
         let mut args: Vec<String> = Vec::new();
@@ -107,12 +107,12 @@ impl Launch {
         }
     }
 
-    /// A digest of everything that takes effect only when a node starts, and of the last request for a restart. If it
-    /// differs, the process is outdated.
+    /// Returns a digest of all startup-only settings and the last restart request. A process with a different
+    /// digest is outdated.
     #[must_use]
     pub fn template(&self) -> String {
         let mut fixed = self.fixed();
-        // The path does not count: the folder may be moved while nodes run.
+        // Exclude the path, because the directory may be moved while nodes are running.
         fixed.extend(self.tls_file.as_ref().map(|_| ("kv-tls-file".to_owned(), String::new())));
         let parts = (fixed, self.bind, self.durable, &self.restarted);
         digest(&serde_json::to_vec(&parts).unwrap_or_default())

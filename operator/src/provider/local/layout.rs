@@ -1,26 +1,26 @@
-//! The folder of a local cluster: its files, and how they are read and written.
+//! The layout of a local cluster's directory, and access to its files.
 //!
 //! | path | contents |
 //! |---|---|
-//! | `cluster.yaml` | the applied KvCluster, with its uid and generation |
-//! | `control-password` | password of the control protocol, which only the owner can read |
-//! | `settings.json` | base port, workloads, and the nodes that are leaving |
-//! | `status.json` | the last status, with the process id of the `up` that wrote it |
-//! | `failovers.json` | receipts of the last changes of master |
+//! | `cluster.yaml` | the applied KvCluster, with its UID and generation |
+//! | `control-password` | the control protocol password, readable only by the owner |
+//! | `settings.json` | base port, workloads, and the nodes that are being removed |
+//! | `status.json` | the latest status, with the PID of the `up` that wrote it |
+//! | `failovers.json` | receipts of recent failovers and switchovers |
 //! | `votes.json` | the operator's last vote in each shard |
-//! | `secrets/NAME/password` | the password that `spec.auth.secretRef` or `spec.source.secretRef` names, from the user or from a Secret in the file of the KvCluster |
-//! | `secrets/NAME/username` | the user that `spec.source.secretRef` names |
-//! | `secrets/NAME/ca.crt`, `tls.crt`, `tls.key` | the certificates that `spec.source.tls.secretRef` names |
-//! | `secrets/_proxy/password` | the generated password of the proxy |
-//! | `lock` | locked by the running `up`, with its process id |
+//! | `secrets/NAME/password` | the password for `spec.auth.secretRef` or `spec.source.secretRef`, written by the user or taken from a Secret in the manifest |
+//! | `secrets/NAME/username` | the user name for `spec.source.secretRef` |
+//! | `secrets/NAME/ca.crt`, `tls.crt`, `tls.key` | the certificates for `spec.source.tls.secretRef` |
+//! | `secrets/_proxy/password` | the generated proxy password |
+//! | `lock` | locked by the running `up`; contains its PID |
 //! | `edit.lock` | locked while a process edits `cluster.yaml` |
 //! | `up.log` | the output of a detached `up` |
-//! | `nodes/NAME/data` | the node's own files |
-//! | `nodes/NAME/node.log` | the node's log; `node.log.old` has its older part |
-//! | `nodes/NAME/index` | the node's number, which determines its ports |
-//! | `nodes/NAME/process.json` | the record of the node's process |
-//! | `proxy/` | the proxy's `config.json`, its `proxy.log`, and `process.json` with the record of its process |
-//! | `kv-backup/` | the same for `kv-backup`, the `requests` for backups, and the `scratch` files of restores and drills |
+//! | `nodes/NAME/data` | the node's data directory |
+//! | `nodes/NAME/node.log` | the node's log, rotated to `node.log.old` |
+//! | `nodes/NAME/index` | the node's index, which determines its ports |
+//! | `nodes/NAME/process.json` | the node's process record |
+//! | `proxy/` | the proxy's `config.json`, `proxy.log` and `process.json` |
+//! | `kv-backup/` | the equivalent files for `kv-backup`, plus backup `requests` and `scratch` space for restores and drills |
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -36,7 +36,7 @@ use super::files::{
 use crate::crd::{KvClusterStatus, Receipt};
 use crate::quote::quoted_path;
 
-/// Why a file of the cluster's folder cannot be used.
+/// Why a file in the cluster directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {
     /// The file cannot be read.
@@ -44,7 +44,7 @@ pub enum LayoutError {
     Read {
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The file cannot be written.
@@ -52,10 +52,10 @@ pub enum LayoutError {
     Write {
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The contents of the file are wrong.
+    /// The file's contents are invalid.
     #[error("{path} is damaged: {why}")]
     Damaged {
         /// The file.
@@ -63,20 +63,20 @@ pub enum LayoutError {
         /// What is wrong.
         why: String,
     },
-    /// Another `up` uses the folder.
-    #[error("{dir} is in use: `kv-operator local up` runs already, with process id {pid}")]
+    /// Another `up` is using the directory.
+    #[error("{dir} is in use: `kv-operator local up` is already running with process id {pid}")]
     Locked {
-        /// The folder.
+        /// The cluster directory.
         dir: PathBuf,
         /// Process id of the other `up`.
         pid: String,
     },
-    /// There is no cluster in the folder.
+    /// The directory contains no cluster.
     #[error("{} holds no cluster; start one with `kv-operator local up --dir {}`", .0.display(), quoted_path(.0))]
     NoCluster(PathBuf),
 }
 
-/// What the local provider must remember.
+/// The local provider's persistent state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Settings {
@@ -84,16 +84,16 @@ pub struct Settings {
     pub base_port: u16,
     /// The workloads that were last applied.
     pub workloads: Vec<Workload>,
-    /// The nodes that were told to leave, and may still run. If this `up` is killed, the next one waits for them to
-    /// end.
+    /// Nodes that are being removed and may still be running. If this `up` is killed, the next one waits for
+    /// them to exit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leaving: Vec<Seat>,
-    /// The address at which nodes serve clients beside the loopback address; an unspecified address stands for all.
+    /// Address that nodes listen on in addition to loopback. The unspecified address means all interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bind: Option<IpAddr>,
 }
 
-/// The place of a node in its cluster.
+/// A node's position in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Seat {
     /// Index of the node's shard.
@@ -102,7 +102,7 @@ pub struct Seat {
     pub ordinal: u16,
 }
 
-/// The status, with the process that wrote it: after the end of that process the status is worthless.
+/// The status and the process that wrote it. The status is only valid while that process is running.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StatusFile {
     /// Process id of the `up` that wrote the status.
@@ -114,29 +114,30 @@ pub struct StatusFile {
 /// The Secret with the password that was given on the command line.
 pub const LOGIN: &str = "login";
 
-/// The file that marks the folder of a Secret as made by this program, not by the user.
+/// Marker file in Secret directories that the operator created, as opposed to the user.
 const MADE: &str = ".made";
 
-/// The folder of a local cluster.
+/// A local cluster's directory.
 #[derive(Clone, Debug)]
 pub struct Layout {
     dir: PathBuf,
 }
 
 impl Layout {
-    /// A folder, which need not exist. A relative path starts at the working folder.
+    /// Creates a layout for `dir`, which need not exist. A relative path is resolved against the working
+    /// directory.
     #[must_use]
     pub fn new(dir: &Path) -> Self {
         Self { dir: std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()) }
     }
 
-    /// The folder.
+    /// The cluster directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The applied KvCluster.
+    /// Path of the applied KvCluster.
     #[must_use]
     pub fn cluster(&self) -> PathBuf {
         self.dir.join("cluster.yaml")
@@ -146,28 +147,28 @@ impl Layout {
         self.dir.join("status.json")
     }
 
-    /// Writes the status in the name of this process. If that fails, as on a full disk, removes the old status: readers
-    /// then ask the nodes, instead of reading an outdated status.
+    /// Writes the status along with this process's PID. If that fails, for example on a full disk, the old
+    /// status is removed so that readers query the nodes instead of using stale data.
     ///
     /// # Errors
-    /// If the status cannot be written.
+    /// Fails if the status cannot be written.
     pub fn save_status(&self, status: &KvClusterStatus) -> Result<(), LayoutError> {
         let pid = i32::try_from(std::process::id()).unwrap_or_default();
         let file = StatusFile { pid, status: status.clone() };
-        // Without a sync, for which nodes on the same disk would have to wait.
+        // Skip the fsync, which would stall nodes on the same disk.
         let written = write_with(&self.status(), &to_json(&self.status(), &file)?, 0o644, false);
         written.inspect_err(|_| self.forget_status())
     }
 
-    /// The status that some `up` wrote last.
+    /// Reads the last status written by any `up`.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the file cannot be read.
     pub fn load_status(&self) -> Result<Option<StatusFile>, LayoutError> {
         read_json(&self.status())
     }
 
-    /// Removes the status, since it is no longer true.
+    /// Removes the status file once it is stale.
     pub fn forget_status(&self) {
         // If that fails, the process id in the file shows that the status is outdated.
         let _ = fs::remove_file(self.status());
@@ -177,10 +178,10 @@ impl Layout {
         self.dir.join("failovers.json")
     }
 
-    /// Writes the receipts of the last changes of master, if they have changed.
+    /// Writes the failover and switchover receipts if they have changed.
     ///
     /// # Errors
-    /// If they cannot be written.
+    /// Fails if the file cannot be written.
     pub fn save_failovers(&self, receipts: &[Receipt]) -> Result<(), LayoutError> {
         let path = self.failovers();
         if self.load_failovers().is_ok_and(|before| before == receipts) {
@@ -189,10 +190,10 @@ impl Layout {
         write_with(&path, &to_json(&path, &receipts)?, 0o644, false)
     }
 
-    /// The receipts of the last changes of master, the latest first.
+    /// Reads the failover and switchover receipts, newest first.
     ///
     /// # Errors
-    /// If they cannot be read.
+    /// Fails if the file cannot be read.
     pub fn load_failovers(&self) -> Result<Vec<Receipt>, LayoutError> {
         Ok(read_json(&self.failovers())?.unwrap_or_default())
     }
@@ -203,12 +204,12 @@ impl Layout {
         self.dir.join("votes.json")
     }
 
-    /// The file that exists while the nodes are stopped for a hibernation.
+    /// Marker file that exists while the nodes are stopped for hibernation.
     pub(super) fn hibernated(&self) -> PathBuf {
         self.dir.join("hibernated")
     }
 
-    /// The file with the spec that a paused cluster goes on with.
+    /// The file with the spec that stays in effect while the cluster is paused.
     pub(super) fn spec_before_pause(&self) -> PathBuf {
         self.dir.join("paused.json")
     }
@@ -225,23 +226,23 @@ impl Layout {
         self.dir.join("up.log")
     }
 
-    /// The file with the value that a Secret has under this key.
+    /// Path of the file for one key of a Secret.
     #[must_use]
     pub fn secret(&self, name: &str, key: &str) -> PathBuf {
         self.dir.join("secrets").join(name).join(key)
     }
 
-    /// Whether the folder of a Secret has files, and was made by the user.
+    /// Whether a Secret's directory is non-empty and was created by the user.
     #[must_use]
     pub fn is_users_secret(&self, name: &str) -> bool {
         let has_files = fs::read_dir(self.secret(name, "")).is_ok_and(|mut files| files.next().is_some());
         has_files && !self.secret(name, MADE).exists()
     }
 
-    /// Writes the value that a Secret has under this key. Only the owner can read the file.
+    /// Writes one key of a Secret to a file that only the owner can read.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn save_secret(&self, name: &str, key: &str, value: &[u8]) -> Result<(), LayoutError> {
         let path = self.secret(name, key);
         let folder = self.dir.join("secrets").join(name);
@@ -255,10 +256,10 @@ impl Layout {
         write_with(&path, value, 0o600, true)
     }
 
-    /// Removes all files that this program wrote, and the folder, unless it holds other files.
+    /// Removes all files that the operator wrote, and then the directory if it is empty.
     ///
     /// # Errors
-    /// If something cannot be removed.
+    /// Fails if a file or directory cannot be removed.
     pub fn purge(&self) -> Result<(), LayoutError> {
         let files = [
             self.cluster(),
@@ -283,7 +284,7 @@ impl Layout {
                 _ => {}
             }
         }
-        // Removes only Secrets that this program made. The user made the others.
+        // Only remove Secrets that the operator created, not the user's.
         let secrets = self.dir.join("secrets");
         for secret in fs::read_dir(&secrets).into_iter().flatten().flatten() {
             if secret.path().join(MADE).exists() {
@@ -291,7 +292,7 @@ impl Layout {
             }
         }
         _ = fs::remove_dir(secrets);
-        // Files that a process was writing when it was killed. They may hold a password.
+        // Remove temporary files left by killed processes, because they may contain a password.
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if is_temporary(&entry.file_name().to_string_lossy()) {
                 fs::remove_file(entry.path()).map_err(broken(entry.path()))?;
@@ -314,13 +315,13 @@ impl Layout {
         self.dir.join("nodes")
     }
 
-    /// The folder of a node.
+    /// A node's directory.
     #[must_use]
     pub fn node(&self, name: &str) -> PathBuf {
         self.nodes().join(name)
     }
 
-    /// The folder of a node's own files.
+    /// A node's data directory.
     #[must_use]
     pub fn data(&self, name: &str) -> PathBuf {
         self.node(name).join("data")
@@ -332,24 +333,24 @@ impl Layout {
         self.node(name).join("node.log")
     }
 
-    /// The file with the record of a node's process.
+    /// Path of a node's process record.
     #[must_use]
     pub fn process(&self, name: &str) -> PathBuf {
         self.node(name).join("process.json")
     }
 
-    /// The folder of `kv-backup`. It is not `backup`, where a user may keep the store.
+    /// The directory for `kv-backup`. It is not called `backup`, because a user may put the store there.
     pub(super) fn backup(&self) -> PathBuf {
         self.dir.join("kv-backup")
     }
 
-    /// The folder of the proxy.
+    /// The proxy's directory.
     #[must_use]
     pub fn proxy(&self) -> PathBuf {
         self.dir.join("proxy")
     }
 
-    /// The configuration of the proxy.
+    /// The proxy's configuration file.
     #[must_use]
     pub fn proxy_config(&self) -> PathBuf {
         self.proxy().join("config.json")
@@ -361,16 +362,16 @@ impl Layout {
         self.proxy().join("proxy.log")
     }
 
-    /// The file with the record of the proxy's process.
+    /// Path of the proxy's process record.
     #[must_use]
     pub fn proxy_process(&self) -> PathBuf {
         self.proxy().join("process.json")
     }
 
-    /// Names of the nodes that have a folder, in order.
+    /// Returns the sorted names of the nodes that have a directory.
     ///
     /// # Errors
-    /// If the folder cannot be read.
+    /// Fails if the directory cannot be read.
     pub fn node_names(&self) -> Result<Vec<String>, LayoutError> {
         let path = self.nodes();
         let entries = match fs::read_dir(&path) {
@@ -384,17 +385,17 @@ impl Layout {
         Ok(names)
     }
 
-    /// The number of a node, if it has one.
+    /// Returns a node's index, if one has been assigned.
     #[must_use]
     pub fn index(&self, name: &str) -> Option<u16> {
         fs::read_to_string(self.node(name).join("index")).ok()?.trim().parse().ok()
     }
 
-    /// The number of a node. A new node gets the lowest free number. The number stays the same while the node's folder
-    /// exists, whatever other nodes come and go.
+    /// Returns a node's index, assigning the lowest free one to a new node. The index is stable for as long
+    /// as the node's directory exists.
     ///
     /// # Errors
-    /// If the folder cannot be read or written.
+    /// Fails if the directory cannot be read or written.
     pub fn claim_index(&self, name: &str) -> Result<u16, LayoutError> {
         if let Some(index) = self.index(name) {
             return Ok(index);
@@ -406,10 +407,10 @@ impl Layout {
         Ok(index)
     }
 
-    /// The provider's settings; `None` in a new folder.
+    /// Reads the provider's settings, or returns `None` for a new directory.
     ///
     /// # Errors
-    /// If they cannot be read.
+    /// Fails if the file cannot be read.
     pub fn load_settings(&self) -> Result<Option<Settings>, LayoutError> {
         read_json(&self.settings())
     }
@@ -444,11 +445,11 @@ impl Layout {
         Ok(read(&self.control_password())?.map(|text| text.trim().to_owned()))
     }
 
-    /// Waits for the right to edit the applied KvCluster. Others must wait until the returned lock is dropped. The
-    /// folder must exist.
+    /// Blocks until it acquires the exclusive lock for editing the stored KvCluster. The lock is released on
+    /// drop. The directory must exist.
     ///
     /// # Errors
-    /// If the file cannot be locked.
+    /// Fails if the file cannot be locked.
     pub fn edit(&self) -> Result<Lock, LayoutError> {
         let path = self.edit_lock();
         let open = || {
@@ -463,10 +464,10 @@ impl Layout {
         self.dir.join("edit.lock")
     }
 
-    /// Reserves the folder for this process, until the lock is dropped or the process ends.
+    /// Locks the directory until the returned guard is dropped or the process exits.
     ///
     /// # Errors
-    /// If another process has reserved it.
+    /// Fails if another process holds the lock.
     pub fn lock(&self) -> Result<Lock, LayoutError> {
         create_dir(&self.dir)?;
         let path = self.dir.join("lock");
@@ -490,12 +491,12 @@ impl Layout {
         Ok(Lock { _file: file })
     }
 
-    /// Removes the folder if it never held anything but locks.
+    /// Removes the directory if it contains nothing but lock files.
     pub fn leave_unused(&self) {
         let locks = [self.dir.join("lock"), self.edit_lock()];
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
         if entries.flatten().all(|entry| locks.contains(&entry.path())) {
-            // Files that cannot be removed do no harm.
+            // Leftover lock files are harmless, so ignore errors.
             for lock in locks {
                 let _ = fs::remove_file(lock);
             }
@@ -503,7 +504,7 @@ impl Layout {
         }
     }
 
-    /// Process id of the `up` that has reserved the folder; `None` if none runs.
+    /// Returns the PID of the `up` that has locked the directory, if any.
     #[must_use]
     pub fn lock_holder(&self) -> Option<i32> {
         let path = self.dir.join("lock");
@@ -515,7 +516,7 @@ impl Layout {
     }
 }
 
-/// Proof that this process has reserved the folder.
+/// Guard for a lock on the cluster directory.
 #[derive(Debug)]
 pub struct Lock {
     _file: File,
@@ -545,7 +546,7 @@ mod tests {
         let status = KvClusterStatus { ready: "2/2".into(), ..KvClusterStatus::default() };
         layout.save_status(&status).unwrap();
         assert_eq!(layout.load_status().unwrap().unwrap().status, status);
-        // Root can write even a read-only file. But a folder in its place makes the write fail.
+        // Root can write to a read-only file, so make the write fail by putting a directory in its place.
         fs::create_dir(temporary(&layout.status())).unwrap();
         assert!(layout.save_status(&KvClusterStatus::default()).is_err());
         assert_eq!(layout.load_status().unwrap(), None);
@@ -557,7 +558,7 @@ mod tests {
         let layout = Layout::new(&dir.path().join("cluster"));
         let lock = layout.lock().unwrap();
         assert!(write(&layout.dir().join("lock/x"), b"x").is_err());
-        // Nothing can take the place of a folder.
+        // A file cannot be renamed over a directory.
         fs::create_dir_all(layout.votes()).unwrap();
         assert!(write(&layout.votes(), b"x").is_err());
         assert!(!temporary(&layout.votes()).exists());

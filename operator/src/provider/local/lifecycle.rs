@@ -13,9 +13,9 @@ use super::{Inner, LocalError, LocalProvider};
 use crate::crd::{KvCluster, KvClusterSpec, WantedState};
 use crate::lifecycle::Lifecycle;
 
-/// The cluster as it is kept: a paused one has the spec that was in force before, which the folder remembers. `before` is that spec
-/// if the pause begins now.
-/// Fails if the folder cannot be read or written.
+/// Returns the effective KvCluster. A paused cluster keeps its pre-pause spec, which is saved in the
+/// directory. `before` is used as that spec if the pause is just starting. Fails if the directory cannot be
+/// read or written.
 pub(crate) fn in_force(
     layout: &Layout,
     cluster: &KvCluster,
@@ -38,7 +38,7 @@ pub(crate) fn started(record: &Path) -> Option<Timestamp> {
     record.metadata().ok()?.modified().ok()?.try_into().ok()
 }
 
-/// Whether a user has asked for the restart of a node.
+/// Whether a user has requested a restart of this node.
 pub(super) fn is_restart_due(layout: &Layout, launch: &Launch, node: &str) -> bool {
     let restarts = Lifecycle::of(&launch.config).restarts;
     restarts.due(Some(node), || started(&layout.process(node)), Timestamp::now()).is_some()
@@ -52,8 +52,8 @@ pub(super) fn may_replace_proxy(layout: &Layout, launch: &Launch) -> bool {
 }
 
 impl LocalProvider {
-    /// Stops the proxy and the nodes of a hibernating cluster, if the engine lets it. Returns whether the processes are to be brought
-    /// to the workloads instead.
+    /// Stops a hibernating cluster's proxy and nodes once the engine allows it. Returns true if the processes
+    /// should instead be reconciled with the workloads.
     pub(super) async fn follow_state(&self) -> Result<bool, LocalError> {
         let state = Lifecycle::of(&self.launch.borrow().config).state;
         if state == WantedState::Hibernated && self.inner().stops_nodes {
@@ -67,7 +67,7 @@ impl LocalProvider {
         }
         let mut inner = self.inner();
         let nodes = inner.nodes.len();
-        // A stopped node must not count as a removed one, whose folder may be deleted.
+        // A stopped node must not be mistaken for a removed one, whose directory may be deleted.
         let have_stopped = forget_stopped(&mut inner);
         match state {
             WantedState::Running if have_stopped => remove(&self.layout.hibernated())?,
@@ -81,7 +81,7 @@ impl LocalProvider {
     }
 }
 
-/// Forgets the nodes that have stopped for a hibernation. Returns whether none is still stopping.
+/// Forgets the nodes that have stopped for hibernation. Returns true if none is still stopping.
 fn forget_stopped(inner: &mut Inner) -> bool {
     let stops = |node: &super::Node| *node.order.borrow() == Order::Stop;
     inner.nodes.retain(|_, node| !stops(node) || node.state().presence != Presence::Exited);

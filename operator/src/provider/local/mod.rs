@@ -1,4 +1,4 @@
-//! Runs the nodes of a cluster as processes of this machine.
+//! The local provider, which runs a cluster's nodes as processes on this host.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -56,7 +56,7 @@ pub use unsupervised::{
     check_original, control_password, running, sight_processes, stop_processes, stop_proxy,
 };
 
-/// When to try again what could not be written.
+/// Delay before retrying a failed write.
 const RETRY: Duration = Duration::from_secs(1);
 
 struct Node {
@@ -83,20 +83,21 @@ struct Inner {
     nodes: BTreeMap<String, Node>,
     votes: BTreeMap<u16, Vote>,
     object: Object,
-    /// The keeper of the proxy; `None` before the first nodes.
+    /// Supervises the proxy. `None` until the first nodes have started.
     proxy: Option<Keeper>,
-    /// The same for `kv-backup`.
+    /// Supervises `kv-backup`. `None` until the first nodes have started.
     backup: Option<Keeper>,
     /// Whether the engine lets the nodes of a hibernating cluster stop.
     stops_nodes: bool,
 }
 
-/// The processes of one cluster. The provider writes to the cluster's folder, so the caller must have locked it.
+/// Manages one cluster's processes. The provider writes to the cluster directory, so the caller must hold its
+/// lock.
 pub struct LocalProvider {
     name: String,
     layout: Layout,
     launch: watch::Sender<Launch>,
-    /// Whether the folder of a removed node stays.
+    /// Whether the directory of a removed node is retained.
     retain: watch::Sender<bool>,
     wake: Arc<Notify>,
     incidents: UnboundedSender<Incident>,
@@ -104,10 +105,10 @@ pub struct LocalProvider {
 }
 
 impl LocalProvider {
-    /// Takes over the nodes that run, and starts those that should.
+    /// Adopts the running nodes and starts the missing ones.
     ///
     /// # Errors
-    /// If the folder cannot be used, or another process uses a port of a node.
+    /// Fails if the directory cannot be used, or another process is using a node's port.
     pub fn open(
         name: String,
         layout: Layout,
@@ -156,10 +157,10 @@ impl LocalProvider {
         Ok(provider)
     }
 
-    /// Checks that the ports of these workloads are free, or that the node itself uses them.
+    /// Checks that each port of these workloads is free or used by its own node.
     ///
     /// # Errors
-    /// The first port that another process uses.
+    /// Reports the first port that another process is using.
     pub fn check_ports(&self, workloads: &[Workload]) -> Result<(), LocalError> {
         let base = self.inner().settings.base_port;
         let uid = self.launch().uid;
@@ -173,14 +174,14 @@ impl LocalProvider {
         Ok(())
     }
 
-    /// Changes the settings that nodes are started with, and whether the folders of removed nodes stay.
+    /// Updates the node startup settings, and whether the directories of removed nodes are retained.
     pub fn change(&self, launch: Launch, retain: bool) {
         self.launch.send_replace(launch);
         self.retain.send_replace(retain);
         self.wake.notify_one();
     }
 
-    /// Takes note of the annotations and the memory limit of the KvCluster.
+    /// Records the KvCluster's annotations and memory limit.
     pub(crate) fn see(&self, cluster: &KvCluster) {
         self.inner().object.take(cluster);
         self.wake.notify_one();
@@ -192,7 +193,7 @@ impl LocalProvider {
         self.launch.borrow().clone()
     }
 
-    /// Stops the proxy and `kv-backup`, then all nodes at once, and waits until their processes have ended.
+    /// Stops the proxy and `kv-backup`, then all nodes concurrently, and waits for them to exit.
     pub async fn stop(&self) {
         self.stop_programs().await;
         let nodes = std::mem::take(&mut self.inner().nodes);
@@ -230,7 +231,8 @@ impl LocalProvider {
         Ok(started)
     }
 
-    /// Starts the keepers of the proxy and of `kv-backup` with the first nodes. By then their ports are known, and their certificates exist.
+    /// Starts supervising the proxy and `kv-backup` once there are nodes. By then the nodes' ports are known
+    /// and their certificates exist.
     fn keep_programs(&self, inner: &mut Inner) {
         if inner.proxy.is_none() && !inner.nodes.is_empty() {
             let (cluster, layout, base_port) =
@@ -260,7 +262,7 @@ impl LocalProvider {
         let index = self.layout.claim_index(&name)?;
         let ports = Ports::of(inner.settings.base_port, index)
             .map_err(|source| LocalError::Port { node: name.clone(), source })?;
-        // A node that runs already is shown as running from the start. Taking it over changes nothing.
+        // Report an already running node as running right away, so that adopting it causes no state change.
         let record = running(&self.layout, &self.launch.borrow().uid, &name);
         let presence = match (&record, order) {
             (Some(_), _) => Presence::Running,
@@ -287,7 +289,7 @@ impl LocalProvider {
         Ok(ports)
     }
 
-    /// Orders surplus nodes to leave, and forgets those that have left.
+    /// Tells surplus nodes to shut down, and forgets those that have exited.
     fn remove_surplus(&self, inner: &mut Inner) -> Result<Vec<String>, LocalError> {
         let mut changes = Vec::new();
         let leaving = |node: &Node| inner.settings.leaving.contains(&node.seat);
@@ -306,7 +308,7 @@ impl LocalProvider {
             let leaving = inner.settings.leaving.iter().filter(|other| **other != seat).copied().collect();
             self.remember(inner, Settings { leaving, ..inner.settings.clone() })?;
             inner.nodes.remove(&name);
-            changes.push(format!("node {name} is gone"));
+            changes.push(format!("node {name} was removed"));
         }
         Ok(changes)
     }
@@ -355,7 +357,7 @@ impl Provider for LocalProvider {
     }
 
     fn proxy_password(&self) -> Option<String> {
-        // The keeper reports a password that cannot be read.
+        // The proxy's keeper reports an unreadable password.
         proxy::password(&self.layout).ok().flatten()
     }
 
@@ -436,7 +438,8 @@ impl Provider for LocalProvider {
             stood.then(|| value.map(str::to_owned))
         })?;
         if stood {
-            // The folder is read again only later, and the next change must not wait for that.
+            // Update the cached copy now, so that the next change does not have to wait for the file to be
+            // re-read.
             self.inner().object.annotate(name, value);
             self.wake.notify_one();
         }
@@ -491,7 +494,7 @@ impl Provider for LocalProvider {
 }
 
 impl LocalProvider {
-    /// Whether a node was started from the present spec, and after the last request for its restart.
+    /// Determines whether a node was started from the current spec and after its last restart request.
     fn template(&self, name: &str, state: &State, launch: &Launch) -> Template {
         match lifecycle::is_restart_due(&self.layout, launch, name) {
             true => Template::Outdated,
@@ -504,7 +507,8 @@ impl LocalProvider {
         let is_wanted = |seat: &Seat| wanted.iter().any(|w| w.shard == seat.shard && seat.ordinal < w.nodes);
         let leaving = inner.nodes.values().filter(|node| node.removed() || !is_wanted(&node.seat));
         let leaving = leaving.map(|node| node.seat).collect();
-        // Written before the nodes are told, so that the next `up` knows of them if this process ends.
+        // Persist this before signalling the nodes, so that the next `up` knows about them if this process
+        // exits.
         let settings = Settings { workloads: wanted.to_vec(), leaving, ..inner.settings };
         self.remember(&mut inner, settings)?;
         let mut changes = self.remove_surplus(&mut inner)?;
@@ -522,7 +526,8 @@ pub fn node_name(cluster: &str, shard: u16, ordinal: u16) -> String {
     format!("{cluster}-{shard}-{ordinal}")
 }
 
-/// Whether a process was started from the present spec. Records of older versions do not say.
+/// Determines whether a process was started from the current spec. Records from older releases have no
+/// template.
 fn launched_as(record: Option<&Record>, launch: &Launch) -> Template {
     let Some(record) = record else { return Template::Current };
     let is_current = match &record.template {

@@ -1,5 +1,5 @@
-//! What the local provider keeps of the KvCluster beside the settings of nodes: its annotations, its memory limit, and the size of
-//! its volumes.
+//! The parts of the KvCluster that the local provider caches in addition to the node settings: annotations,
+//! memory limit and volume size.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +14,18 @@ use crate::provider::{Annotations, MemoryLimits, own_annotations};
 #[derive(Debug, Default)]
 pub(super) struct Object {
     pub annotations: Annotations,
-    /// The resources of the spec, if `maxmemory` follows from them.
+    /// The spec's resources, if `maxmemory` is derived from them.
     wanted: Option<Resources>,
-    /// The last ones that the data have fitted.
+    /// The resources in effect: the latest ones that were large enough for the data.
     in_force: Option<Resources>,
     derives: bool,
-    /// The bytes of each volume; `None` for memory only.
+    /// Size of each volume in bytes, or `None` for an in-memory cluster.
     pub volume_size: Option<u64>,
 }
 
 impl Object {
-    /// Reads the KvCluster of a folder. If an earlier release made that, the operator's votes tell which shards were founded.
+    /// Loads the stored KvCluster. If an older release created the directory, the operator's votes indicate
+    /// which shards were bootstrapped.
     pub fn load(
         layout: &Layout,
         workloads: &[Workload],
@@ -58,13 +59,14 @@ impl Object {
         self.wanted = cluster.spec.resources.clone().filter(|_| self.derives);
     }
 
-    /// Takes note of an annotation that was set or removed.
+    /// Records that an annotation was set or removed.
     pub fn annotate(&mut self, name: &str, value: Option<&str>) {
         self.annotations.remove(name);
         self.annotations.extend(value.map(|value| (name.to_owned(), value.to_owned())));
     }
 
-    /// The `maxmemory` of these nodes. Processes have no limit, so a new one is in force as soon as the data fit.
+    /// Returns `maxmemory` for these nodes. Local processes have no enforced limit, so a new one takes effect
+    /// as soon as the data fits.
     pub fn limit_memory<'a>(&mut self, nodes: impl Iterator<Item = &'a String>, used: u64) -> MemoryLimits {
         let refusal = memory::refusal(self.wanted.as_ref(), self.in_force.as_ref(), used, false);
         if refusal.is_none() {

@@ -1,47 +1,48 @@
-//! The ports of local nodes: the cluster's base port plus the node's number.
+//! Port assignment for local nodes: the cluster's base port plus the node's index.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 
-/// The default of the base port.
+/// The default base port.
 pub const DEFAULT_BASE: u16 = 7000;
 
-/// How far the announced port of the cluster bus lies above the data port, as in Redis Cluster.
+/// Offset of the announced cluster bus port from the data port, as in Redis Cluster.
 pub const BUS_OFFSET: u16 = 10_000;
 
-/// How far the port for health and metrics lies above the data port. This is also the most nodes that a cluster can
-/// have.
+/// Offset of the health and metrics port from the data port. This also limits the number of nodes in a
+/// cluster.
 pub const HEALTH_OFFSET: u16 = 1500;
 
-/// How far the port of the Sentinel protocol lies above the data port.
+/// Offset of the Sentinel port from the data port.
 pub const SENTINEL_OFFSET: u16 = 3000;
 
-/// How far the port of the proxy lies above the base port: beyond the ports that nodes listen on.
+/// Offset of the proxy port from the base port. It is above all ports that nodes listen on.
 pub const PROXY_OFFSET: u16 = SENTINEL_OFFSET + HEALTH_OFFSET;
 
-/// How far the port of `kv-backup` lies above the base port: after those of the proxy.
+/// Offset of the `kv-backup` port from the base port. It follows the proxy's ports.
 pub(super) const BACKUP_OFFSET: u16 = PROXY_OFFSET + 2;
 
 /// The ports of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
-    /// Port of clients, replication and control.
+    /// Port for clients, replication and control commands.
     pub data: u16,
-    /// Port of the cluster bus that is announced.
+    /// The announced cluster bus port.
     pub bus: u16,
-    /// Port of health and metrics over HTTP.
+    /// HTTP port for health checks and metrics.
     pub health: u16,
-    /// Port of the Sentinel protocol.
+    /// Port for the Sentinel protocol.
     pub sentinel: u16,
 }
 
-/// Why a node cannot have its ports.
+/// Why a node's ports are unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
     /// The ports would exceed 65535.
     #[error(
-        "base port {base} leaves no port for node number {index}: a node needs its port and the ports {HEALTH_OFFSET}, \
-         {SENTINEL_OFFSET} and {BUS_OFFSET} above it, and there can be {HEALTH_OFFSET} nodes; choose a lower one with --base-port"
+        "base port {base} leaves no port for node number {index}: each node also needs the ports \
+         {HEALTH_OFFSET}, {SENTINEL_OFFSET} and {BUS_OFFSET} above its own, and there can be at most \
+         {HEALTH_OFFSET} nodes; choose a lower --base-port"
     )]
     OutOfRange {
         /// The base port.
@@ -51,8 +52,8 @@ pub enum PortError {
     },
     /// Another process uses the port.
     #[error(
-        "port {port} is in use by another process, or was by a connection within the last minute; stop that process, or wait, \
-         or choose other ports with --base-port"
+        "port {port} is in use by another process, or was used by a connection within the last minute; \
+         stop that process, wait, or choose other ports with --base-port"
     )]
     InUse {
         /// The port.
@@ -63,7 +64,7 @@ pub enum PortError {
     Unusable {
         /// The port.
         port: u16,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -83,10 +84,10 @@ impl Ports {
         }
     }
 
-    /// Checks that no other process uses these ports.
+    /// Checks that no other process is using these ports.
     ///
     /// # Errors
-    /// The first port that cannot be used.
+    /// Reports the first port that cannot be used.
     pub fn check_free(self) -> Result<(), PortError> {
         check_free(&[self.data, self.health, self.sentinel])
     }
@@ -95,24 +96,24 @@ impl Ports {
 /// The ports of the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProxyPorts {
-    /// Port of clients.
+    /// Port for clients.
     pub client: u16,
-    /// Port of health and metrics over HTTP.
+    /// HTTP port for health checks and metrics.
     pub health: u16,
 }
 
 impl ProxyPorts {
-    /// The ports for a base port. They exist whenever the first node's do.
+    /// Returns the proxy ports for a base port. They are in range whenever the first node's ports are.
     #[must_use]
     pub const fn of(base: u16) -> Self {
         let client = base.saturating_add(PROXY_OFFSET);
         Self { client, health: client.saturating_add(1) }
     }
 
-    /// Checks that no other process uses these ports.
+    /// Checks that no other process is using these ports.
     ///
     /// # Errors
-    /// The first port that cannot be used.
+    /// Reports the first port that cannot be used.
     pub fn check_free(self) -> Result<(), PortError> {
         check_free(&[self.client, self.health])
     }

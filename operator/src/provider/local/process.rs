@@ -1,5 +1,5 @@
-//! The process of a node, started here or taken over from an earlier `up`. The time of its start tells it from a
-//! stranger that got the same process id later.
+//! A node's process, either spawned here or adopted from a previous `up`. Its start time is recorded to guard
+//! against PID reuse.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::OpenOptions;
@@ -14,18 +14,18 @@ use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 use tokio::process::{Child, Command};
 
-/// The default folder of a cluster.
+/// The default cluster directory.
 pub const DEFAULT_FOLDER: &str = ".kvcluster";
 
-/// The record of a process, by which a later `up` finds it.
+/// Identifies a process so that a later `up` can find it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Record {
     /// Process id.
     pub pid: i32,
-    /// When the process started, in ticks since the machine did.
+    /// Start time of the process, in clock ticks since boot.
     pub started: u64,
-    /// A text in the command line of the process.
+    /// An identifying argument in the process's command line.
     pub mark: String,
     /// The settings that the process was started with ([`super::launch::Launch::template`]), if they are known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -33,8 +33,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// Finds all processes whose command line contains `mark`. This includes those without a record, because `up` was
-    /// killed too early.
+    /// Finds all processes whose command line contains `mark`, including any that `up` did not record before
+    /// it was killed.
     pub fn all(mark: &str) -> impl Iterator<Item = Self> {
         let pids = std::fs::read_dir("/proc").into_iter().flatten();
         pids.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
@@ -44,12 +44,12 @@ impl Record {
             })
     }
 
-    /// The nodes of all local clusters of this machine.
+    /// Finds the nodes of all local clusters on this host.
     pub fn nodes() -> impl Iterator<Item = Self> {
         Self::all("--kv-cluster-uid")
     }
 
-    /// Finds each `up` that uses this folder, even if the folder was deleted, and its lock with it.
+    /// Finds every `up` that uses this directory, even if the directory and its lock file have been deleted.
     pub fn operators(folder: &Path) -> impl Iterator<Item = Self> {
         Self::all("up").filter(move |record| {
             let args = arguments(record.pid).unwrap_or_default();
@@ -60,13 +60,13 @@ impl Record {
         })
     }
 
-    /// Whether the process holds the lock of a folder that was deleted since.
+    /// Whether the process holds a lock file that has since been deleted.
     pub(crate) fn has_lost_its_lock(&self) -> bool {
         let mut open = std::fs::read_dir(format!("/proc/{}/fd", self.pid)).into_iter().flatten().flatten();
         open.any(|file| std::fs::read_link(file.path()).is_ok_and(|path| path.ends_with("lock (deleted)")))
     }
 
-    /// The folder that the command line names by `--dir`.
+    /// Returns the process's `--dir` argument.
     #[must_use]
     pub fn dir(&self) -> Option<PathBuf> {
         let args = arguments(self.pid)?;
@@ -88,14 +88,14 @@ impl Record {
         args.iter().skip(1).filter(|arg| !arg.is_empty()).eq(wanted.iter())
     }
 
-    /// Whether this process still runs.
+    /// Whether the process is still running.
     #[must_use]
     pub fn runs(&self) -> bool {
         started(self.pid) == Some(self.started) && command_line_has(self.pid, &self.mark)
     }
 }
 
-/// A process that runs, or ran until a moment ago.
+/// A handle to a running or recently exited process.
 #[derive(Debug)]
 pub struct Process {
     /// The record of the process.
@@ -105,11 +105,11 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a program, and appends its output to a log. The program gets a process group of its own, so that Ctrl-C
-    /// does not end it.
+    /// Spawns a program with its output appended to `log`. It gets its own process group so that Ctrl-C does
+    /// not kill it.
     ///
     /// # Errors
-    /// If the program cannot be started.
+    /// Fails if the program cannot be started.
     pub fn start(program: &Path, args: &[String], log: &Path, mark: &str) -> io::Result<Self> {
         let out = OpenOptions::new().create(true).append(true).open(log)?;
         let err = out.try_clone()?;
@@ -122,21 +122,22 @@ impl Process {
             .kill_on_drop(false)
             .spawn()?;
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or(io::ErrorKind::NotFound)?;
-        // Until `wait` has been called, no other process can get this id.
+        // The PID cannot be reused until `wait` has been called.
         let record =
             Record { pid, started: started(pid).unwrap_or_default(), mark: mark.to_owned(), template: None };
         Ok(Self { record, pidfd: open(pid)?, child: Some(child) })
     }
 
-    /// Takes over a process that another `up` started. Returns `None` if the process has ended.
+    /// Adopts a process that another `up` started. Returns `None` if it has exited.
     #[must_use]
     pub fn adopt(record: Record) -> Option<Self> {
         let pidfd = open(record.pid).ok()?;
-        // The check comes after opening the descriptor, which always stands for the same process.
+        // Check after opening the pidfd, which always refers to the same process, to avoid a race with PID
+        // reuse.
         record.runs().then_some(Self { record, pidfd, child: None })
     }
 
-    /// Waits until the process ends, and says how it ended.
+    /// Waits for the process to exit and describes its exit status.
     pub async fn wait(&mut self) -> String {
         match self.child.as_mut() {
             Some(child) => child.wait().await.map_or_else(|error| error.to_string(), describe),
@@ -147,18 +148,18 @@ impl Process {
         }
     }
 
-    /// Sends a signal. Does nothing if the process has ended.
+    /// Sends a signal. Does nothing if the process has exited.
     pub fn signal(&self, signal: Signal) {
-        // The call fails only if the process has ended.
+        // The call only fails if the process has exited.
         let _ = pidfd_send_signal(&self.pidfd, signal);
     }
 }
 
-/// Shortens a log that is longer than `most` bytes: its last `most` bytes go to `NAME.old`, and the log is emptied. The
-/// process can go on writing, since it appends. A line that it writes in this moment may be lost.
+/// Rotates a log that exceeds `most` bytes: copies the last `most` bytes to `NAME.old` and truncates the log.
+/// The process can keep writing because it uses append mode, but a line written during rotation may be lost.
 ///
 /// # Errors
-/// If the log cannot be read or emptied.
+/// Fails if the log cannot be read or truncated.
 pub fn turn_log(log: &Path, most: u64) -> io::Result<()> {
     let len = std::fs::metadata(log)?.len();
     if len <= most {
@@ -170,7 +171,7 @@ pub fn turn_log(log: &Path, most: u64) -> io::Result<()> {
     from.seek(io::SeekFrom::Start(len - most))?;
     let kept = std::fs::File::create(&old).and_then(|mut to| io::copy(&mut from.take(most), &mut to));
     if kept.is_err() {
-        _ = std::fs::remove_file(&old); // the disk is full: the nodes need what is left of it
+        _ = std::fs::remove_file(&old); // the disk is full, and the nodes need the space
     }
     OpenOptions::new().write(true).open(log)?.set_len(0)
 }
@@ -193,11 +194,11 @@ fn describe(status: ExitStatus) -> String {
     }
 }
 
-/// When a process started; `None` if it has ended.
+/// Returns a process's start time, or `None` if it has exited.
 fn started(pid: i32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The process name stands in parentheses, and may contain anything. After it, the state is the first field, and the
-    // start time the 20th.
+    // The process name is in parentheses and may contain any character. After it, the state is the first
+    // field and the start time is the 20th.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?;
     if matches!(state, "Z" | "X") {
@@ -243,7 +244,7 @@ mod tests {
     async fn a_process_without_a_record_is_found_by_its_command_line() {
         let unique = format!("1{:06}", std::process::id() % 1_000_000);
         for dir in [["--dir", "/a/b"], ["--dir=/a/b", "up"]] {
-            // The shell ignores the further arguments, but they appear in its command line.
+            // The shell ignores the extra arguments, but they appear in its command line.
             let mut child = start("sh", &["-c", "kill -STOP $$", &unique, dir[0], dir[1]], &unique).await;
             assert_eq!(Record::all(&unique).collect::<Vec<_>>(), [child.record.clone()]);
             assert_eq!(child.record.dir(), Some("/a/b".into()));

@@ -1,6 +1,6 @@
-//! The proxy of a local cluster: its process, its ports and its configuration. `keeper` keeps it running.
+//! A local cluster's proxy: its process, ports and configuration. `keeper` supervises it.
 //!
-//! The cluster works without the proxy. So a proxy that cannot start is a warning, and no fault of the cluster.
+//! The cluster works without the proxy, so a proxy that cannot start only causes a warning.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -19,10 +19,12 @@ use crate::crd::PROXY_PASSWORD_KEY;
 use crate::provider::proxy::{ProxyPlace, ProxySettings};
 use crate::provider::{SightedProxies, SightedProxy};
 
-/// The Secret with the proxy's password. Kubernetes allows no such name, so no Secret of a user has it.
+/// The Secret with the proxy's password. The name is invalid in Kubernetes, so it cannot collide with a
+/// user's Secret.
 pub const SECRET: &str = "_proxy";
 
-/// How long the proxy may take to close its clients. It is the only one, so new clients are refused meanwhile.
+/// How long the proxy may take to drain its clients. It is the only proxy, so new connections are refused
+/// during that time.
 const DRAIN: Duration = Duration::from_secs(3);
 
 /// The name of a cluster's proxy.
@@ -59,20 +61,20 @@ fn files(layout: &Layout) -> Files {
     }
 }
 
-/// The process of the proxy according to its record.
+/// Returns the recorded proxy process, if it is still running.
 #[must_use]
 pub fn recorded(layout: &Layout) -> Option<Record> {
     files(layout).recorded()
 }
 
-/// The running process of the proxy. Without a record, because `up` was killed too early or the folder was deleted, searches all
-/// processes.
+/// Returns the running proxy process. Searches all processes if there is no record, which happens if `up` was
+/// killed before writing it or the directory was deleted.
 #[must_use]
 pub fn running(layout: &Layout) -> Option<Record> {
     files(layout).running()
 }
 
-/// The proxy of a folder, without supervising it.
+/// Observes a cluster's proxy without supervising it.
 #[must_use]
 pub fn sight(layout: &Layout, cluster: &str, base_port: u16) -> SightedProxies {
     let record = recorded(layout);
@@ -80,7 +82,7 @@ pub fn sight(layout: &Layout, cluster: &str, base_port: u16) -> SightedProxies {
     sighted(cluster, base_port, State { presence, record, problem: None })
 }
 
-/// What is seen of the proxy in this state.
+/// Converts the process state to the observed proxy state.
 pub(super) fn sighted(
     cluster: &str,
     base_port: u16,
@@ -103,7 +105,7 @@ pub(super) fn sighted(
     }
 }
 
-/// The proxy for its keeper.
+/// The [`Program`] implementation for the proxy.
 pub(super) struct ProxyProgram {
     pub cluster: String,
     pub layout: Layout,
@@ -143,7 +145,7 @@ impl Program for ProxyProgram {
     }
 }
 
-/// The configuration of the proxy, with these nodes to ask first.
+/// Renders the proxy's configuration, with `nodes` as seeds.
 fn config(
     layout: &Layout,
     launch: &Launch,
@@ -162,20 +164,20 @@ fn config(
     })
 }
 
-/// A digest of what the proxy is to be started with; `None` if none is wanted. The nodes are no part of it: a proxy that runs learns
-/// of them by itself.
+/// Returns a digest of the proxy's desired startup settings, or `None` if it should not run. The node list is
+/// excluded because a running proxy discovers nodes automatically.
 fn template(layout: &Layout, launch: &Launch, ports: ProxyPorts) -> Option<String> {
     let config = config(layout, launch, launch.proxy.as_ref()?, ports, Vec::new());
     Some(digest(format!("{config}{}", launch.restarted.as_deref().unwrap_or_default()).as_bytes()))
 }
 
-/// Whether the proxy runs, and was started from other settings than these.
+/// Whether the proxy is running with settings that differ from `launch`.
 pub(super) fn is_outdated(layout: &Layout, launch: &Launch, base_port: u16) -> bool {
     recorded(layout)
         .is_some_and(|record| record.template != template(layout, launch, ProxyPorts::of(base_port)))
 }
 
-/// The addresses that the nodes listen on, with this port.
+/// Returns the same listen addresses that the nodes use, but with `port`.
 fn addresses(bind: Option<IpAddr>, port: u16) -> Vec<String> {
     let ips = match bind {
         Some(IpAddr::V4(all)) if all.is_unspecified() => vec![all.into()],

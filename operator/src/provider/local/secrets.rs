@@ -1,4 +1,4 @@
-//! The Secrets of a local cluster, which are folders with a file for each key.
+//! A local cluster's Secrets, stored as directories with one file per key.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,10 +7,10 @@ use std::io;
 use super::layout::{Layout, LayoutError};
 use crate::provider::SecretValues;
 
-/// Reads a Secret; `None` if its folder does not exist.
+/// Reads a Secret, or returns `None` if its directory does not exist.
 ///
 /// # Errors
-/// If a file cannot be read.
+/// Fails if a file cannot be read.
 pub fn values(layout: &Layout, name: &str) -> Result<Option<SecretValues>, LayoutError> {
     let folder = layout.secret(name, "");
     let failed = |path: &std::path::Path| {
@@ -25,7 +25,7 @@ pub fn values(layout: &Layout, name: &str) -> Result<Option<SecretValues>, Layou
     for entry in entries {
         let entry = entry.map_err(failed(&folder))?;
         let (path, key) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        // Names with a dot in front are those of unfinished files, or of Kubernetes' own ones in a mounted Secret.
+        // Skip dotfiles, which are unfinished files or Kubernetes internals in a mounted Secret.
         if !key.starts_with('.') && path.is_file() {
             values.insert(key, fs::read(&path).map_err(failed(&path))?);
         }

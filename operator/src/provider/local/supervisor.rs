@@ -1,5 +1,5 @@
-//! Keeps the process of one node running, as a kubelet does: takes over a running process, or starts one, and starts it
-//! again when it ends.
+//! Supervises one node's process, like a kubelet: adopts a running process or starts one, and restarts it
+//! when it exits.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -20,42 +20,43 @@ use super::ports::{PortError, Ports};
 use super::process::{Process, Record, turn_log};
 use super::running;
 
-/// How often a node that is to stop at once gets a signal. By the second one it stops without waiting for a successor.
+/// Interval between signals to a node that must stop immediately. The second signal makes it stop without
+/// waiting for a successor.
 const INSIST: Duration = Duration::from_millis(100);
 
 /// How long a node may take to stop before it is killed.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// The length of a node's log, in bytes, from which it is shortened.
+/// Size in bytes above which a node's log is rotated.
 pub(super) const LOG_MAX: u64 = 64 << 20;
 
 /// How often the length of the log is checked.
 pub(super) const LOG_LOOK: Duration = Duration::from_secs(60);
 
-/// After a node has run for this long, its earlier ends are no longer reported as a problem.
+/// Once a node has run for this long, its earlier crashes are no longer reported as a problem.
 const STEADY: Duration = Duration::from_secs(3);
 
-/// What a supervisor is to do.
+/// An instruction to a supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// Keep the process running.
     Run,
-    /// Stop the process, because the node leaves the cluster. A master first waits for a successor.
+    /// Stop the process because the node is being removed. A master first waits for a successor.
     Remove,
-    /// Stop the process at once, because the whole cluster stops.
+    /// Stop the process immediately because the whole cluster is stopping.
     Stop,
 }
 
-/// What others can see of a node's process.
+/// The observable state of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
-    /// Whether the process runs.
+    /// Whether the process is running.
     pub presence: Presence,
-    /// The record of the present process, or of the last one.
+    /// The record of the current or most recent process.
     pub record: Option<Record>,
-    /// Why the process does not run.
+    /// Why the process is not running.
     pub problem: Option<String>,
-    /// Whether the process was told to end so that a new one replaces it.
+    /// Whether the process was told to exit so that it can be replaced.
     pub renewed: bool,
 }
 
@@ -64,11 +65,11 @@ pub struct State {
 pub struct Incident {
     /// Index of the node's shard; `None` for the proxy and for `kv-backup`.
     pub shard: Option<u16>,
-    /// Whether something is wrong.
+    /// Whether the event is a warning.
     pub warning: bool,
-    /// The reason for programs, one word in CamelCase.
+    /// Machine-readable reason, in CamelCase.
     pub reason: &'static str,
-    /// The reason for people, a sentence.
+    /// Human-readable message.
     pub message: String,
 }
 
@@ -91,15 +92,15 @@ pub struct Supervisor {
     pub shard: u16,
     /// The node's ports.
     pub ports: Ports,
-    /// The cluster's folder.
+    /// The cluster directory.
     pub layout: Layout,
     /// The settings that nodes are started with.
     pub launch: watch::Receiver<Launch>,
-    /// What the supervisor is to do.
+    /// The supervisor's current instruction.
     pub order: watch::Receiver<Order>,
-    /// Notified when the node is to start again without its files.
+    /// Notified when the node should restart with its data wiped.
     pub wipe: Arc<Notify>,
-    /// The state of the process, for others to read.
+    /// The process state, shared with the provider.
     pub state: Arc<Mutex<State>>,
     /// Notified when the state has changed.
     pub wake: Arc<Notify>,
@@ -108,7 +109,7 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Returns after an order to stop, when the process has ended.
+    /// Runs until the supervisor is told to stop and the process has exited.
     pub async fn run(mut self) {
         let mut backoff = Backoff::default();
         let mut trouble = None;
@@ -119,7 +120,8 @@ impl Supervisor {
                 return;
             }
             let began = Instant::now();
-            // If an `up` was killed while it started a process, that process may appear only now.
+            // Try adopting again: if a previous `up` was killed while spawning the process, it may only be
+            // visible now.
             let how = match adopted.take().or_else(|| self.adopt()).map_or_else(|| self.start(), Ok) {
                 Ok(process) => self.attend(process, trouble.take()).await,
                 Err(error) => {
@@ -135,14 +137,14 @@ impl Supervisor {
             }
             let wait = backoff.after(began.elapsed());
             if began.elapsed() < STEADY && backoff.is_growing() {
-                let text = format!("{} ends again and again: {how}", self.name);
+                let text = format!("{} keeps crashing: {how}", self.name);
                 self.set(Presence::Exited, None, Some(text.clone()));
                 trouble = Some(text);
             }
             self.tell(
                 true,
                 "NodeExited",
-                format!("{} {how}; starting it again in {} s", self.name, wait.as_secs()),
+                format!("{} {how}; restarting it in {} s", self.name, wait.as_secs()),
             );
             tokio::select! {
                 () = sleep(wait) => {}
@@ -158,7 +160,7 @@ impl Supervisor {
         self.tell(
             false,
             "NodeTakenOver",
-            format!("{} runs already, as process {}", self.name, process.record.pid),
+            format!("{} is already running as process {}", self.name, process.record.pid),
         );
         Some(process)
     }
@@ -182,7 +184,7 @@ impl Supervisor {
         Ok(process)
     }
 
-    /// Waits until a process ends, and stops it if that is ordered. Returns how it ended.
+    /// Waits for the process to exit, stopping it if instructed. Returns a description of the exit.
     async fn attend(&mut self, mut process: Process, mut trouble: Option<String>) -> String {
         let log = self.layout.log(&self.name);
         let mut look = interval(LOG_LOOK);
@@ -213,18 +215,20 @@ impl Supervisor {
         how
     }
 
-    /// Deletes the files of a node that does not run. The folder is renamed first, so that no start finds a part of them.
+    /// Deletes a stopped node's data. The directory is renamed first so that a node never starts with only
+    /// some of its files.
     fn delete_files(&self) {
         let data = self.layout.data(&self.name);
         let old = data.with_extension("old");
-        // What an `up` left that was killed at this point.
+        // Remove leftovers from an `up` that was killed at this point.
         let _ = std::fs::remove_dir_all(&old);
         if let Err(error) = std::fs::rename(&data, &old).and_then(|()| std::fs::remove_dir_all(&old)) {
             self.tell(true, "RebuildFailed", format!("cannot delete {}: {error}", data.display()));
         }
     }
 
-    /// Whether the process was told to end so that a new one replaces it. Then the new one starts at once.
+    /// Returns and clears the flag that the process was stopped for replacement, in which case it restarts
+    /// immediately.
     fn is_renewed(&self) -> bool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut state.renewed)
@@ -243,12 +247,12 @@ impl Supervisor {
     }
 
     fn tell(&self, warning: bool, reason: &'static str, message: String) {
-        // The receiver is gone when `up` ends.
+        // The receiver is dropped when `up` exits.
         let _ = self.incidents.send(Incident { shard: Some(self.shard), warning, reason, message });
     }
 }
 
-/// How a process ended, and the last line of its log, which says why.
+/// Describes a process's exit, adding its last log line as the cause.
 pub(super) fn last_words(how: &str, log: &Path) -> String {
     const TAIL: i64 = 4096;
     const SHOWN: usize = 600;
@@ -273,7 +277,7 @@ pub(super) fn last_words(how: &str, log: &Path) -> String {
 }
 
 pub(super) async fn ordered_off(order: &mut watch::Receiver<Order>) {
-    // If the sender is gone, nobody wants the node any more.
+    // A dropped sender also means that the node is no longer needed.
     let _ = order.wait_for(|order| *order != Order::Run).await;
 }
 

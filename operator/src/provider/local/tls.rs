@@ -1,4 +1,4 @@
-//! The certificates of a local cluster. Its nodes read the folder of the Secret directly.
+//! TLS support for local clusters. Nodes read their certificates directly from the Secret's directory.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,26 +9,27 @@ use crate::crd::{IssuerRef, KvCluster};
 use crate::provider::{SecretValues, TlsProvider};
 use crate::tls::{BUNDLE, Order, State, state_secret};
 
-/// The stored TLS of a cluster; `None` if it never had any.
+/// Reads a cluster's stored TLS state, or returns `None` if it has never used TLS.
 ///
 /// # Errors
-/// If the files cannot be read, or are damaged.
+/// Fails if the files are unreadable or corrupt.
 pub fn state(layout: &Layout, cluster: &str) -> Result<Option<State>, LayoutError> {
     let name = state_secret(cluster);
     State::of_secret(secrets::values(layout, &name)?.as_ref())
         .map_err(|error| LayoutError::Damaged { path: layout.secret(&name, ""), why: error.to_string() })
 }
 
-/// The file that nodes with TLS read.
+/// Path of the certificate bundle that nodes read.
 fn file(layout: &Layout, cluster: &str) -> PathBuf {
     layout.secret(&state_secret(cluster), BUNDLE)
 }
 
-/// The file with the certificates, if nodes start with TLS before an engine says so. Without a stored state the running nodes
-/// decide, and without those the spec: a node that lacks the file does not start, rather than serving plaintext.
+/// Returns the certificate bundle if nodes should use TLS before the engine has decided. This follows the
+/// stored state, or else the running nodes, or else the spec. If the file is missing, a node fails to start
+/// rather than serving plaintext.
 ///
 /// # Errors
-/// If the folder cannot be read.
+/// Fails if the directory cannot be read.
 pub fn first_file(layout: &Layout, cluster: &KvCluster) -> Result<Option<PathBuf>, LayoutError> {
     let [name, uid] =
         [&cluster.metadata.name, &cluster.metadata.uid].map(|text| text.as_deref().unwrap_or_default());
@@ -63,7 +64,7 @@ impl TlsProvider for LocalProvider {
         if self.layout.is_users_secret(name) { Ok(None) } else { Ok(secrets::values(&self.layout, name)?) }
     }
 
-    /// The lock of the folder keeps other operators away.
+    /// No conflict check is needed, because the directory lock excludes other operators.
     async fn write_secret(
         &self,
         name: &str,
@@ -73,7 +74,7 @@ impl TlsProvider for LocalProvider {
         if self.layout.is_users_secret(name) {
             return Err(LocalError::SecretTaken(self.layout.secret(name, "")));
         }
-        // The file of the nodes comes last, so that a crash leaves no node ahead of the operator.
+        // Write the nodes' bundle last, so that after a crash no node has newer state than the operator.
         let (of_nodes, others): (Vec<_>, Vec<_>) = values.iter().partition(|(key, _)| *key == BUNDLE);
         for (key, value) in others.into_iter().chain(of_nodes) {
             self.layout.save_secret(name, key, value)?;

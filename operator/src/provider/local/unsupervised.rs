@@ -1,4 +1,4 @@
-//! Finds, checks and stops the processes of a cluster's folder without supervising them.
+//! Finds, checks and stops a local cluster's processes without supervising them.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -14,7 +14,7 @@ use super::supervisor::{self, State};
 use super::{LocalError, LocalProvider, backup, node_name, proxy, sighted};
 use crate::provider::Sighting;
 
-/// The nodes of a folder, without supervising them.
+/// Observes a cluster's nodes without supervising them.
 #[must_use]
 pub fn sight_processes(layout: &Layout, uid: &str, cluster: &str, settings: &Settings) -> Sighting {
     let mut sighting = Sighting { workloads: settings.workloads.clone(), ..Sighting::default() };
@@ -32,11 +32,11 @@ pub fn sight_processes(layout: &Layout, uid: &str, cluster: &str, settings: &Set
     sighting
 }
 
-/// Stops all processes of a folder, without a supervisor. The caller must have locked the folder. Returns how many
-/// nodes there were.
+/// Stops all of an unsupervised cluster's processes, and returns the number of nodes stopped. The caller must
+/// hold the directory lock.
 ///
 /// # Errors
-/// If the folder cannot be read.
+/// Fails if the directory cannot be read.
 pub async fn stop_processes(layout: &Layout, uid: &str) -> Result<usize, LayoutError> {
     stop_proxy(layout).await;
     let names = layout.node_names()?;
@@ -47,7 +47,7 @@ pub async fn stop_processes(layout: &Layout, uid: &str) -> Result<usize, LayoutE
     Ok(count)
 }
 
-/// Stops the proxy and the `kv-backup` of a folder, without a keeper, even if the folder was deleted.
+/// Stops an unsupervised cluster's proxy and `kv-backup`, even if its directory was deleted.
 pub async fn stop_proxy(layout: &Layout) {
     for process in
         [proxy::running(layout), backup::running(layout)].into_iter().flatten().filter_map(Process::adopt)
@@ -56,23 +56,25 @@ pub async fn stop_proxy(layout: &Layout) {
     }
 }
 
-/// The running process of a node. If there is no record, because `up` was killed too early, searches all processes.
+/// Returns a node's running process. Searches all processes if there is no record, which happens if `up` was
+/// killed before writing it.
 #[must_use]
 pub fn running(layout: &Layout, uid: &str, node: &str) -> Option<Record> {
     let data = layout.data(node);
     let recorded: Option<Record> = read_json(&layout.process(node)).ok().flatten();
-    // A copied folder has the record of the original's process. A folder that was moved has a record with the old path.
+    // Ignore the record in a copied directory, which refers to the original's process. Accept it in a moved
+    // directory, where the recorded path no longer exists.
     let own = |record: &Record| record.dir().is_some_and(|dir| same_file(&dir, &data) || !dir.exists());
     let recorded = recorded.filter(|record| record.runs() && own(record));
     recorded
         .or_else(|| Record::all(uid).find(|record| record.dir().is_some_and(|dir| same_file(&dir, &data))))
 }
 
-/// Checks that no node of the same cluster runs in another folder, of which this one is a copy, or the reverse. The
-/// nodes would have the same ids, and one node could vote twice.
+/// Checks that no node of this cluster is running from another copy of the directory. The copies would have
+/// the same node IDs, so a node could vote twice.
 ///
 /// # Errors
-/// If such a node runs.
+/// Fails if such a node is running.
 pub fn check_original(layout: &Layout, uid: &str) -> Result<(), LocalError> {
     let names = layout.node_names()?;
     let own = |dir: &Path| !dir.exists() || names.iter().any(|name| same_file(dir, &layout.data(name)));
@@ -83,10 +85,11 @@ pub fn check_original(layout: &Layout, uid: &str) -> Result<(), LocalError> {
     }
 }
 
-/// The control password. Generates a new one if the file is gone, unless a node runs that uses the old one.
+/// Returns the control password. If the file is missing, generates a new password unless a running node still
+/// uses the old one.
 ///
 /// # Errors
-/// If such a node runs, or the file cannot be read or written.
+/// Fails if such a node is running, or the file cannot be read or written.
 pub fn control_password(layout: &Layout, uid: &str) -> Result<String, LocalError> {
     let path = layout.control_password();
     if !path.exists() {

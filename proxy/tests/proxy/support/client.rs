@@ -26,7 +26,7 @@ impl Client {
         Self(BufReader::new(Box::new(stream)))
     }
 
-    /// Sends commands, one a line, in one write. Words are split as redis-cli does.
+    /// Sends one command per line in a single write. Arguments are split as in redis-cli.
     pub fn send(&mut self, commands: &str) {
         let mut bytes = Vec::new();
         for line in commands.lines() {
@@ -36,12 +36,12 @@ impl Client {
         self.send_bytes(&bytes);
     }
 
-    /// Sends bytes. If the connection has ended, the next reply says so.
+    /// Sends raw bytes. A closed connection is reported by the next read.
     pub fn send_bytes(&mut self, bytes: &[u8]) {
         let _ = self.0.get_mut().write_all(bytes);
     }
 
-    /// The next bytes as they came.
+    /// Reads `count` raw bytes.
     pub fn next_bytes(&mut self, count: usize) -> String {
         let mut bytes = vec![0; count];
         self.0.read_exact(&mut bytes).unwrap();
@@ -76,7 +76,7 @@ impl Client {
         }
     }
 
-    /// The replies to commands that are sent together, separated by `, `.
+    /// Pipelines commands and returns their replies, joined by `, `.
     pub fn ask(&mut self, commands: &str) -> String {
         self.send(commands);
         commands.lines().map(|_| self.next()).collect::<Vec<_>>().join(", ")
@@ -87,7 +87,7 @@ impl Client {
         assert_eq!(self.ask(commands), replies, "{commands}");
     }
 
-    /// Checks that the replies contain a text.
+    /// Asserts that the replies contain `part`.
     #[track_caller]
     pub fn expect_part(&mut self, commands: &str, part: &str) {
         let replies = self.ask(commands);

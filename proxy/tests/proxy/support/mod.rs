@@ -1,6 +1,8 @@
-//! Servers, proxies and clients for the tests. Each process ends with its value.
+//! Servers, proxies and clients for the tests. Processes are killed on drop.
 
 mod client;
+#[path = "../../../../node-image/tests/support/group.rs"]
+mod group;
 mod relay;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 pub use client::Client;
+pub use group::Group;
 pub use relay::Relay;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -16,19 +19,23 @@ use tempfile::TempDir;
 /// How long a test waits for any event.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Waits until something holds.
+/// Polls until `holds` returns true.
 #[track_caller]
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
         assert!(start.elapsed() < PATIENCE, "waited in vain until {what}");
-        std::thread::sleep(Duration::from_millis(10)); // the pace of polling
+        std::thread::sleep(Duration::from_millis(10)); // poll interval
     }
 }
 
 pub struct Process(pub Child);
 
 impl Process {
+    pub fn pid(&self) -> u32 {
+        self.0.id()
+    }
+
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
     }
@@ -49,14 +56,14 @@ pub struct Server {
     _folder: TempDir,
 }
 
-/// A free port below those that the system gives to outgoing connections.
+/// A free port below the ephemeral range.
 pub fn free_port() -> u16 {
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
     std::iter::repeat_with(|| fastrand::u16(2000..6000)).find(is_free).unwrap()
 }
 
 impl Server {
-    /// A server with these directives, separated by spaces.
+    /// Starts a server with the given space-separated directives.
     pub fn start(directives: &str) -> Self {
         for _ in 0..10 {
             let (folder, port, bus_port) = (TempDir::new().unwrap(), free_port(), free_port());
@@ -79,7 +86,7 @@ impl Server {
         panic!("redis-server does not start with {directives}");
     }
 
-    /// A replica of the server at this port, once it has the data.
+    /// Starts a replica of the server at `port`, and waits for it to sync.
     pub fn replica_of(port: u16) -> Self {
         let replica = Self::start(&format!("--replicaof 127.0.0.1 {port}"));
         until("the replica follows", || {
@@ -88,7 +95,7 @@ impl Server {
         replica
     }
 
-    /// The masters of a Redis Cluster, with equal shares of the slots.
+    /// Starts a Redis Cluster of `count` masters with evenly divided slots.
     pub fn cluster(count: u16) -> Vec<Self> {
         let directives = "--cluster-enabled yes --cluster-require-full-coverage no";
         let servers: Vec<_> = (0..count).map(|_| Self::start(directives)).collect();
@@ -114,7 +121,7 @@ impl Server {
         servers
     }
 
-    /// Takes another server into the cluster of this one, without slots.
+    /// Adds another server to this server's cluster, without slots.
     pub fn meet(&self, other: &Self) {
         other.client().expect(&format!("CLUSTER MEET 127.0.0.1 {} {}", self.port, self.bus_port), "OK");
         let id = other.client().ask("CLUSTER MYID");
@@ -124,7 +131,7 @@ impl Server {
         });
     }
 
-    /// A replica of this master of a cluster, once the master lists it.
+    /// Adds a replica to this cluster master, and waits until the master lists it.
     pub fn add_replica(&self) -> Self {
         let replica = Self::start("--cluster-enabled yes");
         replica.client().expect(&format!("CLUSTER MEET 127.0.0.1 {} {}", self.port, self.bus_port), "OK");
@@ -142,7 +149,7 @@ impl Server {
         Client::connect(self.port)
     }
 
-    /// Waits until a field of `INFO` has a value.
+    /// Waits until an `INFO` line starts with `line`.
     pub fn until_info(&self, line: &str) {
         until(line, || self.client().ask("INFO everything").lines().any(|found| found.starts_with(line)));
     }
@@ -157,7 +164,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// A proxy in front of the servers at these ports, with further settings in YAML. It may not be ready.
+    /// Starts a proxy for the servers at `ports`, with additional YAML settings. Does not wait for readiness.
     pub fn launch(ports: &[u16], settings: &str) -> Self {
         let folder = TempDir::new().unwrap();
         std::fs::write(folder.path().join("proxy.yaml"), settings).unwrap();
@@ -175,7 +182,7 @@ impl Proxy {
         Self { process, port, health_port, _folder: folder }
     }
 
-    /// A proxy that is ready.
+    /// Starts a proxy and waits until it is ready.
     pub fn start(server: &Server, settings: &str) -> Self {
         let proxy = Self::launch(&[server.port], settings);
         proxy.until_readiness("ok");
@@ -190,7 +197,7 @@ impl Proxy {
         Client::connect(self.port)
     }
 
-    /// The body of a page of the health port.
+    /// Fetches `path` from the health port and returns the body.
     pub fn http(&self, path: &str) -> String {
         let (mut stream, mut text) =
             (TcpStream::connect(("127.0.0.1", self.health_port)).unwrap(), String::new());
@@ -199,7 +206,7 @@ impl Proxy {
         text.split_once("\r\n\r\n").unwrap().1.to_owned()
     }
 
-    /// The value of the series of `kv_proxy_NAME` whose labels contain all of these texts.
+    /// The value of the `kv_proxy_NAME` series whose labels contain all of the given substrings.
     pub fn metric(&self, name: &str, labels: &[&str]) -> Option<f64> {
         let page = self.http("/metrics");
         let mut lines = page.lines().filter_map(|line| line.strip_prefix("kv_proxy_")?.strip_prefix(name));
@@ -209,7 +216,7 @@ impl Proxy {
     }
 }
 
-/// A key of the shard with this index, among `count` shards with equal shares.
+/// A key owned by `shard`, when the slots are divided evenly among `count` shards.
 pub fn key_of(shard: u16, count: u16) -> String {
     let slots = kv_core::slot::even_share(shard, count);
     (0..)

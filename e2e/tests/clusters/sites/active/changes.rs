@@ -1,4 +1,4 @@
-//! Sites come and go, streams are lost, and shards change.
+//! Adding and removing sites, losing replication streams, and resharding.
 
 use kv_e2e::store::Store;
 
@@ -35,7 +35,7 @@ async fn a_site_is_added_takes_over_as_the_primary_and_is_removed() -> Result<()
     mesh.all_say(&["LRANGE", "queue", "0", "-1"], ["eu", "ap"].map(str::to_owned)).await;
     name_primary(&mut mesh, "eu").await?;
 
-    // Its last write reaches eu only through us.
+    // The last write from `ap` reaches `eu` only through `us`.
     mesh.cut(|reader, source| (reader, source) == (EU, AP));
     mesh.sites[AP].run(&["SET", "last", "ap"]).await;
     mesh.all_say(&["GET", "last"], "ap".to_owned()).await;
@@ -119,7 +119,8 @@ async fn shards_change_under_load_and_the_backup_restores_into_an_ordinary_clust
     let rest = json!({"rebalance": {"stabilizationWindow": "0s"}});
     let mut mesh = Mesh::of(&[Size { shards: 2, nodes: 1 }, ONE], &rest).await?;
     let mut load = Load::new(&mesh).await?;
-    // So the snapshots have losing writes and counters of both sites, which later writes uncover and change.
+    // Partition first, so that the snapshots contain losing writes and counters from both sites, which later
+    // writes expose and modify.
     mesh.cut(|_, _| true);
     load.write(&[EU, US], 1000).await;
     mesh.heal();

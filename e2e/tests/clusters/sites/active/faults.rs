@@ -48,13 +48,13 @@ async fn two_sites_merge_what_they_wrote_while_apart_and_name_the_conflicts() ->
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_site_is_killed_the_other_refuses_nothing_and_both_have_all_afterwards() -> Result<()> {
     let away = Duration::from_secs(number("KV_E2E_SITE_AWAY_SECONDS", short_or_long(1, 600))?);
-    // So the site still holds all that it has acknowledged.
+    // Sync every write, so that the killed site keeps everything it acknowledged.
     let durable = json!({"config": {"appendfsync": "always"}});
     let sizes = [ONE, Size { shards: 2, nodes: 1 }];
     let mut mesh = Mesh::of(&sizes, &durable).await?;
     let mut load = Load::new(&mesh).await?;
     load.write(&[EU, US], 200).await;
-    // It dies with writes that only it has.
+    // Make sure that the site dies with unreplicated writes.
     mesh.cut(|reader, _| reader == US);
     load.write(&[EU, US], 100).await;
     let before = load.acknowledged;
@@ -83,14 +83,14 @@ async fn a_site_is_killed_the_other_refuses_nothing_and_both_have_all_afterwards
 async fn three_sites_become_equal_after_many_partitions_with_failovers_and_moves() -> Result<()> {
     const ALL: [usize; 3] = [EU, US, AP];
     let mut sizes = [2, 1, 1].map(|shards| Size { shards, nodes: 2 });
-    // So a failover loses nothing that was acknowledged.
+    // Use Quorum, so that failovers lose no acknowledged writes.
     let rest = json!({"replication": {"acknowledge": {"mode": "Quorum"}}, "rebalance": {"stabilizationWindow": "0s"}});
     let mut mesh = Mesh::of(&sizes, &rest).await?;
     let (mut load, mut random) = (Load::new(&mesh).await?, fastrand::Rng::with_seed(number("SEED", 1)?));
     let (count, mut times) = (number("KV_E2E_SITE_PARTITIONS", 200)?, Vec::new());
     for round in 0..count {
         let (site, is_isolated) = (random.usize(..3), random.bool());
-        // Either one site is cut off, or it cannot read the next one, and any other ways fail.
+        // Either isolate one site, or cut its link from the next site along with random other links.
         mesh.cut(|reader, source| match is_isolated {
             true => reader == site || source == site,
             false => (reader, source) == (site, (site + 1) % 3) || random.bool(),

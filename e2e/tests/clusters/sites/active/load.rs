@@ -1,7 +1,8 @@
-//! Random writes at several sites, through their proxies and as a cluster client, and what the sites must have afterwards.
+//! Random writes to several sites, through their proxies and a cluster client, and a model of the expected
+//! result.
 //!
-//! An *item* is a number that is added once, as a key or to a collection, and that any site may remove. Counters are only incremented.
-//! The keys `hot:*` get all kinds of writes, and need only become equal.
+//! An *item* is a number that is added once, as a key or a collection element, and that any site may remove.
+//! Counters are only incremented. The `hot:*` keys receive all kinds of writes, and only need to converge.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ use super::*;
 /// Keys of each kind.
 const KEYS: u64 = 8;
 
-/// Beyond so many items none is added.
+/// Maximum number of items.
 const MOST_ITEMS: usize = 400;
 
 enum Client {
@@ -23,7 +24,7 @@ enum Client {
     Cluster(ClusterConnection),
 }
 
-/// The elements of each key. That of a string is called "".
+/// The elements of each key, by name. A string has one element with an empty name.
 type Data = BTreeMap<String, BTreeMap<String, String>>;
 
 pub struct Load {
@@ -32,15 +33,16 @@ pub struct Load {
     addresses: Vec<[String; 2]>,
     clients: BTreeMap<(usize, usize), Client>,
     next: u64,
-    /// The items that must be there, and those of which a request has failed.
+    /// Items that must exist. Those affected by a failed request are in `uncertain`.
     items: BTreeSet<u64>,
     uncertain: BTreeSet<u64>,
-    /// The least and the most that each counter may have.
+    /// The minimum and maximum possible value of each counter.
     counters: BTreeMap<String, (i64, i64)>,
     /// The requests that have failed, by site.
     pub failures: BTreeMap<usize, Vec<String>>,
     pub acknowledged: u64,
-    /// For while masters are killed: the cluster client sends a request again whose reply is lost, so it may run twice.
+    /// Set while masters are being killed. The cluster client retries a request whose reply was lost, so it
+    /// could run twice.
     pub has_only_proxies: bool,
 }
 
@@ -108,7 +110,7 @@ impl Load {
         reply
     }
 
-    /// The reply; `None` if the request has failed, and may have run all the same.
+    /// Returns the reply, or `None` if the request failed with an unknown outcome.
     async fn send(&mut self, site: usize, command: &Cmd) -> Option<redis::Value> {
         match self.ask(site, command).await {
             Err(error) if error.code() == Some("WRONGTYPE") => Some(redis::Value::Nil),
@@ -165,7 +167,7 @@ impl Load {
         }
     }
 
-    /// Sends so many requests to these sites.
+    /// Sends `count` requests to these sites.
     pub async fn write(&mut self, sites: &[usize], count: usize) {
         for _ in 0..count {
             let site = self.random.choice(sites).copied().unwrap();
@@ -173,7 +175,7 @@ impl Load {
         }
     }
 
-    /// Writes at these sites until something else is done.
+    /// Writes to these sites until `other` completes.
     pub async fn during<T>(&mut self, sites: &[usize], other: impl Future<Output = T>) -> T {
         let is_done = Cell::new(false);
         let write = async {
@@ -185,7 +187,7 @@ impl Load {
         tokio::join!(write, async { (other.await, is_done.set(true)).0 }).1
     }
 
-    /// What is wrong with the data of a site.
+    /// Describes an anomaly in a site's data, if there is one.
     fn fault(&self, data: &Data) -> Option<String> {
         let mut found = Vec::new();
         for (key, elements) in data.iter().filter(|(key, _)| key.starts_with("item:")) {
@@ -229,7 +231,8 @@ pub fn difference(one: &Data, other: &Data) -> Option<String> {
     Some(format!("the sites differ in {key}: {:?} and {:?}", one.get(key), other.get(key)))
 }
 
-/// All data of a site. The elements of a list are called by their index, and a time to live is one more.
+/// Reads all of a site's data. List elements are named by index, and a TTL is represented as an extra
+/// element.
 pub async fn read(proxy: &str) -> RedisResult<Data> {
     let mut line = connect(proxy).await?;
     let keys: Vec<String> = cmd("KEYS").arg("*").query_async(&mut line).await?;

@@ -30,7 +30,7 @@ fn active_cluster(name: &str, size: Size, peers: &[Value], rest: &Value) -> Valu
 }
 
 impl Mesh {
-    /// Starts sites with the `rest` of their spec. Returns when all say that they are in sync.
+    /// Starts sites with the extra spec fields in `rest`, and waits until all report that they are in sync.
     async fn of(sizes: &[Size], rest: &Value) -> Result<Self> {
         let lines = |_| ALL_NAMES.map(|_| Line::new(Duration::from_millis(2))).to_vec();
         let mut mesh = Self { lines: ALL_NAMES.map(lines).to_vec(), ..Self::default() };
@@ -41,13 +41,13 @@ impl Mesh {
         Ok(mesh)
     }
 
-    /// The peers of a site, if there are so many sites.
+    /// A site's peers in a mesh of `count` sites.
     fn peers(&self, own: usize, count: usize) -> Vec<Value> {
         let others = (0..count).filter(|other| *other != own);
         others.map(|other| peer(ALL_NAMES[other], &self.lines[own][other])).collect()
     }
 
-    /// Starts the next of so many sites.
+    /// Starts the next site in a mesh of `count` sites.
     async fn start(&mut self, size: Size, count: usize, rest: &Value) -> Result<()> {
         let own = self.sites.len();
         let cluster = active_cluster(ALL_NAMES[own], size, &self.peers(own, count), rest);
@@ -62,7 +62,7 @@ impl Mesh {
         Ok(())
     }
 
-    /// Cuts the ways by which a site reads another, if this says so, and restores the others.
+    /// Cuts each link for which `is_cut(reader, source)` is true, and restores the others.
     fn cut(&self, mut is_cut: impl FnMut(usize, usize) -> bool) {
         for (reader, lines) in self.lines.iter().enumerate() {
             lines.iter().enumerate().for_each(|(source, line)| line.cut(is_cut(reader, source)));

@@ -1,4 +1,5 @@
-//! Mistakes in the spec: the site serves on, takes nothing from a peer that does not fit, and the condition names the cause.
+//! With a misconfigured spec, the site keeps serving, replicates nothing from a mismatched peer, and reports
+//! the cause in its condition.
 
 use super::*;
 use crate::sites::refusals::older_release;

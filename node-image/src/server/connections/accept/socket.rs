@@ -1,4 +1,4 @@
-//! The Unix socket for clients on this machine (`unixsocket`).
+//! The Unix socket listener for local clients (`unixsocket`).
 
 use std::fs;
 use std::io;
@@ -22,8 +22,8 @@ pub(in crate::server) struct UnixSocket {
 }
 
 impl UnixSocket {
-    /// Listens at `name`, which may be relative to `dir`. An existing socket is replaced. `mode` sets the permissions
-    /// of the file; with 0 it gets the default ones.
+    /// Listens at `name`, which may be relative to `dir`, replacing any existing socket. `mode` sets the file
+    /// permissions; 0 keeps the default.
     pub(super) fn open(dir: &Path, name: &str, mode: u32, backlog: i32) -> io::Result<Self> {
         let path = dir.join(name);
         if fs::symlink_metadata(&path).is_ok_and(|meta| meta.file_type().is_socket()) {
@@ -33,7 +33,7 @@ impl UnixSocket {
         socket.set_nonblocking(true)?;
         socket.bind(&SockAddr::unix(&path)?)?;
         let inode = fs::symlink_metadata(&path).ok().map(|meta| meta.ino());
-        // Clients can connect only after `listen`. So none connects before the permissions are right.
+        // Set the permissions before `listen`, so that no client can connect before they apply.
         if mode > 0 {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
         }

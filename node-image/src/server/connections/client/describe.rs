@@ -1,4 +1,4 @@
-//! The description of a client in `CLIENT LIST`.
+//! Formats a client for `CLIENT LIST`.
 
 use std::time::Instant;
 
@@ -9,13 +9,14 @@ use crate::server::execution::transactions::Transaction;
 use crate::server::tracking::Mode;
 
 impl Client {
-    /// The id of the client that gets this one's invalidations: 0 if it gets them itself, -1 if it tracks no keys.
+    /// The ID of the client that invalidations are redirected to: 0 if they are not redirected, -1 if
+    /// tracking is off.
     #[must_use]
     pub fn redirection(&self) -> i64 {
         self.tracker().map_or(-1, |tracker| tracker.redirect.map_or(0, |(id, _)| id.cast_signed()))
     }
 
-    /// The letters of the client's flags; `N` for none. `dirty` says that a key which it watches has changed.
+    /// The client's flag letters, or `N` for none. `dirty` means that a watched key has changed.
     #[must_use]
     pub fn flags(&self, dirty: bool) -> String {
         let open = self.session.as_ref().and_then(|session| session.transaction.as_ref());
@@ -43,12 +44,12 @@ impl Client {
         if flags.is_empty() { "N".to_owned() } else { flags }
     }
 
-    /// The number of commands that have ended. A command that waits was counted when it began.
+    /// The number of completed commands. Excludes a blocked command, which was counted when it started.
     fn ended_commands(&self) -> u64 {
         self.commands.saturating_sub(self.blocked.is_some_and(|blocked| blocked != Blocked::Pause).into())
     }
 
-    /// The line for this client. `dirty` says that a key which it watches has changed.
+    /// The client's `CLIENT LIST` line. `dirty` means that a watched key has changed.
     #[must_use]
     pub fn describe(&self, now: Instant, dirty: bool) -> String {
         let session = self.session.as_deref();

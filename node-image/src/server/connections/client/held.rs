@@ -1,4 +1,5 @@
-//! Replies that wait until other nodes have the data that they show, or until the master has its lease again.
+//! Withholds replies until the data that they reveal has been replicated, or until the master has renewed its
+//! lease.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -6,7 +7,8 @@ use std::time::Instant;
 use super::Client;
 use crate::resp::fail_replies;
 
-/// The part of a client's output that waits until other nodes confirm it, in order.
+/// The part of a client's output that is withheld until other nodes confirm it. Replies are released in
+/// order.
 #[derive(Debug, Default)]
 pub struct Held {
     /// How many bytes at the beginning of the unwritten output may be sent.
@@ -16,13 +18,13 @@ pub struct Held {
     pub(in crate::server) awaits_lease: bool,
 }
 
-/// Consecutive replies of one tick.
+/// Consecutive replies produced in one tick.
 #[derive(Debug)]
 struct Part {
     bytes: usize,
-    /// Whether these replies show data that could still be lost. The others are always valid.
+    /// Whether these replies reveal data that could still be lost. Other replies are always valid.
     tells: bool,
-    /// The offset of the stream at which the replies were computed.
+    /// The replication offset at which the replies were computed.
     offset: u64,
     since: Instant,
 }
@@ -57,7 +59,7 @@ impl Held {
         !self.parts.is_empty()
     }
 
-    /// Since when the first reply has been waiting.
+    /// When the oldest held reply started waiting.
     #[must_use]
     pub fn oldest(&self) -> Option<Instant> {
         self.parts.front().map(|part| part.since)
@@ -83,18 +85,19 @@ impl Client {
         self.awaits_bus = start..u64::MAX;
     }
 
-    /// Notes that the held output ends with the present one. Returns that end, for [`Client::release_output`].
+    /// Ends the held range at the current end of the output. Returns that position, for
+    /// [`Client::release_output`].
     pub(in crate::server) fn end_held_output(&mut self) -> u64 {
         self.awaits_bus.end = self.output_bytes + self.pending() as u64;
         self.awaits_bus.end
     }
 
-    /// Lets the held output leave up to `end`.
+    /// Releases the held output up to `end`.
     pub(in crate::server) fn release_output(&mut self, end: u64) {
         self.awaits_bus.start = self.awaits_bus.start.max(end);
     }
 
-    /// Holds the replies that were added since the last call, until other nodes have the stream up to `offset`.
+    /// Holds the replies added since the last call until other nodes have acknowledged `offset`.
     pub fn hold(&mut self, offset: u64, now: Instant) {
         let held = self.held.get_or_insert_default();
         let mut at = self.written + held.bytes();
@@ -107,11 +110,11 @@ impl Client {
         }
         held.push(part(self.output.len().saturating_sub(at), true));
         if held.bytes() == 0 {
-            self.held = None; // else what comes later would wait for nothing
+            self.held = None; // otherwise later output would be held needlessly
         }
     }
 
-    /// Records that the present command reads data, whose last change is at `offset`.
+    /// Records that the current command reads data that was last modified at `offset`.
     #[inline]
     pub(in crate::server) fn note_read(&mut self, offset: u64, needs_lease: bool) {
         self.read_offset = offset;
@@ -119,7 +122,7 @@ impl Client {
         self.needs_lease |= needs_lease;
     }
 
-    /// Marks the output from `start` on as showing no data.
+    /// Marks the output from `start` onward as revealing no data.
     pub fn note_plain(&mut self, start: usize) {
         let end = self.output.len();
         match self.plain.last_mut() {
@@ -129,14 +132,14 @@ impl Client {
         }
     }
 
-    /// Forgets the marks of this tick. The output was held, or need not be.
+    /// Clears this tick's marks, once the output has been held or does not need to be.
     pub fn forget_plain(&mut self) {
         self.plain.clear();
         self.needs_lease = false;
     }
 
-    /// Replaces held replies that show data by `error`: those from before `until`, or all. Returns how many there were,
-    /// or `None` if the end of a reply cannot be found.
+    /// Replaces held replies that reveal data with `error`. If `until` is set, only replies held since that
+    /// time or earlier are affected. Returns the number replaced, or `None` if the replies cannot be parsed.
     pub fn fail_held(&mut self, error: &str, until: Option<Instant>) -> Option<u64> {
         let Some(held) = &mut self.held else { return Some(0) };
         let late = |part: &Part| until.is_none_or(|until| part.since <= until);
@@ -153,7 +156,7 @@ impl Client {
         }
         held.free += instead.len();
         held.awaits_lease &= held.waits();
-        // The marks behind the replaced replies must be moved.
+        // Shift the marks that follow the replaced replies.
         let moved = |at: usize| (at + start + instead.len()).saturating_sub(end);
         self.plain.iter_mut().for_each(|plain| *plain = moved(plain.start)..moved(plain.end));
         self.output.splice(start..end, instead);

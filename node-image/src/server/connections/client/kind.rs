@@ -1,4 +1,4 @@
-//! What a client is, and what it waits for.
+//! Client identities, connection kinds and blocking states.
 
 use std::time::Instant;
 
@@ -8,13 +8,13 @@ use crate::replication::{Feed, Mark};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientKey(pub usize);
 
-/// The identity that a client has proven.
+/// A client's authenticated identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum User {
-    /// None yet; the client must log in first.
+    /// Not authenticated yet.
     Nobody,
-    /// A person or a program. [`Client::account`](super::Client::account) says which commands it may run; control
-    /// commands are never among them.
+    /// An ordinary client. [`Client::account`](super::Client::account) determines which commands it may run.
+    /// It can never run control commands.
     Default,
     /// The operator, which may run control commands.
     Operator,
@@ -43,37 +43,37 @@ impl User {
 /// The purpose of a connection.
 #[derive(Debug)]
 pub enum Kind {
-    /// Requests and replies.
+    /// An ordinary client connection.
     Normal,
-    /// This node feeds a replica.
+    /// A replica of this node.
     Replica(Box<Feed>),
-    /// This node follows a parent. The parent's requests are applied without replies.
+    /// This node's upstream, whose commands are applied without replies.
     Parent,
-    /// The master of another shard imports slots from here.
+    /// The target of a slot migration from this node.
     Export,
-    /// This node imports slots from the master of another shard. Its requests are applied without replies.
+    /// The source of a slot migration to this node. Its commands are applied without replies.
     Import,
 }
 
-/// The groups in which the memory of clients is counted.
+/// Categories for client memory accounting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Account {
-    /// Clients that may be closed because of `maxmemory-clients`.
+    /// Clients subject to `maxmemory-clients` eviction.
     #[default]
     Evictable,
-    /// Clients that are never closed for that: the operator, nodes of the shard, and clients with `CLIENT NO-EVICT`.
+    /// Clients exempt from eviction: the operator, the shard's nodes, and clients with `CLIENT NO-EVICT`.
     Spared,
-    /// The parent, and masters of other shards that send or receive slots. A large value on its way must not cause
-    /// clients to be closed.
+    /// The upstream and slot migration sources. A large value in transit must not cause other clients to be
+    /// evicted.
     Source,
     /// Replicas. They have limits of their own, and do not count towards `maxmemory`.
     Replica,
 }
 
-/// Why a client's next requests do not run.
+/// Why a client is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blocked {
-    /// Writes are held for a switchover. The request stays in the buffer, and runs again afterwards.
+    /// Writes are paused for a switchover. The request stays in the buffer, and is retried afterwards.
     Pause,
     /// The client waits for one of its command's keys.
     Keys,
@@ -83,30 +83,30 @@ pub enum Blocked {
         offset: u64,
         /// The number of replicas.
         replicas: usize,
-        /// For `WAITAOF`: the data must be on the disks of the replicas. The flag says whether it must be on this
-        /// node's disk, too.
+        /// Set for `WAITAOF`, which requires the data to be on the replicas' disks. If true, it must also be
+        /// on this node's disk.
         on_disk: Option<bool>,
-        /// When the wait ends; `None` for never.
+        /// The deadline, or `None` to wait indefinitely.
         deadline: Option<Instant>,
     },
     /// `MIGRATE`: until the target has the keys.
     Migrate,
-    /// `CLUSTER SETSLOT`: until the replicas have heard of the change, or until the deadline.
+    /// `CLUSTER SETSLOT`: until the replicas have received the change, or until the deadline.
     Card {
-        /// The revision of this node's record that has the change.
+        /// The revision of this node's record that contains the change.
         revision: u64,
-        /// Whether the client has named a time, and gets an error after it.
+        /// Whether the client specified a timeout, and gets an error when it expires.
         insists: bool,
-        /// When the wait ends; `None` for never.
+        /// The deadline, or `None` to wait indefinitely.
         deadline: Option<Instant>,
     },
-    /// `SHUTDOWN`: until the process ends, or the shutdown is cancelled.
+    /// `SHUTDOWN`: until the process exits, or the shutdown is cancelled.
     Shutdown,
     /// `WAITOFFSET`: until this node has reached an offset, or until the deadline.
     Offset {
-        /// The history and the offset.
+        /// The replication ID and offset.
         mark: Mark,
-        /// When the wait ends; `None` for never.
+        /// The deadline, or `None` to wait indefinitely.
         deadline: Option<Instant>,
     },
 }
@@ -116,16 +116,16 @@ pub enum Blocked {
 pub enum Replies {
     /// All.
     Sent,
-    /// No reply to the next command, but to all after it.
+    /// Skip the reply to the next command only.
     SkipNext,
-    /// No reply to the present command, but to all after it.
+    /// Skip the reply to the current command only.
     Skipped,
     /// No replies until the client switches them on.
     Off,
 }
 
 impl Replies {
-    /// Whether the present reply is dropped.
+    /// Whether the current reply is dropped.
     #[must_use]
     pub fn are_muted(self) -> bool {
         matches!(self, Self::Skipped | Self::Off)

@@ -1,14 +1,14 @@
-//! I/O threads (`io-threads`). They read from sockets and write to them, which is most of the work for requests without
-//! pipelining. The data thread runs the requests.
+//! I/O threads (`io-threads`). They perform socket reads and writes, which dominate the cost of unpipelined
+//! requests. The data thread still executes the requests.
 //!
-//! No memory is shared: sockets and buffers are passed between threads. The data thread lends the socket of each client
-//! to one I/O thread. If the client turns out to be a replica, the data thread takes the socket back, and writes the
-//! stream itself. An I/O thread sends the data of several clients as one [`Haul`]. Once per tick it gets [`Orders`]
-//! with the data to write.
+//! No memory is shared: sockets and buffers are moved between threads. The data thread lends each client's
+//! socket to one I/O thread. If the client turns out to be a replica, the data thread takes the socket back
+//! and writes the replication stream itself. An I/O thread sends input from several clients as one batch,
+//! called a [`Haul`]. Once per tick it receives [`Orders`] with the data to write.
 //!
-//! An I/O thread reads once from a client, and then waits for the next order. By then the data thread has run all
-//! requests, so it can limit how much a client sends. Data that was passed on for writing is limited, too. For output
-//! limits it counts as sent, but it is part of the client's memory.
+//! For backpressure, an I/O thread reads from a client once and then waits for the next order, which the data
+//! thread issues after running the requests. Output in flight to an I/O thread is also bounded. It counts as
+//! sent for output limits, but still counts towards the client's memory.
 
 mod post;
 mod serve;
@@ -28,15 +28,14 @@ use self::thread::{Haul, IoThread, Order, Orders, Serving};
 use crate::server::ClientKey;
 use crate::tls::Socket;
 
-/// The token of the waker of each thread.
+/// The poll token for each thread's waker.
 pub(in crate::server) const WAKER: Token = Token(usize::MAX - 1);
 
-/// The most bytes to write to a client at a time. Otherwise a client that reads as fast as the node writes would keep
-/// the others waiting.
+/// Maximum bytes written to a client per tick, so that a fast reader cannot starve other clients.
 pub(in crate::server) const WRITE_BUDGET: usize = 1024 * 1024;
 
-/// After writing more bytes than this, the thread reports them at once. Before that, it reports them with the next data
-/// that it reads.
+/// Writes above this size are reported as soon as they complete. Smaller writes are reported along with the
+/// next read.
 const UNTOLD: usize = 16 * 1024;
 
 /// The data thread's record of a socket that an I/O thread serves.
@@ -73,9 +72,12 @@ impl Lent {
         self.in_flight == 0
     }
 
-    /// How many more bytes the thread may get for writing.
-    fn room(&self) -> usize {
-        if self.returns { 0 } else { WRITE_BUDGET.saturating_sub(self.in_flight) }
+    /// How many of `bytes` can be handed to the thread now. The data is copied, so the window shrinks under
+    /// memory pressure.
+    fn accepts(&self, bytes: usize, now: std::time::Instant) -> usize {
+        let headroom = if bytes > UNTOLD { crate::memory::budget::headroom(now) } else { None };
+        let window = headroom.map_or(WRITE_BUDGET, |free| (free / 128).clamp(UNTOLD, WRITE_BUDGET));
+        if self.returns { 0 } else { bytes.min(window.saturating_sub(self.in_flight)) }
     }
 
     /// Handles a report that `count` bytes were written. `awaited` says whether this report was requested.
@@ -102,21 +104,22 @@ struct Worker {
 /// All I/O threads. There are none with `io-threads 1`.
 pub(in crate::server) struct IoThreads {
     workers: Vec<Worker>,
-    /// How many of the threads get clients. The others were needed for a higher `io-threads`, and sleep.
+    /// Number of threads that are assigned clients. The rest are left over from a higher `io-threads`
+    /// setting, and stay idle.
     used: usize,
     post: Arc<Post<Haul>>,
-    /// Hauls that have arrived, but whose requests did not run yet.
+    /// Received input batches whose requests have not run yet.
     hauls: VecDeque<Haul>,
     arrived: Vec<Haul>,
 }
 
-/// How many I/O threads the directives ask for. `io-threads` counts the data thread, too.
+/// The configured number of I/O threads. `io-threads` includes the data thread.
 fn wanted(settings: &Settings) -> usize {
     usize::try_from(settings.number("io-threads")).unwrap_or(1).saturating_sub(1)
 }
 
 impl IoThreads {
-    /// Starts the threads of `io-threads`. `waker` wakes the data thread.
+    /// Starts the configured I/O threads. `waker` wakes the data thread.
     pub(in crate::server) fn start(settings: &Settings, waker: &Arc<Waker>) -> io::Result<Self> {
         let post = Arc::new(Post::new(Arc::clone(waker)));
         let used = wanted(settings);
@@ -144,12 +147,12 @@ impl IoThreads {
         self.workers.is_empty()
     }
 
-    /// Whether the data thread may sleep, because no requests are waiting. From now on, new ones wake it.
+    /// Whether the data thread may sleep because no requests are pending. If so, new requests will wake it.
     pub(in crate::server) fn may_sleep(&self) -> bool {
         self.is_empty() || (self.hauls.is_empty() && self.post.may_sleep())
     }
 
-    /// The record for a socket that the thread with the fewest clients is to get. `None` if no thread gets clients.
+    /// Picks the thread with the fewest clients for a socket. Returns `None` if I/O threads are disabled.
     pub(in crate::server) fn choose(&self, fd: RawFd) -> Option<Lent> {
         let used = self.workers.iter().take(self.used);
         let (thread, _) = used.enumerate().min_by_key(|(_, worker)| worker.clients)?;
@@ -164,8 +167,8 @@ impl IoThreads {
         }
     }
 
-    /// Orders a thread to write these bytes, and then to read up to `may_read` bytes, unless it may already read. With
-    /// `awaited` the thread reports when everything is written.
+    /// Orders a thread to write `bytes` and then read up to `may_read` bytes, unless a read is already
+    /// outstanding. If `awaited` is set, the thread reports when the write completes.
     fn serve(&mut self, lent: &mut Lent, key: ClientKey, bytes: &[u8], may_read: usize, awaited: bool) {
         let Some(worker) = self.workers.get_mut(lent.thread).filter(|_| !lent.returns) else { return };
         lent.in_flight += bytes.len();
@@ -192,7 +195,7 @@ impl IoThreads {
         }
     }
 
-    /// The next haul whose requests should run.
+    /// The next input batch to execute.
     fn next_haul(&mut self) -> Option<Haul> {
         if self.hauls.is_empty() {
             self.post.take(&mut self.arrived);
@@ -201,7 +204,7 @@ impl IoThreads {
         self.hauls.pop_front()
     }
 
-    /// Returns an empty haul to its thread. If a haul still has requests, it stays for the next time.
+    /// Returns a drained batch to its thread, or requeues it if it still has requests.
     fn put_back(&mut self, haul: Haul) {
         if !haul.parts.is_empty() {
             self.hauls.push_front(haul);
@@ -227,15 +230,15 @@ impl IoThreads {
         }
     }
 
-    /// Fails if a thread has ended. That should never happen, and its clients would wait forever.
+    /// Fails if a thread has exited. This should never happen, and would leave its clients hanging.
     pub(in crate::server) fn check(&self) -> io::Result<()> {
         match self.workers.iter().any(|worker| worker.handle.is_finished()) {
-            true => Err(io::Error::other("an I/O thread has ended")),
+            true => Err(io::Error::other("an I/O thread exited unexpectedly")),
             false => Ok(()),
         }
     }
 
-    /// Ends all threads. Before that, they write the remaining data as far as the sockets accept it.
+    /// Stops all threads, after they have flushed as much output as the sockets accept.
     pub(in crate::server) fn end(&mut self) {
         for worker in &mut self.workers {
             worker.orders.list.push(Order::End);

@@ -1,11 +1,11 @@
-//! Passes items from one thread to another. The receiver is woken only if it sleeps.
+//! A cross-thread mailbox that wakes the receiver only if it is asleep.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mio::Waker;
 
-/// A mailbox for a thread that sleeps in the poll of `waker`. The lock is only held for as long as it takes to add an
-/// item or to swap two lists.
+/// A mailbox for a thread that blocks in the poll associated with `waker`. The lock is held only to push an
+/// item or swap two vectors.
 pub(super) struct Post<T> {
     state: Mutex<State<T>>,
     waker: Arc<Waker>,
@@ -35,7 +35,7 @@ impl<T> Post<T> {
         }
     }
 
-    /// Whether the receiver may sleep, because there are no items. From now on, new items wake it.
+    /// Whether the receiver may sleep because the mailbox is empty. If so, a new item will wake it.
     pub(super) fn may_sleep(&self) -> bool {
         let mut state = self.state();
         state.asleep = state.items.is_empty();

@@ -1,4 +1,4 @@
-//! The data thread's side of clients whose sockets are with I/O threads.
+//! The data thread's handling of clients whose sockets are lent to I/O threads.
 
 use std::io;
 use std::ops::Range;
@@ -16,13 +16,14 @@ use crate::server::{ClientKey, Kind, Server};
 use crate::tls::Socket;
 
 impl Server {
-    /// Starts the threads that these directives need in addition. They get no clients yet.
-    /// Fails if the system refuses a thread.
+    /// Starts any additional threads that `settings` requires, without assigning clients yet. Fails if a
+    /// thread cannot be spawned.
     pub(crate) fn start_io_threads(&mut self, settings: &Settings) -> io::Result<()> {
         self.io_threads.grow(super::wanted(settings))
     }
 
-    /// Applies a changed `io-threads`. Threads that are no longer wanted return their clients, and the data thread lends its own.
+    /// Applies a change to `io-threads`. Surplus threads return their sockets, and the data thread lends out
+    /// the sockets that it owns.
     pub(in crate::server) fn spread_clients(&mut self) {
         let wanted = super::wanted(&self.config.settings).min(self.io_threads.workers.len());
         if std::mem::replace(&mut self.io_threads.used, wanted) == wanted {
@@ -34,7 +35,7 @@ impl Server {
         }
     }
 
-    /// Lends the socket of a client that the data thread serves, unless that thread is in the middle of writing to it.
+    /// Lends a socket owned by the data thread to an I/O thread, unless a write is in progress.
     fn lend_own(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get_mut(key).filter(|client| !client.wants_write) else { return };
         let Stream::Own(stream) = &mut client.stream else { return };
@@ -58,7 +59,8 @@ impl Server {
         while let Some(mut haul) = self.io_threads.next_haul() {
             let mut late = false;
             while !late && let Some(part) = haul.parts.pop_front() {
-                // Stored input may run at once, and no group is half gathered while a request runs.
+                // Buffered input may execute immediately, and no request may run while a group is partly
+                // gathered.
                 if self.clients.get(part.key).is_some_and(|client| !client.input.is_empty()) {
                     self.execute_group(&mut haul.buffer, &mut group);
                 }
@@ -71,7 +73,7 @@ impl Server {
             self.execute_group(&mut haul.buffer, &mut group);
             self.io_threads.put_back(haul);
             if late {
-                break; // the others are the first in the next tick
+                break; // the remaining clients go first in the next tick
             }
         }
         self.connections.gathered = group;
@@ -99,8 +101,8 @@ impl Server {
         }
     }
 
-    /// Adds the data of a client to the group whose requests run together. If the client already has waiting input, the
-    /// data is added to that.
+    /// Adds a client's data to the group of requests that run together, or appends it to the client's input
+    /// buffer if that is not empty.
     fn take_input(
         &mut self,
         key: ClientKey,
@@ -140,7 +142,7 @@ impl Server {
         let may_read = if throttles && client.is_applied() { 0 } else { client.may_read() };
         let sendable = client.sendable();
         let Stream::Lent(lent) = &mut client.stream else { return Sent::default() };
-        let count = sendable.min(lent.room());
+        let count = lent.accepts(sendable, self.clock.instant);
         let bytes = client.output.get(client.written..client.written + count).unwrap_or_default();
         let more = sendable > count || client.closing;
         let is_leaving = self.connections.heartbeats.contains_key(&client.id);

@@ -16,43 +16,43 @@ use crate::server::connections::input::{GATHERED, LINE, ReadResult, read_once};
 use crate::server::connections::io::hung_up;
 use crate::tls::Socket;
 
-/// How many hauls each thread has. This limits how far it can read ahead of the data thread.
+/// Number of input batches per thread, which limits how far it can read ahead of the data thread.
 const HAULS: usize = 4;
 
-/// Orders of the data thread to an I/O thread.
+/// Instructions from the data thread to an I/O thread.
 #[derive(Default)]
 pub(super) struct Orders {
     pub(super) list: Vec<Order>,
-    /// The data to write, in the order of the list.
+    /// The concatenated data to write, in the same order as `list`.
     pub(super) text: Vec<u8>,
-    /// Hauls whose requests have run. They are filled again.
+    /// Executed input batches, returned for reuse.
     pub(super) spent: Vec<Haul>,
 }
 
 pub(super) enum Order {
-    /// Serve this connection from now on. The number is the id of the client.
+    /// Take over this connection. The `u64` is the client ID.
     Take(ClientKey, u64, Socket),
     Serve(ClientKey, Serving),
     /// Return the socket as soon as everything is written.
     GiveBack(ClientKey),
     Close(ClientKey),
-    /// End the thread.
+    /// Stop the thread.
     End,
 }
 
 pub(super) struct Serving {
-    /// How many bytes of the text to write.
+    /// How many bytes of `text` to write.
     pub(super) write: usize,
-    /// The most bytes to read after that, once; 0 for none.
+    /// Maximum size of the single read that follows; 0 means do not read.
     pub(super) read: usize,
     /// Report when everything is written.
     pub(super) tell: bool,
 }
 
-/// The data that an I/O thread has read, and its reports.
+/// A batch of input and status reports from an I/O thread.
 #[derive(Default)]
 pub(super) struct Haul {
-    /// The thread that the haul belongs to.
+    /// The thread that owns this batch.
     pub(super) thread: usize,
     pub(super) buffer: Vec<u8>,
     /// The used part of the buffer.
@@ -65,7 +65,7 @@ impl Haul {
         Self { thread, ..Self::default() }
     }
 
-    /// The haul without its content.
+    /// Resets the batch for reuse.
     fn emptied(mut self) -> Self {
         self.end = 0;
         self.parts.clear();
@@ -78,7 +78,7 @@ impl Haul {
         self.end + bytes <= self.buffer.len()
     }
 
-    /// Enlarges an empty buffer for this number of bytes. Returns whether there is room.
+    /// Grows the buffer to fit `bytes` if it is empty. Returns whether `bytes` fit.
     fn make_room(&mut self, bytes: usize) -> bool {
         if self.end == 0 && !self.has_room(bytes) {
             self.buffer.resize(bytes.max(GATHERED), 0);
@@ -122,7 +122,7 @@ pub(super) enum News {
     Input(Range<usize>),
     /// Everything is written.
     Written,
-    /// The other end sends nothing more. Data that has arrived can still be read.
+    /// The peer closed its side. Buffered data can still be read.
     HungUp,
     /// The connection is closed or broken.
     Ended,
@@ -140,14 +140,14 @@ struct Connection {
     /// The socket may have data to read.
     readable: bool,
     hung_up: bool,
-    /// The most bytes to read, once.
+    /// Maximum size of the next read.
     may_read: usize,
     tell: bool,
     leaves: bool,
 }
 
 impl Connection {
-    /// Writes the waiting data, and then these bytes, as far as the socket accepts them.
+    /// Writes pending data followed by `bytes`, until the socket would block.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if !self.rest.is_empty() {
             self.rest.extend_from_slice(bytes);
@@ -189,8 +189,8 @@ struct Outbox {
 }
 
 impl Outbox {
-    /// Sends the haul if it has any reports. If the data thread has all other hauls, this waits until one returns. That
-    /// limits how much is read ahead.
+    /// Sends the current batch if it is not empty. If the data thread holds all other batches, sending is
+    /// deferred until one is returned, which limits read-ahead.
     fn send(&mut self) {
         if !self.haul.parts.is_empty()
             && let Some(next) = self.spare.pop()
@@ -199,7 +199,7 @@ impl Outbox {
         }
     }
 
-    /// Makes room for this number of bytes. Returns whether there is room.
+    /// Tries to make space for `bytes`. Returns whether it succeeded.
     fn make_room(&mut self, bytes: usize) -> bool {
         if !self.haul.has_room(bytes) {
             self.send();
@@ -238,7 +238,7 @@ impl IoThread {
         }
     }
 
-    /// Runs until the order to end.
+    /// Runs until ordered to stop.
     pub(super) fn run(mut self) -> io::Result<()> {
         let (mut events, mut orders) = (Events::with_capacity(1024), Vec::new());
         loop {
@@ -263,7 +263,7 @@ impl IoThread {
 
     fn on_ready(&mut self, event: &Readiness) {
         let key = ClientKey(event.token().0);
-        let Some(connection) = self.connections.get_mut(&key) else { return }; // such as the waker
+        let Some(connection) = self.connections.get_mut(&key) else { return }; // e.g. the waker's token
         if event.is_readable() || hung_up(event) {
             connection.readable = true;
             if hung_up(event) && !connection.hung_up {
@@ -279,7 +279,7 @@ impl IoThread {
         }
     }
 
-    /// Carries out the orders. Returns false if the thread should end.
+    /// Executes the orders. Returns false if the thread should exit.
     fn obey(&mut self, orders: Orders) -> bool {
         let mut text = orders.text.as_slice();
         for order in orders.list {
@@ -307,7 +307,7 @@ impl IoThread {
     fn take(&mut self, key: ClientKey, id: u64, mut stream: Socket) {
         let interest = Interest::READABLE | Interest::WRITABLE;
         let registered = self.poll.registry().register(&mut stream.tcp, Token(key.0), interest);
-        // An event announces all data but that which came with a handshake.
+        // Data buffered during the TLS handshake does not trigger an event.
         let readable = stream.is_secured();
         let mut connection = Connection {
             id,
@@ -344,13 +344,13 @@ impl IoThread {
         self.write(key, piece);
     }
 
-    /// Writes to a client, and reports to the data thread if that is waiting.
+    /// Writes to a client, and notifies the data thread if it asked for a report.
     fn write(&mut self, key: ClientKey, piece: &[u8]) {
         let Some(connection) = self.connections.get_mut(&key) else { return };
         if connection.write(piece).is_err() {
             self.outbox.tell(key, connection, News::Ended);
         } else if !connection.rest.is_empty() {
-            // An event will say when the socket accepts more.
+            // Wait for a writable event.
         } else if connection.leaves {
             if let Some(Connection { id, written, stream, .. }) = self.forget(key) {
                 self.outbox.haul.parts.push_back(Part { key, id, written, news: News::GivenBack(stream) });
@@ -360,8 +360,8 @@ impl IoThread {
         }
     }
 
-    /// Reads once from each connection that has data and an order to read. If there is no room, the others wait until
-    /// the data thread has run some requests.
+    /// Reads once from each readable connection that has a read order. If the buffers fill up, the rest wait
+    /// until the data thread catches up.
     fn read(&mut self) {
         while let Some(key) = self.ready.pop() {
             let Some(connection) = self.connections.get_mut(&key).filter(|one| one.is_to_be_read()) else {

@@ -1,18 +1,19 @@
-//! Databases in the commands of a move.
+//! Database selection in the slot migration stream.
 //!
-//! The commands are for database 0, except between `SELECT n` and `SELECT 0`. A target of a release that moves only database 0
-//! fails at the first `SELECT`. So it gets no key that it would misplace, and slots without such keys still reach it.
+//! Commands apply to database 0, except between `SELECT n` and `SELECT 0`. A target running a release that
+//! migrates only database 0 fails at the first `SELECT`. It therefore never puts a key in the wrong database,
+//! and can still receive slots that use only database 0.
 
 use kv_data::command::row::Scope;
 
 use crate::command::{Args, CommandSpec, table};
 use crate::resp::encode;
 
-/// The end of the id of a hold whose slots have keys outside database 0. The id is in the certificate, so a target can tell
-/// that it must not take these slots from a successor of the source that sends only database 0.
+/// Suffix of a hold ID whose slots have keys outside database 0. The ID is part of the transfer certificate,
+/// so the target knows not to accept these slots from a new source master that sends only database 0.
 const WITH_DATABASES: &str = "-databases";
 
-/// Appends commands for a database.
+/// Appends the commands produced by `write`, wrapped in `SELECT`s for `db` if necessary.
 pub(super) fn in_database<R>(db: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
     if db == 0 {
         return write(out);
@@ -33,7 +34,7 @@ fn push_select(out: &mut Vec<u8>, db: usize) {
     encode(out, &[b"SELECT", itoa::Buffer::new().format(db).as_bytes()]);
 }
 
-/// Appends a command that has run in a database.
+/// Appends a command that was executed in database `db`.
 pub(super) fn push_change(out: &mut Vec<u8>, db: usize, args: Args<'_>) {
     if db == 0 && table::lookup(args.at(0)).and_then(|spec| other_database(db, spec, args)).is_some() {
         push_select(out, 0);
@@ -41,24 +42,24 @@ pub(super) fn push_change(out: &mut Vec<u8>, db: usize, args: Args<'_>) {
     in_database(db, out, |out| encode(out, args.all()));
 }
 
-/// The database to which a command on keys of the database `db` writes, if that is another one.
+/// The destination database of a keyed command run in `db`, if it writes to a different database.
 pub(in crate::server) fn other_database(db: usize, spec: &CommandSpec, args: Args<'_>) -> Option<usize> {
     let Scope::Databases(places) = table::details(spec).scope else { return None };
     let place = places(args).pop().filter(|_| spec.has_keys())?;
     usize::try_from(args.integer(place).ok()?).ok().filter(|other| *other != db)
 }
 
-/// The id of a hold, from a random text.
+/// Builds a hold ID from a random string.
 pub(super) fn hold_id(random: String, with_databases: bool) -> String {
     if with_databases { random + WITH_DATABASES } else { random }
 }
 
-/// Whether the slots of a hold had keys outside database 0. Its mark then follows a `SELECT`.
+/// Whether a hold's slots had keys outside database 0. If so, its mark is preceded by a `SELECT`.
 pub(super) fn has_databases(id: &str) -> bool {
     id.ends_with(WITH_DATABASES)
 }
 
-/// Appends the mark that ends the data of a hold.
+/// Appends the end-of-data mark for a hold.
 pub(super) fn push_mark(out: &mut Vec<u8>, id: &str) {
     if has_databases(id) {
         push_select(out, 0);

@@ -1,4 +1,4 @@
-//! Turns keys into the commands that create them.
+//! Serialises keys as the commands that recreate them.
 
 use kv_core::slot::Slot;
 use kv_crdt::protocol::COMMAND;
@@ -12,26 +12,26 @@ use crate::keyspace::{EntryRef, Tracking, Usage, ValueRef};
 use crate::persist::rdb::dump::{LONGEST_REPEATED_KEY, dump};
 use crate::resp::{Protocol, Reply, encode, format_float};
 
-/// About how many bytes of a collection are put into one command.
+/// Approximate number of collection bytes per command.
 pub(super) const PART: usize = 64 * 1024;
 
-/// About how many bytes of strings are put into one command. The target should be able to read it at once.
+/// Approximate number of string bytes per command, small enough for the target to receive in one read.
 const STRINGS: usize = 12 * 1024;
 
-/// Keys of one slot that are sent together. Strings without an expiry are put into one command, and the records of use
+/// A batch of keys from one slot. Strings without a TTL are combined into one command, and LRU/LFU metadata
 /// into another.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// What is recorded about the use of keys.
+    /// The kind of access metadata (LRU or LFU) that is tracked.
     tracking: Tracking,
     now: u64,
     strings: Words,
     usages: Words,
-    /// A value on disk that could not be read. The move must fail.
+    /// Set if a cold value could not be read, in which case the migration must fail.
     pub(super) failure: Option<Unreadable>,
 }
 
-/// The arguments of a command in their encoded form.
+/// RESP-encoded command arguments.
 #[derive(Debug, Default)]
 struct Words {
     count: usize,
@@ -64,7 +64,8 @@ impl Batch {
         Self { tracking, now, strings: Words::default(), usages: Words::default(), failure: None }
     }
 
-    /// Adds a key. If it is anything but a string without an expiry, its commands are appended at once.
+    /// Adds a key. Only strings without a TTL are batched; the commands for other keys are appended
+    /// immediately.
     pub(super) fn add(&mut self, out: &mut Vec<u8>, entry: &EntryRef<'_>) {
         match entry.value.string().filter(|_| entry.expire_at == 0) {
             Some(bytes) => self.strings.add(&[entry.key, bytes]),
@@ -73,7 +74,7 @@ impl Batch {
         self.add_usage(out, entry);
     }
 
-    /// Adds the record of use of a key that was sent.
+    /// Adds the LRU/LFU metadata for a key that has been sent.
     pub(super) fn add_usage(&mut self, out: &mut Vec<u8>, entry: &EntryRef<'_>) {
         if let Some(usage) = entry.usage(self.tracking, self.now) {
             let number = match usage {
@@ -87,7 +88,7 @@ impl Batch {
         }
     }
 
-    /// Appends the commands for keys of a database. Only keys of database 0 stay in the batch.
+    /// Runs `add` for keys in `db`. The batch is flushed unless `db` is 0.
     pub(super) fn in_database<R>(
         &mut self,
         db: usize,
@@ -113,7 +114,7 @@ impl Batch {
     }
 }
 
-/// Appends the commands that create a key. They also work if the key exists already.
+/// Appends the commands that recreate a key, replacing any existing value.
 pub(super) fn push_entry(out: &mut Vec<u8>, entry: &EntryRef<'_>) {
     let key = entry.key;
     if let Some(bytes) = entry.value.string() {
@@ -146,15 +147,15 @@ pub(super) fn push_entry(out: &mut Vec<u8>, entry: &EntryRef<'_>) {
     push_expiry(out, key, entry.expire_at);
 }
 
-/// Whether a value is sent as one payload whatever its size, because its key is too long to be repeated for each field
-/// that expires. One in parts may not fit a payload.
+/// Whether a value is sent as a single payload regardless of size, because its key is too long to repeat for
+/// every field with a TTL. Chunked values are excluded, since they may not fit in one payload.
 pub(super) fn is_indivisible(entry: &EntryRef<'_>) -> bool {
     entry.key.len() > LONGEST_REPEATED_KEY
         && matches!(entry.value, ValueRef::Hash(hash) if hash.first_expiry() != 0)
         && !entry.value.is_in_parts()
 }
 
-/// Appends the command that lets a key expire, unless the time is 0.
+/// Appends a command that sets the key's expiry, unless `expire_at` is 0.
 pub(super) fn push_expiry(out: &mut Vec<u8>, key: &[u8], expire_at: u64) {
     if expire_at != 0 {
         encode(out, &[b"PEXPIREAT", key, itoa::Buffer::new().format(expire_at).as_bytes()]);
@@ -171,7 +172,7 @@ pub(super) fn push_demand(out: &mut Vec<u8>, slots: impl Iterator<Item = (Slot, 
     words.end(out, &[b"KV", b"DEMAND"]);
 }
 
-/// Appends the commands for the updates of an active-active site that `make` adds.
+/// Appends a command for each active-active update that `make` produces.
 pub(super) fn push_updates<R>(out: &mut Vec<u8>, make: impl FnOnce(&mut Updates) -> R) -> R {
     let mut updates = Updates::default();
     let result = make(&mut updates);
@@ -179,18 +180,18 @@ pub(super) fn push_updates<R>(out: &mut Vec<u8>, make: impl FnOnce(&mut Updates)
     result
 }
 
-/// Appends the command that removes a key. The target frees a large value on another thread, whatever its directives say.
+/// Appends an UNLINK, so that the target frees a large value in the background regardless of its settings.
 pub(super) fn push_removal(out: &mut Vec<u8>, key: &[u8]) {
     encode(out, &[b"UNLINK", key]);
 }
 
-/// Puts the elements of a collection into commands of about [`PART`] bytes.
+/// Splits a collection's elements into commands of about [`PART`] bytes.
 #[derive(Debug)]
 pub(super) struct Elements<K> {
     name: &'static [u8],
     key: K,
     words: Words,
-    /// The commands that let fields among `words` expire.
+    /// Commands that set the expiry of the fields in `words`.
     times: Vec<u8>,
 }
 
@@ -205,7 +206,7 @@ impl<K: AsRef<[u8]>> Elements<K> {
         Self { name, key, words: Words::default(), times: Vec::new() }
     }
 
-    /// Adds an element. Appends commands if enough elements have come together.
+    /// Adds an element, and flushes to `out` once enough have accumulated.
     pub(super) fn add(&mut self, out: &mut Vec<u8>, element: Element<'_>) {
         match element {
             Element::One(item) => self.words.add(&[item]),

@@ -1,4 +1,4 @@
-//! The source of a move. It sends the keys, and then all changes to them.
+//! The source side of a slot migration. Sends the existing keys, followed by all changes to them.
 
 use std::time::{Duration, Instant};
 
@@ -26,74 +26,76 @@ use crate::resp::encode;
 use crate::server::{ClientKey, Kind, Refusal, Server};
 use crate::{notice, warning};
 
-/// If more bytes than this wait to be sent, no further keys are copied.
+/// Copying pauses while more than this many bytes are queued for the target.
 const AHEAD: usize = 1024 * 1024;
 
-/// The most bytes that may wait to be sent, apart from one part of a copied value. If the target does not read for
-/// long, the export fails, and must begin again. Without an operator, `client-output-buffer-limit replica` can lower
-/// this.
+/// Maximum number of bytes queued for the target, not counting one part of a copied value. If the target
+/// stops reading for too long, the export fails and must be restarted. In an unmanaged cluster,
+/// `client-output-buffer-limit replica` can lower this limit.
 pub(super) const MOST: usize = 256 * 1024 * 1024;
 
-/// Writes can be held when no more bytes than this wait to be sent.
+/// Writes can be paused for the handover once at most this many bytes are queued.
 const LITTLE: usize = 256 * 1024;
 
-/// How long keys are copied at a time while changes pile up behind a large value. Clients must not outrun the copy.
+/// Time slice for copying while changes are queuing up behind a large value. It is longer so that clients
+/// cannot outrun the copy.
 const URGENT_SLICE: Duration = Duration::from_millis(4);
 
-/// A master never holds writes to slots for longer than this, whatever the request says.
+/// Upper limit on the write pause for migrating slots, regardless of the requested duration.
 pub(super) const LONGEST: Duration = Duration::from_secs(10);
 
-/// How often the target gets a sign of life.
+/// Interval between keepalives to the target.
 const BEAT: Duration = Duration::from_secs(1);
 
-/// Slots that are being sent to another master.
+/// An outgoing slot migration.
 #[derive(Debug)]
 pub(crate) struct Export {
-    /// The name of the move.
+    /// The migration's name.
     name: String,
     client: ClientKey,
     to: Partner,
     slots: SlotSet,
-    /// The id of the transfer, if the slots were given away already. Their data no longer changes.
+    /// The transfer ID if the slots have already been handed over, in which case their data no longer
+    /// changes.
     given: Option<String>,
-    /// Slots that were sent completely. Changes to their keys are passed on.
+    /// Slots that have been fully sent. Changes to their keys are forwarded.
     done: SlotSet,
-    /// The next slot to send, and its state if it was begun.
+    /// The next slot to send, and its copy state once started.
     next: Slot,
     begun: Option<SlotCopy>,
-    /// Instead of that at an active-active site.
+    /// Used instead of `begun` at an active-active site.
     walk: Option<Walk>,
     copied: bool,
-    /// Set while a hold that was asked for has not begun.
+    /// Set while a requested hold has not started yet.
     pub(super) watchers: Option<Watchers>,
     hold: Option<Hold>,
     keys: u64,
     /// The size of the largest part that was sent. A single element can be larger than [`MOST`].
     largest: usize,
     began: Instant,
-    /// The size of the slots when the export began, and how much of that was sent.
+    /// Total size of the slots when the export started, and the amount sent so far.
     bytes: (usize, usize),
-    /// The size of the slot that was begun, and how much of that was sent, roughly.
+    /// Size of the current slot, and the approximate amount sent so far.
     of_begun: (usize, usize),
-    /// The longest time for which writes were held.
+    /// Duration of the longest write pause.
     longest_hold: Duration,
     beat: Instant,
 }
 
-/// The present hold of writes.
+/// An active write pause on the migrating slots.
 #[derive(Debug)]
 struct Hold {
     id: String,
     since: Instant,
     until: Instant,
-    /// Whether the slots were given away during this hold.
+    /// Whether the slots were handed over during this pause.
     given: bool,
 }
 
-/// Slots that were given away, until another shard is known to serve them.
+/// Slots that have been handed over, tracked until the other shard is known to serve them.
 #[derive(Debug)]
 pub(super) struct Leaving {
-    /// Since when writes to them have been held.
+    /// When writes to the slots were paused.
     since: Instant,
     moved: Moved,
 }
@@ -103,7 +105,7 @@ impl Export {
         &self.name
     }
 
-    /// Whether writes are held, or are about to be.
+    /// Whether writes are paused or about to be.
     pub(super) fn is_ending(&self) -> bool {
         self.hold.is_some() || self.watchers.is_some()
     }
@@ -129,17 +131,17 @@ impl Export {
         self.to == Partner::Shard(transfer.to) && self.slots == transfer.slots
     }
 
-    /// Whether writes to a slot are held.
+    /// Whether writes to `slot` are paused.
     pub(super) fn holds(&self, slot: Slot) -> bool {
         self.hold.is_some() && self.slots.contains(slot)
     }
 
-    /// When the present hold of writes ends.
+    /// When the current write pause expires.
     pub(crate) fn held_until(&self) -> Option<Instant> {
         self.hold.as_ref().map(|hold| hold.until)
     }
 
-    /// Whether all data was sent that was written before the hold of this transfer. The hold must still be active.
+    /// Whether everything written before this transfer's hold has been sent, and the hold is still active.
     pub(super) fn has_sent(&self, transfer: &Transfer) -> bool {
         self.is_of(transfer) && self.hold.as_ref().is_some_and(|hold| hold.id == transfer.id)
     }
@@ -155,8 +157,8 @@ impl Export {
         }
     }
 
-    /// Sends the next keys. `batch` may contain keys that must be sent before anything other than more keys of the same
-    /// slot.
+    /// Sends the next keys. Any keys left in `batch` must be flushed before sending anything except more keys
+    /// from the same slot.
     fn step(&mut self, keyspace: &mut Keyspace, batch: &mut Batch, out: &mut Vec<u8>) {
         let (before, bytes) = (out.len(), self.of_begun.0);
         let found = match (&mut self.begun, &mut self.walk) {
@@ -179,12 +181,12 @@ impl Export {
         self.begun.as_ref()?.large()
     }
 
-    /// Whether the copy goes on whatever the pace is, because changes wait for it.
+    /// Whether to ignore the rate limit because changes are queued behind the copy.
     fn is_urgent(&self) -> bool {
         self.large().is_some_and(Large::is_urgent)
     }
 
-    /// Continues with the next slot that has keys. Empty slots on the way count as sent.
+    /// Advances to the next non-empty slot, marking skipped empty slots as sent.
     fn begin_slot(&mut self, keyspace: &Keyspace, out: &mut Vec<u8>) {
         let sizes = keyspace.slot_sizes();
         while self.next < SLOT_COUNT {
@@ -211,14 +213,15 @@ impl Export {
         }
     }
 
-    /// Whether more keys are to be copied now. `pending` bytes wait to be sent. `rdb-key-save-delay` slows the copy down.
+    /// Whether to copy more keys now, given that `pending` bytes are queued. `rdb-key-save-delay` slows down
+    /// the copy.
     fn is_due(&self, pending: usize, pace: &Pace, now: Instant) -> bool {
         let is_time = SAVING.of(self.keys) <= now.saturating_duration_since(self.began);
         let awaits_disk = self.begun.as_ref().is_some_and(SlotCopy::awaits_disk);
         !self.copied && !awaits_disk && pending < AHEAD && is_time && (pace.lets(now) || self.is_urgent())
     }
 
-    /// Handles a change to keys of a slot. Nothing is needed if the slot was not begun yet.
+    /// Forwards a change to keys in a slot. Does nothing if copying of that slot has not started.
     fn pass(
         &mut self,
         keyspace: &mut Keyspace,
@@ -236,22 +239,22 @@ impl Export {
 }
 
 impl Server {
-    /// `KV EXPORT`: another master asks for slots. From now on its connection receives commands.
-    /// Fails if this node is not the serving master, or if the slots do not belong to its shard.
+    /// `KV EXPORT`: another master requests slots, and its connection carries the migration stream from now
+    /// on. Fails if this node is not the serving master, or if its shard does not own the slots.
     pub(crate) fn begin_export(&mut self, key: ClientKey, to: u16, slots: SlotSet) -> CommandResult {
         let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master);
         let config = config.ok_or(Refusal::NotMaster)?;
         let given = config.given.iter().find(|given| given.to == to && given.slots == slots);
         let given = given.map(|given| given.id.clone());
         if slots.is_empty() || (given.is_none() && !config.slots.is_superset(&slots)) {
-            return Err(CommandError::text("ERR these slots are not this shard's to give"));
+            return Err(CommandError::text("ERR this shard does not own these slots"));
         }
         if given.is_some() {
             self.check_regrouped()
         } else {
             self.check_groups_agreed().and(self.check_site_moves())
         }?;
-        self.drop_exports("another one was asked for");
+        self.drop_exports("another export was requested");
         let name = random_hex(&mut self.random);
         if given.is_none() {
             let target = self.routing.shards().find(|config| config.shard == to).map(|config| config.master);
@@ -265,7 +268,7 @@ impl Server {
         self.shard.moves.exports.iter().find(|export| export.name == name)
     }
 
-    /// Begins to send slots to a client. `given` is the id of their transfer if they were given away already.
+    /// Starts sending slots to a client. `given` is the transfer ID if they have already been handed over.
     pub(crate) fn send_slots(
         &mut self,
         key: ClientKey,
@@ -274,7 +277,7 @@ impl Server {
         slots: SlotSet,
         given: Option<String>,
     ) {
-        self.log.record(); // changes are passed on as they are added to the stream
+        self.log.record(); // changes are forwarded as they enter the stream
         self.reply(key).simple("OK");
         let (libraries, site) = (self.functions.texts(), self.site_text());
         let Some(client) = self.clients.get_mut(key) else { return };
@@ -282,11 +285,12 @@ impl Server {
         if let Some(record) = site {
             encode(&mut client.output, &[b"PING", &record]);
         }
-        // A shard that an operator adds has no functions yet. Without an operator, users load them at each master.
+        // A shard added by the operator has no functions yet. In an unmanaged cluster, users load them on
+        // each master.
         for text in libraries.into_iter().filter(|_| to.shard().is_some()) {
             encode(&mut client.output, &[b"FUNCTION", b"LOAD", &text]);
         }
-        notice!("Slots {slots} are sent to {to} at {}", client.peer);
+        notice!("Sending slots {slots} to {to} at {}", client.peer);
         let sizes = self.keyspace.slot_sizes();
         let total = slots.iter().map(|slot| sizes.memory(slot)).sum();
         if self.shard.moves.exports.is_empty() {
@@ -313,23 +317,24 @@ impl Server {
             longest_hold: Duration::ZERO,
             beat: self.clock.instant,
         });
-        self.review_waiting(); // none may wait for keys of several slots from now on
+        self.review_waiting(); // clients may no longer block on keys in several slots
     }
 
-    /// `KV HOLD`: holds writes to slots that are being exported, once their watchers are done. A mark follows the last write.
-    /// Fails if the slots are not being exported, or were not sent completely.
+    /// `KV HOLD`: pauses writes to the exported slots once the clients watching their keys are done, and
+    /// sends a mark after the last write. Fails if the slots are not being exported or have not been fully
+    /// sent.
     pub(crate) fn hold_slots(&mut self, to: u16, slots: &SlotSet, time: Duration) -> CommandResult {
         let export =
             self.shard.moves.exports.iter().find(|it| it.to == Partner::Shard(to) && it.slots == *slots);
         if !export.is_some_and(|export| export.copied && export.given.is_none()) {
-            return Err(CommandError::text("ERR these slots were not sent yet"));
+            return Err(CommandError::text("ERR these slots have not been sent yet"));
         }
         self.hold_after_watchers(time);
         Ok(())
     }
 
-    /// Whether all keys were sent, and so few changes wait that writes can be held. That is [`LITTLE`], or more if
-    /// `slot-migration-max-failover-repl-bytes` says so.
+    /// Whether all keys have been sent and few enough changes are queued to pause writes. The threshold is
+    /// the larger of [`LITTLE`] and `slot-migration-max-failover-repl-bytes`.
     pub(crate) fn is_nearly_sent(&self, export: &Export) -> bool {
         let most = match self.config.settings.get("slot-migration-max-failover-repl-bytes") {
             Some(Value::Integer(bytes)) => usize::try_from(*bytes).unwrap_or(usize::MAX).max(LITTLE),
@@ -338,7 +343,7 @@ impl Server {
         export.copied && self.clients.get(export.client).is_some_and(|client| client.pending() <= most)
     }
 
-    /// Holds writes to the slots of an export, unless they are held already, and sends a mark.
+    /// Pauses writes to an export's slots and sends a mark, unless they are already paused.
     pub(crate) fn hold_export(&mut self, name: &str, time: Duration) {
         let since = self.clock.instant;
         let until = since + time.min(LONGEST);
@@ -360,7 +365,7 @@ impl Server {
     pub(in crate::server) fn export_report(&self) -> Option<ExportReport> {
         let export = self.shard.moves.exports.first()?;
         let pending = self.clients.get(export.client).map_or(0, |client| client.pending());
-        // No mark has this id, so the operator waits, as it does for a mark on its way.
+        // No mark has this ID, so the operator waits just as it would for a mark in flight.
         let coming = || export.watchers.as_ref().map(|_| export.name.clone());
         Some(ExportReport {
             to: export.to.shard()?,
@@ -378,8 +383,8 @@ impl Server {
         self.shard.moves.moved.clone()
     }
 
-    /// Called when the slots were given away. Stores the figures that are reported once another shard is known to serve
-    /// the slots. The target may close the connection before that.
+    /// Called when the slots have been handed over. Saves the statistics to report once the other shard is
+    /// known to serve the slots, because the target may close the connection before then.
     pub(super) fn note_given(&mut self) {
         let now = self.clock.instant;
         let Some(export) = self.shard.moves.exports.first_mut() else { return };
@@ -392,12 +397,16 @@ impl Server {
         self.shard.moves.journal.end(&export.name, State::Done, "", self.clock.unix_ms / 1000);
     }
 
-    /// Called when another shard serves the slots that were given away. Waiting clients are redirected now.
+    /// Called once the other shard serves the migrated slots, at which point waiting clients are redirected.
     pub(super) fn note_moved(&mut self) {
         let Some(Leaving { since, mut moved }) = self.shard.moves.leaving.take() else { return };
         let pause = self.millis_since(since).max(moved.progress.pause_ms);
         moved.progress.pause_ms = pause;
-        notice!("The slots {} are shard {}'s: writes to them waited for {pause} ms", moved.slots, moved.to);
+        notice!(
+            "Slots {} now belong to shard {}: writes to them waited for {pause} ms",
+            moved.slots,
+            moved.to
+        );
         self.stats.moved_slots += moved.slots.len() as u64;
         self.stats.moved_bytes += moved.progress.done_bytes;
         self.shard.moves.moved = Some(moved);
@@ -415,7 +424,8 @@ impl Server {
         self.due_export().is_some()
     }
 
-    /// Copies keys of one export. The earliest goes first, so that the changes of few slots have to be passed on.
+    /// Copies keys for one export. The oldest export goes first, which minimises the number of slots whose
+    /// changes must be forwarded.
     pub(super) fn step_export(&mut self) {
         let Some(index) = self.due_export() else { return };
         let began = Instant::now();
@@ -448,7 +458,7 @@ impl Server {
         self.clients.queue_write(export.client);
     }
 
-    /// Passes on a change to keys that are being exported.
+    /// Forwards a change to keys that are being exported.
     pub(super) fn pass_effect(&mut self, db: usize, args: &[&[u8]]) {
         let Moves { exports, pace: Some(pace), .. } = &mut self.shard.moves else { return };
         let name = args.first().copied().filter(|_| !exports.is_empty());
@@ -456,7 +466,8 @@ impl Server {
         let args = Args::new(args);
         let keys: Vec<&[u8]> = spec.keys.indices(args).map(|at| args.at(at)).collect();
         if args.is(0, "function") {
-            // Clients do not know a shard without slots. At any other they delete libraries themselves.
+            // Clients are unaware of a shard without slots. On any other shard, they delete libraries
+            // themselves.
             let is_known = |to| self.routing.shards().any(|it| it.shard == to && !it.slots.is_empty());
             let takes = |to| args.is(1, "load") || !is_known(to);
             if let Some(export) = exports.iter().find(|export| export.to.shard().is_some_and(takes))
@@ -484,13 +495,12 @@ impl Server {
         };
         if client.pending() + export.large().map_or(0, Large::kept) > most.saturating_add(export.largest) {
             let name = export.name.clone();
-            return self
-                .drop_export(&name, "Connection lost to target: it does not take the changes fast enough");
+            return self.drop_export(&name, "Connection lost to target: it cannot keep up with the changes");
         }
         self.clients.queue_write(export.client);
     }
 
-    /// Ends an export. If the slots should still move, the target asks again.
+    /// Aborts an export. If the migration is still wanted, the target requests it again.
     pub(crate) fn drop_export(&mut self, name: &str, why: &str) {
         let Some(index) = self.shard.moves.exports.iter().position(|export| export.name == name) else {
             return;
@@ -498,22 +508,22 @@ impl Server {
         let mut export = self.shard.moves.exports.remove(index);
         export.begun.iter_mut().for_each(|begun| begun.give_up(&mut self.keyspace));
         self.clients.doom(export.client);
-        // Without an operator the end of the connection does not tell how the move ends.
+        // In an unmanaged cluster, a closed connection does not determine the migration's outcome.
         if !self.note_broken_export(name, why) {
-            warning!("The export of the slots {} to {} ends: {why}", export.slots, export.to);
+            warning!("The export of slots {} to {} has stopped: {why}", export.slots, export.to);
             self.note_end(name, State::Failed, why);
         }
         self.retry_held();
     }
 
-    /// Ends all exports.
+    /// Aborts all exports.
     pub(in crate::server) fn drop_exports(&mut self, why: &str) {
         while let Some(name) = self.shard.moves.exports.first().map(|export| export.name.clone()) {
             self.drop_export(&name, why);
         }
     }
 
-    /// Handles the end of a target's connection.
+    /// Called when a target's connection closes.
     pub(in crate::server) fn on_export_closed(&mut self, key: ClientKey) {
         let export = self.shard.moves.exports.iter().find(|export| export.client == key);
         if let Some(name) = export.map(|export| export.name.clone()) {
@@ -534,11 +544,14 @@ impl Server {
                 encode(&mut client.output, &[b"PING"]);
                 self.clients.queue_write(export.client);
             }
-            // After the slots were given away, the hold lasts until the other shard serves them.
+            // Once the slots have been handed over, the pause lasts until the other shard serves them.
             let own = self.routing.config().is_some_and(|config| config.slots.is_superset(&export.slots));
             if let Some(hold) = export.hold.take_if(|hold| own && now >= hold.until) {
                 export.longest_hold = export.longest_hold.max(now.saturating_duration_since(hold.since));
-                warning!("The slots {} were not given away in time: writes go on here.", export.slots);
+                warning!(
+                    "Slots {} were not handed over in time: resuming writes on this node.",
+                    export.slots
+                );
                 released = true;
             }
         }

@@ -1,4 +1,4 @@
-//! The target of a move. It applies the keys and their changes like writes of its own clients.
+//! The target side of a slot migration. Applies the incoming keys and changes as if they were client writes.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -20,48 +20,48 @@ use crate::tls::Socket;
 use crate::unmanaged::roster::FAILOVER;
 use crate::{notice, warning};
 
-/// The time limit for connecting and for an answer.
+/// Timeout for connecting and for a reply.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the source may be silent.
+/// Idle timeout for the connection to the source.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// The pause before a failed import begins again.
+/// Delay before a failed import is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// If a replica lacks more bytes of the stream than this, the import waits for it.
+/// The import pauses while any replica lags by more than this many bytes.
 const MOST_LAG: u64 = 32 * 1024 * 1024;
 
-/// Slots that are being imported from another master.
+/// An incoming slot migration.
 #[derive(Debug)]
 pub(crate) struct Import {
     id: u64,
-    /// The name of the move.
+    /// The migration's name.
     name: String,
     from: Partner,
     source: NodeId,
     slots: SlotSet,
     stage: Stage,
-    /// Whether the first copy of all keys was applied. Only a source without an operator says when that is.
+    /// Whether the initial copy of all keys has been applied. Only an unmanaged source signals this.
     copied: bool,
-    /// The database that the source has selected last. `None` if it has selected none.
+    /// The database last selected by the source, if any.
     selected: Option<usize>,
     complete: Option<Completion>,
-    /// Since when all keys have been here, and replicas are waited for.
+    /// When all keys had arrived and the wait for replicas started.
     pub(crate) complete_since: Option<Instant>,
     error: Option<(String, Instant)>,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// Old keys of these slots are being deleted.
+    /// Leftover keys in the slots are being deleted.
     Clearing,
     Connecting,
     Streaming(ClientKey),
     Over,
 }
 
-/// The result of asking the source: the connection, and the first data on it.
+/// Result of contacting the source: the connection and any data already read from it.
 pub(crate) type Arrival = Result<(TcpStream, Vec<u8>), OutsideError>;
 
 impl Import {
@@ -90,7 +90,8 @@ impl Import {
         }
     }
 
-    /// Why the import has failed, or else the offset of this node's stream at which all data had arrived, if it has.
+    /// Returns the error if the import has failed. Otherwise, returns the local replication offset at which
+    /// it completed, or `None` if it is still running.
     pub(crate) fn outcome(&self) -> Result<Option<u64>, &str> {
         match &self.error {
             Some((why, _)) => Err(why),
@@ -98,7 +99,7 @@ impl Import {
         }
     }
 
-    /// Whether all data of this transfer has arrived.
+    /// Whether all data for this transfer has arrived.
     pub(super) fn has_all(&self, transfer: &Transfer) -> bool {
         let complete = self.complete.as_ref().is_some_and(|complete| complete.id == transfer.id);
         complete && self.from == Partner::Shard(transfer.from) && self.slots == transfer.slots
@@ -106,9 +107,9 @@ impl Import {
 }
 
 impl Server {
-    /// `KV IMPORT`: asks the master of the shard `from` for slots. Without slots, the present import is cancelled.
-    /// Repeating a request has no effect.
-    /// Fails if this node is not the serving master, already has these slots, or does not know the other shard.
+    /// `KV IMPORT`: requests slots from the master of shard `from`. An empty slot set cancels the current
+    /// import. The request is idempotent. Fails if this node is not the serving master, already owns the
+    /// slots, or does not know the other shard.
     pub(crate) fn begin_import(&mut self, from: u16, slots: SlotSet) -> CommandResult {
         if !self.routing.may_write() {
             return Err(Refusal::NotMaster.into());
@@ -129,7 +130,7 @@ impl Server {
                 || config.given.iter().any(|given| !given.slots.is_disjoint(&slots))
         });
         if own {
-            return Err(CommandError::text("ERR slots that this shard has cannot be imported"));
+            return Err(CommandError::text("ERR cannot import slots that this shard already owns"));
         }
         let source = self.routing.shards().find(|config| config.shard == from).map(|config| config.master);
         let source = source.ok_or(CommandError::text("ERR the shard to import from is not known here"))?;
@@ -149,10 +150,10 @@ impl Server {
         Ok(())
     }
 
-    /// Deletes old keys of the slots, and then asks the node `source` for them.
+    /// Deletes any leftover keys in the slots, then requests the slots from `source`.
     pub(crate) fn receive_slots(&mut self, from: Partner, source: NodeId, slots: SlotSet, name: String) {
-        notice!("Slots {slots} are imported from {from}");
-        self.log.record(); // a flush is noticed as it is added to the stream
+        notice!("Importing slots {slots} from {from}");
+        self.log.record(); // flushes are detected as they enter the stream
         self.shard.moves.leftovers = std::mem::take(&mut self.shard.moves.leftovers).without(&slots);
         self.shard.moves.generation += 1;
         self.shard.moves.imports.push(Import {
@@ -179,7 +180,7 @@ impl Server {
         self.shard.moves.imports.iter_mut().find(|import| import.id == id)
     }
 
-    /// The id of the import that a connection feeds.
+    /// ID of the import that uses this connection.
     fn import_fed_by(&self, key: ClientKey) -> Option<u64> {
         self.shard.moves.imports.iter().find(|import| import.is_fed_by(key)).map(Import::id)
     }
@@ -215,7 +216,7 @@ impl Server {
         }
     }
 
-    /// The address of the source, and the request for its slots.
+    /// Returns the source's address and the export request to send to it.
     fn export_request(&self, id: u64) -> Option<(Address, Vec<String>)> {
         let import = self.shard.moves.imports.iter().find(|import| import.id == id)?;
         let Some((identity, from)) = self.routing.identity().zip(import.from.shard()) else {
@@ -225,13 +226,13 @@ impl Server {
         let (from, shard) = (from.to_string(), identity.shard.to_string());
         let slots = serde_json::to_string(&import.slots).ok()?;
         let words = ["KV", "EXPORT", &identity.uid.0, &from, &shard, &slots];
-        // Releases without key groups take no further word.
+        // Releases without key group support reject an extra argument.
         let groups = Some(&self.routing.groups().groups).filter(|groups| !groups.is_empty());
         let words = words.map(str::to_owned).into_iter().chain(groups.map(ToString::to_string));
         Some((self.address(import.source), words.collect()))
     }
 
-    /// Asks the source on a separate thread.
+    /// Sends the export request from a separate thread.
     fn ask_source(&mut self, id: u64) {
         let Some((address, args)) = self.export_request(id) else { return };
         let Some(import) = self.import_mut(id) else { return };
@@ -246,11 +247,11 @@ impl Server {
         };
         let started = std::thread::Builder::new().name("kv-import".into()).stack_size(256 * 1024).spawn(ask);
         if let Err(error) = started {
-            self.fail_import(id, &format!("no thread for it can be started: {error}"));
+            self.fail_import(id, &format!("cannot start a thread: {error}"));
         }
     }
 
-    /// Handles the source's answer.
+    /// Handles the source's reply.
     pub(in crate::server) fn on_import(&mut self, id: u64, arrival: Arrival) {
         if self.import_mut(id).is_none_or(|import| !matches!(import.stage, Stage::Connecting)) {
             return;
@@ -274,7 +275,7 @@ impl Server {
         }
     }
 
-    /// Applies a command of the source. Returns false if the command has to wait, and must run again later.
+    /// Applies a command from the source. Returns false if the command must wait and be retried later.
     pub(in crate::server) fn apply_import(&mut self, key: ClientKey, args: &[&[u8]], bytes: &[u8]) -> bool {
         let Some(id) = self.import_fed_by(key) else {
             self.clients.doom(key);
@@ -326,7 +327,7 @@ impl Server {
         }
         self.make_room();
         if self.out_of_memory() {
-            self.fail_import(id, "OOM: there is no memory for it (maxmemory)");
+            self.fail_import(id, "OOM: not enough memory for the import (maxmemory)");
             return true;
         }
         match self.execute_silently(db, words) {
@@ -336,7 +337,7 @@ impl Server {
         true
     }
 
-    /// `SELECT db`: the next commands are for this database.
+    /// `SELECT db`: sets the database for the following commands.
     fn take_selection(&mut self, id: u64, words: Args<'_>) {
         match select(words, self.settings.databases) {
             Ok(db) => self.import_mut(id).into_iter().for_each(|import| import.selected = Some(db)),
@@ -344,19 +345,19 @@ impl Server {
         }
     }
 
-    /// `KV MARK id`: all data of a hold has arrived.
+    /// `KV MARK id`: everything written before the hold has arrived.
     fn take_mark(&mut self, id: u64, mark: String) {
         let offset = self.log.offset();
         let Some(import) = self.import_mut(id) else { return };
         if has_databases(&mark) && import.selected.is_none() {
             return self
-                .fail_import(id, "the release of the source moves only database 0: upgrade that node");
+                .fail_import(id, "the source runs a release that moves only database 0: upgrade that node");
         }
         import.complete = Some(Completion { id: mark, offset });
     }
 
-    /// `KV USED IDLETIME|FREQ key number ...`: sets how keys were used at the source. This is not replicated, like any
-    /// record of use.
+    /// `KV USED IDLETIME|FREQ key number ...`: restores the keys' LRU/LFU metadata from the source. Like all
+    /// access metadata, it is not replicated.
     fn take_usages(&mut self, db: usize, words: Args<'_>) {
         let at = At { db, now: self.clock.unix_ms };
         for index in (3..words.len()).step_by(2) {
@@ -371,7 +372,7 @@ impl Server {
         }
     }
 
-    /// `KV DEMAND slot number ...`: sets how many commands per minute the slots had at the source.
+    /// `KV DEMAND slot number ...`: restores the slots' command rates (per minute) from the source.
     fn take_demand(&mut self, words: Args<'_>) {
         for index in (2..words.len()).step_by(2) {
             let slot = words.integer(index).ok().and_then(|slot| Slot::try_from(slot).ok());
@@ -382,19 +383,20 @@ impl Server {
         }
     }
 
-    /// Whether this node can accept more data now: it may write, and its replicas keep up.
+    /// Whether this node can accept more data now: it may write, and its replicas are keeping up.
     fn takes_import(&self) -> bool {
         let offset = self.log.offset();
         let lags = |acked: u64| offset.saturating_sub(acked) > MOST_LAG;
         self.may_originate() && !self.clients.feeds().any(|(_, feed)| feed.online() && lags(feed.acked))
     }
 
-    /// Ends an import with an error. If all data has arrived, it is kept until the import is begun again or cancelled.
+    /// Fails an import. If all data has already arrived, it is kept until the import is restarted or
+    /// cancelled.
     pub(crate) fn fail_import(&mut self, id: u64, why: &str) {
         let now = self.clock.instant;
         let Some(import) = self.shard.moves.imports.iter_mut().find(|import| import.id == id) else { return };
         if import.error.is_none() {
-            warning!("The import of the slots {} from {} failed: {why}", import.slots, import.from);
+            warning!("The import of slots {} from {} failed: {why}", import.slots, import.from);
             import.error = Some((why.to_owned(), now));
             let state = if import.from.shard().is_some() { State::Failed } else { State::Cleaning };
             self.shard.moves.journal.end(&import.name, state, why, self.clock.unix_ms / 1000);
@@ -407,10 +409,10 @@ impl Server {
         }
     }
 
-    /// Handles the end of a source's connection.
+    /// Called when the connection to a source closes.
     pub(in crate::server) fn on_import_closed(&mut self, key: ClientKey) {
         if let Some(id) = self.import_fed_by(key) {
-            // The source may hear of this node's successor before this node does.
+            // The source may learn of this node's successor before this node does.
             let is_replaced = self.routing.is_unmanaged() && self.replication.link().is_some();
             self.fail_import(id, if is_replaced { FAILOVER } else { "Connection lost to source" });
         }
@@ -425,7 +427,7 @@ impl Server {
 
     /// Cancels an import. Its data is deleted.
     pub(crate) fn drop_import(&mut self, id: u64) {
-        self.fail_import(id, "it is given up");
+        self.fail_import(id, "the import was cancelled");
         if let Some(import) = self.remove_import(id) {
             self.shard.moves.leftovers = std::mem::take(&mut self.shard.moves.leftovers).union(&import.slots);
         }
@@ -436,10 +438,10 @@ impl Server {
         self.import_ids().into_iter().for_each(|id| self.drop_import(id));
     }
 
-    /// Ends an import, because the slots belong to this shard now.
+    /// Completes an import once this shard owns the slots.
     pub(crate) fn finish_import(&mut self, id: u64) {
         let Some(import) = self.remove_import(id) else { return };
-        notice!("The slots {} are this shard's now", import.slots);
+        notice!("Slots {} now belong to this shard", import.slots);
         self.note_end(&import.name, State::Done, "");
         if let Stage::Streaming(key) = import.stage {
             self.clients.doom(key);

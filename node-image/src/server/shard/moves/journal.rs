@@ -1,4 +1,4 @@
-//! The moves that clients can see: the present ones, and the last that ended.
+//! The client-visible log of running and recently finished slot migrations.
 
 use std::collections::VecDeque;
 
@@ -7,55 +7,55 @@ use kv_core::slot::SlotSet;
 
 use crate::server::Server;
 
-/// The part of this node in a move.
+/// This node's role in a slot migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// The node gives the slots away.
+    /// The node is the source.
     Export,
-    /// The node receives the slots.
+    /// The node is the target.
     Import,
 }
 
-/// A move, as clients see it.
+/// A slot migration as shown to clients.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
-    /// A name of 40 hex digits. With an operator it is only known on this node.
+    /// A name of 40 hex digits. In a managed cluster, it is local to this node.
     pub(crate) name: String,
     pub(crate) part: Part,
     pub(crate) slots: SlotSet,
-    /// The node that gives the slots, if known.
+    /// The source node, if known.
     pub(crate) source: Option<NodeId>,
-    /// The node that receives the slots, if known.
+    /// The target node, if known.
     pub(crate) target: Option<NodeId>,
-    /// When the move began, in Unix seconds.
+    /// Start time in Unix seconds.
     pub(crate) begun: u64,
-    /// When the other fields were updated, in Unix seconds.
+    /// Time of the last update in Unix seconds.
     pub(crate) updated: u64,
     pub(crate) state: State,
-    /// Why the move failed.
+    /// Why the migration failed.
     pub(crate) message: String,
     /// How many bytes have not been sent yet.
     pub(crate) pending: usize,
 }
 
-/// How far a move has come.
+/// The phase of a slot migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// Old keys of the slots are being deleted, or the source is being asked.
+    /// Deleting leftover keys in the slots, or connecting to the source.
     Connecting,
     /// Keys are being copied.
     Copying,
-    /// All keys were copied, and changes are passed on.
+    /// All keys have been copied, and changes are being forwarded.
     Following,
-    /// The target has applied the first copy, and writes can be held.
+    /// The target has applied the initial copy, so writes can be paused.
     Ready,
-    /// Writes are held.
+    /// Writes are paused.
     Held,
-    /// The target may take the slots.
+    /// The target may take ownership of the slots.
     Granted,
     /// All data has arrived.
     Complete,
-    /// The master of this replica imports the slots.
+    /// This replica's master is importing the slots.
     Watched,
     /// The import has failed, and its keys are being deleted.
     Cleaning,
@@ -64,27 +64,28 @@ pub(crate) enum State {
     Done,
 }
 
-/// The moves, with the latest first.
+/// Migration records, newest first.
 #[derive(Debug, Default)]
 pub(crate) struct Journal(VecDeque<Record>);
 
 impl Journal {
-    /// Adds a move that begins.
+    /// Adds a record for a new migration.
     pub(crate) fn add(&mut self, record: Record) {
         self.0.push_front(record);
     }
 
-    /// The moves that are recorded with this state. Those of this node that run are `Connecting`.
+    /// Iterates over the records with this stored state. This node's own running migrations are stored as
+    /// `Connecting`.
     pub(crate) fn with(&mut self, state: State) -> impl Iterator<Item = &mut Record> {
         self.0.iter_mut().filter(move |record| record.state == state)
     }
 
-    /// Removes the record of a move.
+    /// Removes a migration's record.
     pub(crate) fn remove(&mut self, name: &str) {
         self.0.retain(|record| record.name != name);
     }
 
-    /// Records the end of a move. A failed move may still succeed later, but a successful one stays successful.
+    /// Records a migration's outcome. A failed migration may still succeed later, but success is final.
     pub(super) fn end(&mut self, name: &str, state: State, message: &str, now: u64) {
         let record = self.0.iter_mut().find(|record| record.name == name);
         if let Some(record) = record.filter(|record| record.state != State::Done) {
@@ -95,13 +96,13 @@ impl Journal {
 }
 
 impl Server {
-    /// Records the beginning of a move between this node and an `other` one.
+    /// Records the start of a migration between this node and `other`.
     pub(crate) fn note_begun(&mut self, name: String, part: Part, slots: &SlotSet, other: Option<NodeId>) {
         let record = self.new_record(name, part, slots.clone(), other);
         self.shard.moves.journal.add(record);
     }
 
-    /// The record of a move that begins now.
+    /// Creates the record for a migration that starts now.
     pub(crate) fn new_record(
         &self,
         name: String,
@@ -126,12 +127,13 @@ impl Server {
         }
     }
 
-    /// Records the end of a move.
+    /// Records a migration's outcome.
     pub(crate) fn note_end(&mut self, name: &str, state: State, why: &str) {
         self.shard.moves.journal.end(name, state, why, self.clock.unix_ms / 1000);
     }
 
-    /// Forgets the oldest moves beyond `cluster-slot-migration-log-max-len`, but none that runs.
+    /// Drops the oldest finished migrations beyond `cluster-slot-migration-log-max-len`. Running migrations
+    /// are always kept.
     pub(super) fn trim_journal(&mut self) {
         let most = usize::try_from(self.config.settings.number("cluster-slot-migration-log-max-len"));
         let (most, journal) = (most.unwrap_or(usize::MAX), &mut self.shard.moves.journal.0);
@@ -145,7 +147,7 @@ impl Server {
         }
     }
 
-    /// The moves that clients can see, the latest first.
+    /// The migrations shown to clients, newest first.
     pub(crate) fn move_records(&self) -> Vec<Record> {
         let mut records: Vec<Record> = self.shard.moves.journal.0.iter().cloned().collect();
         let moves = &self.shard.moves;

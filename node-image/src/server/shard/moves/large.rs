@@ -1,4 +1,4 @@
-//! Sends a large value in parts, as it was at one moment. The changes since then follow it.
+//! Sends a point-in-time view of a large value in parts, followed by the changes made since.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,15 +11,17 @@ use crate::keyspace::{At, Keyspace, Showing};
 use crate::persist::rdb::bloom_header;
 use crate::resp::encode;
 
-/// Finds keys that have expired, too. They are sent, because otherwise neither node might ever announce their end.
+/// A lookup context that also finds expired keys. They are migrated too, because otherwise neither node might
+/// ever emit their expiry notification.
 pub(super) fn any_time(db: usize) -> At {
     At { db, now: 0 }
 }
 
-/// A Bloom filter up to this size is sent whole, by a command that replicas with valkey-bloom know, too.
+/// Bloom filters up to this size are sent whole, using a command that replicas running valkey-bloom also
+/// understand.
 const WHOLE_FILTER: usize = 1024 * 1024;
 
-/// If more bytes of changes than this wait for a value, it is hurried.
+/// A value becomes urgent once more than this many bytes of changes are queued behind it.
 const MANY_CHANGES: usize = 16 * 1024 * 1024;
 
 /// A value that is being sent.
@@ -36,13 +38,13 @@ pub(super) struct Large {
 /// The result of a step.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Sent {
-    /// More is to come.
+    /// There is more to send.
     Part,
-    /// The target has the present value.
+    /// The target has the current value.
     All,
     /// The value was removed or replaced, so the key must be sent again.
     Lost,
-    /// A part of the value cannot be read from the disk. The move must fail.
+    /// Part of the value cannot be read from disk, so the migration must fail.
     Unreadable(Unreadable),
 }
 
@@ -55,14 +57,15 @@ enum Rest {
     Bloom { bloom: Bloom, done: usize },
 }
 
-/// The elements that a collection has shown. A write shows those that it changes, however many they are.
+/// Elements that the collection has emitted for sending. A write emits all the elements that it modifies,
+/// however many there are.
 #[derive(Debug)]
 struct Shown {
     elements: Elements<Box<[u8]>>,
     commands: Queue,
 }
 
-/// Whole commands that wait to be sent, in pieces of about [`PART`] bytes.
+/// Complete commands waiting to be sent, in pieces of about [`PART`] bytes.
 #[derive(Debug, Default)]
 struct Queue {
     pieces: VecDeque<Vec<u8>>,
@@ -82,7 +85,7 @@ impl Queue {
         }
     }
 
-    /// Appends the first piece. Returns whether the queue is empty now.
+    /// Moves the first piece to `out`. Returns whether the queue is now empty.
     fn pop(&mut self, out: &mut Vec<u8>) -> bool {
         let piece = self.pieces.pop_front().unwrap_or_default();
         self.bytes -= piece.len();
@@ -92,7 +95,8 @@ impl Queue {
 }
 
 impl Large {
-    /// Begins to send a key. Returns `None`, and appends nothing, if the key is to be sent whole.
+    /// Starts sending a key in parts. Returns `None` without appending anything if the key should be sent
+    /// whole.
     pub(super) fn begin(keyspace: &mut Keyspace, db: usize, key: &[u8], out: &mut Vec<u8>) -> Option<Self> {
         let entry = keyspace.peek(any_time(db), key).filter(|entry| !is_indivisible(entry))?;
         let expire_at = entry.expire_at;
@@ -125,17 +129,18 @@ impl Large {
         &self.key
     }
 
-    /// Keeps a change to this key alone until the value was sent.
+    /// Queues a change that affects only this key until the value has been sent.
     pub(super) fn keep(&mut self, args: &[&[u8]]) {
         self.changes.push(|out| encode(out, args));
     }
 
-    /// The bytes of the changes that were kept.
+    /// Size of the queued changes in bytes.
     pub(super) fn kept(&self) -> usize {
         self.changes.bytes
     }
 
-    /// The bytes of the elements that wait to be sent. A write adds those that it changes or removes.
+    /// Size in bytes of the elements waiting to be sent. A write adds the elements that it modifies or
+    /// removes.
     pub(super) fn copied(&self) -> usize {
         match &self.rest {
             Some(Rest::Elements { shown, .. }) => lock(shown).commands.bytes,
@@ -143,7 +148,7 @@ impl Large {
         }
     }
 
-    /// Whether changes would pile up if the next steps waited.
+    /// Whether delaying the next steps would let changes pile up.
     pub(super) fn is_urgent(&self) -> bool {
         self.rest.is_none() || self.kept() > MANY_CHANGES
     }
@@ -163,7 +168,7 @@ impl Large {
         }
     }
 
-    /// Frees the copy of the value on another thread. It is the last one if the key was removed.
+    /// Frees this copy of the value in the background. If the key was deleted, it is the last copy.
     pub(super) fn release(&mut self, keyspace: &mut Keyspace) {
         match self.rest.take() {
             Some(Rest::Stream { stream, .. }) => keyspace.release(stream.into()),
@@ -213,13 +218,13 @@ impl Rest {
     }
 }
 
-/// The size of the parts of a string of `len` bytes. The target doubles the room of a string that grows, and with such
-/// parts hardly any of it is left over.
+/// Part size for a string of `len` bytes. The target doubles a string's capacity as it grows, and this size
+/// leaves almost none of it unused.
 fn string_part(len: usize) -> usize {
     len.div_ceil(len.div_ceil(PART).next_power_of_two())
 }
 
-/// Only the data thread uses it. The lock is there so that a keyspace can be handed to another thread.
+/// Only the data thread takes this lock. It exists so that a keyspace can be sent to another thread.
 fn lock(shown: &Mutex<Shown>) -> MutexGuard<'_, Shown> {
     shown.lock().unwrap_or_else(PoisonError::into_inner)
 }

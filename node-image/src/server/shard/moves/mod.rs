@@ -1,15 +1,16 @@
-//! Moves slots between this master and the master of another shard, while both serve clients.
+//! Live slot migration (a "move") between this master and another shard's master.
 //!
-//! The target asks for slots (`KV EXPORT`), and receives commands: first those that create each key, then all later
-//! changes. It runs them like commands of its own clients, so its replicas and its files get the keys, too. Clients see
-//! the keys only when the config of the target's shard contains the slots.
+//! The target requests slots (`KV EXPORT`) and receives a stream of commands that first recreates each key
+//! and then replays all later changes. It runs them like client commands, so they also reach its replicas and
+//! files. The keys stay hidden from clients until the target's shard configuration includes the slots.
 //!
-//! The source sends one slot after the other, with its keys in all databases (`databases.rs`). Changes to slots that were
-//! not sent yet need not be passed on. Large values go in parts (`large.rs`). When the operator says so, the source lets
-//! watched transactions end (`watchers.rs`), holds writes to the slots, and sends a mark. A target that has the mark has all data.
+//! The source sends one slot at a time, covering all databases (`databases.rs`). Changes to slots that have
+//! not been sent yet need not be forwarded. Large values are sent in parts (`large.rs`). At the operator's
+//! request, the source lets watched transactions finish (`watchers.rs`), pauses writes to the slots (a
+//! "hold") and sends a mark. Once the target has received the mark, it has all the data.
 //!
-//! With an operator a master has one export and one import at most. Without one the two masters take these steps
-//! themselves (`unmanaged/moves/`), and each may have several moves.
+//! In a managed cluster, a master has at most one export and one import. In an unmanaged cluster, the two
+//! masters coordinate these steps themselves (`unmanaged/moves/`), and each may run several migrations.
 
 mod databases;
 mod entries;
@@ -42,21 +43,22 @@ pub(crate) use import::{Arrival, Import};
 use journal::Journal;
 pub(crate) use journal::{Part, Record, State};
 
-/// How long keys are copied or deleted at a time. Other clients have to wait during this time.
+/// Time slice for copying or deleting keys. Clients are blocked for this long.
 const SLICE: Duration = Duration::from_micros(250);
 
-/// How long requests are held while a slot is moving between two masters. After that they are refused.
+/// How long requests are held while a slot is being handed over between masters. After that, they are
+/// rejected.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The argument of the `PING` that follows the first copy of all keys.
+/// Argument of the `PING` that signals the end of the initial copy.
 const COPIED: &str = "copied";
 
-/// The other side of a move.
+/// The other side of a slot migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Partner {
-    /// A shard of a cluster with an operator.
+    /// A shard in a managed cluster.
     Shard(u16),
-    /// A master of a cluster without one.
+    /// A master in an unmanaged cluster.
     Node(NodeId),
 }
 
@@ -78,25 +80,25 @@ impl fmt::Display for Partner {
     }
 }
 
-/// All moves of this node.
+/// State of this node's slot migrations.
 #[derive(Debug, Default)]
 pub(crate) struct Moves {
     exports: Vec<Export>,
-    /// The speed of all exports together.
+    /// Rate limiter shared by all exports.
     pace: Option<pace::Pace>,
     imports: Vec<Import>,
     leaving: Option<Leaving>,
     /// The last completed export.
     moved: Option<Moved>,
-    /// The moves that clients can see.
+    /// The client-visible migration log.
     journal: Journal,
-    /// The number of the last import in this process.
+    /// Sequence number of this process's latest import.
     generation: u64,
     /// The slots of cancelled imports. Some of their keys may still be here.
     leftovers: SlotSet,
-    /// The next slot that is searched for keys to delete.
+    /// The next slot to check for keys to purge.
     purging: Option<Slot>,
-    /// Since when requests have been held for slots that are between two masters.
+    /// When this node started holding requests for slots that are being handed over.
     between_since: Option<Instant>,
 }
 
@@ -120,32 +122,33 @@ impl Server {
         !self.shard.moves.exports.is_empty()
     }
 
-    /// Whether writes to a slot are held, because the rest of its data is on the way to another master.
+    /// Whether writes to a slot are paused while its remaining data is sent to another master.
     pub(in crate::server) fn holds_slot(&self, slot: Slot) -> bool {
         self.shard.moves.exports.iter().any(|export| export.holds(slot))
     }
 
-    /// Until when writes to any slots are held.
+    /// When the last write pause on migrating slots expires.
     pub(in crate::server) fn slots_held_until(&self) -> Option<Instant> {
         self.shard.moves.exports.iter().filter_map(Export::held_until).max()
     }
 
-    /// Hides the keys that are here only because of a move. They also neither expire nor are evicted.
+    /// Hides keys that are present only because of a slot migration. Hidden keys are also exempt from expiry
+    /// and eviction.
     pub(crate) fn hide_passing_keys(&mut self) {
         let passing = self.routing.hidden_slots();
         let all = self.shard.moves.imports.iter().map(Import::slots).fold(passing, SlotSet::union);
         self.keyspace.stage(Some(all).filter(|all| !all.is_empty()));
     }
 
-    /// Whether a request for a slot between two masters is held. Otherwise it has taken too long, and the request is
-    /// refused.
+    /// Whether to hold a request for a slot that is being handed over. If the handover has taken too long,
+    /// the request is rejected instead.
     pub(in crate::server) fn awaits_owner(&self) -> bool {
         self.shard.moves.between_since.is_none_or(|since| self.clock.instant.duration_since(since) < PATIENCE)
     }
 
-    /// Whether a command is a flush, and keys that this master has just given away could survive a flush of all masters.
-    /// Clients do not know a shard yet that gets its first slots. Any other may have been flushed before it took the keys,
-    /// which a proxy makes up for.
+    /// Whether the command is a flush that, even if sent to all masters, could miss keys that this master has
+    /// just handed over. Clients are not yet aware of a shard that is receiving its first slots. Any other
+    /// target may have been flushed before it took over the keys, which a proxy compensates for.
     #[cold]
     pub(in crate::server) fn would_miss_slots(&self, client: &Client, spec: &CommandSpec) -> bool {
         let is_first = |given: &Transfer| {
@@ -160,7 +163,8 @@ impl Server {
                 .is_some_and(|config| config.given.iter().any(|it| client.is_proxy || is_first(it)))
     }
 
-    /// Whether a command is a flush in a transaction that a proxy has taken for the only shard, and there are several by now.
+    /// Whether the command is a flush inside a transaction from a proxy that assumed a single shard, although
+    /// there are now several.
     #[cold]
     pub(in crate::server) fn would_miss_shards(&self, client: &Client, spec: &CommandSpec) -> bool {
         is_flush(spec.name.as_bytes())
@@ -169,14 +173,13 @@ impl Server {
             && self.routing.config().is_some_and(|config| config.slots.len() < usize::from(SLOT_COUNT))
     }
 
-    /// Checks whether a new config is allowed to change the slots that this master serves.
-    /// Fails if it gives slots away whose data was not sent completely, or adds slots whose data has not
-    /// arrived completely.
+    /// Validates the slot ownership changes in a new configuration. Fails if it hands over slots that have
+    /// not been fully sent, or adds slots that have not been fully received.
     pub(crate) fn check_transfers(&self, config: &ShardConfig) -> Result<(), Refusal> {
         let Some(present) = self.routing.config() else { return Ok(()) };
         let stays = config.master == self.routing.id() && self.routing.state() == NodeState::Master;
         if !stays || config.epoch <= present.epoch {
-            // If this node only becomes master now, the old master has made these checks.
+            // If this node is only now becoming master, the old master has already made these checks.
             return Ok(());
         }
         let has_sent = |given: &Transfer| self.shard.moves.exports.iter().any(|one| one.has_sent(given));
@@ -184,7 +187,7 @@ impl Server {
         Ok(owners::check_transfers(present, config, has_sent, has_all)?)
     }
 
-    /// Called after a change of role, config or map. Ends moves that no longer concern this node.
+    /// Called when the role, configuration or map changes. Ends migrations that no longer involve this node.
     pub(crate) fn settle_moves(&mut self) {
         if self.routing.is_unmanaged() {
             self.step_unmanaged_moves();
@@ -203,7 +206,7 @@ impl Server {
             self.note_given();
         }
         if export_ends {
-            self.drop_exports("the slots are not this master's any more");
+            self.drop_exports("this master no longer owns the slots");
         }
         if let Some(id) = import_done {
             self.finish_import(id);
@@ -211,7 +214,7 @@ impl Server {
             self.drop_imports();
         }
         if !serves {
-            // The next master begins with the state in its config.
+            // The next master starts from the state in its configuration.
             self.shard.moves.leftovers = SlotSet::default();
             self.shard.moves.leaving = None;
         }
@@ -227,12 +230,12 @@ impl Server {
             between.then(|| self.shard.moves.between_since.unwrap_or(self.clock.instant));
     }
 
-    /// Whether a move has work that should be done now.
+    /// Whether any slot migration has work to do now.
     pub(in crate::server) fn is_moving(&self) -> bool {
         self.can_export() || self.can_clear() || (self.shard.moves.purging.is_some() && self.may_originate())
     }
 
-    /// Continues the moves for a short time.
+    /// Runs one time slice of slot migration work.
     pub(in crate::server) fn step_moves(&mut self) {
         self.step_export();
         self.step_watchers();
@@ -248,7 +251,7 @@ impl Server {
         }
     }
 
-    /// Periodic work.
+    /// Periodic slot migration housekeeping.
     pub(in crate::server) fn tend_moves(&mut self) {
         self.settle_moves();
         self.tend_export();
@@ -258,11 +261,11 @@ impl Server {
         self.trim_journal();
         let late = |since: Instant| self.clock.instant.duration_since(since) >= PATIENCE;
         if self.shard.moves.between_since.is_some_and(late) {
-            self.retry_held(); // to be refused
+            self.retry_held(); // so that they are rejected
         }
     }
 
-    /// Called before a command is added to the stream. Passes the change on if its slot is moving.
+    /// Called before a command is appended to the stream. Forwards the change if its slot is being exported.
     pub(in crate::server) fn note_effect(&mut self, db: usize, args: &[&[u8]]) {
         if self.shard.moves.exports.is_empty() && self.shard.moves.imports.is_empty() {
             return;

@@ -1,17 +1,17 @@
-//! Limits the speed at which slots are sent to another master.
+//! Rate limiting for outgoing slot migrations.
 
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
-/// A pause can be made up for by sending faster later, but only for pauses up to this length.
+/// Maximum idle time that can be made up for by a later burst.
 const BURST: Duration = Duration::from_millis(200);
 
-/// Limits the data to a number of bytes per second, on average over [`BURST`].
+/// Limits throughput to a number of bytes per second, averaged over [`BURST`].
 #[derive(Debug)]
 pub(super) struct Pace {
     /// Bytes per second; `None` for no limit.
     rate: Option<NonZeroU64>,
-    /// When the data sent so far will match the allowed rate.
+    /// The time at which the data sent so far falls within the allowed rate.
     even: Instant,
 }
 
@@ -25,7 +25,7 @@ impl Pace {
         self.rate.is_none() || self.even <= now
     }
 
-    /// Sets the rate. Data that was sent under another rate does not count.
+    /// Sets the rate. Changing it resets the accounting.
     pub(super) fn set(&mut self, rate: Option<NonZeroU64>, now: Instant) {
         if self.rate != rate {
             *self = Self::new(rate, now);

@@ -1,4 +1,4 @@
-//! Deletes the keys of slots: those that remain of slots of another shard, and those that a user wants gone.
+//! Deletes keys by slot: leftovers in slots that another shard owns, and slots that a user flushes.
 
 use std::time::Instant;
 
@@ -12,15 +12,16 @@ use crate::command::Args;
 use crate::keyspace::{At, ExpiryMode, Keyspace};
 use crate::server::{Cause, Server};
 
-/// How many keys one command deletes.
+/// Number of keys deleted per command.
 const BATCH: usize = 64;
 
-/// Replicas free the values of a slot with more bytes than this on another thread, whatever their directives say.
+/// Slots larger than this many bytes are deleted with UNLINK, so that replicas free the values in the
+/// background regardless of their settings.
 const LARGE: usize = 1024 * 1024;
 
 impl Server {
-    /// Slots whose keys should not be here. These are slots that another shard serves, if the config or a cancelled
-    /// import says that keys may be left.
+    /// Slots that another shard serves but that may have leftover keys here, according to the configuration
+    /// or a cancelled import.
     fn left_slots(&self) -> Option<SlotSet> {
         if self.routing.is_unmanaged() {
             return Some(self.routing.strays()).filter(|left| !left.is_empty() && self.may_originate());
@@ -39,7 +40,7 @@ impl Server {
         }
     }
 
-    /// The slots with keys that may be deleted. With an operator another shard must be known to serve them.
+    /// Slots whose keys may be purged. In a managed cluster, another shard must be known to serve them.
     fn slots_to_purge(&self) -> Option<SlotSet> {
         let (left, sizes) = (self.left_slots()?, self.keyspace.slot_sizes());
         let may_go = |slot: Slot| !self.routing.is_managed() || self.is_of_another_shard(slot);
@@ -47,7 +48,7 @@ impl Server {
         Some(left.iter().filter(|slot| has_data(*slot) && may_go(*slot)).collect())
     }
 
-    /// Whether keys of a slot are on this node only because the slot moves.
+    /// Whether this node has a slot's keys only because of a slot migration.
     pub(in crate::server) fn is_passing(&self, slot: Slot) -> bool {
         self.routing.is_passing(slot).unwrap_or_else(|| self.is_of_another_shard(slot))
     }
@@ -81,8 +82,8 @@ impl Server {
         });
     }
 
-    /// Deletes keys of these slots for a short time, beginning with the slot `from`. Returns the slot to continue with,
-    /// if any keys are left.
+    /// Deletes keys in `slots` for one time slice, starting at slot `from`. Returns the slot to resume from
+    /// if any keys remain.
     pub(crate) fn delete_keys_of(&mut self, slots: &SlotSet, mut from: Slot) -> Option<Slot> {
         let began = Instant::now();
         let used: Vec<usize> =

@@ -1,11 +1,11 @@
 //! Copies one slot while clients write to it.
 //!
-//! First the slot is scanned in each database, and its small keys are sent. Large keys, and keys that change meanwhile, are
-//! noted, and then sent one by one. From then on the target has the present value of every key that is not noted or being
-//! sent, so changes to such keys are passed on.
+//! The slot is first scanned in each database, and small keys are sent right away. Large keys and keys
+//! modified during the scan are queued and then sent one by one. After the scan, the target has the current
+//! value of every key that is neither queued nor being sent, so changes to those keys are forwarded.
 //!
-//! A write that cannot be passed on makes its key start again. If that keeps happening, the rest of the slot is sent in one
-//! step, so the copy ends.
+//! A write that cannot be forwarded restarts the transfer of its key. If that keeps happening, the rest of
+//! the slot is sent in a single step, which guarantees that the copy terminates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -23,24 +23,25 @@ use crate::keyspace::tier::ReadAhead;
 use crate::resp::encode;
 use crate::warning;
 
-/// The scan leaves out values that take more bytes than this.
+/// The scan defers values larger than this many bytes.
 const SMALL: usize = 16 * 1024;
 
-/// The same for values on disk, which are read ahead; and how many bytes of them at a time.
+/// The corresponding limit for cold values, which are prefetched, and the number of bytes to prefetch at a
+/// time.
 const SMALL_ON_DISK: usize = 256 * 1024;
 const READ_AHEAD: usize = 2 * 1024 * 1024;
 
-/// How many keys of a slot may change while the slot is copied. With more, the slot is copied again.
+/// Maximum number of keys that may change while a slot is being copied. Beyond that, the copy starts over.
 const MOST_CHANGED: usize = 100_000;
 
-/// How often a key may start again before the rest of its slot is sent in one step.
+/// Number of times a key's transfer may restart before the rest of its slot is sent in a single step.
 const MOST_RESTARTS: usize = 3;
 
-/// How many large values may be begun beyond the turns of those that the scan found. It ends the copy of a value that keeps
-/// getting new names.
+/// Number of large-value transfers allowed on top of the attempts for values found by the scan. This bounds
+/// the copy if a value keeps being renamed.
 const MOST_NEW_LARGE: usize = 100;
 
-/// The log shows this many bytes of a key.
+/// Maximum number of key bytes to log.
 const LOGGED_KEY: usize = 128;
 
 /// A database and a key.
@@ -49,29 +50,30 @@ type Name = (usize, Box<[u8]>);
 /// A slot that is being sent.
 #[derive(Debug, Default)]
 pub(super) struct SlotCopy {
-    /// The database that is scanned, and the place in it.
+    /// The database being scanned, and the scan cursor.
     db: usize,
     cursor: u64,
     scanned: bool,
-    /// The values on disk for this many further steps of the scan.
+    /// Prefetched cold values for the next `steps_ahead` scan steps.
     ahead: ReadAhead,
     steps_ahead: usize,
-    /// The large value was read from the disk to be sent.
+    /// The current large value was loaded from disk in order to send it.
     was_cold: bool,
     /// Keys that must be sent, or sent again.
     unsent: BTreeSet<Name>,
-    /// How many keys the scan has left out.
+    /// Number of keys deferred by the scan.
     left_out: usize,
-    /// The last key that was taken from `unsent`. Keys take turns, so that one that keeps changing holds up no other.
+    /// The last key taken from `unsent`. Keys are processed round-robin, so that a frequently changing key
+    /// cannot starve the others.
     last: Name,
     large: Option<Large>,
-    /// How often a large value was begun.
+    /// Number of large-value transfers started.
     large_begun: usize,
-    /// The keys that writes made start again, [`MOST_CHANGED`] at most.
+    /// Keys whose transfer was restarted by a write, up to [`MOST_CHANGED`] entries.
     restarts: BTreeMap<Name, Restarts>,
 }
 
-/// How often a key was begun again, and the last command that caused it.
+/// Number of times a key's transfer was restarted, and the last command responsible.
 #[derive(Debug, Default)]
 struct Restarts {
     count: usize,
@@ -84,13 +86,14 @@ impl SlotCopy {
         self.large.as_ref()
     }
 
-    /// Whether values are being read for the next step.
+    /// Whether the next step is waiting for disk reads.
     pub(super) fn awaits_disk(&self) -> bool {
         self.ahead.waits()
     }
 
-    /// Sends the next keys, or a part of one. Returns how many keys the scan has found, or `None` if the target has the
-    /// whole slot. `batch` may contain keys that must be sent before anything other than more keys of the same slot.
+    /// Sends the next keys, or part of a key. Returns the number of keys that the scan found, or `None` once
+    /// the whole slot has been sent. Any keys left in `batch` must be flushed before sending anything except
+    /// more keys from the same slot.
     pub(super) fn step(
         &mut self,
         keyspace: &mut Keyspace,
@@ -128,7 +131,8 @@ impl SlotCopy {
             if let Some(command) = blamed {
                 let key = key.get(..LOGGED_KEY).unwrap_or(key).escape_ascii();
                 warning!(
-                    "The key \"{key}\" keeps starting again because of {command}: the rest of slot {slot} is sent in one step"
+                    "The transfer of key \"{key}\" keeps restarting because of {command}: the rest of \
+                     slot {slot} is sent in one step"
                 );
                 let rest = self.unsent.extract_if(.., |name| !needs_steps(keyspace, name));
                 rest.for_each(|name| send_whole(keyspace, &name, batch, out));
@@ -155,7 +159,7 @@ impl SlotCopy {
         Some(0)
     }
 
-    /// Begins to read the small values on disk that the scan meets next.
+    /// Starts prefetching the small cold values that the scan will reach next.
     fn read_ahead(&mut self, keyspace: &Keyspace, slot: Slot) {
         const MOST_STEPS: usize = 256;
         let (mut records, mut bytes, mut cursor) = (Vec::new(), 0, self.cursor);
@@ -171,8 +175,8 @@ impl SlotCopy {
         self.ahead = ReadAhead::start(keyspace, records);
     }
 
-    /// Counts the turn of the key `last`. Returns the command to blame if the copy might never end. Keys take turns, so by
-    /// then those that no write disturbs have arrived.
+    /// Counts an attempt to send the key `last`. If the copy might never finish, returns the command
+    /// responsible. Keys are processed round-robin, so all keys unaffected by writes have been sent by then.
     fn count_turn(&mut self) -> Option<&'static str> {
         let is_endless = self.large_begun > (MOST_RESTARTS + 1) * self.left_out + MOST_NEW_LARGE;
         let Some(restarts) = self.restarts.get_mut(&self.last) else { return is_endless.then_some("writes") };
@@ -217,7 +221,7 @@ impl SlotCopy {
         }
     }
 
-    /// Handles a command in the database `db` that has just changed keys of the slot.
+    /// Handles a command that has just modified keys in this slot in database `db`.
     pub(super) fn pass(
         &mut self,
         keyspace: &mut Keyspace,
@@ -237,8 +241,8 @@ impl SlotCopy {
             self.resend(keyspace, db, key, spec.full_name);
         }
         if self.unsent.len() > MOST_CHANGED + self.left_out {
-            // Keys that still exist are sent again. The others must be removed at the target now, because nothing else
-            // would tell it.
+            // Keys that still exist will be resent. Deleted keys must be removed from the target now, because
+            // it would not otherwise learn of their deletion.
             self.give_up(keyspace);
             self.unsent.iter().for_each(|(db, key)| in_database(*db, out, |out| push_removal(out, key)));
             *self = Self::default();
@@ -329,8 +333,8 @@ impl SlotCopy {
         }
     }
 
-    /// Handles a command as one change to each key, so that a busy queue need not be sent again. `None` if its row does not
-    /// say how.
+    /// Splits a command into one change per key, so that a busy queue need not be resent. Returns `None` if
+    /// its command table entry defines no such split.
     fn pass_per_key(
         &mut self,
         keyspace: &Keyspace,
@@ -349,7 +353,7 @@ impl SlotCopy {
         Some(())
     }
 
-    /// Makes a key start again because of a command.
+    /// Restarts the transfer of a key because of `command`.
     fn resend(&mut self, keyspace: &mut Keyspace, db: usize, key: &[u8], command: &'static str) {
         if self.is_sending(db, key) {
             self.give_up(keyspace);
@@ -361,13 +365,14 @@ impl SlotCopy {
     }
 }
 
-/// The index of the key that a command replaces by what it makes of its other keys.
+/// Argument index of the destination key, which the command overwrites with a result computed from its other
+/// keys.
 fn destination(keys: impl Iterator<Item = (usize, Access)>) -> Option<usize> {
     let mut overwritten = keys.filter(|(_, access)| access.flags.contains(KeyFlags::OW));
     overwritten.next().filter(|_| overwritten.next().is_none()).map(|(at, _)| at)
 }
 
-/// Whether a value may not fit into memory, so that it is never sent in one step.
+/// Whether a value might not fit in memory and must therefore never be sent in a single step.
 fn needs_steps(keyspace: &Keyspace, (db, key): &Name) -> bool {
     const MOST_AT_ONCE: usize = 8 << 20;
     keyspace
@@ -375,7 +380,7 @@ fn needs_steps(keyspace: &Keyspace, (db, key): &Name) -> bool {
         .is_some_and(|entry| entry.value.is_in_parts() && entry.value.memory() > MOST_AT_ONCE)
 }
 
-/// Sends the present value of a key in one step, or its removal.
+/// Sends a key's current value in a single step, or a deletion if the key no longer exists.
 fn send_whole(keyspace: &Keyspace, (db, key): &Name, batch: &mut Batch, out: &mut Vec<u8>) {
     batch.in_database(*db, out, |batch, out| match keyspace.peek(any_time(*db), key) {
         Some(entry) => {

@@ -1,4 +1,4 @@
-//! Turns streams into the commands that create them, with their groups and pending entries.
+//! Serialises streams, including consumer groups and pending entries, as the commands that recreate them.
 
 use std::collections::BTreeSet;
 
@@ -7,35 +7,35 @@ use crate::keyspace::value::Stream;
 use crate::keyspace::value::stream::{Group, Marks, Pending, StreamId};
 use crate::resp::encode;
 
-/// How many entries one step handles at most.
+/// Maximum number of entries per step.
 const TOGETHER: usize = 256;
 
-/// How far a stream was turned into commands.
+/// Progress in serialising a stream.
 #[derive(Debug)]
 pub(super) struct StreamCursor {
     stage: Stage,
-    /// The temporary entries, in order. A pending entry may have been deleted from the stream. But an entry can only be
-    /// claimed while it exists, so a temporary one is added in its place.
+    /// IDs of the placeholder entries, in order. A pending entry may have been deleted from the stream, but
+    /// only existing entries can be claimed, so a temporary placeholder is added for it.
     gone: Vec<StreamId>,
 }
 
-/// Names that are still to be handled, the next one last.
+/// A stack of names that remain to be processed.
 type Names = Vec<Box<[u8]>>;
 
 #[derive(Debug)]
 enum Stage {
-    /// The entries from this one on.
+    /// Sending entries, starting at this ID.
     Entries(StreamId),
-    /// The groups, and the consumers of the next one if that was begun.
+    /// Sending the remaining groups, and the current group's consumers once it has been started.
     Groups(Names, Option<Consumers>),
-    /// The removal of the temporary entries.
+    /// Removing the placeholder entries.
     Removal,
 }
 
 #[derive(Debug)]
 struct Consumers {
     names: Names,
-    /// The next pending entry of the next consumer.
+    /// The current consumer's next pending entry.
     from: StreamId,
 }
 
@@ -46,8 +46,8 @@ impl Default for StreamCursor {
 }
 
 impl StreamCursor {
-    /// Appends the next commands that create a stream under a key that does not exist. Returns whether they were the
-    /// last ones. The stream must be the same in each call.
+    /// Appends the next commands that recreate the stream under a new key, and returns true when done. The
+    /// stream must not change between calls.
     pub(super) fn step(&mut self, out: &mut Vec<u8>, key: &[u8], stream: &Stream) -> bool {
         match &mut self.stage {
             Stage::Entries(from) => match push_entries(out, key, stream, *from, &mut self.gone) {
@@ -91,7 +91,8 @@ fn names<'a, T>(named: impl Iterator<Item = (&'a [u8], T)>) -> Names {
     names
 }
 
-/// Appends some entries from `from` on, and adds the temporary ones to `gone`. Returns where to continue, if anywhere.
+/// Appends a batch of entries starting at `from`, and records placeholders in `gone`. Returns the ID to
+/// resume from, if any.
 fn push_entries(
     out: &mut Vec<u8>,
     key: &[u8],
@@ -125,8 +126,8 @@ fn push_entries(
     next
 }
 
-/// Removes some temporary entries. Those before the first real entry are trimmed, because trimming does not change the
-/// record of deleted ids.
+/// Removes a batch of placeholders. Those before the first real entry are trimmed instead of deleted, because
+/// trimming does not affect the maximum deleted ID.
 fn remove_some(out: &mut Vec<u8>, key: &[u8], stream: &Stream, gone: &mut Vec<StreamId>) {
     let first = if stream.len() == 0 { StreamId::MAX } else { stream.marks().first };
     let trimmed = gone.partition_point(|id| *id < first);
@@ -160,7 +161,7 @@ fn push_group(out: &mut Vec<u8>, key: &[u8], name: &[u8], group: &Group) {
 }
 
 impl Consumers {
-    /// Appends some pending entries of the next consumer of the group `name`.
+    /// Appends a batch of pending entries for the current consumer in group `name`.
     fn step(&mut self, out: &mut Vec<u8>, key: &[u8], name: &[u8], group: &Group) {
         let Some(consumer) = self.names.last() else { return };
         if self.from == StreamId::MIN {

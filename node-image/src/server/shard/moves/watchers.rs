@@ -1,7 +1,8 @@
-//! Lets transactions with `WATCH` end before writes to their slots are held.
+//! Lets `WATCH` transactions finish before writes to their slots are paused.
 //!
-//! A watch does not move with its key, so its transaction would fail although nobody has changed the key. Some libraries do not repeat
-//! it. So new watches wait from `KV HOLD` on, and writes go on until the present ones have ended, or their time is up.
+//! A watch does not migrate with its key, so its transaction would fail even though the key has not changed,
+//! and some client libraries do not retry. After `KV HOLD`, new watches therefore wait, and writes continue
+//! until the existing watches finish or time out.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use super::export::{Export, LONGEST};
 use crate::command::Args;
 use crate::server::{Client, ClientKey, Server};
 
-/// Watchers get this fraction of the time of the hold. A client may watch for ever.
+/// The timeout for watchers is the hold duration divided by this. Without it, a client could watch forever.
 const SHARE_OF_HOLD: u32 = 4;
 
 /// The clients that a hold waits for.
@@ -19,12 +20,13 @@ const SHARE_OF_HOLD: u32 = 4;
 pub(super) struct Watchers {
     clients: Vec<ClientKey>,
     until: Instant,
-    /// How long writes are held afterwards.
+    /// Duration of the write pause that follows.
     hold: Duration,
 }
 
 impl Server {
-    /// Holds writes to the slots of the export for `hold`, as soon as no client watches one of their keys. Repeating this has no effect.
+    /// Pauses writes to the exported slots for `hold` as soon as no client is watching any of their keys.
+    /// Idempotent.
     pub(super) fn hold_after_watchers(&mut self, hold: Duration) {
         let Some(export) = self.shard.moves.exports.first().filter(|export| !export.is_ending()) else {
             return;
@@ -37,7 +39,7 @@ impl Server {
         self.step_watchers();
     }
 
-    /// Begins a hold that has waited for watchers, if it is due.
+    /// Starts a pending hold once its watchers have finished or timed out.
     pub(super) fn step_watchers(&mut self) {
         let Some(export) = self.shard.moves.exports.first() else { return };
         let Some(watchers) = &export.watchers else { return };
@@ -50,7 +52,8 @@ impl Server {
         self.hold_export(&name, hold);
     }
 
-    /// Whether a `WATCH` has to wait, because its keys are about to leave. A client that is waited for goes on.
+    /// Whether a `WATCH` must wait because its keys are about to be handed over. Clients that already watch
+    /// keys in those slots may proceed.
     #[cold]
     pub(in crate::server) fn holds_watch(&self, client: &Client, args: Args<'_>) -> bool {
         let is_own = |slots: &SlotSet| self.routing.config().is_some_and(|it| it.slots.is_superset(slots));

@@ -1,4 +1,4 @@
-//! The addresses of nodes, and the form in which clients see them.
+//! Node addresses and how they are presented to clients.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ impl Routing {
         self.map.as_ref()?.addresses.get(&id)
     }
 
-    /// The addresses that a node has on one side; `None` if it has none there.
+    /// A node's addresses on `side` (internal or external), or `None` if it has none there.
     #[must_use]
     pub fn address_on(&self, id: NodeId, side: Side) -> Option<Cow<'_, NodeAddress>> {
         let address = self.address(id)?;
@@ -51,7 +51,7 @@ impl Routing {
         Some(Cow::Owned(NodeAddress { ip: host, hostname, port, bus_port: address.bus_port, external: None }))
     }
 
-    /// Sets the address over which the present client came.
+    /// Records the local address that the current client connected to.
     pub fn note_arrival(&mut self, address: IpAddr) {
         self.entered_at = address;
         let is_shown = self.endpoint_type == EndpointType::Arrival;
@@ -60,7 +60,7 @@ impl Routing {
         }
     }
 
-    /// Sets which addresses clients are told to connect to.
+    /// Sets the kind of address advertised to clients.
     pub fn set_endpoint_type(&mut self, endpoint_type: EndpointType) {
         self.endpoint_type = endpoint_type;
         self.arrival = None;
@@ -72,12 +72,12 @@ impl Routing {
         self.arrival.as_ref().map_or(&address.ip, |(_, text)| text)
     }
 
-    /// The host that clients are told to connect to. `None` means the address that they already use.
+    /// The host advertised to clients. `None` tells them to keep using their current address.
     #[must_use]
     pub fn endpoint<'a>(&'a self, address: &'a NodeAddress) -> Option<&'a str> {
         match self.endpoint_type {
             EndpointType::Hostname if !address.hostname.is_empty() => Some(&address.hostname),
-            EndpointType::Hostname if !self.is_managed() => Some("?"), // as Redis says that it is not known
+            EndpointType::Hostname if !self.is_managed() => Some("?"), // how Redis reports an unknown hostname
             EndpointType::Unknown => None,
             EndpointType::Ip | EndpointType::Hostname | EndpointType::Arrival => {
                 Some(bracketless(self.shown_ip(address)))
@@ -85,23 +85,23 @@ impl Routing {
         }
     }
 
-    /// The host name of a node for clients, or an empty text. An operator gives each node a host name, but clients see
-    /// it only if they should use it. Some clients would take it for the node's address, and then refuse redirections
-    /// to an IP address (Lettuce before version 7).
+    /// The hostname advertised to clients, or an empty string. The operator assigns every node a hostname,
+    /// but it is only shown if clients should use it. Some clients (Lettuce before version 7) would treat it
+    /// as the node's address and then reject redirections to an IP address.
     #[must_use]
     pub fn told_hostname<'a>(&self, address: &'a NodeAddress) -> &'a str {
         let by_address = matches!(self.endpoint_type, EndpointType::Ip | EndpointType::Arrival);
         if self.is_managed() && by_address { "" } else { &address.hostname }
     }
 
-    /// The address of a node in the form of MOVED and ASK.
+    /// Formats a node's address for MOVED and ASK.
     #[must_use]
     pub fn redirection(&self, id: NodeId, side: Side) -> Option<String> {
         self.address_on(id, side)
             .map(|address| format!("{}:{}", self.endpoint(&address).unwrap_or_default(), address.port))
     }
 
-    /// The address of a node for clients that know nothing of a cluster: a host and a port.
+    /// A node's host and port for non-cluster-aware clients.
     #[must_use]
     pub fn client_address(&self, id: NodeId, side: Side) -> Option<(String, u16)> {
         let address = self.address_on(id, side)?;
@@ -110,7 +110,7 @@ impl Routing {
     }
 }
 
-/// An IP address in the form of MOVED. As in Redis, IPv6 addresses have no brackets.
+/// Formats an IP address for MOVED. As in Redis, IPv6 addresses have no brackets.
 fn bracketless(ip: &str) -> &str {
     let inner = ip.trim_start_matches('[').trim_end_matches(']');
     if inner.parse::<IpAddr>().is_ok() { inner } else { ip }

@@ -1,7 +1,8 @@
-//! Gets the values of commands from the disk, in two layers.
+//! Loads the cold values that commands need, in two layers.
 //!
-//! Before a command runs, its cold values are read at once. That is always right, but stops the data thread. So a client first waits
-//! while other threads read the values of all its requests, which makes it rare.
+//! Just before a command runs, any values that are still cold are read synchronously. This is always correct,
+//! but blocks the data thread. To keep that rare, the client is first suspended while background threads
+//! prefetch the values for all its pending requests.
 
 use std::time::Duration;
 
@@ -18,17 +19,18 @@ use crate::keyspace::At;
 use crate::keyspace::tier::Fetch;
 use crate::server::{Blocked, ClientKey, Mailbox, User};
 
-/// A client's further requests get their values later when those of the first ones take this part of the memory. The reads of all clients
-/// that run at a time have the same limit.
+/// Prefetching for a client stops once its values total the memory limit divided by this, and later requests
+/// are handled afterwards. The same limit applies to the in-flight reads of all clients combined.
 const AHEAD_PART: u64 = 64;
 
-/// The values that a client waits for.
+/// Tracks the prefetches that a client is waiting for.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Fetching {
     left: u32,
-    /// For how many requests they are. These run afterwards whatever has become of the values, so that no client waits for ever.
+    /// Number of requests covered by the prefetch. They then run even if their values are not in memory, so
+    /// that no client waits forever.
     requests: u8,
-    /// The parts that it waits for may tell of further ones, so its requests are looked at once more.
+    /// The chunks being fetched may refer to further chunks, so the requests are examined once more.
     looks_again: bool,
 }
 
@@ -37,12 +39,12 @@ impl Fetching {
         self.left > 0
     }
 
-    /// Whether requests are held until their values are there.
+    /// Whether any requests are held until their values have been loaded.
     pub(crate) fn holds_requests(self) -> bool {
         self.waits() && self.requests > 0
     }
 
-    /// Lets the requests run without their values. Returns whether there are any.
+    /// Releases the held requests without waiting for their values. Returns whether there were any.
     pub(super) fn release(&mut self) -> bool {
         std::mem::take(&mut self.requests) > 0
     }
@@ -50,7 +52,7 @@ impl Fetching {
 
 pub(super) struct Fetches {
     readers: Readers,
-    /// The records that are being read, each with the keys and ids of the clients that wait for it.
+    /// In-flight reads, each with the keys and IDs of the clients waiting for it.
     running: HashMap<Locator, SmallVec<[(ClientKey, u64); 1]>>,
 }
 
@@ -64,11 +66,11 @@ impl Fetches {
     }
 }
 
-/// What the next requests of a client lack.
+/// The reads required by a client's next requests.
 #[derive(Default)]
 struct Wanted {
     fetches: Vec<Fetch>,
-    /// For how many requests these are.
+    /// Number of requests that `fetches` covers.
     requests: usize,
     /// See [`parts::Missing::leads_on`].
     leads_on: bool,
@@ -82,7 +84,7 @@ pub(super) fn needed(spec: &'static CommandSpec, args: Args<'_>) -> impl Iterato
 }
 
 impl Tiering {
-    /// Brings the values of a command into memory, directly before it runs. Fails if one cannot be read.
+    /// Loads a command's values into memory just before it runs. Fails if a value cannot be read.
     pub(super) fn load_values(
         &mut self,
         node: &mut Node<'_>,
@@ -104,8 +106,8 @@ impl Tiering {
         Ok(())
     }
 
-    /// Called directly after the handler of a command, and fails if that has lacked a part of a collection. `rest` is what
-    /// its reply still lacks, and for whom.
+    /// Called right after a command handler. Fails if the handler could not read a chunk of a collection.
+    /// `rest` is the part of the reply that remains to be generated, and its recipient.
     pub(super) fn end_reads(
         &mut self,
         node: &mut Node<'_>,
@@ -115,14 +117,16 @@ impl Tiering {
         rest: Option<(Box<LongReply>, ClientKey)>,
     ) -> CommandResult {
         let outcome = node.keyspace.end_command(db, spec.keys.indices(args).map(|at| args.at(at)));
-        let outcome =
-            outcome.and_then(|()| rest.map_or(Ok(()), |(rest, key)| self.continue_reply(node, key, rest)));
+        let outcome = outcome
+            .inspect_err(|error| self.counts.note_error(error))
+            .map_err(Into::into)
+            .and_then(|()| rest.map_or(Ok(()), |(rest, key)| self.continue_reply(node, key, rest)));
         self.counts.end_command(&self.parts);
-        Ok(outcome.inspect_err(|error| self.counts.note_error(error))?)
+        outcome
     }
 
-    /// Begins to read the cold values of a client's next requests. Returns how many of them may run now. If none, the client is woken
-    /// when the values are there.
+    /// Starts prefetching the cold values for a client's next requests. Returns how many requests may run
+    /// now. If none may, the client is woken once the values have been loaded.
     pub(super) fn fetch_values<'a>(
         &mut self,
         node: &mut Node<'_>,
@@ -144,7 +148,7 @@ impl Tiering {
         if served > 0 && !is_second {
             return count;
         }
-        // The stream of another node is not held, because changes of role rely on all of it being applied.
+        // A stream from another node is never suspended, because role changes rely on it being fully applied.
         let (id, can_be_held) = (client.id, !client.is_applied() && !client.hung_up);
         let Wanted { fetches, requests: served, leads_on } = cold_values_of(node, key, requests.take(count));
         if fetches.is_empty() {
@@ -172,12 +176,12 @@ impl Tiering {
         count
     }
 
-    /// Begins to read a cold value.
+    /// Starts reading a cold value.
     pub(super) fn fetch(&mut self, node: &Node<'_>, db: usize, key: &[u8], locator: Locator) {
         node.keyspace.fetch(db, key, locator).into_iter().for_each(|fetch| self.start_fetch(fetch, None));
     }
 
-    /// Begins a read, unless it has begun. `waiter` is the key and the id of a client that waits for it.
+    /// Starts a read unless it is already in flight. `waiter` is the key and ID of a client waiting for it.
     pub(super) fn start_fetch(&mut self, fetch: Fetch, waiter: Option<(ClientKey, u64)>) {
         let Fetches { readers, running } = &mut self.fetches;
         let waiters = running.entry(fetch.locator()).or_insert_with(|| {
@@ -187,13 +191,13 @@ impl Tiering {
         waiters.extend(waiter);
     }
 
-    /// Passes the reads that were begun to their threads. No tick ends without this.
+    /// Submits the queued reads to the reader threads. Called before the end of every tick.
     pub(super) fn submit_fetches(&mut self, node: &Node<'_>) {
         let memory = node.limit.map_or(usize::MAX, |limit| (limit / AHEAD_PART) as usize);
         self.fetches.readers.submit(memory);
     }
 
-    /// Begins to read the value of a key if it is cold, and if few other reads are running.
+    /// Starts reading a key's value if it is cold and few other reads are in flight.
     pub(super) fn fetch_if_cold(&mut self, node: &Node<'_>, db: usize, key: &[u8]) {
         const FEW: usize = 256;
         let is_calm = self.fetches.running() < FEW;
@@ -204,14 +208,14 @@ impl Tiering {
         }
     }
 
-    /// Takes the values that were read, and wakes the clients that have all theirs.
+    /// Collects completed reads and wakes the clients whose values have all arrived.
     pub(super) fn accept_fetched(&mut self, node: &mut Node<'_>) {
         if self.fetches.running() == 0 {
             return;
         }
         for fetched in self.fetches.readers.take() {
             let waiters = self.fetches.running.remove(&fetched.locator()).unwrap_or_default();
-            // The command reads a value that has failed once more, and replies with the error.
+            // If the read failed, the command retries it and replies with the error.
             if node.keyspace.accept(fetched, node.clock.unix_ms).is_ok() && !waiters.is_empty() {
                 self.counts.note_fetch();
             }
@@ -232,7 +236,7 @@ impl Tiering {
     }
 }
 
-/// The cold values and parts of the first requests.
+/// Finds the cold values and chunks needed by the leading requests, within the prefetch budget.
 fn cold_values_of<'a>(
     node: &Node<'_>,
     key: ClientKey,
@@ -243,7 +247,7 @@ fn cold_values_of<'a>(
         return wanted;
     };
     let (mut db, mut room) = (client.db, node.limit.map_or(u64::MAX, |limit| limit / AHEAD_PART));
-    // Returns whether there is room for more.
+    // Returns whether any budget remains.
     let mut add = |spec: &'static CommandSpec, args: Args<'_>| {
         if spec.name == "select" {
             db = args.integer(1).ok().and_then(|db| usize::try_from(db).ok()).unwrap_or(db);
@@ -264,7 +268,7 @@ fn cold_values_of<'a>(
         let new = wanted.fetches.iter().skip(before);
         let bytes = new.map(|fetch| fetch.locator().size() as u64).sum();
         if node.limit.is_some_and(|limit| bytes > limit / 2) {
-            // The first values would have to leave again before the last ones are there.
+            // The first values would be spilled again before the last ones arrived.
             wanted.fetches.truncate(before);
         }
         room = room.saturating_sub(bytes);

@@ -1,4 +1,4 @@
-//! Where the server calls [`Tiering`], and what it does for it. Without tiering these calls have no effect.
+//! Connects the server to [`Tiering`]. These hooks do nothing when tiering is not in use.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use crate::persist::aof::{ForeignValues, ValuesDir};
 use crate::server::{Blocked, ClientKey, Server};
 use crate::warning;
 
-/// For how long a record must be unreadable before a replica gives up its data.
+/// How long a record must stay unreadable before a replica discards its data.
 const LASTING: Duration = Duration::from_secs(3);
 
-/// What replicas lack may take this part of the memory.
+/// Replication buffers may use the memory limit divided by this number.
 const REPLICAS_PART: u64 = 4;
 
 /// Why `kv-tiering` cannot be changed.
@@ -31,11 +31,11 @@ pub(crate) enum TieringError {
     Open(#[from] OpenError),
     #[error(transparent)]
     Foreign(#[from] ForeignValues),
-    #[error("the data take {data} bytes, and do not fit maxmemory: raise it, or delete keys")]
+    #[error("the dataset needs {data} bytes and does not fit in maxmemory: raise maxmemory or delete keys")]
     TooLarge { data: u64 },
 }
 
-/// The start, and directives.
+/// Startup and configuration.
 impl Server {
     #[inline(always)]
     fn tiering(&self) -> Option<&Tiering> {
@@ -61,7 +61,8 @@ impl Server {
         ValuesDir::of(self.log.file().location())
     }
 
-    /// Opens the folder of values at the start. The files may name values in it even if tiering is off.
+    /// Opens the values directory at startup. The data files may reference values in it even if tiering is
+    /// off.
     pub(in crate::server) fn start_tiering(&mut self) -> Result<(), OpenError> {
         let is_on = self.config.settings.bool("kv-tiering");
         if is_on || self.values_dir().segments().next().is_some() {
@@ -78,7 +79,7 @@ impl Server {
         Tiering::open(&self.values_dir().path(), self.mailbox()).map(Box::new)
     }
 
-    /// Takes the steps of a change of `kv-tiering` that can fail.
+    /// Performs the fallible steps of changing `kv-tiering`.
     pub(crate) fn prepare_tiering(&mut self, wanted: &Settings) -> Result<(), TieringError> {
         let (data, max) =
             (self.counted_memory() + self.keyspace.cold().bytes as u64, wanted.number("maxmemory"));
@@ -100,7 +101,7 @@ impl Server {
     pub(in crate::server) fn retune_tiering(&mut self) {
         let Some(tiering) = &mut self.storage.tiering else { return };
         tiering.retune(&self.config.settings);
-        // A snapshot that began without the disk could not read from it.
+        // A snapshot that started before the disk tier was attached cannot read cold values.
         if let Some(tier) = self.tier().filter(|_| self.keyspace.tier().is_some() || !self.is_walking()) {
             self.keyspace.set_tier(tier);
         }
@@ -135,7 +136,8 @@ impl Server {
         waits
     }
 
-    /// Called directly before the handler of a command. Only a client's command is refused for the size of its values.
+    /// Called immediately before a command handler. Only client commands can be rejected because their values
+    /// are too large.
     #[inline(never)]
     pub(in crate::server) fn load_values(
         &mut self,
@@ -193,7 +195,7 @@ impl Server {
     }
 }
 
-/// The work of a tick, in its order.
+/// Per-tick work, in execution order.
 impl Server {
     pub(in crate::server) fn accept_fetched(&mut self) {
         self.with_tiering(Tiering::accept_fetched);
@@ -249,9 +251,9 @@ impl Server {
     }
 }
 
-/// What tiering needs of files and replication.
+/// Interaction with persistence and replication.
 impl Server {
-    /// Begins the work that brings space back.
+    /// Starts reclaiming disk space.
     fn tend_volume(&mut self) {
         let Some(look) = self.with_tiering(|tiering, node| tiering.look_at_volume(node)) else { return };
         if look.is_crowded {
@@ -268,16 +270,16 @@ impl Server {
     }
 
     fn give_up_snapshots(&mut self) {
-        const WHY: &str =
-            "writes have filled the volume, where no space comes back during a snapshot: grow it";
+        const WHY: &str = "writes have filled the volume, and space cannot be reclaimed during a snapshot: expand the \
+             volume";
         self.give_up_reader_snapshot(WHY);
         if self.storage.persistence().walking() {
-            warning!("The snapshot begins again later: {WHY}");
+            warning!("The snapshot will be retried later: {WHY}");
             self.postpone_bgsave();
         }
     }
 
-    /// Has a replica with an unreadable value ask for a full synchronisation.
+    /// Triggers a full resync if this replica has an unreadable value.
     fn replace_damaged_data(&mut self) {
         if let Some(why) = self.tiering().and_then(|tiering| tiering.damage(LASTING))
             && let Some(parent) = self.replication.link().and_then(|link| link.client())
@@ -288,14 +290,16 @@ impl Server {
         }
     }
 
-    /// Deletes the append-only file, so that its values make room for a parent's.
+    /// Deletes the AOF and frees its cold values, to make space for the upstream's data.
     pub(in crate::server) fn discard_files(&mut self) {
-        warning!("The volume has no room for the parent's data beside the old ones: these are deleted first");
+        warning!(
+            "The volume cannot hold both the upstream's data and the old data: deleting the old data first"
+        );
         self.close_aof();
         let values = self.values_dir();
         values.release(); // first, so that a crash does not leave segments whose owner is missing
         let (dir, temp) = (self.log.file().location().dir(), values.path().join("temp-discarded"));
-        let _ = std::fs::remove_dir_all(&temp); // there seldom is one
+        let _ = std::fs::remove_dir_all(&temp); // usually does not exist
         let moved =
             std::fs::rename(dir, &temp).and_then(|()| crate::persist::fs::sync_dir(&self.config.dir()));
         if let Err(error) = moved.and_then(|()| std::fs::remove_dir_all(&temp)) {
@@ -307,7 +311,7 @@ impl Server {
     }
 }
 
-/// What other parts ask.
+/// Queries for the rest of the server.
 impl Server {
     /// Whether the node has, or may have, values on disk.
     #[inline(always)]
@@ -350,40 +354,42 @@ impl Server {
         tiering.awaits_disk(self.memory_limit(), self.log.file(), self.storage.persistence())
     }
 
-    /// Whether the volume needs all its free space to get rid of garbage.
+    /// Whether garbage collection needs all of the volume's free space.
     pub(in crate::server) fn is_volume_crowded(&self) -> bool {
         self.tiering().is_some_and(|tiering| tiering.room.is_crowded)
     }
 
-    /// Whether the streams of the parent and of slot moves are left in their sockets. A change of role still reads them.
+    /// Whether reading from the replication and slot migration streams is paused. A role change still drains
+    /// them.
     #[inline]
     pub(in crate::server) fn throttles_streams(&self) -> bool {
         self.tiering().is_some_and(|tiering| tiering.throttles_streams)
     }
 
-    /// What a replica may lack whatever its output limit says. Writes wait before that, so that a long synchronisation can end.
+    /// How many bytes a replica may lag, regardless of its output buffer limit. Writes are throttled before
+    /// this is reached, so that a long resync can finish.
     pub(in crate::server) fn room_for_replicas(&self) -> u64 {
         if self.spills() { self.memory_limit().map_or(0, |limit| limit / (REPLICAS_PART - 1)) } else { 0 }
     }
 
-    /// Whether so many values have left memory for the buffers of replicas that memory counts as short.
+    /// Whether replication buffers have displaced enough values to count as memory pressure.
     pub(in crate::server) fn do_replicas_displace_values(&self) -> bool {
         self.spills()
             && self.memory_limit().is_some_and(|limit| self.memory_for_replicas() > limit / REPLICAS_PART)
     }
 
-    /// Why the disk takes no values at present.
+    /// The error that currently prevents spilling, if any.
     #[inline]
     pub(in crate::server) fn tiering_write_error(&self) -> Option<&str> {
         self.tiering()?.room.write_error.as_deref()
     }
 
-    /// Why this node should not be a master, though it takes writes.
+    /// The damage that makes this node unfit to be a master, even though it still accepts writes.
     pub(in crate::server) fn tiering_damage(&self) -> Option<String> {
         self.tiering()?.damage(Duration::ZERO)
     }
 
-    /// The bytes of data that the node can hold; 0 for no limit.
+    /// The node's data capacity in bytes, or 0 if unlimited.
     pub(in crate::server) fn capacity(&self) -> u64 {
         let tiering = self.tiering().filter(|tiering| tiering.is_on && self.tunables.maxmemory > 0);
         self.tunables.maxmemory + tiering.map_or(0, |tiering| tiering.room.disk_limit)

@@ -1,24 +1,26 @@
-//! Makes the replies with many elements of a collection in parts while their clients take them. Other clients go on meanwhile.
+//! Generates long replies from chunked collections incrementally, as the client reads them. Other clients are
+//! served in the meantime.
 
 use std::time::{Duration, Instant};
 
-use kv_data::command::LongReply;
+use kv_data::command::{CommandResult, LongReply};
 
 use super::{Node, Tiering};
-use crate::keyspace::tier::Unreadable;
+use crate::memory::budget;
 use crate::resp::Reply;
 use crate::server::{Client, ClientKey, Clients, Kind};
 
-/// How many bytes may wait for a client.
+/// Maximum number of bytes to buffer ahead for a client.
 const AHEAD: usize = 128 * 1024;
-/// For how long one reply is continued in a tick.
+/// Time slice per reply and tick.
 const SLICE: Duration = Duration::from_micros(300);
 
-/// A client that takes nothing for so long is closed. Its copy of the collection keeps old parts alive.
+/// A client that reads nothing for this long is disconnected, because its copy of the collection pins old
+/// chunks.
 const STALLED: Duration = Duration::from_secs(300);
 
 impl Client {
-    /// Whether it lacks a part of a reply, and has room for that.
+    /// Whether the client has an unfinished reply and buffer space for more of it.
     fn takes_more(&self) -> bool {
         let is_held = self.held.as_ref().is_some_and(|held| held.waits());
         self.rest.is_some() && self.pending() < AHEAD && !is_held && !self.doomed
@@ -26,21 +28,23 @@ impl Client {
 }
 
 impl Tiering {
-    /// Takes the rest of the reply to a client's command.
+    /// Takes over generating the rest of a client's reply.
     ///
     /// # Errors
-    /// If it is made at once, and a part cannot be read.
+    /// Fails if the reply must be generated immediately and a chunk cannot be read.
     pub(super) fn continue_reply(
         &mut self,
         node: &mut Node<'_>,
         key: ClientKey,
         rest: Box<LongReply>,
-    ) -> Result<(), Unreadable> {
+    ) -> CommandResult {
         let client = node.clients.get_mut(key).filter(|client| !client.replies.are_muted());
         let Some(client) = client else { return Ok(()) };
-        // Transactions and scripts need the whole reply now, and messages must not come in between.
+        // Transactions and scripts need the whole reply now, and messages must not be interleaved with it.
         if client.session.is_some() || !matches!(client.kind, Kind::Normal) {
-            return rest.finish(&mut client.reply(node.tunables));
+            let mut reply = client.reply(node.tunables).budgeted(budget::check_in_transaction, true);
+            rest.finish(&mut reply).inspect_err(|error| self.counts.note_error(error))?;
+            return Ok(reply.status()?);
         }
         client.rest = Some(rest);
         self.long_replies.push(key);
@@ -51,7 +55,8 @@ impl Tiering {
         self.long_replies.iter().any(|key| clients.get(*key).is_some_and(Client::takes_more))
     }
 
-    /// The work of one tick. Returns the clients that take nothing, and are to be closed.
+    /// Runs one time slice for each unfinished reply. Returns the stalled clients, which should be
+    /// disconnected.
     pub(super) fn continue_replies(&mut self, node: &mut Node<'_>) -> Vec<ClientKey> {
         self.long_replies.retain(|key| node.clients.get(*key).is_some_and(|client| client.rest.is_some()));
         let mut stalled = Vec::new();
@@ -86,12 +91,12 @@ impl Tiering {
             }
         }
         if let Err(error) = &outcome {
-            // The head has promised more elements, so the connection is of no further use.
+            // The reply header announced more elements, so the connection is no longer usable.
             Reply::new(&mut client.output, client.protocol).error(format!("ERR {error}"));
             client.closing = true;
             self.counts.note_error(error);
         }
-        // The head of the reply waits for other nodes, if anything must.
+        // Any wait for replication already applies to the start of the reply.
         client.note_plain(start);
         client.active = node.clock.instant;
         node.clients.queue_write(key);

@@ -1,4 +1,5 @@
-//! Commands such as `MGET`, whose values must all be in memory at once, and can be far more than fit there.
+//! Memory checks for commands such as `MGET`, which need all of their values in memory at the same time and
+//! may request far more than fits.
 
 use super::fetching::needed;
 use super::{Node, Tiering};
@@ -6,14 +7,16 @@ use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, Grou
 use crate::keyspace::At;
 use crate::memory;
 
-/// Values of up to this part of the memory fit into its headroom.
+/// Values totalling up to the memory limit divided by this number fit in the normal headroom.
 const HARMLESS_PART: u64 = 16;
 
-/// A reply is copied whenever it has doubled, and its earlier blocks may stay resident until the command has ended.
+/// A reply buffer is copied each time it doubles, and its old allocations may stay resident until the command
+/// finishes.
 const REPLY_COPIES: usize = 3;
 
 impl Tiering {
-    /// Spills other values before a client's command loads many. Refuses a command that would take more than the container has left then.
+    /// Spills other values to make room before a command loads many. Rejects the command if it still would
+    /// not fit in the container.
     pub(super) fn make_room_for_values(
         &mut self,
         node: &mut Node<'_>,
@@ -32,22 +35,23 @@ impl Tiering {
         let mut before = usize::MAX;
         while lacks(bytes) {
             let data = node.keyspace.used_memory();
-            // No value leaves for a command that could not run without any.
+            // Do not spill for a command that would not fit even with every value spilled.
             if data >= std::mem::replace(&mut before, data) || lacks(bytes.saturating_sub(data as u64)) {
                 return Err(CommandError::text(format!(
-                    "OOM The values of this command need {bytes} bytes at once, more than the memory limit leaves: name fewer keys"
+                    "OOM The values of this command need {bytes} bytes at once, more than the memory \
+                     limit leaves: request fewer keys"
                 )));
             }
             self.spill_for(node, bytes + limit / HARMLESS_PART, false);
             memory::give_back();
-            // Its own values may have gone, too.
+            // The command's own values may have been spilled too.
             bytes = memory_for_values(node, db, spec, args);
         }
         Ok(())
     }
 }
 
-/// The bytes of a command's cold values, and of the strings that its reply may have.
+/// The total size of a command's cold values, plus the strings that its reply may contain.
 fn memory_for_values(node: &Node<'_>, db: usize, spec: &'static CommandSpec, args: Args<'_>) -> u64 {
     let (at, replies) = (
         At { db, now: node.clock.unix_ms },

@@ -1,5 +1,5 @@
-//! `kv-tiering`: values that are seldom used lie on the disk. This module decides when they go and come. How they are kept is in
-//! `keyspace/tier` of kv-data. Only `hooks` sees the server.
+//! `kv-tiering`: keeps rarely used values on disk. This module decides when values are spilled and loaded,
+//! while their storage is implemented in kv-data's `keyspace/tier`. Only `hooks` has access to the server.
 
 mod fetching;
 mod hooks;
@@ -34,12 +34,12 @@ use crate::server::write_log::Log;
 use crate::server::{ClientKey, Clients, Clock, Mailbox};
 use crate::warning;
 
-/// The state of a node that has, or may have, values on disk.
+/// Tiering state of a node that has, or may have, cold values.
 pub(crate) struct Tiering {
     store: Arc<Store>,
     parts: Arc<Parts>,
     pub(super) ownership: Ownership,
-    /// `kv-tiering`. Without it values only come back.
+    /// `kv-tiering`. When it is off, values are loaded back but never spilled.
     is_on: bool,
     /// `kv-tiering-all-cold`
     is_all_cold: bool,
@@ -50,22 +50,22 @@ pub(crate) struct Tiering {
     upkeep: upkeep::Upkeep,
     warming: warming::Warming,
     counts: report::Counts,
-    /// The clients that may lack a part of a reply.
+    /// Clients that may have an unfinished reply.
     long_replies: Vec<ClientKey>,
 }
 
-/// All that tiering gets of the node.
+/// The parts of the server that tiering can access.
 struct Node<'a> {
     keyspace: &'a mut Keyspace,
     clients: &'a mut Clients,
     log: &'a Log,
     tunables: &'a Tunables,
     clock: &'a Clock,
-    /// The limit of memory that is in force.
+    /// The effective memory limit.
     limit: Option<u64>,
-    /// The process has no room for data beyond that limit.
+    /// The process has no headroom for data beyond `limit`.
     is_heap_crowded: bool,
-    /// Whether writes can be refused. A replica cannot refuse its master's data, and no node those of its own files.
+    /// Whether writes can be rejected. A node cannot reject data from its master or from its own files.
     may_refuse: bool,
 }
 
@@ -77,10 +77,10 @@ impl Node<'_> {
 
 impl Tiering {
     fn open(dir: &Path, mailbox: Mailbox) -> Result<Self, OpenError> {
-        // Each segment takes a descriptor.
+        // Each segment needs a file descriptor.
         let most = getrlimit(Resource::Nofile).maximum;
         if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }) {
-            warning!("Cannot raise the limit of open files for the values on disk: {error}");
+            warning!("Cannot raise the open file limit for the values on disk: {error}");
         }
         let for_store = mailbox.clone();
         let store = Store::open(dir, move || for_store.wake())?;
@@ -108,7 +108,7 @@ impl Tiering {
         self.room.given_volume = Some(settings.number("kv-tiering-volume-size")).filter(|bytes| *bytes > 0);
     }
 
-    /// The disk for a keyspace of a node with this limit of memory.
+    /// Creates a keyspace's disk tier for the given memory limit.
     fn tier(&self, limit: Option<u64>) -> Tier {
         let budget = limit.filter(|_| self.is_on).map(|limit| room::target(limit) as usize);
         Tier { store: Arc::clone(&self.store), budget, parts: Arc::clone(&self.parts) }

@@ -1,19 +1,20 @@
-//! Back pressure: while the disk lags behind, the writes of clients wait, and the streams of other nodes are not read.
+//! Backpressure: while the disk is falling behind, client writes are paused and streams from other nodes are
+//! not read.
 
 use super::{Node, Tiering};
 use crate::server::Client;
 use crate::server::persistence::Persistence;
 use crate::server::write_log::LogFile;
 
-/// Bytes for the append-only file, and for a snapshot's file, may each take this part of the memory while they wait.
+/// Unwritten AOF data and unwritten snapshot data may each use up to the memory limit divided by this.
 const BUFFER_PART: u64 = 64;
 const BUFFER_MIN: u64 = 1 << 20;
 
 impl Tiering {
-    /// Whether writes must wait, because the disk takes values or files more slowly than they come.
+    /// Whether writes must wait because the disk cannot keep up with spilling or persistence.
     pub(super) fn awaits_disk(&self, limit: Option<u64>, file: &LogFile, snapshots: &Persistence) -> bool {
         let are_files_behind = |limit: u64| {
-            // After an error writes are refused, not held.
+            // After an error, writes are rejected rather than paused.
             let unwritten = if file.error().is_none() { file.buffered() } else { 0 };
             let copied = file.rewrite_excess() + snapshots.excess();
             unwritten.max(copied) as u64 > (limit / BUFFER_PART).max(BUFFER_MIN)
@@ -24,14 +25,14 @@ impl Tiering {
             || (self.is_on && limit.is_some_and(are_files_behind))
     }
 
-    /// Leaves the streams in their sockets, or has them read again. Called once in a tick.
+    /// Pauses or resumes reading the streams from other nodes. Called once per tick.
     pub(super) fn throttle_streams(&mut self, node: &mut Node<'_>, awaits_disk: bool, is_full: bool) {
-        // A stream cannot be refused, and would fill the memory while no value can leave.
+        // A stream cannot be rejected, and would fill up memory while nothing can be spilled.
         let throttles = awaits_disk || (is_full && self.is_on && self.room.write_error.is_some());
         if std::mem::replace(&mut self.throttles_streams, throttles) && !throttles {
             for key in node.clients.keys_where(Client::is_applied) {
                 node.clients.wake(key);
-                node.clients.queue_write(key); // which gives an I/O thread its order to read
+                node.clients.queue_write(key); // this makes the I/O thread resume reading
             }
         }
     }

@@ -1,7 +1,8 @@
-//! The threads that read values from the disk. One is added whenever all are busy.
+//! The thread pool that reads cold values. It grows whenever all threads are busy.
 //!
-//! The reads of a tick go to a thread together. It announces all of them to the system before it waits for the first. So the disk works
-//! on them side by side, and the thread is woken once rather than for each, which takes half the processor time.
+//! The reads from one tick are passed to a thread as a batch. The thread issues readahead hints for all of
+//! them before blocking on the first, so the disk serves them in parallel. The thread is also woken once per
+//! batch rather than once per read, which halves the CPU time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -9,10 +10,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use crate::keyspace::tier::{Fetch, Fetched};
 use crate::server::Mailbox;
 
-/// The most batches that are read at a time.
+/// Maximum number of batches read concurrently.
 const THREADS: usize = 16;
 
-/// The most reads of a batch, and their most bytes. A larger value is read alone, so that no other waits for it.
+/// Maximum number of reads and bytes per batch. A larger value is read on its own, so that it does not delay
+/// others.
 const BATCH: usize = 32;
 const BATCH_BYTES: usize = 256 * 1024;
 
@@ -64,9 +66,9 @@ impl Shared {
 
 pub(super) struct Readers {
     shared: Arc<Shared>,
-    /// The reads that no thread has yet.
+    /// Reads not yet submitted to a thread.
     waiting: VecDeque<Fetch>,
-    /// The bytes of those that have begun, and whose results were not taken yet.
+    /// Total size of the submitted reads whose results have not been collected yet.
     begun: usize,
 }
 
@@ -76,17 +78,18 @@ impl Readers {
         Self { shared, waiting: VecDeque::new(), begun: 0 }
     }
 
-    /// Adds a read, for [`Readers::submit`].
+    /// Queues a read for [`Readers::submit`].
     pub(super) fn add(&mut self, fetch: Fetch) {
         self.waiting.push_back(fetch);
     }
 
-    /// Lets these reads begin before all others that wait.
+    /// Moves the matching reads to the front of the queue.
     pub(super) fn prefer(&mut self, is_urgent: impl Fn(&Fetch) -> bool) {
         self.waiting.make_contiguous().sort_by_cached_key(|fetch| !is_urgent(fetch));
     }
 
-    /// Begins reads in their order, until their results will take more than `memory`. The data thread is woken when there are results.
+    /// Submits reads in order until their results would exceed `memory` bytes. The data thread is woken when
+    /// results are ready.
     pub(super) fn submit(&mut self, memory: usize) {
         while !self.waiting.is_empty() && self.begun <= memory {
             let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -101,7 +104,7 @@ impl Readers {
         }
     }
 
-    /// If no thread can be started, the reads happen here.
+    /// Hands a batch to the pool, or reads it inline if no thread can be spawned.
     fn pass_on(&self, batch: Vec<Fetch>) {
         let mut queues = self.shared.lock();
         if queues.due.len() >= queues.idle && queues.threads < THREADS {
@@ -121,7 +124,7 @@ impl Readers {
         }
     }
 
-    /// The results since the last call.
+    /// Takes the results completed since the last call.
     pub(super) fn take(&mut self) -> Vec<Fetched> {
         let done = std::mem::take(&mut self.shared.lock().done);
         self.begun -= done.iter().map(|fetched| fetched.locator().size()).sum::<usize>();

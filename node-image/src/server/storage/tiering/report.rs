@@ -1,4 +1,4 @@
-//! What `INFO`, the metrics and the operator learn of the values on disk.
+//! Tiering statistics for `INFO`, metrics and the operator.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -16,9 +16,10 @@ pub(super) struct Counts {
     hits: u64,
     blocking_reads: u64,
     read_errors: u64,
-    /// Values that were read for commands which have not run yet. These will find them in memory, but have no hit.
+    /// Values prefetched for commands that have not run yet. Those commands will find the values in memory,
+    /// but must not count as hits.
     unclaimed: u64,
-    /// [`Parts::blocking_reads`] before the present command.
+    /// Value of [`Parts::blocking_reads`] before the current command.
     part_reads: u64,
     last_error: String,
     pub(super) compacted: u64,
@@ -30,7 +31,7 @@ impl Counts {
         self.unclaimed += 1;
     }
 
-    /// Counts what a command has found of a value. Returns whether it is a hit.
+    /// Counts the outcome of loading a value for a command. Returns whether it was a hit.
     pub(super) fn note_load(&mut self, outcome: &Result<Option<bool>, Unreadable>) -> bool {
         let hits = self.hits;
         match outcome {
@@ -54,14 +55,14 @@ impl Counts {
         self.part_reads = parts.blocking_reads();
     }
 
-    /// Counts the parts that a command has read by itself.
+    /// Counts the chunks that a command read synchronously.
     pub(super) fn end_command(&mut self, parts: &Parts) {
         let reads = parts.blocking_reads() - self.part_reads;
         (self.reads, self.blocking_reads) = (self.reads + reads, self.blocking_reads + reads);
     }
 }
 
-/// A figure: its field in `INFO`, its metric, the metric's help, and its value.
+/// A statistic: `INFO` field name, metric name, metric help text and value.
 type Figure = (&'static str, &'static str, &'static str, u64);
 
 impl Tiering {
@@ -81,46 +82,46 @@ impl Tiering {
             (
                 "keys_in_parts",
                 "kv_tiering_keys_in_parts",
-                "Collections that are kept in parts.",
+                "Collections stored in chunks.",
                 keyspace.cold().in_parts as u64,
             ),
             ("cold_bytes", "kv_tiering_cold_bytes", "Bytes of the live values on disk.", space.live),
             (
                 "disk_bytes",
                 "kv_tiering_disk_bytes",
-                "Bytes of the segments, with their garbage.",
+                "Size of the segment files, including garbage.",
                 space.files,
             ),
             (
                 "disk_limit_bytes",
                 "kv_tiering_disk_limit_bytes",
-                "The most bytes of live values on disk.",
+                "Maximum size of the live values on disk.",
                 self.room.disk_limit,
             ),
             (
                 "waiting_clients",
                 "kv_tiering_waiting_clients",
-                "Clients that wait for a value.",
+                "Clients waiting for a value to be read from disk.",
                 waiting as u64,
             ),
             (
                 "pending_bytes",
                 "kv_tiering_pending_bytes",
-                "Bytes that wait in memory for the disk.",
+                "Bytes in memory waiting to be written to disk.",
                 self.store.live_and_pending().1,
             ),
             (
                 "delayed_write_rate",
                 "kv_tiering_delayed_write_rate",
-                "The bytes in a second to which writes are slowed for compaction; 0 if they are not.",
+                "Write rate limit in bytes per second while compaction catches up; 0 if not throttled.",
                 self.slowdown.rate.unwrap_or(0),
             ),
-            ("reads", "kv_tiering_reads_total", "Values that commands needed from the disk.", counts.reads),
+            ("reads", "kv_tiering_reads_total", "Values read from disk for commands.", counts.reads),
             ("hits", "kv_tiering_hits_total", "Values that commands found in memory.", counts.hits),
             (
                 "blocking_reads",
                 "kv_tiering_blocking_reads_total",
-                "Reads for which all clients waited.",
+                "Disk reads that blocked all clients.",
                 counts.blocking_reads,
             ),
             (
@@ -144,7 +145,7 @@ impl Tiering {
         ]
     }
 
-    /// Writes lines of `INFO tiering`.
+    /// Writes the fields of `INFO tiering`.
     pub(super) fn describe(&self, keyspace: &Keyspace, clients: &Clients, text: &mut String) {
         for (name, .., value) in self.figures(keyspace, clients) {
             let _ = write!(text, "tiering_{name}:{value}\r\n");
@@ -159,7 +160,7 @@ impl Tiering {
         })
     }
 
-    /// What is wrong, if a value has been unreadable for at least this time.
+    /// Returns an error message if a value has been unreadable for at least `least`.
     pub(super) fn damage(&self, least: Duration) -> Option<String> {
         let (why, _) = self.store.damage().filter(|(_, age)| *age >= least)?;
         Some(format!("A value cannot be read from the disk: {why}"))

@@ -1,4 +1,5 @@
-//! Keeps the memory within `maxmemory` by spilling values. When that is not possible, `maxmemory-policy` applies.
+//! Keeps memory usage within `maxmemory` by spilling values to disk. If that is not possible,
+//! `maxmemory-policy` applies.
 
 use std::time::{Duration, Instant};
 
@@ -8,19 +9,22 @@ use crate::keyspace::tier::{Spilling, Swept};
 use crate::keyspace::{Keyspace, Policy};
 use crate::server::write_log::LogFile;
 
-/// Values begin to leave this part below the limit. Half of it is for those that wait for the disk.
+/// Spilling starts `limit / HEADROOM_PART` below the limit. Half of that headroom is for values waiting to be
+/// written.
 const HEADROOM_PART: u64 = 16;
 
-/// From this part above the aim on, commands spill before they run. Wider swings would leave holes that are worth a compaction of the heap.
+/// Once usage exceeds the target by `limit / BEHIND_PART`, commands spill before they run. Larger swings
+/// would fragment the heap enough to trigger defragmentation.
 const BEHIND_PART: u64 = 128;
 
-/// After a round in vain, values are sought again when the data has grown by this part of the limit.
+/// After a sweep finds nothing to spill, the next one waits until the data has grown by
+/// `limit / REGROWN_PART`.
 const REGROWN_PART: u64 = 64;
 
-/// For how long values are spilled in a tick, and before a command while the limit is exceeded.
+/// Time slice for spilling, per tick and before each command while over the limit.
 const SLICE: Duration = Duration::from_micros(100);
 
-/// The memory that the node aims at.
+/// Target memory usage for the given limit.
 pub(super) fn target(limit: u64) -> u64 {
     limit - limit / HEADROOM_PART
 }
@@ -28,30 +32,32 @@ pub(super) fn target(limit: u64) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct Room {
     spilling: Spilling,
-    /// The last round has found next to nothing that could leave memory.
+    /// The last sweep found almost nothing to spill.
     is_exhausted: bool,
-    /// The least memory of the data since then. What has come on top of it is worth another round.
+    /// Lowest data memory usage since that sweep. Growth beyond it justifies another sweep.
     exhausted_at: u64,
-    /// More values should leave, and can.
+    /// More values need to be spilled and can be.
     pub(super) is_unfinished: bool,
-    /// Memory is full until the disk has taken more.
+    /// Memory is full until more pending data has been written to disk.
     pub(super) awaits_disk: bool,
     /// The live values have reached `disk_limit`.
     is_disk_full: bool,
-    /// Garbage fills the volume, and is being removed. What is left of the volume is for that, so writes wait.
+    /// The volume is filling up with garbage, which is being reclaimed. The remaining space is reserved for
+    /// that work, so writes are paused.
     pub(super) is_crowded: bool,
     /// `kv-tiering-volume-size`
     pub(super) given_volume: Option<u64>,
-    /// The bytes that the files may take, and the part of it for live values.
+    /// Space available to the node's files in bytes, and the share of it that live values may use.
     pub(super) volume: u64,
     pub(super) disk_limit: u64,
     pub(super) write_error: Option<String>,
 }
 
 impl Tiering {
-    /// Finds out how much the files may take.
+    /// Measures the disk space available to the node's files.
     pub(super) fn measure_disk(&mut self, node: &Node<'_>, is_saving: bool) {
-        // An unfinished base or snapshot would count as the file of another program, and lower the limit of values.
+        // An unfinished AOF base or snapshot would look like another program's file and lower the limit for
+        // live values.
         let is_writing = node.log.file().is_rewriting() || is_saving;
         let own = self.store.space().files + node.log.file().size();
         let there = self.store.free_bytes().map_or(u64::MAX, |free| free + own);
@@ -60,35 +66,37 @@ impl Tiering {
         self.room.disk_limit = self.volume(node).live_limit();
     }
 
-    /// The figures of the volume, with the size that it had when it was last measured.
+    /// Current volume usage, based on the last measured volume size.
     pub(super) fn volume(&self, node: &Node<'_>) -> Volume {
         let (space, file) = (self.store.space(), node.log.file());
-        // Compaction leaves garbage of up to a sixth.
+        // Compaction leaves behind garbage of up to a sixth of the live size.
         let garbage = space.files.saturating_sub(space.kept + space.live + space.live / 6);
         let (size, taken) = (self.room.volume, space.files + file.size());
         let volume = Volume { size, taken, garbage, ..Volume::default() };
         if !file.is_open() {
             return volume;
         }
-        // A base has about what is in memory. A file can be far larger without having grown, for example after a restart.
+        // An AOF base is about the size of the in-memory data. The AOF can be much larger without any
+        // recorded growth, for example after a restart.
         let base = node.keyspace.used_memory() as u64;
         let excess = if file.growth() > 0 { file.size().saturating_sub(base) } else { 0 };
         Volume { base, gain: space.kept + file.growth().max(excess), ..volume }
     }
 
-    /// Whether a copy of `bytes` fits on the volume beside the present files.
+    /// Whether a dataset of size `bytes` fits on the volume in addition to the existing files.
     pub(super) fn has_disk_for(&self, file: &LogFile, bytes: u64) -> bool {
         self.store.space().files + file.size() + bytes + bytes / 4 <= self.room.volume
     }
 
-    /// Whether memory above the limit will be freed without an eviction.
+    /// Whether spilling can bring memory usage back under the limit without eviction.
     pub(super) fn can_spill(&self) -> bool {
         let room = &self.room;
         let may_write = self.is_on && !room.is_disk_full && room.write_error.is_none();
         !room.is_exhausted && (may_write || room.is_unfinished)
     }
 
-    /// Evicts a value that is too large to be spilled, if such values fill the memory. Otherwise thousands of cold keys would go for each.
+    /// Evicts a value that is too large to spill, if memory is full of such values. Otherwise, thousands of
+    /// cold keys would be evicted for each one.
     pub(super) fn evict_oversized(
         &mut self,
         keyspace: &mut Keyspace,
@@ -98,7 +106,7 @@ impl Tiering {
         keyspace.evict_oversized(&mut room.spilling, policy).inspect(|_| room.is_exhausted = false)
     }
 
-    /// Before a command: spills values if the background has not kept up.
+    /// Called before a command. Spills values if background spilling has fallen behind.
     pub(super) fn spill_if_behind(&mut self, node: &mut Node<'_>) {
         let is_behind = |limit: u64| node.used_memory() > target(limit) + limit / BEHIND_PART;
         if node.limit.is_some_and(is_behind) {
@@ -106,13 +114,13 @@ impl Tiering {
         }
     }
 
-    /// Spills values for a moment, and for longer while the memory is far beyond its limit. With `retries` it also looks for
-    /// values when the last round has found none.
+    /// Spills values for one time slice, or for longer while usage is far above the limit. With `retries`, it
+    /// searches even if the last sweep found nothing.
     pub(super) fn spill(&mut self, node: &mut Node<'_>, retries: bool) {
         self.spill_for(node, 0, retries);
     }
 
-    /// Like [`Self::spill`], as if `coming` more bytes were used.
+    /// Like [`Self::spill`], but also makes space for `coming` additional bytes.
     pub(super) fn spill_for(&mut self, node: &mut Node<'_>, coming: u64, retries: bool) {
         let began = Instant::now();
         let Some(limit) = node.limit.filter(|_| node.keyspace.tier().is_some()) else {
@@ -139,10 +147,10 @@ impl Tiering {
                 (room.awaits_disk, may_write) = (used > limit - most_pending, false);
             } else if may_write && pending >= most_pending {
                 room.awaits_disk = used > limit - most_pending;
-                // Neither a script nor the stream of a parent can be held.
+                // Neither a script nor the upstream's stream can be paused.
                 let has_room = is_far && self.store.wait(most_pending / 2).is_ok();
                 if !has_room {
-                    let _ = self.store.has_synced(self.store.appended()); // so the writing begins at once
+                    let _ = self.store.has_synced(self.store.appended()); // starts the write immediately
                 }
                 may_write = has_room;
             }
@@ -156,7 +164,7 @@ impl Tiering {
             match node.keyspace.spill(&mut room.spilling, limit as usize, may_write, now) {
                 Swept::Partly if room.is_exhausted && began.elapsed() > 10 * SLICE => return,
                 Swept::Partly => {}
-                // What is left may be held by a snapshot or a slot move.
+                // The remaining values may be pinned by a snapshot or a slot migration.
                 Swept::Round if used >= used_at_round => return,
                 Swept::Round => (room.is_exhausted, used_at_round) = (false, used),
                 Swept::Exhausted => {

@@ -1,24 +1,24 @@
-//! Keeps the stream of writes to a rate, by short pauses.
+//! Throttles writes to a given rate by inserting short pauses.
 
 use std::time::{Duration, Instant};
 
-/// Writes may be ahead of the rate by this time, so that few writes never wait.
+/// Burst allowance: writes may run this far ahead of the rate, so that light workloads never wait.
 const BURST: Duration = Duration::from_millis(10);
-/// One large write causes no longer pause than this.
+/// Maximum pause that a single large write can cause.
 const LONGEST: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
 pub(super) struct Slowdown {
-    /// Bytes in a second; `None` for no limit.
+    /// Bytes per second, or `None` for no limit.
     pub(super) rate: Option<u64>,
     offset: u64,
-    /// The time at which the rate allows the writes so far.
+    /// The time at which the writes so far fall within the allowed rate.
     allowed_at: Option<Instant>,
     pub(super) holds_writes: bool,
 }
 
 impl Slowdown {
-    /// Called in each tick, with the offset of the stream.
+    /// Called every tick with the current replication offset.
     pub(super) fn note(&mut self, offset: u64, now: Instant) {
         let bytes = offset.saturating_sub(std::mem::replace(&mut self.offset, offset));
         self.allowed_at = self.rate.map(|rate| {
@@ -33,7 +33,7 @@ impl Slowdown {
 mod tests {
     use super::*;
 
-    /// The bytes that get through in a second, if so many are offered in each millisecond.
+    /// Returns the bytes written in one second when `offered` bytes are offered every millisecond.
     fn written(rate: Option<u64>, offered: u64) -> u64 {
         let (mut slowdown, start) = (Slowdown { rate, ..Slowdown::default() }, Instant::now());
         (0..1000).fold(0, |offset, millis| {

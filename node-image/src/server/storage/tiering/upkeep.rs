@@ -1,4 +1,4 @@
-//! The background work on values on disk: spilling, compaction, and their return when tiering is off.
+//! Background tiering work: spilling, compaction, and loading values back when tiering is turned off.
 
 use std::time::{Duration, Instant};
 
@@ -10,49 +10,52 @@ use crate::server::storage::rest::Rest;
 use crate::server::write_log::LogFile;
 use crate::{notice, warning};
 
-/// The time between two looks at the file system.
+/// Interval between free space checks on the file system.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
-/// Compaction gets as much time of a tick as the requests have taken, so that it keeps up with them; within these bounds.
+/// Bounds on the compaction time slice. Within them, compaction gets as much of each tick as the requests
+/// took, so that it keeps up.
 const SHORTEST_SLICE: Duration = Duration::from_micros(100);
 const LONGEST_SLICE: Duration = Duration::from_millis(1);
 
-/// The time that is left to clients after a slice, if there are any.
+/// Pause after each slice, if any clients are active.
 const REST: Duration = Duration::from_micros(300);
 
-/// The append-only file is rewritten when it alone keeps this part of the live bytes on the disk; a quarter of that without writes.
+/// The AOF is rewritten once the disk space that it alone retains exceeds `live / KEPT_PART`, or a quarter of
+/// that when there are no writes.
 const KEPT_PART: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     relocation: Option<Relocation>,
     rest: Rest,
-    /// The pass that brings values back.
+    /// Cursor of the sweep that loads values back into memory.
     hand: Hand,
-    /// When the file system was last looked at, and the count of changes then.
+    /// Time of the last file system check, and the change counter at that time.
     measured: Option<(Instant, u64)>,
-    /// The value of [`Tiering::written_to_volume`] at which the volume is looked at before its time.
+    /// The value of [`Tiering::written_to_volume`] that triggers an early volume check.
     next_look: u64,
 }
 
-/// What a look at the volume has found.
+/// Result of a volume check.
 pub(super) struct Look {
     volume: Volume,
-    /// Writes may wait for space.
+    /// Writes may be paused until space is freed.
     may_wait: bool,
-    /// The snapshots that can be made later must end, since no space comes back while one runs.
+    /// Snapshots that can be postponed must be aborted, since no space is reclaimed while one is running.
     pub(super) is_crowded: bool,
     pub(super) needs_rewrite: bool,
 }
 
-/// Who else uses the keyspace.
+/// Other operations that are using the keyspace.
 #[derive(Clone, Copy)]
 pub(super) struct Snapshots {
-    /// A snapshot or a rewrite reads it.
+    /// A snapshot or rewrite is scanning the keyspace.
     pub(super) is_walking: bool,
-    /// That one ends when the volume is crowded. Slower writes would only put that off.
+    /// That snapshot is aborted when the volume runs low on space, and throttling writes would only delay the
+    /// abort.
     pub(super) can_give_way: bool,
-    /// The data is away, because a parent's is being loaded.
+    /// The data has been freed in order to load the upstream's data.
     pub(super) is_away: bool,
 }
 
@@ -64,25 +67,27 @@ impl Tiering {
             || (self.is_relocating() && self.upkeep.rest.is_over(now))
     }
 
-    /// The memory of values that wait for the disk, and of a compaction's lists. It is neither in `used_memory`, nor waste.
+    /// Memory used by values waiting to be written and by compaction's work lists. It counts neither as
+    /// `used_memory` nor as fragmentation.
     pub(super) fn buffers(&self, file: &LogFile) -> u64 {
         let lists = self.upkeep.relocation.as_ref().map_or(0, Relocation::memory);
         self.store.live_and_pending().1 + (lists + file.rewrite_excess()) as u64
     }
 
-    /// Whether a compaction of the values on disk has work for the data thread.
+    /// Whether segment compaction has work for the data thread.
     pub(super) fn is_relocating(&self) -> bool {
         self.upkeep.relocation.as_ref().is_some_and(|job| !job.waits())
     }
 
-    /// The work of one tick that follows its replies, so that they do not wait for it. `commands` is the count of all commands.
+    /// Per-tick work that runs after replies have been sent, so as not to delay them. `commands` is the total
+    /// command count.
     pub(super) fn end_tick(&mut self, node: &mut Node<'_>, commands: u64) {
         self.submit_fetches(node);
         self.spill(node, false);
         self.step_relocation(node, commands);
     }
 
-    /// Begins the reads that no client waits for.
+    /// Starts the reads that no client is waiting for.
     pub(super) fn fetch_in_background(&mut self, node: &mut Node<'_>) {
         for (db, key) in node.keyspace.take_wanted() {
             self.fetch_if_cold(node, db, &key);
@@ -112,7 +117,7 @@ impl Tiering {
         }
     }
 
-    /// With tiering off, loads some values while there is room for them.
+    /// When tiering is off, loads a batch of values back if there is enough free memory.
     fn bring_values_back(&mut self, node: &mut Node<'_>) {
         const ENTRIES: usize = 4096;
         const READS: usize = 64;
@@ -134,12 +139,13 @@ impl Tiering {
         node.keyspace.bring_parts_back(READS).into_iter().for_each(|fetch| self.start_fetch(fetch, None));
     }
 
-    /// Begins a period of `hz`. If a look at the file system is due, returns whether the count of `changes` is that of the last one.
+    /// Starts an `hz` period. If a file system check is due, returns whether `changes` is the same as at the
+    /// previous check.
     pub(super) fn begin_period(&mut self, now: Instant, changes: u64) -> Option<bool> {
         let error = self.store.write_error();
         match (&self.room.write_error, &error) {
-            (None, Some(error)) => warning!("{error}: no more values go to the disk"),
-            (Some(_), None) => notice!("The disk takes values again"),
+            (None, Some(error)) => warning!("{error}: no more values are spilled to disk"),
+            (Some(_), None) => notice!("Values can be spilled to disk again"),
             _ => {}
         }
         self.room.write_error = error;
@@ -149,12 +155,12 @@ impl Tiering {
         is_due.then(|| measured.replace((now, changes)).is_some_and(|(_, before)| before == changes))
     }
 
-    /// Grows with each byte for the segments and the append-only file, and falls at a rewrite.
+    /// A counter that grows with every byte written to the segments or the AOF, and drops after a rewrite.
     fn written_to_volume(&self, node: &Node<'_>) -> u64 {
         self.store.appended() + node.log.file().size()
     }
 
-    /// Whether so much was written that a look at the volume cannot wait for the next period.
+    /// Whether so much has been written that the volume check cannot wait for the next period.
     pub(super) fn is_look_due(&self, node: &Node<'_>) -> bool {
         self.written_to_volume(node) >= self.upkeep.next_look
     }
@@ -162,7 +168,7 @@ impl Tiering {
     pub(super) fn look_at_volume(&self, node: &Node<'_>) -> Look {
         let (volume, file) = (self.volume(node), node.log.file());
         let may_rewrite = file.may_rewrite(node.clock.instant);
-        // Nothing waits for work that has failed: a client may want to delete keys.
+        // Do not make writes wait for work that has failed, since a client may want to delete keys.
         let has_failed = self.room.write_error.is_some()
             || file.error().is_some()
             || (file.is_open() && !file.is_rewriting() && !may_rewrite);
@@ -171,11 +177,13 @@ impl Tiering {
         Look { volume, may_wait, is_crowded: volume.is_crowded() && may_wait, needs_rewrite }
     }
 
-    /// Begins a compaction if that brings space back, and holds writes while the volume needs its rest.
+    /// Starts a compaction if it would reclaim space, and pauses writes while the remaining space is needed
+    /// for that.
     pub(super) fn free_space(&mut self, node: &Node<'_>, look: &Look, snapshots: Snapshots) {
         let (volume, file) = (look.volume, node.log.file());
         let memory = node.limit.map_or(0, |limit| limit / 40).max(1 << 20);
-        // A snapshot holds all segments while it reads them, so copies would only take more of the volume. A rewrite reads none.
+        // A snapshot pins all segments while it reads them, so compaction would only use more space. A
+        // rewrite does not read segments.
         let is_read = snapshots.is_walking && !file.is_walking();
         let may_compact = volume.may_compact() && !is_read && !snapshots.is_away;
         let will_be_freed = look.needs_rewrite || file.is_rewriting() || snapshots.is_walking;
@@ -189,10 +197,10 @@ impl Tiering {
             volume.write_rate().filter(|_| look.may_wait && is_under_way && !snapshots.can_give_way);
     }
 
-    /// Whether the segments that only the append-only file needs are worth a rewrite now.
+    /// Whether enough segments are retained only for the AOF to justify a rewrite now.
     pub(super) fn wants_rewrite(&self, node: &Node<'_>, is_calm: bool) -> bool {
         let (space, file) = (self.store.space(), node.log.file());
-        // A rewrite costs about the memory.
+        // The cost of a rewrite is roughly the size of the in-memory data.
         let (gain, cost) = (space.kept + file.growth(), node.keyspace.used_memory() as u64);
         let is_worth = match is_calm {
             true => gain > (space.live / KEPT_PART / 4).max(cost / 4) || (space.live == 0 && space.kept > 0),

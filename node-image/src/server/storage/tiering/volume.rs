@@ -1,38 +1,40 @@
-//! Decides from figures alone how the volume is shared. Only a rewrite of the append-only file frees that file and the segments
-//! that it names, so there must always be room for a new base.
+//! Pure functions that budget the volume's space. Only an AOF rewrite frees the AOF and the segments that it
+//! references, so there must always be space for a new base file.
 
-/// Live values may take this part of the volume at most. The rest is for garbage, its compaction, and the append-only file.
+/// Live values may use at most `size / LIVE_PART`. The rest is for garbage, compaction and the AOF.
 const LIVE_PART: u64 = 2;
 
-/// Beside a new base, this part stays free for the copies of one compaction, and for the writes between two looks.
+/// In addition to space for a new base, `size / RESERVE_PART` is kept free for one compaction's output and
+/// for the writes between two checks.
 const RESERVE_PART: u64 = 10;
 
-/// A rewrite that is worth its cost begins this part before writes would have to wait for it.
+/// A worthwhile rewrite starts `size / EARLY_PART` bytes before writes would have to be paused.
 const EARLY_PART: u64 = 8;
 
-/// A rewrite that frees less than this part is no help.
+/// A rewrite that frees less than `size / USEFUL_PART` is not worthwhile.
 const USEFUL_PART: u64 = 64;
 
-/// The volume is looked at whenever this part of it has been written.
+/// The volume is checked after every `size / LOOK_PART` bytes written.
 const LOOK_PART: u64 = 128;
 
-/// Writes slow down from this part before they would have to stop: from the first rate to the second, in bytes a second.
+/// Throttling starts `size / SLOWDOWN_PART` bytes before writes would have to stop, and goes from `FASTEST`
+/// down to `SLOWEST` bytes per second.
 const SLOWDOWN_PART: u64 = 5;
 const FASTEST: u64 = 256 << 20;
 const SLOWEST: u64 = 1 << 20;
 
-/// The volume at one moment, in bytes.
+/// Volume usage at one point in time, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Volume {
-    /// What the files may take.
+    /// Space available to the node's files.
     pub(super) size: u64,
-    /// What the segments and the append-only file take.
+    /// Space used by the segments and the AOF.
     pub(super) taken: u64,
-    /// What a new base would take; 0 without an append-only file.
+    /// Estimated size of a new AOF base, or 0 if there is no AOF.
     pub(super) base: u64,
-    /// What a rewrite would free.
+    /// Space that a rewrite would free.
     pub(super) gain: u64,
-    /// What compaction would free.
+    /// Space that compaction would free.
     pub(super) garbage: u64,
 }
 
@@ -45,13 +47,14 @@ impl Volume {
         self.base + self.size / RESERVE_PART
     }
 
-    /// The limit of live values. With their garbage they leave room for two bases and the reserve.
+    /// Maximum size of the live values. Together with their garbage, they must leave space for two base files
+    /// and the reserve.
     pub(super) fn live_limit(self) -> u64 {
         let rest = self.size.saturating_sub(2 * self.base + self.size / EARLY_PART);
         (self.size / LIVE_PART).min(rest / 4 * 3)
     }
 
-    /// Whether writes should wait until space has come back, and some can.
+    /// Whether writes should be paused because free space is low and some can be reclaimed.
     pub(super) fn is_crowded(self) -> bool {
         self.free() < self.reserve() && self.can_gain()
     }
@@ -60,8 +63,8 @@ impl Volume {
         self.gain.max(self.garbage) > self.size / USEFUL_PART
     }
 
-    /// The bytes of writes in a second, if they should leave compaction the time to catch up. So each waits a little, and none for a
-    /// whole compaction and rewrite.
+    /// The write rate limit in bytes per second, if compaction needs time to catch up. Throttling delays
+    /// every write a little instead of stalling some for a whole compaction and rewrite.
     pub(super) fn write_rate(self) -> Option<u64> {
         let left = self.free().saturating_sub(self.reserve()) as f64 / (self.size / SLOWDOWN_PART) as f64;
         (left < 1.0 && self.can_gain()).then(|| SLOWEST.max((FASTEST as f64 * left * left) as u64))
@@ -72,12 +75,12 @@ impl Volume {
         self.gain > self.size / USEFUL_PART && (is_cheap || self.is_crowded())
     }
 
-    /// Whether a compaction may begin. Its copies must not take the room of a rewrite that would help.
+    /// Whether a compaction may start. Its output must not use up the space needed for a worthwhile rewrite.
     pub(super) fn may_compact(self) -> bool {
         !(self.is_crowded() && self.needs_rewrite())
     }
 
-    /// How many bytes may be written until the next look.
+    /// Number of bytes that may be written before the next check.
     pub(super) fn until_next_look(self) -> u64 {
         self.size / LOOK_PART
     }
@@ -105,7 +108,7 @@ mod tests {
         const BASE: u64 = 1 << 30;
         for size in (3..100).map(|times| times * BASE) {
             let empty = Volume { size, base: BASE, ..Volume::default() };
-            // Compaction leaves garbage of a sixth.
+            // Compaction leaves behind garbage of a sixth of the live size.
             let (live, gain) = (empty.live_limit(), size / USEFUL_PART);
             let rested = Volume { taken: live + live / 6 + BASE + gain, gain, ..empty };
             assert!(live > 0 && !rested.is_crowded(), "{rested:?}");

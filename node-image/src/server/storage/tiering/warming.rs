@@ -1,7 +1,8 @@
-//! Keeps the values that a master's clients read in the memory of its replicas, so that a failover does not begin cold.
+//! Keeps the master's frequently read values in memory on its replicas, so that a new master does not start
+//! with a cold cache.
 //!
-//! A replica asks for this in its acknowledgements. Between two commands of the stream its parent then sends `KV-WARM db key ...`,
-//! which is no part of the stream and has no offset.
+//! A replica opts in through its acknowledgements. Its upstream then sends `KV-WARM db key ...` between
+//! replicated commands. These messages are not part of the replication stream and do not advance the offset.
 
 use foldhash::HashSet;
 
@@ -12,23 +13,25 @@ use crate::replication::FeedState;
 use crate::resp::encode;
 use crate::server::Client;
 
-/// The name of the pair in an acknowledgement, and of the message.
+/// Name of both the acknowledgement option and the message.
 pub(crate) const WARM: &str = "KV-WARM";
 
-/// How many keys are collected in each period of `hz`, and the longest one. Keys that are read often are soon among them.
+/// Number of keys sampled per `hz` period, and the maximum key length. Frequently read keys are soon picked
+/// up by the sample.
 const KEYS: usize = 512;
 const LONGEST_KEY: usize = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct Warming {
     keys: HashSet<(usize, Box<[u8]>)>,
-    /// How many more reads are noted before the keys are sent.
+    /// Number of reads still to be sampled before the keys are sent.
     left: usize,
     is_due: bool,
 }
 
 impl Warming {
-    /// Notes a read that has found its value in memory. The first read of a cold value is no reason to load it elsewhere.
+    /// Records a read that was served from memory. The first read of a cold value does not justify loading it
+    /// on other nodes.
     pub(super) fn note(&mut self, db: usize, key: &[u8]) {
         if self.left > 0 && key.len() <= LONGEST_KEY {
             self.left -= 1;
@@ -42,7 +45,8 @@ impl Warming {
 }
 
 impl Tiering {
-    /// Sends the noted keys if that is due. It follows the feeding of replicas, which leaves them at the end of a command.
+    /// Sends the sampled keys if they are due. Runs after the stream has been sent to replicas, which leaves
+    /// them at a command boundary.
     pub(super) fn send_warm_keys(&mut self, node: &mut Node<'_>) {
         let warming = &mut self.warming;
         if !warming.is_due {
@@ -67,7 +71,7 @@ impl Tiering {
         }
     }
 
-    /// Takes the parent's message, and passes its keys on.
+    /// Handles the upstream's message and forwards its keys to this node's replicas.
     pub(super) fn warm_keys(&mut self, node: &mut Node<'_>, args: Args<'_>) {
         for index in (1..args.len().saturating_sub(1)).step_by(2) {
             let Some(db) = args.integer(index).ok().and_then(|db| usize::try_from(db).ok()) else { continue };

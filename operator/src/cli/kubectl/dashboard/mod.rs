@@ -1,4 +1,5 @@
-//! The KvClusters of an API server, for `dashboard`. Each request is made with the user's own kubeconfig; none goes to the operator.
+//! The Kubernetes backend for `dashboard`. All requests use the user's own kubeconfig, and none go to the
+//! operator.
 
 use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, SelfSubjectAccessReview, SelfSubjectAccessReviewSpec,
@@ -22,7 +23,7 @@ use crate::wish;
 
 mod watches;
 
-/// How often a patch is sent that a new status has overtaken.
+/// Maximum number of attempts for a patch that conflicts with concurrent status updates.
 const ATTEMPTS: usize = 10;
 
 const UNREADABLE: &str = "this release of `kubectl kv` cannot read the spec, so the page shows defaults for it; correct the spec, or upgrade the plugin";
@@ -30,25 +31,25 @@ const UNREADABLE: &str = "this release of `kubectl kv` cannot read the spec, so 
 /// The KvClusters that the user may list.
 pub(super) struct ApiServer {
     client: Client,
-    /// The name of the kubeconfig's context.
+    /// Name of the kubeconfig context.
     context: Option<String>,
-    /// `None` for all.
+    /// `None` means all namespaces.
     namespace: Option<String>,
 }
 
-/// The id of a cluster on the board. No namespace has a dot.
+/// Returns a cluster's ID on the board. It is unambiguous because namespaces cannot contain dots.
 pub(super) fn id(cluster: &KvCluster) -> String {
     format!("{}.{}", cluster.namespace().unwrap_or_default(), cluster.name_any())
 }
 
-/// Fails if the KvClusters of a namespace, or of all, cannot be listed.
+/// Checks that KvClusters can be listed in `namespace`, or in all namespaces if it is `None`.
 async fn probe(client: &Client, namespace: Option<&str>) -> Result<(), Failure> {
     let api: Api<KvCluster> =
         namespace.map_or_else(|| Api::all(client.clone()), |name| Api::namespaced(client.clone(), name));
     answer(api.list_metadata(&ListParams::default().limit(1))).await.map(drop)
 }
 
-/// The merge patch that makes a change.
+/// Builds the merge patch for a change.
 fn patch(change: &Change) -> Value {
     let annotation = |shard: u16, node: Option<&str>| json!({ "metadata": { "annotations": { wish::annotation(shard): node } } });
     match change {
@@ -64,7 +65,7 @@ fn patch(change: &Change) -> Value {
 }
 
 impl ApiServer {
-    /// Fails if the KvClusters of the namespace cannot be listed.
+    /// Fails if the KvClusters in the namespace cannot be listed.
     pub(super) async fn of(
         client: Client,
         context: Option<String>,
@@ -87,7 +88,8 @@ impl ApiServer {
         }
     }
 
-    /// Names a right if the user lacks it. If that is not known, the API server will say so when the right is needed.
+    /// Describes the permission if the user lacks it. Returns `None` if the check itself fails, because the
+    /// API server still enforces the permission later.
     async fn lacking(
         &self,
         seen: &Seen,
@@ -114,7 +116,8 @@ impl ApiServer {
         let review = SelfSubjectAccessReview { spec, ..SelfSubjectAccessReview::default() };
         let api = Api::<SelfSubjectAccessReview>::all(self.client.clone());
         let status = answer(api.create(&PostParams::default(), &review)).await.ok()?.status?;
-        (!status.allowed).then(|| format!("you may not {verb} {path} in the namespace {}", seen.place))
+        (!status.allowed)
+            .then(|| format!("you are not allowed to {verb} {path} in the namespace {}", seen.place))
     }
 
     async fn send(&self, seen: &Seen, change: &Change, parameters: &PatchParams) -> Result<(), Failure> {
@@ -123,7 +126,8 @@ impl ApiServer {
         }
         let api = Api::<KvCluster>::namespaced(self.client.clone(), &seen.place);
         for _ in 0..ATTEMPTS {
-            // The watch may lag. The resource version keeps the patch from any later spec.
+            // Re-read the object, because the watch may lag. The resource version prevents the patch from
+            // being applied to a newer spec.
             let now = answer(api.get_metadata(seen.name())).await?.metadata;
             change.check_same(&seen.cluster.metadata, &now)?;
             let mut patch = patch(change);
@@ -156,7 +160,7 @@ impl Backend for ApiServer {
     }
 
     async fn watch(&self, board: watch::Sender<Board>) {
-        // On another thread: thousands of pods take a while to read.
+        // Run on another thread, because processing thousands of pods takes a while.
         _ = tokio::spawn(watches::keep(self.client.clone(), self.namespace.clone(), board)).await;
     }
 

@@ -1,4 +1,4 @@
-//! Keeps the board up to date, by watches of KvClusters and pods, and by looks at the operators' Leases.
+//! Keeps the board up to date by watching KvClusters and pods, and by polling the operators' Leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -27,27 +27,27 @@ use crate::provider::kubernetes::machines::ZONE;
 use crate::provider::kubernetes::stores::watch_config;
 use crate::provider::kubernetes::{explain, lock, names};
 
-/// How often the API server and the Leases are checked, and how long that may take.
+/// Interval and timeout for checking the API server and the Leases.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// How often the zones of machines are read, and a watch is tried that the user may not have.
+/// Interval for refreshing the zones of Kubernetes nodes, and for retrying a forbidden watch.
 const SELDOM: Duration = Duration::from_mins(1);
 
-/// The pause after a watch has failed.
+/// Delay before retrying a failed watch.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// The shortest time between two boards.
+/// Minimum interval between board updates.
 const CALM: Duration = Duration::from_millis(50);
 
-/// What is known beside the objects in the stores.
+/// State that is tracked in addition to the reflector stores.
 #[derive(Default)]
 struct Known {
     operators: BTreeMap<String, Attendance>,
     zones: BTreeMap<String, String>,
     zones_error: Option<String>,
-    /// Why the watch of each kind does not start, and until when that counts.
+    /// For each resource kind, the error from starting its watch and the time when that error expires.
     errors: BTreeMap<&'static str, (String, Instant)>,
-    /// Why the last check of the API server has failed.
+    /// The error from the last API server check, if it failed.
     problem: Option<String>,
 }
 
@@ -66,18 +66,18 @@ impl Shared {
 
 struct Stores {
     clusters: Store<KvCluster>,
-    /// By the label that names their cluster.
+    /// Pod stores, each paired with the label that holds the cluster name.
     pods: [(&'static str, Store<Pod>); 2],
 }
 
-/// Runs for ever.
+/// Keeps the board up to date. Never returns.
 pub(super) async fn keep(client: Client, namespace: Option<String>, board: watch::Sender<Board>) {
     loop {
         let (shared, mut tasks) = (Arc::new(Shared::default()), JoinSet::new());
         let stores = start(&client, namespace.as_deref(), &shared, &mut tasks);
         tokio::select! {
             () = publish(&client, &stores, &shared, &board) => {}
-            // After an outage a watch may hang on a connection that is dead.
+            // Restart the watches after an outage, because they may be stuck on dead connections.
             () = check_until_recovery(&client, namespace.as_deref(), &shared) => {}
         }
     }
@@ -107,7 +107,7 @@ fn start(client: &Client, namespace: Option<&str>, shared: &Arc<Shared>, tasks: 
     Stores { clusters, pods }
 }
 
-/// Keeps of a pod what the page and the caveats need.
+/// Strips a pod down to the fields that the page and the staleness checks need.
 fn trim(pod: &mut Pod) {
     let ObjectMeta { name, namespace, labels, .. } = std::mem::take(&mut pod.metadata);
     pod.metadata = ObjectMeta { name, namespace, labels, ..ObjectMeta::default() };
@@ -125,7 +125,8 @@ async fn drive(
             Err(watcher::Error::InitialListFailed(error) | watcher::Error::WatchStartFailed(error)) => {
                 let is_forbidden = matches!(&error, kube::Error::Api(status) if status.code == 403);
                 let pause = if is_forbidden { SELDOM } else { AGAIN };
-                // A watch that starts says nothing, so an error counts until the next attempt has had its time.
+                // A watch emits no event when it starts successfully, so the error expires once the next
+                // attempt has had time to fail.
                 shared.update(|known| {
                     _ = known.errors.insert(kind, (explain(&error), Instant::now() + pause + PERIOD))
                 });
@@ -148,7 +149,7 @@ async fn read_zones(client: Client, shared: Arc<Shared>) {
 }
 
 async fn attendance(client: &Client, lease: &str) -> Attendance {
-    let late = |_| Attendance::Unknown("the API server does not answer".to_owned());
+    let late = |_| Attendance::Unknown("the API server is not responding".to_owned());
     timeout(PERIOD, Attendance::of(client, lease)).await.unwrap_or_else(late)
 }
 
@@ -158,7 +159,7 @@ async fn check_until_recovery(client: &Client, namespace: Option<&str>, shared: 
         sleep(PERIOD).await;
         let problem = match timeout(PERIOD, probe(client, namespace)).await {
             Ok(answered) => answered.err().map(|why| format!("the KvClusters cannot be listed: {why}")),
-            Err(_) => Some("the API server does not answer".to_owned()),
+            Err(_) => Some("the API server is not responding".to_owned()),
         };
         if problem.is_some() {
             shared.update(|known| known.problem = problem);
@@ -203,7 +204,7 @@ async fn publish(client: &Client, stores: &Stores, shared: &Shared, board: &watc
         if now != before {
             board.send_replace(now);
         }
-        // With thousands of pods that change, this takes at most a third of a core.
+        // Throttle to at most a third of a core, even with thousands of changing pods.
         sleep(CALM.max(began.elapsed() * 2)).await;
     }
 }
@@ -228,7 +229,8 @@ fn next_board(
     let seen = |cluster: &Arc<KvCluster>| {
         let mut seen = see(cluster, &evidence, known);
         seen.hidden.extend(
-            error("pods").map(|why| format!("machines, zones and all that nodes tell are not shown: {why}")),
+            error("pods")
+                .map(|why| format!("Kubernetes nodes, zones and live node data are not shown: {why}")),
         );
         (id(cluster), Arc::new(seen))
     };
@@ -254,7 +256,7 @@ fn see(cluster: &KvCluster, evidence: &Evidence, known: &Known) -> Seen {
         let ips =
             pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten()).map(|ip| ip.ip.clone());
         let mut ips: Vec<_> = ips.collect();
-        // Without any address, a node would be meant by all.
+        // A node with an empty address list would match every host.
         ips.extend(ips.is_empty().then(|| pod.name_any()));
         Process {
             node: Node { name: pod.name_any(), ips, port: names::CLIENT_PORT },
@@ -277,7 +279,7 @@ fn see(cluster: &KvCluster, evidence: &Evidence, known: &Known) -> Seen {
     for caveat in caveats {
         match caveat.reason {
             Reason::OperatorUnknown => hidden.push(caveat.message),
-            // The page shows that as a change that is under way.
+            // The page shows this as a change in progress.
             Reason::OlderGeneration => {}
             _ => doubts.push(caveat.message),
         }

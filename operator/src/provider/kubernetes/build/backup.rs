@@ -1,6 +1,7 @@
-//! The objects of `kv-backup`, for `spec.backup` and `spec.restore`.
+//! Builds the `kv-backup` objects for `spec.backup` and `spec.restore`.
 //!
-//! As with the proxies, the pod lacks the label of the cluster, and its configuration is an annotation that it mounts as a file.
+//! Like the proxies, the pod does not have the cluster label, and it mounts its configuration from an
+//! annotation.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,30 +17,32 @@ use crate::provider::backup::{BackupPlace, BackupWork};
 use crate::provider::kubernetes::names;
 use crate::provider::kubernetes::secrets::CONTROL_KEY;
 
-/// The folder of the operator's own files, and the files within it.
+/// The directory for operator-managed files, followed by the paths within it.
 const FOLDER: &str = "/etc/kv";
 const CONFIG_FILE: &str = "backup.json";
 const PASSWORD_FILE: &str = "control/control-password";
 
-/// Each Secret and claim of the spec is mounted below one of these, under its name.
+/// Each Secret and PVC in the spec is mounted under one of these directories, by name.
 const SECRETS: &str = "/secrets";
 const CLAIMS: &str = "/claims";
 
-/// The name of the volume for the files of restores and drills, and its folder.
+/// Name and mount point of the scratch volume for restores and drills.
 const SCRATCH: (&str, &str) = ("scratch", "/scratch");
 
-/// The taints of a lost machine, and for how many seconds the pod stays there. By default nothing would be archived for five minutes.
+/// The taints on a failed Kubernetes node, and how many seconds the pod tolerates them. With the default
+/// toleration, archiving would stop for five minutes.
 const LOST: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 const LOST_SECONDS: u32 = 10;
 
-/// The label without which Azure gives a pod no token.
+/// Label that a pod needs to receive an Azure workload identity token.
 const AZURE_IDENTITY: &str = "azure.workload.identity/use";
 
 impl Cluster {
-    /// The objects of `kv-backup`, in the order in which they are created.
+    /// Builds the `kv-backup` objects, in creation order.
     pub(super) fn backup_objects(&self, work: &BackupWork, operator_namespace: Option<&str>) -> Vec<Built> {
         let (name, selector) = (names::backup(&self.name), names::backup_selector(&self.name));
-        // Headless, since the operator dials the pod, and Istio's sidecars know a pod's address only by such a Service.
+        // The operator connects to the pod directly, and Istio sidecars only learn pod addresses from
+        // headless Services.
         let service = json!({
             "clusterIP": "None",
             "publishNotReadyAddresses": true,
@@ -50,7 +53,8 @@ impl Cluster {
             "replicas": 1,
             "revisionHistoryLimit": 2,
             "selector": { "matchLabels": selector },
-            // An archive has one writer, and a claim may allow only one machine.
+            // An archive must have a single writer, and the PVC may be attachable to only one Kubernetes
+            // node.
             "strategy": { "type": "Recreate" },
             "template": self.backup_template(work),
         });
@@ -122,7 +126,7 @@ impl Cluster {
             "args": ["run", "--config", format!("{FOLDER}/{CONFIG_FILE}")],
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "ports": [{ "name": "client", "containerPort": names::CLIENT_PORT, "protocol": "TCP" }],
-            // No probe restarts it: some networks apply the NetworkPolicy to kubelets.
+            // No liveness probe, because some network plugins also apply the NetworkPolicy to the kubelet.
             "readinessProbe": { "tcpSocket": { "port": "client" }, "periodSeconds": 5 },
             "securityContext": container_security(),
             "volumeMounts": mounts,
@@ -154,10 +158,10 @@ impl Cluster {
                 json!({ "name": SCRATCH.0, "mountPath": SCRATCH.1 }),
             ),
         ];
-        // Names of volumes are shorter than those of Secrets and claims, and have no dots.
+        // Use an index, because Secret and PVC names may be too long for a volume name or contain dots.
         for (index, secret) in work.secrets().collect::<BTreeSet<_>>().into_iter().enumerate() {
             let name = format!("secret-{index}");
-            // Optional, so that the program starts and says what it lacks.
+            // Optional, so that kv-backup still starts and reports what is missing.
             let source = json!({ "secretName": secret, "defaultMode": 0o440, "optional": true });
             volumes.push((
                 json!({ "name": name, "secret": source }),
@@ -176,7 +180,7 @@ impl Cluster {
     }
 }
 
-/// Adds the tolerations of [`LOST`] to the spec of a pod, unless the user has own ones for these taints.
+/// Adds tolerations for the [`LOST`] taints to a pod spec, unless the user has set their own.
 fn leave_lost_machines(spec: &mut Value) {
     let mut tolerations = spec.get("tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
     for key in LOST {

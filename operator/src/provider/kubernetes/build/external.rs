@@ -1,4 +1,4 @@
-//! The Services and ports through which clients outside the pods' network reach the nodes.
+//! Builds the Services and ports that expose nodes to clients outside the pod network.
 
 use kv_core::plan::Workload;
 use serde_json::{Value, json};
@@ -7,17 +7,18 @@ use super::{Built, Cluster, service_ports};
 use crate::crd::{ExternalType, Placeholders};
 use crate::provider::kubernetes::names::{self, EXTERNAL_PORTS};
 
-/// The label by which a StatefulSet names each of its pods.
+/// The pod name label that a StatefulSet sets on each of its pods.
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 
 impl Cluster {
-    /// The placeholders for the node with this shard and ordinal, or for the Service from which clients start.
+    /// Returns the template placeholders for the node with this shard and ordinal, or for the seed Service if
+    /// `node` is `None`.
     #[must_use]
     pub fn placeholders(&self, node: Option<(u16, u16)>) -> Placeholders<'_> {
         Placeholders { cluster: &self.name, namespace: &self.namespace, node }
     }
 
-    /// The Service from which clients start, and those of the nodes.
+    /// Builds the seed Service, which clients connect to first, and the per-node Services.
     pub(super) fn external_services(&self, workloads: &[Workload]) -> Vec<Built> {
         let Some(external) = self.spec.external() else { return Vec::new() };
         let kind = if external.kind == ExternalType::LoadBalancer { "LoadBalancer" } else { "NodePort" };
@@ -35,7 +36,8 @@ impl Cluster {
         {
             services.extend((0..nodes).map(|ordinal| {
                 let selector = json!({ POD_NAME: format!("{}-{ordinal}", names::shard(&self.name, shard)) });
-                // The nodes send clients here whatever the kubelet thinks, and an ending master still redirects them.
+                // Nodes redirect clients here regardless of pod readiness, and a terminating master still
+                // sends redirections.
                 service(
                     Some((shard, ordinal)),
                     json!({ "selector": selector, "publishNotReadyAddresses": true }),

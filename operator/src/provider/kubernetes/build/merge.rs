@@ -1,4 +1,4 @@
-//! Merges what users want of an object into the operator's own.
+//! Merges user overrides into the objects that the operator builds.
 
 use k8s_openapi::DeepMerge;
 use serde::Serialize;
@@ -8,8 +8,8 @@ use serde_json::{Map, Value, json};
 use crate::crd::{Metadata, template};
 use crate::provider::kubernetes::names;
 
-/// Merges fields by the rules of Kubernetes: items of lists such as containers by their names, other lists as a whole.
-/// Fields that the check of the spec refuses change nothing.
+/// Merges fields using Kubernetes rules: lists such as containers are merged by name, and other lists are
+/// replaced. Overrides that fail spec validation have no effect.
 pub(super) fn merged<K>(own: Value, wished: &Map<String, Value>) -> Value
 where
     K: DeepMerge + DeserializeOwned + Serialize,

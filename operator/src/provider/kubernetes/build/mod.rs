@@ -1,7 +1,7 @@
-//! Makes the wanted Kubernetes objects of a cluster. Pure, and cannot fail.
+//! Builds a cluster's desired Kubernetes objects. The code is pure and infallible.
 //!
-//! The objects are JSON, which is what is compared and applied. A test reads each through the API's own types, so no
-//! field is misspelt.
+//! Objects are built as JSON, the form in which they are compared and applied. A test deserializes each one
+//! into its API type to catch misspelled fields.
 
 use k8s_openapi::api::core::v1::ServiceSpec;
 use kv_core::plan::Workload;
@@ -20,7 +20,7 @@ mod proxy;
 #[cfg(test)]
 mod tests;
 
-/// Everything that the objects of a cluster are made from.
+/// The inputs for building a cluster's objects.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Cluster {
     /// Name of the KvCluster.
@@ -29,16 +29,17 @@ pub struct Cluster {
     pub namespace: String,
     /// UID of the KvCluster.
     pub uid: String,
-    /// Its last valid spec.
+    /// The last valid spec.
     pub spec: KvClusterSpec,
-    /// The image of the nodes: that of the spec, or the operator's default.
+    /// The node image from the spec, or the operator's default.
     pub image: String,
     /// Whether shard 0 serves all slots, so that clients may use the cluster as a single server; `None` if that is not
     /// known.
     pub is_whole: Option<bool>,
-    /// Whether a LimitRange of the namespace has defaults for containers without requests and limits.
+    /// Whether a LimitRange in the namespace sets defaults for containers without requests and limits.
     pub is_limited: bool,
-    /// Whether nodes start with TLS. This follows `spec.tls` as soon as such nodes can talk to the running ones.
+    /// Whether nodes start with TLS. Follows `spec.tls` as soon as new nodes would be able to talk to the
+    /// running ones.
     pub has_tls: bool,
 }
 
@@ -51,7 +52,7 @@ pub enum Kind {
     Service,
     /// The nodes of a shard.
     StatefulSet,
-    /// How many nodes of a shard an eviction may take.
+    /// Limits how many of a shard's nodes can be evicted.
     PodDisruptionBudget,
     /// Who may connect to the nodes.
     NetworkPolicy,
@@ -85,7 +86,7 @@ impl Kind {
     }
 }
 
-/// From what an existing StatefulSet makes volumes. Kubernetes does not allow to change it.
+/// The PVC template of an existing StatefulSet, which is immutable.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClaimTemplate {
     /// Size of the volumes.
@@ -94,7 +95,7 @@ pub struct ClaimTemplate {
     pub metadata: Value,
 }
 
-/// A wanted object.
+/// A desired object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Built {
     /// Kind of the object.
@@ -106,7 +107,7 @@ pub struct Built {
 }
 
 impl Cluster {
-    /// The volume that each node is to have; `None` for memory only.
+    /// Returns the volume spec for each node, or `None` for an in-memory cluster.
     #[must_use]
     pub fn volume(&self) -> Option<&Volume> {
         self.spec.storage.as_ref().and_then(|storage| storage.volume.as_ref())
@@ -125,8 +126,9 @@ impl Cluster {
         })
     }
 
-    /// All objects except the Secrets and those of `kv-backup`, in the order in which they are created. `claims` returns the claim template of a
-    /// shard whose StatefulSet exists. The NetworkPolicies let in the operators of every namespace.
+    /// Builds all objects except Secrets and the `kv-backup` objects, in creation order. `claims` returns a
+    /// shard's PVC template if its StatefulSet exists. The NetworkPolicies allow operators from any
+    /// namespace.
     #[must_use]
     pub fn objects(
         &self,
@@ -136,8 +138,8 @@ impl Cluster {
         self.objects_for(None, None, workloads, claims)
     }
 
-    /// Like [`Self::objects`], with NetworkPolicies that let in only the operators of this namespace, and with the objects of
-    /// `kv-backup` if it has work.
+    /// Like [`Self::objects`], but NetworkPolicies only allow operators from `operator_namespace`, and the
+    /// `kv-backup` objects are included if there is work for it.
     pub(crate) fn objects_for(
         &self,
         operator_namespace: Option<&str>,
@@ -196,8 +198,8 @@ impl Cluster {
         built
     }
 
-    /// The configuration file of every node. It lacks the directives that a running node can change: they are sent to
-    /// the nodes, so that removing one from the spec restores its default.
+    /// Renders the node configuration file. Directives that can be changed at runtime are omitted and sent to
+    /// the nodes instead, so that removing one from the spec restores its default.
     fn node_conf(&self) -> String {
         let appendonly = if self.volume().is_some() { "yes" } else { "no" };
         let mut lines = vec![
@@ -211,7 +213,7 @@ impl Cluster {
         lines.join("\n")
     }
 
-    /// The directives of the spec that take effect only when a node starts, one on each line.
+    /// Returns the spec's directives that only take effect at startup, one per line.
     fn fixed_directives(&self) -> impl Iterator<Item = String> {
         use kv_core::directive::is_fixed;
         let fixed = self.spec.config.iter().filter(|(name, _)| is_fixed(name));
@@ -244,8 +246,8 @@ impl Cluster {
         built
     }
 
-    /// The Service of the nodes with a role, for clients that do not know Redis Cluster. It selects only shard 0: a
-    /// second shard may exist that serves nothing yet.
+    /// Builds a Service that selects nodes by role, for non-cluster-aware clients. It only selects shard 0,
+    /// because a second shard may exist that owns no slots yet.
     fn service_of(&self, name: String, role: &str, template: Option<&ServiceTemplate>) -> Built {
         let mut selector = names::selector(&self.name, Some(0));
         names::merge(&mut selector, json!({ names::ROLE: role }));
@@ -255,7 +257,7 @@ impl Cluster {
     fn nodes_service(&self) -> Built {
         let extra = json!({
             "clusterIP": "None",
-            // Nodes must find each other before they are ready, or they never become so.
+            // Nodes must be able to find each other in order to become ready.
             "publishNotReadyAddresses": true,
             "selector": names::selector(&self.name, None),
         });
@@ -264,12 +266,14 @@ impl Cluster {
 
     fn disruption_budget(&self, shard: u16) -> Built {
         let selector = names::selector(&self.name, Some(shard));
-        // The only copy of data in memory waits until another node has taken it over, or a user deletes it.
+        // Block eviction of the only in-memory copy until another node has taken over the data or a user
+        // deletes the pod.
         let alone = self.spec.replicas_per_shard == 0 && self.volume().is_none();
         let mut spec = if alone { json!({ "minAvailable": 1 }) } else { json!({ "maxUnavailable": 1 }) };
         names::merge(&mut spec, json!({ "selector": { "matchLabels": selector } }));
         if self.volume().is_some() {
-            // A shard that does not get ready must not keep a machine from being drained. What is in memory only may be the last copy.
+            // An unready shard must not block a drain. This is only safe with volumes: otherwise the pod may
+            // hold the last copy.
             names::merge(&mut spec, json!({ "unhealthyPodEvictionPolicy": "AlwaysAllow" }));
         }
         let name = names::shard(&self.name, shard);
@@ -282,7 +286,8 @@ impl Cluster {
             "replicas": nodes,
             "serviceName": names::nodes(&self.name),
             "podManagementPolicy": "Parallel",
-            // The operator replaces pods one at a time, and has masters switch over before. A StatefulSet would not.
+            // Unlike the StatefulSet controller, the operator switches masters over before replacing pods one
+            // at a time.
             "updateStrategy": { "type": "OnDelete" },
             "revisionHistoryLimit": 2,
             "selector": { "matchLabels": names::selector(&self.name, Some(shard)) },
@@ -323,7 +328,7 @@ impl Cluster {
     }
 }
 
-/// The ports of a Service, which lead to the container's ports of these names.
+/// Builds Service ports that target the named container ports.
 fn service_ports([data, sentinel]: [&str; 2]) -> Value {
     json!([
         service_port("client", names::CLIENT_PORT, data),

@@ -1,7 +1,7 @@
-//! The NetworkPolicies of `spec.networkPolicy`.
+//! Builds the NetworkPolicies for `spec.networkPolicy`.
 //!
-//! A policy sees the ports on the wire, and a service mesh uses ports of its own there. These are always named: without a mesh
-//! nothing listens on them.
+//! Policies apply to the ports on the wire, where a service mesh uses its own. The mesh ports are always
+//! included, because nothing listens on them without a mesh.
 
 use serde_json::{Map, Value, json};
 
@@ -9,18 +9,18 @@ use super::{Built, Cluster, Kind};
 use crate::crd::NetworkPolicy;
 use crate::provider::kubernetes::names;
 
-/// The ports through which Linkerd and ambient Istio carry connections. They lead to every port of a pod, so only peers that may
-/// reach the data get them.
+/// Tunnel ports of Linkerd and Istio ambient mode. They give access to every port of a pod, so they are only
+/// opened to peers that may access the data.
 const MESH_TUNNELS: [u16; 2] = [4143, 15008];
 
-/// The ports of sidecars for probes and metrics: one of Linkerd, and two of Istio.
+/// Sidecar ports for probes and metrics: one for Linkerd and two for Istio.
 const MESH_HEALTH: [u16; 3] = [4191, 15020, 15021];
 
-/// The addresses from which the probes of a kubelet come in ambient Istio.
+/// Source addresses of kubelet probes in Istio ambient mode.
 const AMBIENT_PROBES: [&str; 2] = ["169.254.7.127/32", "fd16:9254:7127:1337:ffff:ffff:ffff:ffff/128"];
 
 impl Cluster {
-    /// Lets in the nodes, the operators, the proxies, `kv-backup` and the clients.
+    /// Builds the node policy, which allows nodes, operators, proxies, `kv-backup` and clients.
     pub(super) fn node_policy(&self, operator_namespace: Option<&str>, has_backup: bool) -> Option<Built> {
         let wished = self.spec.network_policy.as_ref()?;
         let selector = names::selector(&self.name, None);
@@ -34,14 +34,16 @@ impl Cluster {
         Some(self.policy(self.name.clone(), &selector, &ingress))
     }
 
-    /// Lets in the operators, and those who may be clients of the nodes or read their metrics.
+    /// Builds the proxy policy, which allows operators and the same clients and metrics scrapers as the node
+    /// policy.
     pub(super) fn proxy_policy(&self, operator_namespace: Option<&str>) -> Option<Built> {
         let wished = self.spec.network_policy.as_ref()?;
         let ingress = rules(wished, &[operators(operator_namespace)], &[names::CLIENT_PORT]);
         Some(self.policy(names::proxy(&self.name), &names::proxy_selector(&self.name), &ingress))
     }
 
-    /// Lets in the operators, and the nodes, which load a restore there. No client has any business with `kv-backup`.
+    /// Builds the `kv-backup` policy, which allows operators and nodes but no clients. Nodes connect to load
+    /// restored data.
     pub(super) fn backup_policy(&self, operator_namespace: Option<&str>) -> Option<Built> {
         let wished = self.spec.network_policy.as_ref()?;
         let own = [pods(&names::selector(&self.name, None)), operators(operator_namespace)];
@@ -57,7 +59,8 @@ impl Cluster {
     }
 }
 
-/// The rules for nodes and proxies alike. The `own` peers may use every port, whatever mesh there is.
+/// Builds the rules shared by nodes and proxies. The `own` peers may use every port, so they work with any
+/// mesh.
 fn rules(wished: &NetworkPolicy, own: &[Value], client_ports: &[u16]) -> Vec<Value> {
     let namespace = [Map::from_iter([("podSelector".to_owned(), json!({}))])];
     let clients = wished.clients.as_deref().unwrap_or(&namespace);
@@ -75,8 +78,8 @@ fn ambient_probes(port: u16) -> Value {
     json!({ "from": probes, "ports": tcp(&[port]) })
 }
 
-/// The rule that opens ports to these peers, or without a list to everybody. An empty list gets no rule, since a rule without peers
-/// would let in everybody.
+/// Builds a rule that opens `ports` to `peers`, or to everyone if `peers` is `None`. An empty list produces
+/// no rule, because a rule without peers would allow everyone.
 fn rule(peers: Option<&[Map<String, Value>]>, ports: &[u16]) -> Option<Value> {
     match peers {
         None => Some(json!({ "ports": tcp(ports) })),
@@ -93,7 +96,8 @@ fn pods(labels: &Value) -> Value {
     json!({ "podSelector": { "matchLabels": labels } })
 }
 
-/// The operators of a namespace, or of all. Whoever makes a pod chooses its labels, but Kubernetes sets this one of a namespace.
+/// Selects operator pods in one namespace or in all. Anyone who creates a pod can choose its labels, but the
+/// namespace name label is set by Kubernetes.
 fn operators(namespace: Option<&str>) -> Value {
     let mut peer = pods(&json!({ "app.kubernetes.io/name": names::MANAGER }));
     let named = namespace.map(|name| json!({ "matchLabels": { "kubernetes.io/metadata.name": name } }));
@@ -107,7 +111,8 @@ mod tests {
     use crate::provider::kubernetes::tests::shop;
     use crate::testing;
 
-    /// Whether the policies of nodes and of proxies let a pod in. The cluster is in `market`, and its operator in `system`.
+    /// Whether the node and proxy policies allow a pod to connect. The cluster is in `market` and its
+    /// operator in `system`.
     fn admit(policy: &str, (namespace, labels): (&str, &Value), port: u16) -> [bool; 2] {
         let spec = format!("proxy: {{}}, service: {{external: {{type: NodePort}}}}, networkPolicy: {policy}");
         let cluster = shop(testing::cluster(&spec));

@@ -1,6 +1,6 @@
-//! The pods of a shard. They comply with the Pod Security level *restricted*.
+//! Builds the pod template for a shard. It complies with the *restricted* Pod Security level.
 //!
-//! Nothing in them depends on the operator's release: otherwise an upgrade of the operator would make all pods
+//! The template must not depend on the operator's release, or an operator upgrade would make all pods
 //! outdated.
 
 use std::collections::BTreeMap;
@@ -14,17 +14,17 @@ use crate::crd::template::{GRACE, NODE};
 use crate::provider::kubernetes::names;
 use crate::tls;
 
-/// The file with the certificates, within the volume of the configuration.
+/// Path of the certificate bundle within the configuration volume.
 pub(super) const TLS_FILE: &str = "tls/node.json";
 
 /// User and group that all pods of a cluster run as.
 const USER: i64 = 65532;
 
-/// Requests of a node if the spec has none. Without any request, a pod is the first to be killed on a full machine, and
-/// the last to get CPU time. These are so small that every machine has room.
+/// Default resource requests for a node. A pod without requests is the first to be killed under memory
+/// pressure and the last to get CPU time. These values are small enough to fit on any Kubernetes node.
 const LEAST: [(&str, &str); 2] = [("cpu", "10m"), ("memory", "32Mi")];
 
-/// Tells cluster-autoscaler which local volumes are no reason to keep a machine.
+/// Annotation that tells cluster-autoscaler which local volumes do not block a scale-down.
 pub(super) const MAY_GO: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 
 impl Cluster {
@@ -33,11 +33,11 @@ impl Cluster {
         let mut annotations = json!({ "kubectl.kubernetes.io/default-container": "node" });
         let fixed: Vec<String> = self.fixed_directives().collect();
         if !fixed.is_empty() {
-            // These directives stand in the ConfigMap, whose changes alone do not make pods outdated.
+            // These directives are in the ConfigMap, so add their digest to make a change roll the pods.
             names::merge(&mut annotations, json!({ names::FIXED: digest(fixed.join("\n").as_bytes()) }));
         }
         if self.volume().is_none() {
-            // Data in memory is protected by disruption budgets and replicas, not by this folder.
+            // In-memory data is protected by disruption budgets and replicas, not by this volume.
             names::merge(&mut annotations, json!({ MAY_GO: names::VOLUME }));
         }
         let mut spec = json!({
@@ -73,7 +73,7 @@ impl Cluster {
         json!({ "metadata": metadata, "spec": spec })
     }
 
-    /// For how many seconds a node may take to stop, if the spec says so.
+    /// Returns the termination grace period in seconds, if the spec sets one.
     fn grace(&self) -> Option<i64> {
         self.spec.pod_template.as_ref()?.spec.get("terminationGracePeriodSeconds")?.as_i64()
     }
@@ -87,7 +87,7 @@ impl Cluster {
             "imagePullPolicy": "IfNotPresent",
             "command": ["/kv-node"],
             "args": self.arguments(shard),
-            // So the last lines of the log appear in the conditions of the KvCluster.
+            // This makes the last log lines available for the KvCluster's conditions.
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "env": env,
             "ports": [
@@ -101,7 +101,8 @@ impl Cluster {
                 "timeoutSeconds": 1,
                 "failureThreshold": 2,
             },
-            // With long limits: a restart loses the data in memory, and a failover does not wait for this probe.
+            // Use generous limits: a restart loses in-memory data, and failover does not depend on this
+            // probe.
             "livenessProbe": {
                 "httpGet": { "path": "/livez", "port": "metrics" },
                 "periodSeconds": 10,
@@ -121,14 +122,15 @@ impl Cluster {
         container
     }
 
-    /// The resources of a container for which the spec has these.
+    /// Returns a container's resources: those from the spec, or minimal requests if neither the spec nor a
+    /// LimitRange sets any.
     pub(super) fn resources(&self, given: Option<Value>) -> Option<Value> {
         let says_nothing = given.as_ref().is_none_or(|given| *given == json!({})) && !self.is_limited;
         let least = || json!({ "requests": LEAST.into_iter().collect::<BTreeMap<_, _>>() });
         if says_nothing { Some(least()) } else { given }
     }
 
-    /// Adds to the spec of a pod which machines it may run on, and how they get its image.
+    /// Adds the scheduling constraints and image pull Secrets to a pod spec.
     pub(super) fn place(&self, spec: &mut Value) {
         if let Some(scheduling) = &self.spec.scheduling {
             names::merge(spec, json!(scheduling));
@@ -138,7 +140,7 @@ impl Cluster {
         }
     }
 
-    /// The source of the file with the certificates in a projected volume; `None` without TLS.
+    /// Returns the projected volume source for the certificate bundle, or `None` without TLS.
     pub(super) fn tls_source(&self) -> Option<Value> {
         let items = json!([{ "key": tls::BUNDLE, "path": TLS_FILE }]);
         self.has_tls.then(|| json!({ "secret": { "name": tls::state_secret(&self.name), "items": items } }))
@@ -167,8 +169,8 @@ impl Cluster {
         std::iter::once("/etc/kv/node.conf".to_owned()).chain(flags).collect()
     }
 
-    /// One volume for everything that is read, so that folders may lie within each other; and one for the data, unless
-    /// the StatefulSet has a claim of the same name.
+    /// Builds one projected volume for all read-only files, so that their directories can be nested, and a
+    /// data volume unless the StatefulSet provides a PVC with that name.
     fn volumes(&self) -> Value {
         let secret = self.spec.password_secret().map_or_else(|| names::auth(&self.name), str::to_owned);
         let mut config = json!({

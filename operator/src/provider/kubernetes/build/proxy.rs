@@ -1,7 +1,8 @@
-//! The objects of `spec.proxy`.
+//! Builds the objects for `spec.proxy`.
 //!
-//! The pods lack the label of the cluster, by which Services, budgets and watches select the nodes. Their configuration is an annotation,
-//! which each pod mounts as a file: a change of it rolls out, and a pod that restarts meanwhile still finds its own.
+//! Proxy pods do not have the cluster label, which Services, disruption budgets and watches use to select
+//! nodes. Each pod mounts its configuration from an annotation. A configuration change therefore triggers a
+//! rollout, and a pod that restarts during the rollout keeps its own configuration.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,21 +17,24 @@ use crate::provider::kubernetes::machines::ZONE;
 use crate::provider::kubernetes::names;
 use crate::provider::proxy::{ProxyPlace, ProxySettings};
 
-/// The folder of everything that a proxy reads, and the files within it.
+/// The directory for all files that a proxy reads, followed by the paths within it.
 const FOLDER: &str = "/etc/kv";
 const CONFIG_FILE: &str = "proxy.json";
 const PASSWORD_FILE: &str = "login/password";
 
-/// How long a proxy takes new clients after SIGTERM. Machines take a moment to learn that it has left the Service.
+/// How long a proxy keeps accepting clients after SIGTERM. Its removal from the Service takes a moment to
+/// propagate.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// How much longer than the longest wait of a request a proxy may take to close its clients, or stay ready without a master.
+/// Margin added to the maximum request wait. The sum limits how long a proxy drains its clients, and how long
+/// it stays ready without a master.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// How long a proxy may take to end after it has closed its clients.
+/// Time allowed for a proxy to exit after draining its clients.
 const EXIT: Duration = Duration::from_secs(5);
 
-/// The fields of `spec.podTemplate.spec` that hold for proxies and `kv-backup`, too: where pods may run, and as whom.
+/// Fields of `spec.podTemplate.spec` that also apply to proxies and `kv-backup`: those for placement and
+/// identity.
 const SHARED: [&str; 11] = [
     "dnsConfig",
     "dnsPolicy",
@@ -46,14 +50,15 @@ const SHARED: [&str; 11] = [
 ];
 
 impl Cluster {
-    /// The objects of the proxies, in the order in which they are created; none without `spec.proxy`.
+    /// Builds the proxy objects, in creation order. Empty if `spec.proxy` is unset.
     pub(super) fn proxy_objects(&self, operator_namespace: Option<&str>) -> Vec<Built> {
         let Some(proxy) = &self.spec.proxy else { return Vec::new() };
         let (name, selector) = (names::proxy(&self.name), names::proxy_selector(&self.name));
         let object = |kind, spec: Value| self.finish(kind, name.clone(), None, json!({ "spec": spec }));
         let service =
             json!({ "selector": selector, "ports": [service_port("client", names::CLIENT_PORT, "client")] });
-        // The operator dials each proxy, also one that is not ready. Istio's sidecars know a pod's address only by a headless Service.
+        // The operator connects to each proxy directly, even unready ones. Istio sidecars only learn pod
+        // addresses from headless Services.
         let mut headless = service.clone();
         names::merge(&mut headless, json!({ "clusterIP": "None", "publishNotReadyAddresses": true }));
         let mut objects = vec![
@@ -83,12 +88,14 @@ impl Cluster {
     fn proxy_template(&self, proxy: &Proxy) -> Value {
         let settings = ProxySettings::of(&self.spec, proxy);
         let patience = settings.max_wait + MARGIN;
-        // No spread constraints: for them the scheduler scores no machine that lacks one of their labels.
+        // Use anti-affinity, because with topology spread constraints the scheduler does not score Kubernetes
+        // nodes that lack one of the topology labels.
         let apart = ["kubernetes.io/hostname", ZONE].map(|key| {
             json!({ "weight": 100, "podAffinityTerm": {
                 "topologyKey": key,
                 "labelSelector": { "matchLabels": names::proxy_selector(&self.name) },
-                // Pods that an update is about to remove would push their successors onto the other machines.
+                // Ignore old pods during a rollout, or they would crowd their replacements onto the other
+                // Kubernetes nodes.
                 "matchLabelKeys": [names::TEMPLATE_HASH],
             } })
         });
@@ -143,7 +150,8 @@ impl Cluster {
                 { "name": "client", "containerPort": names::CLIENT_PORT, "protocol": "TCP" },
                 { "name": "metrics", "containerPort": names::HEALTH_PORT, "protocol": "TCP" },
             ],
-            // All proxies miss the only master at the same time, so they must stay in the Service for longer than a failover takes.
+            // With one shard, all proxies lose the master at the same time, so they must stay in the Service
+            // for longer than a failover takes.
             "readinessProbe": {
                 "httpGet": { "path": "/readyz", "port": "metrics" },
                 "periodSeconds": 1,
@@ -179,7 +187,8 @@ impl Cluster {
     }
 }
 
-/// The part of `spec.podTemplate.spec` that holds for proxies and `kv-backup`, too. Affinities to pods are about the nodes.
+/// Returns the part of `spec.podTemplate.spec` that also applies to proxies and `kv-backup`. Pod affinities
+/// apply only to KV nodes.
 pub(super) fn shared(spec: &Map<String, Value>) -> Map<String, Value> {
     let mut shared = spec.clone();
     shared.retain(|name, _| SHARED.contains(&name.as_str()));

@@ -38,7 +38,7 @@ const SPECS: [(&str, &str); 2] = [
     ),
 ];
 
-/// What a platform team adds.
+/// Typical customizations by a platform team.
 const PLATFORM: (&str, &str) = (
     "platform",
     "{shards: 1, podTemplate: {metadata: {labels: {team: a}, annotations: {example.com/scrape: 'yes'}}, spec: {\
@@ -104,7 +104,7 @@ fn backups_change_nothing_about_nodes_and_proxies_and_their_pod_is_taken_for_nei
 
 #[test]
 fn sites_add_only_the_link_and_a_switchover_changes_no_pod() {
-    // The ConfigMap keeps the spec.
+    // Skip the ConfigMap, which stores a copy of the spec.
     let objects =
         |spec: &str| Vec::from_iter(objects(spec).into_iter().filter(|built| built.kind != Kind::ConfigMap));
     let of = |primary: &str| {
@@ -168,7 +168,7 @@ fn each_shard_has_its_own_ports_of_the_machines() {
     assert_eq!(ports, [7000, 7001, 7002, 7003]);
 }
 
-/// Compares the objects with those in `testdata/`. `KV_UPDATE_GOLDEN=1` writes them anew.
+/// Compares the objects with the golden files in `testdata/`. Set `KV_UPDATE_GOLDEN=1` to regenerate them.
 #[test]
 fn objects_are_as_reviewed() {
     let folder =
@@ -206,7 +206,6 @@ fn every_field_is_one_that_the_api_knows() {
     }
 }
 
-/// The rules of the Pod Security level *restricted*.
 #[test]
 fn nodes_start_with_every_empty_value_that_the_spec_takes() {
     use kv_core::directive::{DIRECTIVES, is_fixed, parse_file, validate_spec_config};
@@ -221,6 +220,7 @@ fn nodes_start_with_every_empty_value_that_the_spec_takes() {
     }
 }
 
+/// Checks the rules of the *restricted* Pod Security level.
 #[test]
 fn pods_are_restricted() {
     for built in SPECS
@@ -256,7 +256,8 @@ fn pods_are_restricted() {
     }
 }
 
-/// While a second node takes over the data, the shard has two nodes, and one of them may go only when both are ready.
+/// While a second node takes over the data, the shard has two nodes, and neither may be evicted until both
+/// are ready.
 #[test]
 fn the_only_copy_of_data_in_memory_is_not_evicted() {
     for (spec, budget) in [
@@ -274,7 +275,7 @@ fn the_only_copy_of_data_in_memory_is_not_evicted() {
     }
 }
 
-/// The check of the spec refuses a template by names of its own. They must be those of the pods.
+/// Spec validation has its own list of reserved names, which must match those in the generated pods.
 #[test]
 fn nothing_that_a_node_needs_can_be_changed() {
     let objects = objects("{shards: 1}");

@@ -1,8 +1,8 @@
-//! Objects that the API server stores otherwise than they were written.
+//! Tests for objects that are mutated on admission.
 
 use super::*;
 
-/// Makes the fake API server keep the StatefulSet. Each PATCH replaces it, after `change` has changed it.
+/// Starts a fake API server that stores the StatefulSet. Each PATCH replaces it after applying `change`.
 async fn keeps_set(
     change: impl Fn(&mut Value) + Clone + Send + Sync + 'static,
 ) -> (Server, Arc<Mutex<Value>>) {
@@ -22,7 +22,7 @@ async fn keeps_set(
     (server, kept)
 }
 
-/// GKE Autopilot raises small requests in this way, and Kyverno adds fields to pods.
+/// Simulates GKE Autopilot raising small requests and Kyverno adding pod fields.
 fn admit(set: &mut Value) {
     let spec = &mut set["spec"]["template"]["spec"];
     spec["containers"][0]["resources"] = json!({ "requests": { "cpu": "500m" } });
@@ -74,14 +74,15 @@ async fn what_is_undone_again_and_again_is_told() {
     let (changes, _) =
         apply::changes(&provider.cluster(), &WORKLOADS, &provider.stores, &[], &provider.admitted);
     let change = changes.iter().find(|change| change.object().0 == "StatefulSet").unwrap();
-    // The change was undone before, and made again each time.
+    // Simulate earlier rounds in which the change was reverted and reapplied.
     let before = Instant::now().checked_sub(Duration::from_secs(60)).unwrap();
     for _ in 0..3 {
         let retries = &mut lock(&provider.memory).retries;
         retries.wrote(change.object(), change.digest(), change.contest().map(Error::from), before);
         retries.keep(|_| false, before);
     }
-    let expected = "StatefulSet shop-0 does not keep its .spec.replicas: something else writes it again and again; make that stop";
+    let expected = "another controller or tool keeps overwriting .spec.replicas of StatefulSet shop-0; \
+                    stop it from changing this field";
     let told = apply(&mut provider, &live).await;
     assert_eq!(told, (vec!["update StatefulSet shop-0 (spec.replicas)".into()], vec![expected.into()]));
 }

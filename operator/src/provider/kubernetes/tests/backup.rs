@@ -1,4 +1,4 @@
-//! The objects of `kv-backup`, and what is seen of its pod.
+//! Tests for the `kv-backup` objects and the observed state of its pod.
 
 use super::*;
 
@@ -63,7 +63,7 @@ async fn the_newest_pod_counts_and_an_old_image_is_named() {
     let seen = sight(std::slice::from_ref(&running));
     assert_eq!((seen.address, seen.problem), (Some(("10.0.0.9".into(), 6379)), None));
     let seen = sight(&[running, old]);
-    let expected = "pod a: its image kv:0 has no /kv-backup; name a newer release in spec.image";
+    let expected = "pod a: its image kv:0 has no /kv-backup; specify a newer release in spec.image";
     assert_eq!((seen.address, seen.problem.as_deref()), (None, Some(expected)));
     assert_eq!(seen.source, Some(("shop-backup.market.svc".into(), 6379)));
 }
@@ -91,7 +91,7 @@ async fn an_eviction_in_a_restore_is_told_until_the_template_changes() {
         let seen = provider.sight_backup();
         assert!(seen.address.is_some());
         let told =
-            seen.problem.map(|why| why.starts_with("pod a was evicted (The node was low on disk); ask"));
+            seen.problem.map(|why| why.starts_with("pod a was evicted (The node was low on disk); request"));
         assert_eq!(told, is_told.then_some(true));
     }
 }

@@ -1,4 +1,4 @@
-//! What is ordered from cert-manager, and what is taken from it.
+//! Tests for requesting certificates from cert-manager and accepting the results.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use k8s_openapi::jiff::SignedDuration;
@@ -10,7 +10,7 @@ use crate::tls::Order;
 const NODES: &str = "*.shop-nodes.market.svc";
 const CERTIFICATE: &str = "certificates/shop-tls";
 
-/// A server with these objects, by their paths.
+/// Starts a server that serves these objects, keyed by path.
 async fn with(objects: &[(&'static str, Value)]) -> (Server, KubernetesProvider) {
     let objects = BTreeMap::from_iter(objects.iter().filter(|(_, object)| !object.is_null()).cloned());
     let server = Server::start(move |method, path| match *method {
@@ -29,14 +29,15 @@ async fn order(provider: &KubernetesProvider) -> Result<(), String> {
     provider.order(&issuer, &order).await.map_err(|error| error.to_string())
 }
 
-/// The Secret `shop-tls` with a certificate for this host, and with the annotation of cert-manager for this Certificate.
+/// Builds the Secret `shop-tls` with a certificate for `host` and cert-manager's annotation for
+/// `certificate`.
 fn secret(host: &str, certificate: Option<&str>) -> Value {
     let text = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap().cert.pem();
     let annotations = certificate.map(|name| json!({ "cert-manager.io/certificate-name": name }));
     json!({ "metadata": { "name": "shop-tls", "annotations": annotations }, "data": { "tls.crt": BASE64_STANDARD.encode(text) } })
 }
 
-/// The Certificate that the operator writes, in its second generation, with this status.
+/// Returns the Certificate that the operator writes, at generation 2 and with the given status.
 async fn certificate(status: Value) -> Value {
     let (server, provider) = with(&[]).await;
     order(&provider).await.unwrap();
@@ -131,7 +132,7 @@ async fn the_cause_of_a_failed_or_late_issuing_is_told() {
         (json!([missing, renewing]), &unread, Some("no Secret")),
         (json!([ready, renewing]), &request, Some("no such Issuer")),
         (json!([ready, just_begun]), &request, None),
-        (json!([condition("Ready", "True", 1, "")]), &unread, Some("has not looked at it")),
+        (json!([condition("Ready", "True", 1, "")]), &unread, Some("has not processed it")),
     ] {
         let live = certificate(json!({ "revision": 3, "conditions": conditions })).await;
         let (_server, provider) =

@@ -1,4 +1,4 @@
-//! What keeps the data of nodes: their claims, and their memory limits.
+//! Tests for the safeguards against data loss from PVC deletion and memory limits.
 
 use super::*;
 use crate::crd::KvClusterStatus;
@@ -119,10 +119,10 @@ async fn a_limit_below_the_data_reaches_no_pod() {
         ("256Mi", ["256Mi", "256Mi"], 59, "256Mi"),
         ("256Mi", ["256Mi", "256Mi"], 40, "256Mi"),
         ("256Mi", ["256Mi", "256Mi"], 30, "48Mi"),
-        // The update has begun, and the data grow.
+        // The data grows while the update is in progress.
         ("48Mi", ["256Mi", "48Mi"], 40, "48Mi"),
         ("48Mi", ["256Mi", "48Mi"], 59, "256Mi"),
-        // A higher limit is taken back before it has reached the master, which is full.
+        // An increase is reverted before it reaches the master, which is full.
         ("64Gi", ["48Mi", "64Gi"], 40, "48Mi"),
         // A higher limit is never refused.
         ("32Mi", ["32Mi", "32Mi"], 59, "48Mi"),

@@ -1,4 +1,4 @@
-//! KvClusters that are deleted, and created again.
+//! Tests for deleting and recreating KvClusters.
 
 use super::*;
 
@@ -10,7 +10,7 @@ async fn nothing_is_made_for_a_cluster_that_is_not_there_any_more() {
     for answer in answers {
         let shown = answer.clone();
         let server = Server::start(move |_, path| (path == "kvclusters/shop").then(|| shown.clone())).await;
-        // The cluster's Secret is gone already, too.
+        // The cluster's Secret has already been deleted as well.
         let provider = provider(&server, &[], &[]);
         lock(&provider.memory).passwords.auth = None;
         let applied = provider.apply(&WORKLOADS).await;
@@ -20,7 +20,7 @@ async fn nothing_is_made_for_a_cluster_that_is_not_there_any_more() {
     }
 }
 
-/// Kubernetes collects the objects of the deleted cluster sooner or later.
+/// Kubernetes eventually garbage collects the deleted cluster's objects.
 #[tokio::test]
 async fn a_cluster_that_is_made_again_waits_for_what_was_left() {
     let owner = |kind: &str| json!({ "ownerReferences": [{ "apiVersion": "v1", "kind": kind, "name": "shop", "uid": "older" }] });
@@ -35,7 +35,7 @@ async fn a_cluster_that_is_made_again_waits_for_what_was_left() {
     }
 }
 
-/// With `--cascade=orphan`, Kubernetes takes the owner away before the watches show it.
+/// With `--cascade=orphan`, Kubernetes removes the owner reference before the watches show it.
 #[tokio::test]
 async fn a_pending_change_gives_no_object_back_to_a_deleted_cluster() {
     let deleted = object(&json!({ "deletionTimestamp": "2026-01-01T00:00:00Z" }));
@@ -49,7 +49,7 @@ async fn a_pending_change_gives_no_object_back_to_a_deleted_cluster() {
     }
 }
 
-/// The watches still show the StatefulSet, and its pod as if it stayed.
+/// The watches still show the StatefulSet, and its pod is not terminating yet.
 #[tokio::test]
 async fn the_nodes_of_a_removed_shard_are_leaving_from_the_moment_of_its_deletion() {
     use kv_core::plan::Presence::{Leaving, Running};

@@ -1,8 +1,8 @@
-//! Pods that are restarted.
+//! Tests for restarting pods by eviction or deletion.
 
 use super::*;
 
-/// An answer to an eviction: status code and message.
+/// The status code and message of an eviction response.
 type Refusal = (u16, &'static str);
 
 const FORBIDDEN: &str = "pods \"shop-0-0\" is forbidden: User \"u\" cannot create resource \"pods/eviction\" in API group \"\" in the namespace \"market\"";
@@ -11,7 +11,7 @@ async fn refusing(refused: Refusal) -> Server {
     refusing_as_seen(refused, "7").await
 }
 
-/// Refuses evictions, and shows pods at this version.
+/// Starts a server that rejects evictions and returns pods with this resource version.
 async fn refusing_as_seen((code, message): Refusal, version: &'static str) -> Server {
     Server::start(move |method, path| {
         if let Some(name) = path.strip_prefix("pods/").filter(|_| *method == Method::GET) {
@@ -45,21 +45,21 @@ async fn only_an_outdated_pod_is_replaced_and_only_as_it_was_seen() {
         assert!(provider.replace(node, Template::Stuck).await.unwrap());
         assert!(provider.replace(node, Template::Current).await.unwrap());
     }
-    // A stuck pod that has become ready stays.
+    // A stuck pod that has since become ready is not deleted.
     assert_eq!(nodes.map(|node| count(&server, node)), [(0, 0), (0, 1), (0, 0), (0, 0)]);
     let delete = server.body(&Method::DELETE, "pods/shop-0-1");
     assert_eq!(delete["preconditions"], json!({ "uid": "p1", "resourceVersion": "7" }));
     for node in nodes {
         assert!(provider.replace(node, Template::Outdated).await.unwrap());
     }
-    // A pod that runs is evicted, and a pod that is up to date stays.
+    // A running outdated pod is evicted, and an up-to-date pod is left alone.
     assert_eq!(nodes.map(|node| count(&server, node)), [(1, 0), (0, 1), (0, 0), (0, 0)]);
     let eviction = server.body(&Method::POST, "pods/shop-0-0/eviction");
     assert_eq!(eviction["deleteOptions"]["preconditions"], json!({ "uid": "p0" }));
     assert_eq!((&eviction["kind"], &eviction["metadata"]["name"]), (&json!("Eviction"), &json!("shop-0-0")));
 }
 
-/// An eviction that fails by its preconditions still takes from the disruption budget.
+/// An eviction that fails its preconditions still consumes the disruption budget.
 #[tokio::test]
 async fn a_pod_that_has_changed_since_it_was_seen_costs_no_budget() {
     let server = refusing_as_seen((0, ""), "8").await;
@@ -82,7 +82,8 @@ async fn a_pod_that_its_budget_keeps_is_asked_for_again_when_that_changes() {
     assert_eq!(provider.sight().await.unwrap().problems, [], "it may go in a moment");
 }
 
-/// The role in an older chart permits no evictions, and nobody can evict a pod that two disruption budgets select.
+/// The role in older charts does not allow evictions, and a pod selected by two disruption budgets cannot be
+/// evicted at all.
 #[tokio::test]
 async fn a_pod_that_nobody_can_evict_is_deleted() {
     let several =

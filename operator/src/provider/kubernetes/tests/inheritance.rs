@@ -1,4 +1,4 @@
-//! Secrets that are deleted, and what a KvCluster gets from a former one of its name.
+//! Tests for restoring deleted Secrets and inheriting objects from a previous KvCluster with the same name.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,7 +8,7 @@ use crate::tls::{Goal, Order, OwnCa, State};
 
 const FORMER: &str = "former";
 
-/// The Secrets of a fake API server by name, and the path of an object that may not be patched.
+/// A fake API server's Secrets, keyed by name, and an optional path for which patches are forbidden.
 #[derive(Clone, Default)]
 struct Secrets(Arc<Mutex<BTreeMap<String, Value>>>, Option<&'static str>);
 
@@ -52,7 +52,7 @@ fn kv_cluster(spec: &str) -> KvCluster {
     KvCluster { metadata: serde_json::from_value(metadata).unwrap(), ..testing::with_spec(spec) }
 }
 
-/// The objects that an operator has made for a cluster with this UID, of one kind.
+/// Returns the objects of one kind that the operator would create for a cluster with this UID.
 fn made(object: &KvCluster, uid: &str, kind: Kind) -> Vec<Value> {
     let has_tls = object.spec.tls.is_some();
     let cluster = Cluster { uid: uid.into(), has_tls, ..Cluster::of(object, "kv:1").unwrap() };
@@ -78,7 +78,7 @@ async fn run(provider: KubernetesProvider, object: &KvCluster) -> (KubernetesPro
     (provider, identity)
 }
 
-/// Has a cluster with TLS make its Secrets.
+/// Reconciles a TLS cluster so that its Secrets are created.
 async fn with_tls(server: &Server, object: &KvCluster, claims: &[Value]) -> State {
     use crate::provider::TlsProvider;
     let mut provider = started(server, object, &[], &[]);
@@ -265,7 +265,7 @@ async fn pods_that_are_restored_before_their_stateful_set_keep_their_uid() {
     }
 }
 
-/// Kubernetes takes the owner away before the operator hears of the deletion.
+/// Kubernetes removes the owner reference before the operator sees the deletion.
 #[tokio::test]
 async fn a_cluster_that_is_being_deleted_adopts_nothing() {
     let deleted = object(&json!({ "deletionTimestamp": "2026-01-01T00:00:00Z" }));

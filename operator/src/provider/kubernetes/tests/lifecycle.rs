@@ -1,10 +1,10 @@
-//! What is written for a paused or hibernated cluster, for update windows, and for a restart.
+//! Tests the writes made for pausing, hibernation, update windows and restarts.
 
 use super::*;
 
 const VOLUME: &str = "storage: {volume: {size: 1Gi, retention: Delete}}";
 
-/// A window that is open for one minute in four years.
+/// A window that opens for one minute every four years.
 const CLOSED: &str = "updates: {windows: [{start: '0 0 29 2 *', duration: 1m}]}";
 
 fn specify(provider: &KubernetesProvider, fields: &str) {

@@ -1,4 +1,4 @@
-//! Access from outside the pods' network.
+//! Tests for access from outside the pod network.
 
 use kv_core::plan::Condition;
 
@@ -15,7 +15,7 @@ pub(super) fn service(name: &str, kind: &str, ingress: Value) -> Value {
     })
 }
 
-/// A cluster whose only pod, `shop-0-0`, runs on the machine `m`.
+/// A cluster whose only pod, `shop-0-0`, runs on Kubernetes node `m`.
 pub(super) fn exposed(server: &Server, external: Value, services: &[Value]) -> KubernetesProvider {
     let mut pod = pod(0, &names::selector("shop", Some(0)), "True");
     let port = |name: &str, port: u16| json!({ "name": name, "containerPort": 1, "hostPort": port });
@@ -31,7 +31,7 @@ pub(super) fn exposed(server: &Server, external: Value, services: &[Value]) -> K
     provider
 }
 
-/// The external address of the node in words, and the condition.
+/// Returns the node's external address as a string, and the Exposed condition.
 pub(super) async fn seen(provider: &KubernetesProvider) -> (Option<String>, Condition) {
     let mut sighting = provider.sight().await.unwrap();
     let external = sighting.nodes.remove(0).address.unwrap().external;
@@ -94,7 +94,7 @@ async fn ports_of_machines_come_with_the_address_that_the_spec_prefers() {
         (json!({ "type": "NodePort", "machineAddress": "InternalIP" }), &machines, "10.0.0.1 30001 30002", 4),
         (json!({ "type": "NodePort" }), &[], "10.0.0.1 30001 30002", 1),
         (json!({ "type": "NodePort" }), &many, "192.0.2.1 30001 30002", 1),
-        // A pod keeps its ports until it is renewed.
+        // A pod keeps its ports until it is recreated.
         (json!({ "type": "HostPort", "firstPort": 8000 }), &machines, "192.0.2.1 7000 7001", 4),
     ] {
         let mut provider = exposed(&server, external, &services);

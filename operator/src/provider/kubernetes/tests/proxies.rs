@@ -1,4 +1,4 @@
-//! The objects of `spec.proxy`, and what is seen of its pods.
+//! Tests for the `spec.proxy` objects and the observed state of proxy pods.
 
 use super::*;
 
@@ -77,7 +77,7 @@ async fn pods_are_seen_as_proxies_and_an_old_image_is_named() {
     assert_eq!((sighting.nodes.len(), proxies.instances.len()), (0, 2));
     assert_eq!(proxies.instances[0].address, Some(("10.0.0.8".into(), 6379)));
     assert!(proxies.rollout.is_some() && proxies.outage.is_none());
-    let expected = "proxy shop-proxy-b: its image kv:0 has no /kv-proxy; name a newer release in spec.proxy.image or spec.image";
+    let expected = "proxy shop-proxy-b: its image kv:0 has no /kv-proxy; specify a newer release in spec.proxy.image or spec.image";
     assert_eq!(sighting.problems.iter().map(|problem| &problem.message).collect::<Vec<_>>(), [expected]);
 
     provider.stores.proxies = store_by(names::PROXY_OF, &[old]);
@@ -95,7 +95,7 @@ async fn proxies_on_one_machine_or_on_a_lost_one_are_named() {
     for (places, is_shared, problem) in [
         ([("m", "1"), ("m", "1")], true, None),
         ([("m", "1"), ("m", "2")], false, None),
-        ([("m", "1"), ("lost", "1")], false, Some("proxy b: its machine lost is not Ready")),
+        ([("m", "1"), ("lost", "1")], false, Some("proxy b: its Kubernetes node lost is not Ready")),
     ] {
         let pods = ["a", "b"].into_iter().zip(places).map(|(name, (machine, template))| {
             let mut pod = proxy_pod(name, "True", &json!({ "running": {} }), &json!({}));
@@ -106,7 +106,7 @@ async fn proxies_on_one_machine_or_on_a_lost_one_are_named() {
         provider.stores.proxies = store_by(names::PROXY_OF, &pods.collect::<Vec<_>>());
         let sighting = provider.sight().await.unwrap();
         let names_machine =
-            |it: &kv_core::plan::Condition| it.message.starts_with("all proxies are on the machine m:");
+            |it: &kv_core::plan::Condition| it.message.starts_with("all proxies are on Kubernetes node m:");
         assert_eq!(sighting.conditions.iter().any(names_machine), is_shared, "{places:?}");
         assert_eq!(sighting.problems.first().map(|problem| problem.message.as_str()), problem);
     }

@@ -1,4 +1,4 @@
-//! Labels and annotations that pods and volumes get while they are in use.
+//! Tests for in-place updates of labels and annotations on pods and PVCs.
 
 use super::*;
 use crate::crd::Metadata;

@@ -1,9 +1,10 @@
-//! Services for clients that do not know Redis Cluster.
+//! Tests for the Services used by non-cluster-aware clients.
 
 use super::*;
 use crate::crd::KvCluster;
 
-/// What `Cluster::of` concludes from the number of shards in the spec and the slots in the status.
+/// Returns the `is_whole` value that `Cluster::of` derives from the spec's shard count and the status's
+/// slots.
 fn whole(shards: u16, slots: &[&[&str]]) -> Option<bool> {
     let shown: Vec<_> = slots
         .iter()

@@ -1,4 +1,4 @@
-//! Load balancers that have their address before they work.
+//! Tests for load balancers that get an address before they route traffic.
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::SignedDuration;
@@ -11,7 +11,7 @@ fn ago(minutes: i64) -> String {
     (Timestamp::now() - SignedDuration::from_mins(minutes)).to_string()
 }
 
-/// A Service as the watch keeps it. It was made a day ago, and got its address so many minutes ago.
+/// A cached Service that was created a day ago and got its address `minutes` ago.
 fn balanced(name: &str, minutes: i64) -> Value {
     let mut object = service(name, "LoadBalancer", json!([{ "hostname": "lb.example.net" }]));
     let managers = json!([
@@ -56,7 +56,7 @@ async fn a_node_settles_after_its_address_and_its_start_whichever_operator_looks
         if let Some(awaited) = awaited {
             assert_eq!(condition.reason, "Settling");
             assert!(
-                condition.message.contains(&format!("may not reach {awaited} before 20")),
+                condition.message.contains(&format!("may not be able to reach {awaited} before 20")),
                 "{condition:?}"
             );
         }
@@ -68,7 +68,7 @@ const GROWN: [Workload; 2] = [Workload { shard: 0, nodes: 1 }, Workload { shard:
 #[tokio::test]
 async fn a_new_shard_gets_its_pods_after_its_address() {
     let mut pending = service("shop-1-0-external", "LoadBalancer", json!([]));
-    // In the future, so that the wait does not end on a slow machine.
+    // Use a future timestamp so that the wait cannot expire on a slow host.
     pending["metadata"]["creationTimestamp"] = json!(ago(-60));
     for (new, writes) in [(pending, 0), (balanced("shop-1-0-external", 90), 1)] {
         let server = Server::start(|_, _| None).await;
@@ -79,7 +79,7 @@ async fn a_new_shard_gets_its_pods_after_its_address() {
             ["shop-0", "shop-1"].map(|set| server.count(&Method::PATCH, &format!("statefulsets/{set}")));
         assert_eq!(written, [1, writes]);
         let condition = seen(&provider).await.1;
-        assert_eq!(condition.message.contains("Service shop-1-0-external waits"), writes == 0);
+        assert_eq!(condition.message.contains("Service shop-1-0-external is waiting"), writes == 0);
         assert_eq!(condition.status, writes == 1);
     }
 }

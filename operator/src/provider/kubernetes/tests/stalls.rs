@@ -1,4 +1,4 @@
-//! The Lease while the API server is slow or away. Time is simulated.
+//! Tests for leader election with a slow or unreachable API server, using simulated time.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -15,8 +15,8 @@ use crate::provider::tenure::LASTS;
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A client of an API server with one Lease. `delays` has the number of a request, and says how long it takes until the
-/// request has its effect, and then until it is answered.
+/// Returns a client for a fake API server with one Lease. `delays` maps a request number to the delay before
+/// the request takes effect and the further delay before the response.
 fn client(delays: impl Fn(usize) -> (Duration, Duration) + Send + 'static) -> Client {
     let stored = Arc::new(Mutex::new(json!({ "metadata": { "name": "l", "resourceVersion": "0" } })));
     let mut count = 0;
@@ -64,7 +64,7 @@ async fn the_lease_outlasts_lost_requests_lost_answers_and_a_slow_server() {
     }
 }
 
-/// Reports when an operator ends acting, and how old its tenure was then.
+/// Reports when an operator stops being the leader, along with the time since its last renewal.
 struct Acting(Held, mpsc::UnboundedSender<Option<Duration>>);
 
 impl Drop for Acting {

@@ -19,7 +19,7 @@ async fn a_vote_is_kept_once_and_an_older_one_is_refused() {
             live["metadata"]["annotations"] = json!({ "kvcluster.io/witness-vote": vote });
         }
         match *method {
-            // The first attempt meets another write.
+            // The first attempt conflicts with another write.
             Method::PATCH if tries.fetch_add(1, Ordering::SeqCst) == 0 => Some(refusal(409, "changed")),
             _ => Some((200, live)),
         }
@@ -33,14 +33,14 @@ async fn a_vote_is_kept_once_and_an_older_one_is_refused() {
     assert_eq!(body["metadata"]["resourceVersion"], "7");
     let text = body["metadata"]["annotations"]["kvcluster.io/witness-vote"].as_str().unwrap().to_owned();
     assert_eq!(provider.sight().await.unwrap().votes.get(&0), Some(&vote(18)));
-    // Another operator reads the vote from there.
+    // Another operator would read the vote from the annotation.
     *lock(&kept) = Some(text);
     assert!(provider.vote(0, vote(17)).await.is_err());
     assert!(provider.vote(0, vote(18)).await.is_ok(), "the same one again");
     assert_eq!(server.count(&Method::PATCH, "statefulsets/shop-0"), 2);
 }
 
-/// Users delete a StatefulSet with `--cascade=orphan` to change a field that cannot be changed otherwise.
+/// Users delete a StatefulSet with `--cascade=orphan` to change an immutable field.
 #[tokio::test]
 async fn a_vote_is_in_the_stateful_set_that_is_made_again_and_stays_there() {
     const VOTE: &str = "kvcluster.io/witness-vote";
@@ -58,7 +58,7 @@ async fn a_vote_is_in_the_stateful_set_that_is_made_again_and_stays_there() {
     let made = server.body(&Method::PATCH, "statefulsets/shop-0");
     assert_eq!(made["metadata"]["annotations"][VOTE], seen["metadata"]["annotations"][VOTE]);
 
-    // A later apply lacks the vote, and so would remove it.
+    // A later apply does not include the vote, and would normally remove it.
     lock(&server.requests).clear();
     seen["metadata"]["ownerReferences"] = made["metadata"]["ownerReferences"].clone();
     provider.stores.sets = store(&[seen.clone()]);
@@ -68,7 +68,7 @@ async fn a_vote_is_in_the_stateful_set_that_is_made_again_and_stays_there() {
     assert_eq!(server.count(&Method::PATCH, "statefulsets/shop-0"), 2);
 }
 
-/// A fake API server with one Lease and one StatefulSet, and the Lease that it holds.
+/// Starts a fake API server with one Lease and one StatefulSet. Also returns the stored Lease.
 async fn keeps_lease(lease: Value) -> (Server, Arc<Mutex<Value>>) {
     let kept = Arc::new(Mutex::new(lease));
     let shown = Arc::clone(&kept);
@@ -106,7 +106,7 @@ async fn a_vote_does_not_count_once_another_operator_acts() {
     provider.vote(0, vote).await.unwrap();
     lock(&kept)["holderIdentity"] = json!("elsewhere");
     let error = provider.vote(0, vote).await.unwrap_err().to_string();
-    assert!(error.contains("another operator acts"), "{error}");
+    assert!(error.contains("another operator is now the leader"), "{error}");
 }
 
 #[tokio::test]
@@ -127,7 +127,7 @@ async fn an_operator_that_was_replaced_meanwhile_is_not_the_one_that_it_was() {
         lost = lease.hold() => panic!("{lost}"),
         () = renewed => {}
     }
-    // Another operator came and went, and this one remembers the Lease from before.
+    // Another operator acquired and released the Lease, while this one still has the old handle.
     lock(&kept)["holderIdentity"] = json!("");
     let again = acquire(&server, "here").await;
     assert!(!lease.confirm().await.unwrap());

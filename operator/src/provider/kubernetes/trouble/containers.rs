@@ -1,4 +1,4 @@
-//! Diagnoses a pod by the states of its containers.
+//! Diagnoses a pod from its container states.
 
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated, ContainerStatus, Pod};
 use kube::ResourceExt;
@@ -11,10 +11,10 @@ use crate::crd::template::NODE;
 /// A container that ran for longer than this is not in a crash loop. The kubelet resets its back-off after the same time.
 const LONG_SECONDS: i64 = 600;
 
-/// The most characters of a container's last line of output that a message shows.
+/// Maximum number of characters quoted from a container's last line of output.
 const LAST_WORDS: usize = 600;
 
-/// The trouble of a pod, if the state of a container shows one.
+/// Returns the problem indicated by a pod's container states, if any.
 pub(super) fn trouble(cluster: &Cluster, pod: &Pod) -> Option<Trouble> {
     let status = pod.status.as_ref()?;
     if let Some(why) = status.message.as_ref().filter(|_| status.phase.as_deref() == Some("Failed")) {
@@ -36,7 +36,7 @@ pub(super) fn trouble(cluster: &Cluster, pod: &Pod) -> Option<Trouble> {
         match reason {
             "" | "ContainerCreating" | "PodInitializing" => None,
             "CrashLoopBackOff" => {
-                let why = format!("`kubectl logs -p {}` tells why", log_of(pod, container));
+                let why = format!("see `kubectl logs -p {}`", log_of(pod, container));
                 Some(Trouble::lasting(Kind::Ending, why))
             }
             "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName"
@@ -71,13 +71,14 @@ fn all(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     first.into_iter().chain(then).flatten()
 }
 
-/// The last end of a container: the present state, or the one before its restart.
+/// Returns a container's most recent termination, from its current or previous state.
 fn last_end(container: &ContainerStatus) -> Option<&ContainerStateTerminated> {
     let states = [&container.state, &container.last_state].into_iter().flatten();
     states.into_iter().find_map(|state| state.terminated.as_ref())
 }
 
-/// Whether a pod has been ready since its container's restart. In that case the last end does not explain why it is not ready now.
+/// Whether a pod has been ready since its container restarted. If so, the last termination does not explain
+/// why it is unready now.
 fn has_been_ready(pod: &Pod, container: &ContainerStatus) -> bool {
     let running = container.state.as_ref().and_then(|state| state.running.as_ref());
     let started = running.and_then(|running| running.started_at.as_ref());
@@ -94,10 +95,10 @@ fn keeps_ending(container: &ContainerStatus, ended: &ContainerStateTerminated) -
     container.restart_count >= 2 && lived.is_some_and(|lived| lived < LONG_SECONDS)
 }
 
-/// The memory limit of a container that exceeded it, and the fields to change.
+/// Explains an OOM kill: the container's memory limit and the fields to change.
 fn memory(cluster: &Cluster, pod: &Pod, container: &str) -> String {
     if container != NODE {
-        return format!("its container {container} needs more; raise its memory in spec.podTemplate");
+        return format!("its container {container} needs more memory; raise it in spec.podTemplate");
     }
     let mut containers = containers(pod).into_iter().filter(|one| one.name == container);
     let limit = containers.find_map(|one| one.resources?.limits?.remove("memory"));
@@ -112,14 +113,15 @@ fn memory(cluster: &Cluster, pod: &Pod, container: &str) -> String {
             limit.0
         ),
         (None, _) => {
-            "its machine has too little memory; set spec.resources.requests.memory to what a node needs, and \
-             spec.config.maxmemory below that"
+            "its Kubernetes node has too little memory; set spec.resources.requests.memory to what a KV \
+             node needs, and spec.config.maxmemory below that"
                 .to_owned()
         }
     }
 }
 
-/// Names the field of the spec whose flag a node of the first release does not know.
+/// Detects a node from the first release failing on an unknown flag, and names the spec field that added the
+/// flag.
 fn too_old(ended: &ContainerStateTerminated) -> Option<String> {
     let line = ended.message.as_deref()?.lines().find(|line| line.contains("is no directive"))?;
     let flags = [("--kv-tls-file", "spec.tls"), ("--kv-external-", "spec.service.external")];
@@ -145,6 +147,6 @@ fn last_words(pod: &Pod, container: &ContainerStatus, ended: &ContainerStateTerm
             let start: String = line.chars().take(LAST_WORDS).collect();
             format!("{how}: {start} ... (`kubectl logs -p {}` has the rest)", log_of(pod, container))
         }
-        None => format!("{how}; `kubectl logs -p {}` tells more", log_of(pod, container)),
+        None => format!("{how}; see `kubectl logs -p {}`", log_of(pod, container)),
     }
 }

@@ -1,5 +1,6 @@
-//! Asks the API server for causes that the watched objects do not show: events of StatefulSets, volumes and pods, and whether a
-//! Secret exists. Requests are sent only while a pod is in trouble, and each question is repeated after 10 to 60 seconds.
+//! Diagnostic queries ("questions") for causes that the watched objects do not show: the events for
+//! StatefulSets, PVCs and pods, and whether a Secret exists. Queries are only sent while a pod has a problem,
+//! and are repeated every 10 to 60 seconds.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,98 +18,99 @@ use tokio::time::timeout;
 use super::super::lock;
 use super::super::secrets::PASSWORD_KEY;
 
-/// A pod that is missing for less than this time is being replaced.
+/// A pod that has been missing for less than this is probably just being replaced.
 const FIRST: Duration = Duration::from_secs(3);
 
-/// The time until a question is asked again. It doubles each time, but for a Secret, whose fix should show soon.
+/// Initial interval between repeats of a query. It doubles each time, except for Secrets, where a fix should
+/// be noticed quickly.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// The longest time until a question is asked again.
+/// Maximum interval between repeats of a query.
 const AGAIN_MOST: Duration = Duration::from_secs(60);
 
-/// The time limit of a request.
+/// Request timeout.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// The most events that one request returns.
+/// Maximum number of events per request.
 const EVENTS: u32 = 200;
 
-/// The subject of a question.
+/// The subject of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum About {
     /// Whether a Secret holds a password.
     Secret,
-    /// Why a StatefulSet has no pod of this name.
+    /// Why a StatefulSet has not created a pod.
     Set,
-    /// Why a volume is not there.
+    /// Why a PVC is not bound.
     Claim,
-    /// Why a pod does not start on its machine.
+    /// Why a scheduled pod is not starting.
     Pod,
 }
 
-/// A question to the API server.
+/// A diagnostic query to the API server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Question {
     about: About,
     /// UID of the object, or the name of a Secret.
     object: String,
-    /// Generation of the object, so that a change of its spec makes a new question.
+    /// Generation of the object, so that a spec change starts a new query.
     generation: Option<i64>,
-    /// The pod that waits for the object; empty for a Secret, which all pods use.
+    /// The pod that is waiting for the object. Empty for a Secret, which all pods use.
     pod: String,
 }
 
 impl Question {
-    /// Asks why a pod still waits for an object.
+    /// Creates a query for why a pod is still waiting for an object.
     #[must_use]
     pub fn of(about: About, object: &ObjectMeta, pod: &str) -> Self {
         let uid = object.uid.clone().unwrap_or_default();
         Self { about, object: uid, generation: object.generation, pod: pod.to_owned() }
     }
 
-    /// Asks whether a Secret with a password exists.
+    /// Creates a query for whether a Secret exists and contains a password.
     #[must_use]
     pub fn secret(name: &str) -> Self {
         Self { about: About::Secret, object: name.to_owned(), generation: None, pod: String::new() }
     }
 }
 
-/// The answer to a question.
+/// The result of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// No fault is known.
+    /// No problem was found.
     Fine,
     /// The pod's image is being pulled.
     Pulling,
-    /// The fault, in the words of Kubernetes.
+    /// The problem, as reported by Kubernetes.
     Wrong(String),
-    /// The operator lacks the right to read events.
+    /// The operator is not allowed to read events.
     Hidden,
 }
 
-/// Answers by their question.
+/// Results keyed by query.
 pub type Answers = BTreeMap<Question, Answer>;
 
-/// The open questions of a cluster, with their last answers.
+/// A cluster's active queries and their latest results.
 #[derive(Debug, Default)]
 pub struct Inquiry(Mutex<BTreeMap<Question, Asked>>);
 
 #[derive(Debug)]
 struct Asked {
-    /// When the next request is due, and the time from then to the one after it.
+    /// When the next request is due, and the interval after that.
     next: Instant,
     again: Duration,
     answer: Option<Answer>,
 }
 
 impl Inquiry {
-    /// The answers to all open questions that have one.
+    /// Returns the available results of the active queries.
     #[must_use]
     pub fn answers(&self) -> Answers {
         let asked = lock(&self.0);
         asked.iter().filter_map(|(question, asked)| Some((question.clone(), asked.answer.clone()?))).collect()
     }
 
-    /// Replaces the open questions. Those that were open before keep their answers and their times.
+    /// Replaces the set of active queries. Existing ones keep their results and schedules.
     pub fn want(&self, questions: Vec<Question>, now: Instant) {
         let mut asked = lock(&self.0);
         asked.retain(|question, _| questions.contains(question));
@@ -143,7 +145,7 @@ impl Inquiry {
     }
 }
 
-/// The API server's answer; `None` after an error that may pass.
+/// Runs a query. Returns `None` on an error that may be transient.
 async fn answer(client: &Client, namespace: &str, question: &Question) -> Option<Answer> {
     let answer = if question.about == About::Secret {
         let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
@@ -162,7 +164,8 @@ async fn answer(client: &Client, namespace: &str, question: &Question) -> Option
 
 fn of_secret(secret: Option<&Secret>) -> Answer {
     let Some(secret) = secret else {
-        let text = format!("does not exist; create it with the key {PASSWORD_KEY}, or name another one");
+        let text =
+            format!("does not exist; create it with the key {PASSWORD_KEY}, or reference another Secret");
         return Answer::Wrong(text);
     };
     let value = secret.data.as_ref().and_then(|data| data.get(PASSWORD_KEY));
@@ -172,7 +175,7 @@ fn of_secret(secret: Option<&Secret>) -> Answer {
     }
 }
 
-/// Draws the answer to a question from events.
+/// Derives a query's result from events.
 #[must_use]
 pub fn judge(question: &Question, mut events: Vec<Event>) -> Answer {
     let is_of =
@@ -191,7 +194,7 @@ pub fn judge(question: &Question, mut events: Vec<Event>) -> Answer {
     wrong.map_or(Answer::Fine, Answer::Wrong)
 }
 
-/// The time at which an event was last seen. Kubernetes' components write it into three different fields.
+/// Returns when an event was last seen. Kubernetes components use three different fields for this.
 fn time(event: &Event) -> Option<Timestamp> {
     let series = event.series.as_ref().map(|series| series.last_observed_time.0);
     let last = event.deprecated_last_timestamp.as_ref().map(|time| time.0);
@@ -216,16 +219,16 @@ fn not_made(pod: &str, events: &[Event]) -> Option<String> {
     Some(why.to_owned())
 }
 
-/// The cause from the newest failure of a volume. Events of type Normal are skipped, since each new attempt writes some; but a missing
-/// default StorageClass is told by one of them, `FailedBinding`.
+/// Returns the cause of a PVC's latest failure. Normal events are skipped because every retry emits some. The
+/// exception is `FailedBinding`, which reports a missing default StorageClass.
 fn not_bound(events: &[Event]) -> Option<String> {
     let failed = events.iter().find(|event| is_warning(event));
     let none = || events.iter().find(|event| event.reason.as_deref() == Some("FailedBinding"));
     failed.or_else(none).map(|event| note(event).to_owned())
 }
 
-/// The newest failure since the kubelet last got as far as the image. The kubelet also writes a summary every two minutes, which lacks
-/// the cause; an older event is better.
+/// Returns the latest failure since the kubelet last reached the image pull. Prefers an older event to the
+/// summary that the kubelet emits every two minutes, which omits the cause.
 fn not_started(events: &[Event]) -> Option<String> {
     const GOES_ON: [&str; 4] = ["Pulling", "Pulled", "Created", "Started"];
     let goes_on = |event: &&Event| !event.reason.as_deref().is_some_and(|reason| GOES_ON.contains(&reason));

@@ -1,7 +1,8 @@
-//! Diagnoses pods that are not made, do not start or keep crashing. Each message names the cause and the remedy.
+//! Diagnoses pods that are not created, fail to start or keep crashing. Each message gives the cause and the
+//! fix.
 //!
-//! This module is pure: it reads the objects that the operator watches. A cause that only events or a Secret show becomes a
-//! [`Question`], which `inquiry` sends to the API server.
+//! This module is pure and only reads watched objects. If a cause is only visible in events or a Secret, it
+//! produces a [`Question`], which `inquiry` sends to the API server.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,29 +24,31 @@ mod tests;
 
 use inquiry::{About, Answer, Answers, Question};
 
-/// The time that a pod has for starting. A younger pod without a machine, a volume or a container is no fault.
+/// Startup grace period. Until then, a pod may be unscheduled or lack a volume or container without being
+/// reported as a problem.
 const PATIENCE_SECONDS: i64 = 30;
 
-/// Most pods have a running container by this age. Questions are asked only about older ones.
+/// Most pods have a running container by this age, so only older pods trigger queries.
 const PROMPT_SECONDS: i64 = 5;
 
-/// The most pods that a message names, the most messages, and the most pods that questions are asked about at a time.
+/// Limit on pods listed per message, on the number of messages, and on pods queried at a time.
 const SHOWN: usize = 3;
 
 /// The diagnosis of a cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// Faults that do not go away by themselves.
+    /// Problems that will not resolve on their own.
     pub problems: Vec<Problem>,
-    /// Delays that are a normal part of starting, so far.
+    /// Delays that are still normal during startup.
     pub waits: Vec<Problem>,
-    /// Questions whose answers the next look needs. Answered questions are among them as long as their pod is in trouble.
+    /// Queries needed for the next diagnosis. Answered queries stay in the list as long as their pod has a
+    /// problem.
     pub questions: Vec<Question>,
     /// The StatefulSets whose pods the API server refuses.
     pub refused: Vec<String>,
 }
 
-/// The objects of a cluster, and the answers to former questions.
+/// A cluster's objects and the results of earlier queries.
 struct Scene<'a> {
     cluster: &'a Cluster,
     pods: Vec<Arc<Pod>>,
@@ -55,7 +58,7 @@ struct Scene<'a> {
     now: Timestamp,
 }
 
-/// Diagnoses a cluster. `hidden` are its pods that the watches do not show.
+/// Diagnoses a cluster. `hidden` lists its pods that are missing from the watches.
 #[must_use]
 pub fn look(
     cluster: &Cluster,
@@ -71,7 +74,8 @@ pub fn look(
     Scene { cluster, pods, sets, claims, answers, now }.findings()
 }
 
-/// The kinds of trouble. Each has a reason for programs, and words that stand between the pod's name and the cause.
+/// Kinds of pod problems. Each has a machine-readable reason and a phrase that goes between the pod name and
+/// the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Refused,
@@ -87,33 +91,35 @@ enum Kind {
 }
 
 impl Kind {
-    /// The reason, the words for one pod, and the words for several pods.
+    /// Returns the reason and the singular and plural phrases.
     fn words(self) -> (&'static str, &'static str, &'static str) {
-        let start = ("does not start", "do not start");
+        let start = ("cannot start", "cannot start");
         let (reason, (one, many)) = match self {
             Self::Refused => ("PodRefused", ("cannot be created", "cannot be created")),
-            Self::NoMachine => ("Unschedulable", ("finds no machine", "find no machine")),
-            Self::NoVolume => ("VolumeNotBound", ("waits for its volume", "wait for their volumes")),
+            Self::NoMachine => ("Unschedulable", ("cannot be scheduled", "cannot be scheduled")),
+            Self::NoVolume => {
+                ("VolumeNotBound", ("is waiting for its volume", "are waiting for their volumes"))
+            }
             Self::NoSecret => ("SecretMissing", start),
             Self::NotMounted => ("MountFailed", start),
             Self::NoImage => ("ImageNotPulled", start),
-            Self::Pulling => ("PullingImage", ("pulls its image", "pull their image")),
+            Self::Pulling => ("PullingImage", ("is pulling its image", "are pulling their image")),
             Self::NotStarting => ("PodNotStarting", start),
-            Self::Ending => ("CrashLoop", ("ends again and again", "end again and again")),
+            Self::Ending => ("CrashLoop", ("keeps crashing", "keep crashing")),
             Self::OutOfMemory => ("OOMKilled", ("ran out of memory", "ran out of memory")),
         };
         (reason, one, many)
     }
 }
 
-/// The trouble of one pod.
+/// A problem with one pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Trouble {
     kind: Kind,
-    /// Cause and remedy. Pods with the same trouble have the same text, so that one message can name them all. The text stays the same
-    /// as long as the trouble does, unlike the kubelet's messages, which change with every attempt.
+    /// The cause and the fix. The text is identical for pods with the same problem, so that one message can
+    /// list them all. Unlike the kubelet's messages, it does not change between retries.
     why: String,
-    /// Whether the trouble is a normal part of starting, so far.
+    /// Whether this is still a normal startup delay.
     passing: bool,
 }
 
@@ -122,7 +128,7 @@ impl Trouble {
         Self { kind, why: why.into(), passing: false }
     }
 
-    /// The trouble as a sentence. It names the first few pods and counts the others.
+    /// Formats the problem as a message that lists the first few pods and counts the rest.
     fn told(&self, pods: &[String]) -> Problem {
         let (reason, one, many) = self.kind.words();
         let shown = pods.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
@@ -140,7 +146,7 @@ impl Trouble {
 #[derive(Default)]
 struct Known {
     trouble: Option<Trouble>,
-    /// The questions that the diagnosis rests on, or waits for.
+    /// The queries that the diagnosis is based on or is waiting for.
     questions: Vec<Question>,
 }
 
@@ -182,7 +188,7 @@ impl Scene<'_> {
         Findings { problems, waits, questions, refused }
     }
 
-    /// The names of pods that a StatefulSet should have made and that do not exist.
+    /// Returns the pods that a StatefulSet should have created but that do not exist.
     fn missing(&self) -> Vec<(String, &StatefulSet)> {
         let shown: BTreeSet<String> = self.pods.iter().map(|pod| pod.name_any()).collect();
         let alive = self.sets.iter().filter(|set| set.metadata.deletion_timestamp.is_none());
@@ -193,14 +199,13 @@ impl Scene<'_> {
         wanted.filter(|(pod, _)| !shown.contains(pod)).collect()
     }
 
-    /// Diagnoses a pod that does not exist. The StatefulSet controller writes the cause into events, and sets no condition.
+    /// Diagnoses a missing pod. The StatefulSet controller only reports the cause in events, not in a
+    /// condition.
     fn of_missing(&self, pod: &str, set: &StatefulSet) -> Known {
         let question = Question::of(About::Set, &set.metadata, pod);
         let why = match self.answers.get(&question) {
             Some(Answer::Wrong(why)) => Some(with_advice(why)),
-            Some(Answer::Hidden) => {
-                Some(format!("`kubectl describe statefulset {}` tells why", set.name_any()))
-            }
+            Some(Answer::Hidden) => Some(format!("see `kubectl describe statefulset {}`", set.name_any())),
             Some(Answer::Fine | Answer::Pulling) | None => None,
         };
         let trouble = why.map(|why| Trouble::lasting(Kind::Refused, why));
@@ -226,7 +231,8 @@ impl Scene<'_> {
         if let Some(refused) = refused {
             return Some(self.of_unscheduled(pod, refused, age));
         }
-        // Somebody holds a gated pod back on purpose. A node that runs and is not ready is explained by the plan of its shard.
+        // A gated pod is being held back deliberately. For a node that is running but unready, the shard's
+        // plan gives the reason.
         let is_gated = scheduled.is_some_and(|one| one.reason.as_deref() == Some("SchedulingGated"));
         if age < PROMPT_SECONDS || is_gated || containers::has_begun(pod) {
             return None;
@@ -236,9 +242,9 @@ impl Scene<'_> {
         Some(known)
     }
 
-    /// Diagnoses a pod that the scheduler finds no machine for. If its volume is missing, the volume's events have the cause.
+    /// Diagnoses an unschedulable pod. If its PVC is unbound, the cause is in the PVC's events.
     fn of_unscheduled(&self, pod: &Pod, refused: &str, age: i64) -> Known {
-        // What the scheduler tried beyond that helps nobody.
+        // Drop the scheduler's notes on what else it tried, which are not helpful.
         let rest = [" no new claims to deallocate", " preemption: "];
         let refused = rest.iter().fold(refused, |text, rest| text.split(rest).next().unwrap_or(text));
         let question = self.unbound_claim(pod).filter(|_| age >= PROMPT_SECONDS);
@@ -253,7 +259,7 @@ impl Scene<'_> {
         Known { trouble: Some(trouble), questions: question.into_iter().collect() }
     }
 
-    /// Names the field of the spec that rules out the machines, if one does.
+    /// Names the spec field that makes the pod unschedulable, if any.
     fn scheduling_advice(&self, refused: &str) -> String {
         let spec = &self.cluster.spec;
         let scheduling = spec.scheduling.as_ref();
@@ -267,7 +273,8 @@ impl Scene<'_> {
         named.map_or_else(String::new, |(_, _, field)| format!(" ({field})"))
     }
 
-    /// Diagnoses a pod whose containers were not made yet: a Secret, a volume, a mount or an image is missing.
+    /// Diagnoses a pod whose containers have not been created because a Secret, volume, mount or image is
+    /// missing.
     fn of_waiting(&self, pod: &Pod) -> Known {
         let secret = self.cluster.spec.password_secret();
         let of_secret = secret.map(Question::secret);
@@ -277,13 +284,13 @@ impl Scene<'_> {
         let found = of_secret.as_ref().and_then(|question| self.answers.get(question));
         let trouble = match (found, secret, self.answers.get(&of_pod)) {
             (Some(Answer::Wrong(why)), Some(name), _) => {
-                let why = format!("Secret {name}, which spec.auth.secretRef names, {why}");
+                let why = format!("Secret {name} (spec.auth.secretRef) {why}");
                 Some(Trouble::lasting(Kind::NoSecret, why))
             }
-            // The event is older than the Secret. The kubelet tries a failed mount again after up to two minutes.
+            // The event predates the Secret. The kubelet retries a failed mount within two minutes.
             (Some(Answer::Fine), Some(name), Some(Answer::Wrong(why))) if names_secret(why, name) => {
                 let why =
-                    format!("Secret {name} is correct now, and the kubelet tries again within two minutes");
+                    format!("Secret {name} is correct now, and the kubelet will retry within two minutes");
                 Some(Trouble { kind: Kind::NoSecret, why, passing: true })
             }
             (_, _, Some(Answer::Wrong(why))) => Some(Trouble::lasting(kind, with_advice(why))),
@@ -291,7 +298,7 @@ impl Scene<'_> {
                 Some(Trouble { kind: Kind::Pulling, why: String::new(), passing: true })
             }
             (_, _, Some(Answer::Hidden)) => {
-                let why = format!("`kubectl describe pod {}` tells why", pod.name_any());
+                let why = format!("see `kubectl describe pod {}`", pod.name_any());
                 Some(Trouble::lasting(Kind::NotStarting, why))
             }
             (_, _, Some(Answer::Fine) | None) => None,
@@ -299,7 +306,7 @@ impl Scene<'_> {
         Known { trouble, questions: of_secret.into_iter().chain([of_pod]).collect() }
     }
 
-    /// The question about a pod's volume, if the volume is not bound.
+    /// Returns a query for the pod's PVC if it is not bound.
     fn unbound_claim(&self, pod: &Pod) -> Option<Question> {
         let name = format!("{}-{}", names::VOLUME, pod.name_any());
         let claim = self.claims.iter().find(|claim| claim.name_any() == name)?;
@@ -314,47 +321,46 @@ fn names_secret(why: &str, name: &str) -> bool {
         || why.contains("references non-existent secret key")
 }
 
-/// One message for each trouble. Beyond the first few troubles, a last message counts the other pods and the `unknown` ones.
+/// Returns one message for each of the first few problems, plus one that counts the remaining pods and the
+/// `unknown` (undiagnosed) ones.
 fn tell(groups: &[(Trouble, Vec<String>)], unknown: usize) -> Vec<Problem> {
     let mut told: Vec<_> = groups.iter().take(SHOWN).map(|(trouble, pods)| trouble.told(pods)).collect();
     let more = groups.iter().skip(SHOWN).map(|(_, pods)| pods.len()).sum::<usize>() + unknown;
     if more > 0 && !told.is_empty() {
         let message = match more {
-            1 => "1 more pod does not run".to_owned(),
-            more => format!("{more} more pods do not run"),
+            1 => "1 more pod is not running".to_owned(),
+            more => format!("{more} more pods are not running"),
         };
         told.push(Problem { reason: "PodNotStarting".into(), message });
     }
     told
 }
 
-/// Remedies, by words in the messages of Kubernetes 1.30 to 1.36.
+/// Suggested fixes, keyed by substrings of messages from Kubernetes 1.30 to 1.36.
 const ADVICE: [(&str, &str); 10] = [
-    ("requested: pods=", "have the ResourceQuota raised, or ask for fewer nodes"),
-    ("exceeded quota", "ask for less in spec.resources, or have the ResourceQuota raised"),
+    ("requested: pods=", "raise the ResourceQuota, or request fewer nodes"),
+    ("exceeded quota", "request less in spec.resources, or raise the ResourceQuota"),
     ("failed quota: ", "the ResourceQuota needs these values: set them in spec.resources"),
     ("no PriorityClass with name", "correct spec.scheduling.priorityClassName, or create the class"),
     (
         "uses hostPort",
-        "Pod Security forbids host ports: choose another spec.service.external.type than HostPort, or remove them from \
-         spec.podTemplate",
+        "Pod Security forbids host ports: choose a spec.service.external.type other than HostPort, or \
+         remove them from spec.podTemplate",
     ),
-    (
-        "violates PodSecurity",
-        "correct that in spec.podTemplate; the rest of the pod meets the level restricted",
-    ),
-    ("security context constraint", "let the service account of the pods use the SCC nonroot-v2"),
+    ("violates PodSecurity", "fix this in spec.podTemplate; the rest of the pod meets the restricted level"),
+    ("security context constraint", "allow the pods' service account to use the SCC nonroot-v2"),
     (
         "storageclass.storage.k8s.io",
-        "create that StorageClass, or create the KvCluster anew with another spec.storage.volume.storageClassName",
+        "create that StorageClass, or recreate the KvCluster with a different \
+         spec.storage.volume.storageClassName",
     ),
     (
         "no storage class is set",
-        "make a StorageClass the default one, or create the KvCluster anew with spec.storage.volume.storageClassName",
+        "set a default StorageClass, or recreate the KvCluster with spec.storage.volume.storageClassName",
     ),
     (
         "Multi-Attach error",
-        "Kubernetes detaches the volume some minutes after its last machine is known to be down",
+        "the volume is detached a few minutes after its previous Kubernetes node is known to be down",
     ),
 ];
 

@@ -1,4 +1,4 @@
-//! Troubles with objects as Kubernetes 1.30 to 1.36 writes them.
+//! Tests pod diagnosis against objects as written by Kubernetes 1.30 to 1.36.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::testing;
 
 const NOW: &str = "2026-01-01T01:00:00Z";
 
-/// So many seconds before `NOW`.
+/// Returns the timestamp `seconds` before `NOW`.
 fn ago(seconds: i64) -> String {
     let now: Timestamp = NOW.parse().unwrap();
     Timestamp::from_second(now.as_second() - seconds).unwrap().to_string()
@@ -48,7 +48,7 @@ fn messages(problems: &[Problem]) -> Vec<&str> {
     problems.iter().map(|problem| problem.message.as_str()).collect()
 }
 
-/// A pod that was made so many seconds ago.
+/// A pod that was created `age` seconds ago.
 fn pod(name: &str, age: i64, status: Value) -> Value {
     let metadata = json!({ "name": name, "namespace": "market", "uid": name, "creationTimestamp": ago(age) });
     let container = json!({ "name": "node", "resources": { "limits": { "memory": "420Mi" } } });
@@ -87,13 +87,13 @@ fn a_container_that_does_not_run_tells_why() {
     let cases = [
         (waiting("ImagePullBackOff"), json!({}), 0, "ImageNotPulled", image),
         (waiting("CreateContainerConfigError"), json!({}), 0, "PodNotStarting", "Error: no such user"),
-        (loops.clone(), crash.clone(), 3, "CrashLoop", "ends again and again: exit code 1: no space left"),
+        (loops.clone(), crash.clone(), 3, "CrashLoop", "keeps crashing: exit code 1: no space left"),
         (
             loops.clone(),
             ended("Error", 139, Value::Null),
             3,
             "CrashLoop",
-            "signal 11; `kubectl logs -p shop-0-0`",
+            "signal 11; see `kubectl logs -p shop-0-0`",
         ),
         (
             loops.clone(),
@@ -109,8 +109,8 @@ fn a_container_that_does_not_run_tells_why() {
             "CrashLoop",
             "too old for spec.tls; update spec.image",
         ),
-        (loops, json!({}), 3, "CrashLoop", "`kubectl logs -p shop-0-0` tells why"),
-        // Between two ends it is no better.
+        (loops, json!({}), 3, "CrashLoop", "see `kubectl logs -p shop-0-0`"),
+        // The problem is still reported while the container runs between crashes.
         (running.clone(), crash.clone(), 2, "CrashLoop", "no space left"),
         (running.clone(), killed.clone(), 1, "OOMKilled", "ran out of memory: its limit is 420Mi"),
         (killed, json!({}), 0, "OOMKilled", "raise spec.resources.limits.memory, or lower maxmemory"),
@@ -122,7 +122,8 @@ fn a_container_that_does_not_run_tells_why() {
         assert_eq!(found.problems[0].reason, reason, "{part}");
         assert!(found.problems[0].message.contains(part), "{part}: {found:?}");
     }
-    // Once is no habit; nor is an end that was before the pod was ready the reason that it is not ready now.
+    // A single crash is not a crash loop, and a crash before the pod was last ready does not explain why it
+    // is unready now.
     let once = pod("shop-0-0", 5, contained(running.clone(), crash.clone(), 1));
     let mut since = pod("shop-0-0", 99, contained(running, crash, 5));
     since["status"]["conditions"] =
@@ -138,8 +139,7 @@ fn pods_with_the_same_trouble_are_told_together() {
     let status = contained(json!({ "waiting": { "reason": "CrashLoopBackOff" } }), ended, 3);
     let pods: Vec<_> = (0..5).map(|ordinal| pod(&format!("shop-0-{ordinal}"), 5, status.clone())).collect();
     let found = look_at("", &pods, &[], &Answers::new());
-    let expected =
-        "pods shop-0-0, shop-0-1, shop-0-2 and 2 more end again and again: exit code 1: no space left";
+    let expected = "pods shop-0-0, shop-0-1, shop-0-2 and 2 more keep crashing: exit code 1: no space left";
     assert_eq!(messages(&found.problems), [expected]);
 }
 
@@ -148,7 +148,7 @@ fn a_pod_without_a_machine_waits_first_and_is_a_problem_then() {
     let why = "0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. no new claims to deallocate, preemption: 0/3 nodes are \
                available: 3 Preemption is not helpful for scheduling.";
     let spec = ", scheduling: {nodeSelector: {disk: nvme}}";
-    let told = "pod shop-0-0 finds no machine: 0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. \
+    let told = "pod shop-0-0 cannot be scheduled: 0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. \
                 (spec.scheduling.nodeSelector)";
     let found = look_at(spec, &[pod("shop-0-0", 10, unscheduled(why))], &[], &Answers::new());
     assert_eq!((messages(&found.waits), found.problems.len()), (vec![told], 0));
@@ -168,11 +168,10 @@ fn a_secret_that_may_still_come_is_waited_for_first() {
     let asked = look(10, &Answers::new()).questions;
     assert_eq!(asked.len(), 2, "of the Secret, and of the pod");
     let missing: Answers = [(Question::secret("mine"), Answer::Wrong("does not exist".into()))].into();
-    let expected =
-        "pod shop-0-0 does not start: Secret mine, which spec.auth.secretRef names, does not exist";
+    let expected = "pod shop-0-0 cannot start: Secret mine (spec.auth.secretRef) does not exist";
     assert_eq!(messages(&look(10, &missing).waits), [expected]);
     assert_eq!(messages(&look(60, &missing).problems), [expected]);
-    // The kubelet has not tried again since the Secret was made.
+    // The kubelet has not retried since the Secret was created.
     let of_pod = asked.into_iter().find(|question| *question != Question::secret("mine")).unwrap();
     let event = "MountVolume.SetUp failed for volume \"config\" : secret \"mine\" not found";
     let made: Answers =
@@ -196,12 +195,12 @@ fn a_volume_that_is_not_there_is_asked_about() {
     ];
     let answers: Answers = [(found.questions[0].clone(), inquiry::judge(&found.questions[0], events))].into();
     let found = look_at("", &pods, &[claim], &answers);
-    let expected = "pod shop-0-0 waits for its volume: storageclass.storage.k8s.io \"fast-ssd\" not found; create that StorageClass";
+    let expected = "pod shop-0-0 is waiting for its volume: storageclass.storage.k8s.io \"fast-ssd\" not found; create that StorageClass";
     assert!(found.problems[0].message.starts_with(expected), "{found:?}");
     assert_eq!(found.questions.len(), 1, "it is asked again");
 }
 
-/// An event of an object as the old client library writes it, seen last so many seconds ago.
+/// An event in the old client library's format, last seen `seconds` ago.
 fn event(uid: &str, type_: &str, reason: &str, note: &str, seconds: i64) -> Event {
     let event = json!({
         "metadata": { "name": format!("{uid}.{reason}.{seconds}") }, "regarding": { "uid": uid }, "type": type_, "reason": reason,
@@ -261,7 +260,7 @@ fn a_pod_that_was_never_made_is_told_with_the_reason_of_its_stateful_set() {
         (
             "Create",
             "violates PodSecurity \"restricted:latest\": seccompProfile",
-            "correct that in spec.podTemplate",
+            "fix this in spec.podTemplate",
         ),
         (
             "Create",
@@ -295,10 +294,10 @@ fn a_pod_that_was_never_made_is_told_with_the_reason_of_its_stateful_set() {
     );
     assert_eq!(inquiry::judge(question, vec![of_another]), Answer::Fine);
     let hidden = look(&[(question.clone(), Answer::Hidden)].into());
-    assert!(hidden.problems[0].message.ends_with("`kubectl describe statefulset shop-0` tells why"));
+    assert!(hidden.problems[0].message.ends_with("see `kubectl describe statefulset shop-0`"));
 }
 
-/// A provider sees a pod that waits for a Secret: it asks what is wrong, and asks no more when all is well.
+/// The provider looks up why a pod is waiting for a Secret, without repeating the queries on every pass.
 #[tokio::test]
 async fn what_a_pod_waits_for_is_asked_and_told() {
     let server = Server::start(|method, path| {
@@ -315,8 +314,8 @@ async fn what_a_pod_waits_for_is_asked_and_told() {
     assert_eq!(provider.sight().await.unwrap().problems, []);
     provider.apply(&WORKLOADS).await;
     let problems = provider.sight().await.unwrap().problems;
-    let expected = "pod shop-0-0 does not start: Secret shop-pasword, which spec.auth.secretRef names, does not exist; create it \
-                    with the key password, or name another one";
+    let expected = "pod shop-0-0 cannot start: Secret shop-pasword (spec.auth.secretRef) does not exist; create it \
+                    with the key password, or reference another Secret";
     assert_eq!(messages(&problems), [expected]);
     for _ in 0..3 {
         provider.apply(&WORKLOADS).await;
@@ -326,7 +325,7 @@ async fn what_a_pod_waits_for_is_asked_and_told() {
     assert_eq!(server.count(&Method::GET, "events"), 1);
 }
 
-/// A pod that is being replaced is missing for a moment, which is no reason to read events.
+/// A pod is briefly missing while it is replaced, which must not trigger reading events.
 #[tokio::test]
 async fn the_events_of_a_stateful_set_are_read_once_a_pod_is_missing_for_a_while() {
     let note = "create Pod shop-0-1 in StatefulSet shop-0 failed error: pods \"shop-0-1\" is forbidden: exceeded quota: q";

@@ -32,7 +32,7 @@ fn run(keyspace: &mut Keyspace, db: usize, words: &[&[u8]]) -> Option<Vec<Vec<Ve
     Some(if effects.dirty() == 0 { Vec::new() } else { effects.take_instead().unwrap_or_else(itself) })
 }
 
-/// A slot on its way from one keyspace to another.
+/// A slot migration between two keyspaces.
 struct Move {
     source: Keyspace,
     target: Keyspace,
@@ -40,7 +40,7 @@ struct Move {
     batch: Batch,
     is_begun: bool,
     out: Vec<u8>,
-    /// The bytes of all steps, and of the largest one.
+    /// Total bytes sent, and the size of the largest step.
     sent: usize,
     largest: usize,
 }
@@ -53,7 +53,7 @@ impl Move {
         Self { source, target, copy, batch, is_begun: false, out: Vec::new(), sent: 0, largest: 0 }
     }
 
-    /// With a large value of each type.
+    /// Creates a migration whose source has a large value of each type.
     fn filled() -> Self {
         let mut it = Self::new();
         for n in 0..4000 {
@@ -82,7 +82,7 @@ impl Move {
         it
     }
 
-    /// A client's command at the source. `@` stands for the hash tag.
+    /// Runs a client command on the source. `@` stands for the hash tag.
     fn write(&mut self, line: &str) {
         self.write_in(0, line);
     }
@@ -99,7 +99,7 @@ impl Move {
         }
     }
 
-    /// Returns whether more is to come.
+    /// Runs one step and returns whether there is more to send.
     fn step(&mut self) -> bool {
         self.is_begun = true;
         let before = self.out.len();
@@ -110,7 +110,7 @@ impl Move {
         more
     }
 
-    /// Applies what was sent. The target must then have what the source has.
+    /// Applies the sent commands and asserts that the target matches the source.
     fn check(&mut self) {
         fn number(rest: &mut &[u8]) -> usize {
             let end = rest.iter().position(|byte| *byte == b'\r').unwrap();
@@ -156,7 +156,7 @@ fn content(keyspace: &Keyspace) -> BTreeMap<String, (u64, Vec<Vec<u8>>)> {
     entries.collect()
 }
 
-/// A change to a few elements of the values of [`Move::filled`].
+/// Generates a command that changes a few elements of a value in [`Move::filled`].
 fn small_change(random: &mut fastrand::Rng) -> String {
     let n = random.u64(..5000);
     let text = format!("{n:0>60}");
@@ -258,7 +258,7 @@ fn a_value_that_is_replaced_or_read_while_it_is_sent_arrives_as_it_is() {
     }
 }
 
-/// With two long strings, a large sorted set of places, and a small one.
+/// Creates a migration whose source has two long strings, a large geo set and a small sorted set.
 fn with_sources() -> Move {
     let mut it = Move::new();
     (0..1500).for_each(|n| it.write(&format!("GEOADD @places {} {} {n:0>200}", n % 50, n / 50)));
@@ -268,7 +268,7 @@ fn with_sources() -> Move {
     it
 }
 
-/// Moves the slot, and calls `write` with the number of each step after it.
+/// Migrates the slot, calling `write` with the step number after each step.
 fn move_during(mut it: Move, mut write: impl FnMut(&mut Move, usize)) -> Move {
     let mut steps = 0;
     while it.step() {
@@ -371,7 +371,7 @@ fn keys_that_go_while_their_slot_is_copied_go_at_the_target_too() {
         .for_each(|n| it.source.insert_loaded(0, format!("{{x}}{n}").as_bytes(), Value::string(b"v"), 0));
     it.step();
     assert!(!it.out.is_empty() && !it.copy.scanned);
-    // The keys are removed, and so many others change that the slot is sent again.
+    // Delete the keys, and touch enough others that the slot copy starts over.
     let keys: Vec<_> = (1..=MOST_CHANGED + 1).map(|n| format!("@{n}")).collect();
     it.write(&format!("UNLINK {}", keys.join(" ")));
     assert!(it.copy.unsent.is_empty());

@@ -1,0 +1,150 @@
+//! `KV GROUPS uid order`: the protocol by which the operator changes the key groups on all nodes. The reply
+//! is a [`Report`].
+//!
+//! A change never moves keys between shards. It is therefore allowed only if there are no conflicting keys
+//! ("in the way" in identifiers): keys that would belong to another shard afterwards. Nodes go through the
+//! following stages, each with a higher version:
+//!
+//! | stage | starts when | requests for conflicting keys |
+//! |---|---|---|
+//! | [`Stage::Checking`] | the masters have found no conflicting keys | are rejected while the masters count again |
+//! | [`Stage::Closing`] with the new groups | all nodes reject conflicting keys, and none has any | are rejected |
+//! | [`Stage::Closing`] with the old groups | the check fails or cannot be completed | are rejected |
+//! | [`Stage::Open`] | a majority of the nodes has the same `Closing` | are served |
+//!
+//! A node accepts only one state per version, and persists it before replying. Two operators therefore cannot
+//! reach `Open` with different groups, and a node that missed the last step keeps rejecting the keys that it
+//! might route incorrectly.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::KeyGroups;
+use crate::id::{Epoch, NodeId};
+
+/// A node's key groups and the progress of any change to them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct State {
+    /// Incremented at each step. 0 if the cluster has never had groups.
+    pub version: u64,
+    /// The groups currently used to map keys to slots.
+    pub groups: KeyGroups,
+    /// The stage of the current change.
+    pub stage: Stage,
+}
+
+/// The stage of a key group change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Stage {
+    /// No change is in progress. Slots can be migrated only in this stage.
+    #[default]
+    Open,
+    /// These groups will take effect unless there are conflicting keys.
+    Checking(KeyGroups),
+    /// The change is decided. Other nodes may still have these groups.
+    Closing(KeyGroups),
+}
+
+impl State {
+    /// The state after this one.
+    #[must_use]
+    pub fn then(&self, groups: KeyGroups, stage: Stage) -> Self {
+        Self { version: self.version.saturating_add(1), groups, stage }
+    }
+
+    /// During a change, the groups that other nodes may have.
+    #[must_use]
+    pub fn other(&self) -> Option<&KeyGroups> {
+        match &self.stage {
+            Stage::Open => None,
+            Stage::Checking(other) | Stage::Closing(other) => Some(other),
+        }
+    }
+
+    /// Whether the cluster has no groups and no change in progress.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        self.groups.is_empty() && self.stage == Stage::Open
+    }
+
+    /// Whether a node in this state accepts `next`. A node without a shard configuration has not committed to
+    /// anything yet.
+    #[must_use]
+    pub fn gives_way_to(&self, next: &Self, has_config: bool) -> bool {
+        if has_config { next.version > self.version } else { next != self }
+    }
+}
+
+/// What the operator asks of a node. An empty order only asks for the report.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Order {
+    /// The state to adopt; see [`State::gives_way_to`].
+    pub state: Option<State>,
+    /// Asks a master to count the keys that conflict with these groups.
+    pub count: Option<KeyGroups>,
+}
+
+impl Order {
+    /// An order with both parts.
+    #[must_use]
+    pub fn new(state: Option<State>, count: Option<KeyGroups>) -> Self {
+        Self { state, count }
+    }
+}
+
+/// A node's key group status.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Report {
+    /// The node.
+    pub id: NodeId,
+    /// Its state.
+    pub state: State,
+    /// Whether the node is still moving keys to their new slots.
+    pub regrouping: bool,
+    /// Its last complete count.
+    pub count: Option<Count>,
+}
+
+impl Report {
+    /// The report of a node that has all keys in their slots, and has counted nothing.
+    #[must_use]
+    pub fn new(id: NodeId, state: State) -> Self {
+        Self { id, state, regrouping: false, count: None }
+    }
+}
+
+/// The number of keys in a shard that conflict with proposed groups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Count {
+    /// The proposed groups.
+    pub groups: KeyGroups,
+    /// The version of the master's state during the whole count.
+    pub version: u64,
+    /// The epoch of its config during the whole count.
+    pub epoch: Epoch,
+    /// The number of keys, by the prefix of their group.
+    pub keys: BTreeMap<String, u64>,
+    /// A replica that has reached this offset has no conflicting keys beyond those counted.
+    pub offset: u64,
+}
+
+impl Count {
+    /// A count that has found nothing yet.
+    #[must_use]
+    pub fn new(groups: KeyGroups, version: u64, epoch: Epoch) -> Self {
+        Self { groups, version, epoch, keys: BTreeMap::new(), offset: 0 }
+    }
+
+    /// Whether the count applies to these groups, version and epoch.
+    #[must_use]
+    pub fn is_of(&self, groups: &KeyGroups, version: u64, epoch: Epoch) -> bool {
+        (&self.groups, self.version, self.epoch) == (groups, version, epoch)
+    }
+}

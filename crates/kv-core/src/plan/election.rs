@@ -1,0 +1,100 @@
+//! The election of a new master after the old one was lost: ask for promises, then send the config.
+
+use crate::control::{Consent, DataState, NodeReport};
+use crate::id::Epoch;
+use crate::plan::reason::{Loss, Reason};
+use crate::plan::step::{Action, Step};
+use crate::plan::view::{View, epoch_of};
+use crate::plan::voters::{Voters, next_epoch, others_may_have_decided};
+use crate::plan::{force, founding, members, ranking};
+use crate::shard::ShardConfig;
+use crate::slot::SlotSet;
+
+/// The next step towards a new master.
+pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
+    if !view.claims.unheard.is_empty() {
+        return Step::Wait(Reason::WaitingForNodes { nodes: view.claims.unheard.clone() });
+    }
+    // The witness is bound by the lease that it granted, unless the master holding it has definitely stopped.
+    let released = loss.is_certain() && view.bound_to == Some(config.master);
+    let witness = view.bound_ms.is_some_and(|bound| bound == 0 || released);
+    let voters = Voters::of(view, config, witness);
+    if voters.members.is_empty() {
+        return founding::found_anew(view, config);
+    }
+    let (quorum, best) = (voters.can_elect(|_| true), ranking::best(&voters));
+    if let Some(step) = force::force(view, config, &loss, quorum && best.is_some()) {
+        return step;
+    }
+    if !quorum {
+        let (needed, answering, missing) = (voters.needed(), voters.answering.len(), voters.missing());
+        return Step::Wait(Reason::NoQuorum { loss, needed, answering, missing });
+    }
+    let Some((best, report)) = best else {
+        return Step::Wait(Reason::NoCandidate { loss, missing: voters.missing() });
+    };
+    let candidate = best.node.name.clone();
+    let epoch = next_epoch(view, config, best.node.ordinal);
+    let promised = |report: &NodeReport| report.promised == epoch;
+    // A master that may still be running must not be replaced while voters hear from it. Such a voter may
+    // have promised anyway, after being told that the master agreed. That promise does not count while the
+    // master may still rely on its lease.
+    let lets_go = |report: &NodeReport| loss.is_certain() || !report.bound;
+    if promised(report) && voters.can_elect(|other| promised(other) && lets_go(other)) {
+        let reason = match ranking::best_data(&voters) {
+            DataState::Empty | DataState::Syncing if config.source.is_none() => {
+                Reason::FoundingAnew { master: candidate }
+            }
+            _ => Reason::Promoting { loss, master: candidate },
+        };
+        // A barrier in the data shows that the shard was cut over from its source.
+        let source = config.source.clone().filter(|_| ranking::history_epoch(&voters, report) == Epoch(0));
+        let config = ShardConfig { source, ..view.claims.settle(config) };
+        return promote(view, &config, report, epoch, reason);
+    }
+    if !voters.can_elect(lets_go) {
+        let hearing = voters.answering.iter().filter(|(_, other)| !lets_go(other));
+        let nodes = hearing.map(|(seen, _)| seen.node.name.clone()).collect();
+        return Step::Wait(Reason::HeardByOthers { loss, nodes });
+    }
+    let nodes = voters.without_promise(epoch);
+    let consent = if loss.is_certain() { Consent::Ended } else { Consent::IfSilent };
+    Step::Do(Action::Prepare { epoch, nodes, consent }, Reason::Electing { loss, candidate })
+}
+
+/// The next step towards a new master, planned by a node, which sees only its own shard.
+///
+/// If the newest config may be lost, only the other shards could tell which slots this one has. So the shard waits for an
+/// operator, unless it is the only one.
+pub(super) fn elect_alone(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
+    let is_only_shard = config.slots == SlotSet::all();
+    if is_only_shard || !others_may_have_decided(view, config) {
+        return elect(view, config, loss);
+    }
+    let gone = config.voters().filter(|voter| view.gone(config, voter.id));
+    let (needed, answering) = (config.electorate().majority(false), view.answering().count());
+    Step::Wait(Reason::NoQuorum {
+        loss,
+        needed,
+        answering,
+        missing: gone.map(|one| one.name.clone()).collect(),
+    })
+}
+
+/// Sends the configuration that promotes `master`. If it is a former member, it rejoins the shard.
+fn promote(view: &View<'_>, config: &ShardConfig, master: &NodeReport, epoch: Epoch, reason: Reason) -> Step {
+    let mut all = config.members.clone();
+    if config.member(master.id).is_none() {
+        all.push(members::member(master));
+    }
+    let members = members::with_parents(view, config, master.id, members::sorted(all));
+    let then = view
+        .answering()
+        .filter(|(_, report)| report.id != master.id)
+        .filter(|(_, report)| config.member(report.id).is_some() || epoch_of(report) > Epoch(0))
+        .map(|(_, report)| report.id)
+        .collect();
+    let former = config.former.iter().filter(|former| former.id != master.id).cloned().collect();
+    let config = ShardConfig { epoch, master: master.id, members, former, ..config.clone() };
+    Step::Do(Action::Accept { config: Box::new(config), first: master.id, then }, reason)
+}

@@ -1,0 +1,75 @@
+//! Reasons why the spec's key groups are not yet in effect.
+
+use std::collections::BTreeMap;
+
+/// Why the spec's key groups are not yet in effect.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum GroupsDelay {
+    /// Some keys would belong to another shard. Holds their count per group prefix.
+    #[error(
+        "spec.keyGroups is not applied: {}; delete them or let them expire, undo the change, or set \
+         spec.shards to 1 until it takes effect",
+        in_the_way(.0)
+    )]
+    KeysInTheWay(BTreeMap<String, u64>),
+    /// These nodes do not support key groups.
+    #[error("spec.keyGroups needs a newer release on {}: update spec.image", some(.0))]
+    OldRelease(Vec<String>),
+    /// These nodes are unresponsive, out of sync or unable to write to disk.
+    #[error("the spec.keyGroups change is waiting for {} to be in sync", some(.0))]
+    Nodes(Vec<String>),
+    /// Some slots have no master that serves them.
+    #[error("the spec.keyGroups change is waiting until all slots are served")]
+    Masters,
+    /// Slot migrations are in progress.
+    #[error("the spec.keyGroups change is waiting for running slot migrations to finish")]
+    Moves,
+    /// The masters are counting conflicting keys.
+    #[error("the masters are scanning for keys that conflict with spec.keyGroups")]
+    Counting,
+    /// The nodes are going through the stages of the change.
+    #[error("the nodes are committing the spec.keyGroups change")]
+    Agreeing,
+    /// These nodes are moving keys to their new slots.
+    #[error("keys are being moved to their new slots for spec.keyGroups on {}", some(.0))]
+    Regrouping(Vec<String>),
+}
+
+impl GroupsDelay {
+    /// The code for events and conditions.
+    #[must_use]
+    pub fn code(&self) -> &'static str {
+        match self {
+            Self::KeysInTheWay(_) => "KeysInTheWay",
+            _ if self.is_refusal() => "KeyGroupsRefused",
+            _ => "ChangingKeyGroups",
+        }
+    }
+
+    /// Whether user action is required.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Self::KeysInTheWay(_) | Self::OldRelease(_))
+    }
+}
+
+fn in_the_way(keys: &BTreeMap<String, u64>) -> String {
+    let total: u64 = keys.values().sum();
+    let each: Vec<_> = keys.iter().map(|(prefix, count)| format!("{count} with prefix {prefix:?}")).collect();
+    let are = if total == 1 { "key is" } else { "keys are" };
+    format!(
+        "{total} {are} in the way, because the change would require a move to another shard ({})",
+        some(&each)
+    )
+}
+
+/// Formats the first few items of a list.
+fn some(all: &[String]) -> String {
+    const SHOWN: usize = 5;
+    let shown = all.get(..SHOWN).unwrap_or(all).join(", ");
+    match all.len().saturating_sub(SHOWN) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}

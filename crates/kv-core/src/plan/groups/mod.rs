@@ -1,0 +1,149 @@
+//! Planning with key groups: the next step of a key group change, and the steps that must wait for it.
+//!
+//! [`protocol`](crate::key_groups::protocol) describes the stages of a change. Two rules constrain all other
+//! steps: a node cannot join a shard until it has the cluster's groups, and slots are not migrated until all
+//! nodes have the spec's groups.
+
+mod change;
+mod delay;
+mod nodes;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+pub use delay::GroupsDelay;
+
+use super::{Action, ClusterStatus, ConditionKind, Observed, Plan, Problem, Reason, Step, plan};
+use crate::id::NodeId;
+use crate::key_groups::KeyGroups;
+use crate::key_groups::protocol::{Order, Report, Stage, State};
+use crate::rebalance::SingleServerClients;
+use crate::spec::ClusterSpec;
+use change::Next;
+use nodes::Nodes;
+
+/// Each node's latest reply to `KV GROUPS` since it started. `None` if its release does not support key
+/// groups.
+pub type GroupsAnswers = BTreeMap<NodeId, Option<Report>>;
+
+/// The planned actions for key groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupsPlan {
+    /// What to send to which node.
+    pub orders: BTreeMap<NodeId, Order>,
+    /// The cluster's newest state. `None` until a node with slots has reported its state.
+    pub state: Option<State>,
+    /// Why the spec's groups are not in effect. `None` if they are, or if this is unknown.
+    pub delay: Option<GroupsDelay>,
+    /// Whether the spec's groups have either taken effect or been rejected.
+    pub is_settled: bool,
+    /// Whether slot migration is paused only because of key groups.
+    holds_moves: bool,
+}
+
+/// Like [`plan`], with the rules and steps of key groups.
+#[must_use]
+pub fn plan_with_groups(
+    spec: &ClusterSpec,
+    observed: &Observed,
+    answers: &GroupsAnswers,
+) -> (Plan, GroupsPlan) {
+    let wanted = KeyGroups::of(spec);
+    let nodes = Nodes::of(observed, answers);
+    let state = nodes.newest(|| first_state(spec, &wanted));
+    let differs = state.as_ref().is_some_and(|state| state.groups != wanted);
+    let is_under_way =
+        state.as_ref().is_some_and(|state| state.stage != Stage::Open) || !nodes.regrouping().is_empty();
+    // Scaling in to a single shard is allowed, since keys cannot conflict there.
+    let holds_moves = is_under_way || (differs && spec.shards > 1);
+    let mut held = Cow::Borrowed(spec);
+    if holds_moves {
+        let rebalance = &mut held.to_mut().rebalance;
+        // Defer the check for cross-slot clients until the groups are in effect.
+        (rebalance.paused, rebalance.single_server_clients) = (true, SingleServerClients::Refuse);
+    }
+    let mut plan = plan(&held, &nodes.without_newcomers(state.as_ref()));
+    hold_imports(&mut plan, &nodes, state.as_ref());
+
+    let next = match &state {
+        Some(state) if state.version > 0 || differs => change::next(state, &wanted, &nodes, &plan),
+        _ => Next::default(),
+    };
+    let is_known = state.is_some() || wanted.is_empty();
+    let groups = GroupsPlan {
+        orders: nodes.orders(next.state.as_ref().or(state.as_ref()), &next.counts),
+        state,
+        is_settled: is_known && next.delay.as_ref().is_none_or(GroupsDelay::is_refusal),
+        delay: next.delay,
+        holds_moves: holds_moves && !spec.rebalance.paused,
+    };
+    (plan, groups)
+}
+
+/// The initial state of a new cluster. A cluster that replicates from several source masters inherits their
+/// key placement, so it starts without groups. They are added by a regular change, which checks the existing
+/// keys.
+fn first_state(spec: &ClusterSpec, wanted: &KeyGroups) -> State {
+    let follows_cluster = spec.source.as_ref().is_some_and(|sources| sources.iter().count() > 1);
+    match wanted.is_empty() || follows_cluster {
+        true => State::default(),
+        false => State::default().then(wanted.clone(), Stage::Open),
+    }
+}
+
+/// Blocks new imports while any node's groups may differ from the cluster's.
+fn hold_imports(plan: &mut Plan, nodes: &Nodes<'_>, state: Option<&State>) {
+    for shard in &mut plan.shards {
+        if matches!(&shard.step, Step::Do(Action::Import { slots, .. }, _) if !slots.is_empty()) {
+            let nodes = nodes.lacking(state);
+            if !nodes.is_empty() {
+                shard.step = Step::Wait(Reason::WaitingForNodes { nodes });
+            }
+        }
+    }
+}
+
+impl GroupsPlan {
+    /// The problem that the user must fix before the spec's groups can take effect.
+    #[must_use]
+    pub fn problem(&self) -> Option<Problem> {
+        let refusal = self.delay.as_ref().filter(|delay| delay.is_refusal())?;
+        Some(Problem { reason: refusal.code().to_owned(), message: refusal.to_string() })
+    }
+
+    /// The user-facing code and message for a plan reason.
+    #[must_use]
+    pub fn word(&self, reason: &Reason) -> (&'static str, String) {
+        match &self.delay {
+            Some(delay) if self.holds_moves && *reason == Reason::RebalancingPaused => {
+                (delay.code(), "slot migration is waiting for spec.keyGroups to take effect".to_owned())
+            }
+            _ => (reason.code(), reason.to_string()),
+        }
+    }
+
+    /// Updates the conditions to reflect a key group change. The status must already include
+    /// [`GroupsPlan::problem`].
+    pub fn explain(&self, status: &mut ClusterStatus) {
+        let Some(delay) = &self.delay else { return };
+        let paused = Reason::RebalancingPaused;
+        let (code, text) = self.word(&paused);
+        for condition in &mut status.conditions {
+            condition.message = condition.message.replace(&paused.to_string(), &text);
+            if condition.reason == paused.code() {
+                code.clone_into(&mut condition.reason);
+            }
+            match (condition.kind, condition.status) {
+                (ConditionKind::Progressing, true) => {
+                    condition.message = format!("{delay}; {}", condition.message)
+                }
+                (ConditionKind::Progressing, false) if !delay.is_refusal() => {
+                    condition.status = true;
+                    (condition.reason, condition.message) = (delay.code().to_owned(), delay.to_string());
+                }
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The planner. Given a spec and an observed state, it computes the desired workloads and at most one next
+//! step per shard.
+//!
+//! The planner is pure and stateless: every pass starts from the current observation. A failover or
+//! switchover takes several passes (request promises, then send the configuration). Any pass can be repeated
+//! or taken over by another operator.
+//!
+//! Modules that derive facts about a shard never import modules that make decisions. [`plan`] calls the two
+//! groups in that order.
+
+// Inputs and outputs.
+mod condition;
+mod observed;
+mod reason;
+mod step;
+
+// Facts about a shard, combined by `survey`.
+mod claims;
+mod exposure;
+mod free;
+mod hearing;
+mod master;
+mod members;
+mod side;
+mod spare;
+mod spread;
+mod survey;
+mod view;
+mod voters;
+
+// Decisions.
+mod adoption;
+mod change;
+mod election;
+mod force;
+mod founding;
+mod groups;
+mod inform;
+mod load;
+mod map;
+mod next;
+mod preflight;
+mod ranking;
+mod rollout;
+mod schedule;
+mod shard;
+mod switchover;
+mod transfer;
+mod workload;
+
+// User-facing status, and independent safety checks for tests.
+pub mod check;
+mod progress;
+mod shard_status;
+mod status;
+
+pub use condition::{Condition, ConditionKind};
+pub use groups::{GroupsAnswers, GroupsDelay, GroupsPlan, plan_with_groups};
+pub use observed::{NodeObserved, Observed, Presence, ShardObserved, Site, Template, Vote};
+pub use progress::{MoveState, MoveStatus};
+pub use reason::{Change, Departure, DiskError, Loss, Reason};
+pub use shard_status::{NodeHealth, NodeStatus, ShardStatus, ShardUsage, SourceStatus};
+pub use status::{ClusterStatus, Memory, Problem, status};
+pub use step::{Action, Plan, ShardPlan, Step, WishEnd, Workload};
+
+/// The former name of [`NodeHealth`].
+#[deprecated(note = "use `NodeHealth`")]
+pub type NodeCondition = NodeHealth;
+
+use crate::spec::ClusterSpec;
+use free::Free;
+use next::Candidates;
+use schedule::Stage;
+use survey::survey;
+
+/// A shard's next step as planned by its own nodes in the operator's absence. Nodes only replace a lost or
+/// departing master and distribute the configuration. Returns `None` if neither is needed.
+#[must_use]
+pub fn succeed(spec: &ClusterSpec, observed: &Observed, shard: u16) -> Option<Step> {
+    let views = survey(spec, observed);
+    views.iter().find(|view| view.index == shard).and_then(next::succeed)
+}
+
+/// Computes the desired workloads and every shard's next step.
+#[must_use]
+pub fn plan(spec: &ClusterSpec, observed: &Observed) -> Plan {
+    // Gather facts about the shards.
+    let mut shards = survey(spec, observed);
+    claims::find(&mut shards);
+    spread::find(&mut shards);
+    let free = Free::of(&shards);
+
+    // Find each shard's candidate steps, and the slots to migrate.
+    let candidates: Vec<_> = shards.iter().map(|view| Candidates::of(view, &shards, &free)).collect();
+    let moves = transfer::moves(&shards);
+    let hindrance = preflight::hindrance(&shards, &moves);
+    let stages = schedule::schedule(&shards, &moves, hindrance.is_some());
+    let idle = shards.iter().zip(&candidates).filter(|(_, candidates)| candidates.is_free());
+    let moving = transfer::steps(&shards, &stages, &idle.map(|(view, _)| view.index).collect());
+
+    // One step for each shard.
+    let plans = shards.iter().zip(&candidates).map(|(view, candidates)| {
+        let held_up = transfer::held_up(view, &moves, hindrance.as_ref());
+        shard::plan(view, candidates.pick(moving.get(&view.index), held_up.as_ref()))
+    });
+    let plans = plans.collect();
+    let (map, map_digest, map_targets) = map::map(&observed.uid, &shards);
+    Plan {
+        workloads: shards.iter().filter_map(|view| workload::workload(view, &shards, &free)).collect(),
+        shards: plans,
+        under_way: stages.iter().map(Stage::batch).collect(),
+        moves,
+        hindrance,
+        map,
+        map_digest,
+        map_targets,
+    }
+}

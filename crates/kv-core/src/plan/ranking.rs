@@ -1,0 +1,68 @@
+//! Which voter should become the master: the one with the newest data.
+
+use std::cmp::Reverse;
+
+use crate::control::{DataState, NodeReport};
+use crate::id::Epoch;
+use crate::plan::exposure::{is_exposed, is_reached};
+use crate::plan::observed::Template;
+use crate::plan::view::Seen;
+use crate::plan::voters::Voters;
+
+/// The voter that should become master, or `None` if no responsive voter is known to have every acknowledged
+/// write.
+///
+/// Data loaded from disk after a restart may be missing the last writes, so such a node is eligible only if
+/// all voters respond. Its data then ranks equally with live data, since a long-partitioned replica has less
+/// than a restarted master.
+pub(super) fn best<'v, 'a>(voters: &Voters<'v, 'a>) -> Option<(&'v Seen<'a>, &'a NodeReport)> {
+    let may_lead = |report: &NodeReport| match report.data {
+        DataState::Live => true,
+        // The source still has all data.
+        _ if voters.follows && history_epoch(voters, report) == Epoch(0) => true,
+        DataState::Restored => voters.all_answer(),
+        data => voters.all_answer() && data == best_data(voters),
+    };
+    // This includes former members: one of them may be the node with the newest acknowledged write.
+    let eligible = voters.answering.iter().filter(|(_, report)| may_lead(report));
+    eligible.max_by_key(|(seen, report)| rank(voters, seen, report)).copied()
+}
+
+/// The responsive voters, from worst to best.
+pub(super) fn ranked<'v, 'a>(voters: &Voters<'v, 'a>) -> Vec<(&'v Seen<'a>, &'a NodeReport)> {
+    let mut answering = voters.answering.clone();
+    answering.sort_by_key(|(seen, report)| rank(voters, seen, report));
+    answering
+}
+
+/// The most trustworthy data that an answering voter has.
+pub(super) fn best_data(voters: &Voters<'_, '_>) -> DataState {
+    voters.answering.iter().map(|(_, report)| report.data).max().unwrap_or(DataState::Empty)
+}
+
+/// The newest barrier in any copy of the node's history. Copies of one history are compared by their offsets alone: a
+/// replica may get the barrier a moment after its master.
+pub(super) fn history_epoch(voters: &Voters<'_, '_>, report: &NodeReport) -> Epoch {
+    let same = voters.answering.iter().filter(|(_, other)| other.replid == report.replid);
+    same.map(|(_, other)| other.write_epoch).max().unwrap_or(report.write_epoch)
+}
+
+/// The sort key for candidates. Data recency comes first; everything else only breaks ties.
+fn rank(voters: &Voters<'_, '_>, seen: &Seen<'_>, report: &NodeReport) -> impl Ord + use<> {
+    let ordinal = seen.node.ordinal;
+    let has_data = report.data >= DataState::Restored;
+    let (epoch, offset) = (history_epoch(voters, report), report.offset);
+    let healthy = report.disk_error.is_none();
+    let stays = !seen.leaving() && !report.asked_to_yield && !seen.node.site.draining;
+    let current = seen.node.template == Template::Current;
+    let wanted = voters.view.wants(ordinal);
+    let asked = voters.view.is_asked(seen);
+    let external = (is_exposed(seen), is_reached(seen));
+    let preferred = voters.view.prefers(seen);
+    // Any node can get the rest of the source's stream, so its offset does not matter much.
+    let first = if voters.follows && epoch == Epoch(0) { 0 } else { offset };
+    let data = (has_data, epoch, first, report.data);
+    // Between otherwise equal candidates, prefer the one whose election has already started.
+    let begun = voters.view.known_epoch().is_for(ordinal);
+    (data, healthy, stays, wanted, asked, current, external, preferred, offset, begun, Reverse(ordinal))
+}

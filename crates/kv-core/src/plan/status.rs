@@ -1,0 +1,336 @@
+//! Builds a cluster's status (conditions, shards and nodes) from the same facts and reasons as the plan.
+
+use std::collections::BTreeSet;
+
+use crate::plan::condition::{Condition, ConditionKind};
+use crate::plan::free::Free;
+use crate::plan::observed::{NodeObserved, Observed, Template};
+use crate::plan::progress::{self, MoveStatus};
+use crate::plan::shard_status::{NodeHealth, ShardStatus, shard_status};
+use crate::plan::step::{Plan, ShardPlan, Step};
+use crate::plan::survey::survey;
+use crate::plan::view::View;
+use crate::plan::{adoption, spread};
+use crate::quorum::Acknowledge;
+use crate::spec::ClusterSpec;
+
+/// The status of a cluster. It has no timestamps; the operator tracks condition transitions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterStatus {
+    /// Ready, Progressing, Degraded and UpToDate, in that order, followed by any other conditions that apply.
+    pub conditions: Vec<Condition>,
+    /// Number of nodes that are healthy and in their configured role.
+    pub ready_nodes: u32,
+    /// Number of nodes in the spec, plus any temporary second nodes.
+    pub total_nodes: u32,
+    /// Number of shards that accept writes out of the number specified, such as `3/3`.
+    pub masters: String,
+    /// The shards in order of their index.
+    pub shards: Vec<ShardStatus>,
+    /// The slot migrations in progress.
+    pub moves: Vec<MoveStatus>,
+}
+
+/// A problem that the planner does not see, such as an invalid spec, or an object that cannot be written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    /// Machine-readable reason in CamelCase.
+    pub reason: String,
+    /// What went wrong, where, and what the user can do.
+    pub message: String,
+}
+
+/// State that the operator keeps between status updates.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Memory {
+    /// Shards known to have been bootstrapped, even if no responsive node has their configuration.
+    pub founded: BTreeSet<u16>,
+    /// Shards that have been unhealthy only briefly, such as during a switchover.
+    pub in_passing: BTreeSet<u16>,
+}
+
+/// Describes a cluster. `problems` are those that the planner does not see.
+#[must_use]
+pub fn status(
+    spec: &ClusterSpec,
+    observed: &Observed,
+    plan: &Plan,
+    memory: &Memory,
+    problems: &[Problem],
+) -> ClusterStatus {
+    let views = survey(spec, observed);
+    let spare: u32 = views.iter().map(|view| u32::from(view.spare)).sum();
+    let total_nodes = u32::from(spec.shards) * u32::from(spec.nodes_per_shard()) + spare;
+    let ready_nodes = plan.shards.iter().map(|shard| u32::from(shard.ready_nodes)).sum();
+    let wanted = |shard: &&ShardPlan| shard.index < spec.shards;
+    let masters = plan.shards.iter().filter(wanted).filter(|shard| shard.takes_writes()).count();
+    let unserved = unserved_slots(plan, &views);
+    let found = refused_source(spec, plan).into_iter().chain(no_room(plan)).chain(unserved.clone());
+    let problems: Vec<_> = problems.iter().cloned().chain(found).collect();
+    let paused = clients_paused(observed, plan);
+    let shards: Vec<_> = views.iter().map(shard_status).collect();
+    let facts = Facts {
+        spec,
+        plan,
+        memory,
+        problems: &problems,
+        unserved,
+        shards: &shards,
+        paused,
+        ready_nodes,
+        total_nodes,
+    };
+    let moves = progress::moves(observed, plan);
+    ClusterStatus {
+        conditions: [facts.ready(), facts.progressing(), facts.degraded(), up_to_date(spec, observed)]
+            .into_iter()
+            .chain(spread::condition(&views))
+            .chain(facts.durable())
+            .chain(facts.adopting())
+            .chain(progress::rebalancing(plan, &moves))
+            .collect(),
+        ready_nodes,
+        total_nodes,
+        masters: format!("{masters}/{}", spec.shards),
+        shards,
+        moves,
+    }
+}
+
+struct Facts<'a> {
+    spec: &'a ClusterSpec,
+    plan: &'a Plan,
+    memory: &'a Memory,
+    problems: &'a [Problem],
+    /// Set if some slots belong to no shard.
+    unserved: Option<Problem>,
+    shards: &'a [ShardStatus],
+    /// Set if users have paused the clients of some masters.
+    paused: Option<String>,
+    ready_nodes: u32,
+    total_nodes: u32,
+}
+
+impl Facts<'_> {
+    fn all_is_well(&self) -> bool {
+        let well = |shard: &ShardPlan| shard.serving && shard.step == Step::Nothing;
+        self.plan.shards.iter().all(well) && self.ready_nodes >= self.total_nodes
+    }
+
+    fn summary(&self) -> String {
+        let serving = self.plan.shards.iter().filter(|shard| shard.takes_writes()).count();
+        let (ready, total, shards) = (self.ready_nodes, self.total_nodes, self.spec.shards);
+        format!("{ready} of {total} nodes are ready, {serving} of {shards} shards are serving")
+    }
+
+    /// A combined reason and message for all shards that do not match the spec. Shards that reject writes
+    /// come first.
+    fn unwell(&self) -> Option<(String, String)> {
+        let reason = |shard: &ShardPlan| match &shard.step {
+            Step::Nothing => None,
+            Step::Wait(reason) | Step::Do(_, reason) => {
+                Some((reason.code().to_owned(), format!("shard {}: {reason}", shard.index)))
+            }
+        };
+        let (down, up): (Vec<_>, Vec<_>) = self.plan.shards.iter().partition(|shard| !shard.takes_writes());
+        let reasons: Vec<_> = down.into_iter().chain(up).filter_map(reason).collect();
+        let (code, _) = reasons.first()?.clone();
+        let shown: Vec<_> = reasons.iter().take(3).map(|(_, text)| text.clone()).collect();
+        let more = reasons.len().saturating_sub(shown.len());
+        let more = if more > 0 { format!("; and {more} more shards") } else { String::new() };
+        Some((code, shown.join("; ") + &more))
+    }
+
+    fn problem(&self) -> Option<(String, String)> {
+        let first = self.problems.first()?;
+        let messages: Vec<_> = self.problems.iter().map(|problem| problem.message.as_str()).collect();
+        Some((first.reason.clone(), messages.join("; ")))
+    }
+
+    fn ready(&self) -> Condition {
+        let well = self.all_is_well();
+        let (status, (reason, message)) = match &self.paused {
+            _ if well && let Some(unserved) = &self.unserved => {
+                (false, (unserved.reason.clone(), unserved.message.clone()))
+            }
+            Some(paused) if well => (false, ("ClientsPaused".to_owned(), paused.clone())),
+            None if well => (true, ("AllNodesReady".to_owned(), self.summary())),
+            _ => (false, self.unwell().unwrap_or_else(|| ("NodesNotReady".to_owned(), self.summary()))),
+        };
+        Condition { kind: ConditionKind::Ready, status, reason, message }
+    }
+
+    fn progressing(&self) -> Condition {
+        let (status, (reason, message)) = match self.unwell() {
+            Some(unwell) => (true, unwell),
+            None if self.all_is_well() => (
+                false,
+                // If there is a problem, report it as the reason for making no progress.
+                self.problem()
+                    .unwrap_or_else(|| ("AsSpecified".to_owned(), "nothing is left to do".to_owned())),
+            ),
+            None => (true, ("NodesNotReady".to_owned(), self.summary())),
+        };
+        Condition { kind: ConditionKind::Progressing, status, reason, message }
+    }
+
+    /// A cluster is degraded if a bootstrapped shard rejects writes or is missing nodes. Newly added nodes
+    /// and brief interruptions such as switchovers do not count.
+    fn degraded(&self) -> Condition {
+        let memory = self.memory;
+        // Ignore a retiring shard that has no slots.
+        let missed = |shard: &ShardPlan| {
+            let serves = shard.config.as_ref().is_some_and(|config| !config.slots.is_empty());
+            shard.index < self.spec.shards || serves
+        };
+        let founded = |shard: &&ShardPlan| {
+            missed(shard) && (shard.config.is_some() || memory.founded.contains(&shard.index))
+        };
+        let lacks = |shard: &ShardPlan| shard.lacks(self.spec) && !memory.in_passing.contains(&shard.index);
+        let lacking = self.plan.shards.iter().filter(founded).any(lacks);
+        let healthy = || ("AllWell".to_owned(), self.summary());
+        let troubled = self.troubled();
+        let lacks = || {
+            let (code, text) = self.unwell().unwrap_or_else(|| ("NodesNotReady".to_owned(), self.summary()));
+            let more = troubled.as_ref().map_or_else(String::new, |text| format!("; {text}"));
+            (code, text + &more)
+        };
+        let (status, (reason, message)) = match (self.problem(), troubled.clone()) {
+            // The cause comes first, then its effect on shards.
+            (Some((code, text)), _) if lacking => (true, (code, format!("{text}; {}", lacks().1))),
+            (Some(problem), _) => (true, problem),
+            (None, _) if lacking => (true, lacks()),
+            // All nodes work, but some cannot reach each other, which could affect the next election.
+            (None, Some(text)) if self.all_is_well() => (true, ("NodesApart".to_owned(), text)),
+            (None, _) => (false, healthy()),
+        };
+        Condition { kind: ConditionKind::Degraded, status, reason, message }
+    }
+
+    /// Describes problems with individual nodes.
+    fn troubled(&self) -> Option<String> {
+        const SHOWN: usize = 3;
+        // A full disk is already covered by the shard's reason.
+        let nodes = self.shards.iter().flat_map(|shard| &shard.nodes);
+        let nodes = nodes.filter(|node| node.state != NodeHealth::DiskFull);
+        let all: Vec<_> =
+            nodes.filter_map(|node| Some(format!("{} {}", node.name, node.problem.as_ref()?))).collect();
+        let shown = all.iter().take(SHOWN).cloned().collect::<Vec<_>>().join("; ");
+        match all.len().saturating_sub(SHOWN) {
+            _ if all.is_empty() => None,
+            0 => Some(shown),
+            more => Some(format!("{shown}; and {more} more nodes")),
+        }
+    }
+
+    /// The `Adopting` condition: the progress of the first shard that replicates from a source.
+    fn adopting(&self) -> Option<Condition> {
+        let follows =
+            |shard: &&ShardPlan| shard.config.as_ref().is_some_and(|config| config.source.is_some());
+        let shard = self.plan.shards.iter().find(follows)?;
+        let (reason, message) = match &shard.step {
+            Step::Wait(reason) | Step::Do(_, reason) => (reason.code(), reason.to_string()),
+            Step::Nothing => return None,
+        };
+        let (reason, message) = (reason.to_owned(), format!("shard {}: {message}", shard.index));
+        Some(Condition { kind: ConditionKind::Adopting, status: true, reason, message })
+    }
+
+    fn durable(&self) -> Option<Condition> {
+        if !self.spec.acknowledge.holds_replies() {
+            return None;
+        }
+        let short: Vec<_> =
+            self.plan.shards.iter().filter(|shard| !shard.durable).map(|shard| shard.index).collect();
+        let (reason, message) = match short.first() {
+            None => (
+                "AsSpecified",
+                format!("acknowledged writes are replicated as specified: {}", self.spec.acknowledge),
+            ),
+            Some(first) => {
+                let more =
+                    if short.len() > 1 { format!(" and {} more", short.len() - 1) } else { String::new() };
+                let text = match self.spec.acknowledge {
+                    Acknowledge::SemiSync { .. } => {
+                        "writes are acknowledged without waiting for replicas, which are not keeping up"
+                    }
+                    _ => "no master acknowledges writes as specified yet",
+                };
+                ("NotDurable", format!("shard {first}{more}: {text}"))
+            }
+        };
+        let status = short.is_empty();
+        Some(Condition { kind: ConditionKind::Durable, status, reason: reason.to_owned(), message })
+    }
+}
+
+/// Describes the serving masters whose writes are blocked by `CLIENT PAUSE`.
+fn clients_paused(observed: &Observed, plan: &Plan) -> Option<String> {
+    let masters = plan.shards.iter().filter(|shard| shard.serving).filter_map(|shard| shard.config.as_ref());
+    let nodes = || observed.shards.iter().flat_map(|shard| &shard.nodes);
+    let paused = masters.filter_map(|config| {
+        let leads =
+            |node: &&NodeObserved| node.report.as_ref().is_some_and(|report| report.id == config.master);
+        nodes().find(leads).filter(|node| node.report.as_ref().is_some_and(|report| report.clients_paused))
+    });
+    let names: Vec<_> = paused.map(|node| node.name.as_str()).collect();
+    let text = "send CLIENT UNPAUSE there to resume";
+    (!names.is_empty()).then(|| format!("CLIENT PAUSE is blocking writes on {}; {text}", names.join(", ")))
+}
+
+/// Returns a problem if a source is specified for a cluster that already has data.
+fn refused_source(spec: &ClusterSpec, plan: &Plan) -> Option<Problem> {
+    let configs = plan.shards.iter().filter_map(|shard| shard.config.as_ref());
+    let refused = adoption::is_refused(spec.source.as_ref(), configs);
+    let source = spec.source.as_ref().filter(|_| refused)?;
+    let message = format!(
+        "spec.source is ignored: the data of {source} would replace this cluster's data; remove \
+         spec.source, or use it in a new cluster"
+    );
+    Some(Problem { reason: "SourceRefused".to_owned(), message })
+}
+
+/// Returns a problem if some slots are unassigned and no shard is about to be bootstrapped. This happens if
+/// their shard's workload was deleted manually.
+fn unserved_slots(plan: &Plan, views: &[View<'_>]) -> Option<Problem> {
+    let slots = Free::of(views).slots;
+    let settled = plan.shards.iter().all(|shard| shard.serving);
+    let message = || {
+        format!(
+            "no shard has the slots {slots}; if you deleted their shard's StatefulSet, raise spec.shards \
+             to its previous value to recreate the shard from its volumes"
+        )
+    };
+    (settled && !slots.is_empty()).then(|| Problem { reason: "SlotsUnserved".to_owned(), message: message() })
+}
+
+/// Returns a problem if slot migration is blocked until the user acts.
+fn no_room(plan: &Plan) -> Option<Problem> {
+    let reason = plan.hindrance.as_ref().filter(|reason| reason.is_warning())?;
+    Some(Problem { reason: reason.code().to_owned(), message: reason.to_string() })
+}
+
+fn up_to_date(spec: &ClusterSpec, observed: &Observed) -> Condition {
+    const SHOWN: usize = 3;
+    let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
+    let outdated: Vec<_> =
+        nodes.filter(|node| node.template != Template::Current).map(|node| node.name.as_str()).collect();
+    let more = match outdated.len().saturating_sub(SHOWN) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let shown: Vec<_> = outdated.iter().take(SHOWN).copied().collect();
+    let (reason, message) = if outdated.is_empty() {
+        ("AsSpecified", "all nodes run with the current spec".to_owned())
+    } else {
+        let how = if spec.nodes_per_shard() == 1 && !spec.durable {
+            "a node without replicas or a volume first hands its data over to a temporary second node"
+        } else {
+            "nodes restart one at a time in each shard, replicas first, while all others are in sync"
+        };
+        let text = format!("a spec change needs a restart of {}{more}; {how}", shown.join(", "));
+        ("OutdatedNodes", text)
+    };
+    let status = outdated.is_empty();
+    Condition { kind: ConditionKind::UpToDate, status, reason: reason.to_owned(), message }
+}

@@ -1,0 +1,312 @@
+//! Fault injection and random spec changes.
+
+use std::collections::BTreeMap;
+
+use kv_core::control::{DataState, NodeState};
+use kv_core::lease::Failover;
+use kv_core::quorum::Acknowledge;
+use kv_core::rebalance::{Rebalance, Strategy};
+use kv_core::spec::{ClusterSpec, Home, Preferred};
+use kv_core::topology::Topology;
+
+use crate::node::{Node, Place};
+use crate::world::{World, say};
+
+/// How long the preferred node must be in sync before failback.
+const FAILBACK_MS: u64 = 500;
+
+/// The faults enabled in a simulation. Each seed enables a subset, so that severe faults do not always mask
+/// the others.
+pub struct Climate {
+    /// Nodes fsync each write before acknowledging it.
+    pub syncs: bool,
+    /// Maximum number of shards.
+    shards: u16,
+    pub reshards: bool,
+    /// All nodes of a shard stop at once.
+    pub blackouts: bool,
+    resizes: bool,
+    crashes: bool,
+    freezes: bool,
+    cuts: bool,
+    pub operator_dies: bool,
+    /// A shard loses more nodes than it can tolerate, and a user forces recovery.
+    pub disasters: bool,
+    provider_forgets: bool,
+    /// Adds rolling updates, Kubernetes node drains, topology changes, full disks and a preferred master
+    /// location.
+    pub busy: bool,
+    /// Volumes of removed nodes are retained, and reused by new nodes with the same name.
+    pub keeps_volumes: bool,
+}
+
+impl Climate {
+    pub fn draw(rng: &mut fastrand::Rng) -> Self {
+        let disasters = rng.u8(0..8) == 0;
+        let mut mostly = || rng.u8(0..4) > 0;
+        Self {
+            syncs: mostly() && mostly(),
+            reshards: mostly(),
+            resizes: mostly(),
+            crashes: mostly(),
+            freezes: mostly(),
+            cuts: mostly(),
+            operator_dies: mostly(),
+            provider_forgets: mostly(),
+            keeps_volumes: mostly(),
+            busy: !mostly(),
+            disasters,
+            blackouts: false,
+            shards: rng.u16(1..=4),
+        }
+    }
+
+    pub fn first_spec(&self, rng: &mut fastrand::Rng) -> ClusterSpec {
+        let replicas = self.replicas(rng);
+        let home = Home::Ordinal(rng.u16(0..=replicas));
+        // Use a separate generator, so that the seed's other random choices are unaffected.
+        let strategy = match fastrand::Rng::with_seed(rng.clone().u64(..)).u8(0..8) {
+            0 => Strategy::Memory,
+            1 => Strategy::Commands,
+            _ => Strategy::Slots,
+        };
+        ClusterSpec {
+            shards: rng.u16(1..=self.shards),
+            replicas_per_shard: replicas,
+            topology: Topology::Star,
+            acknowledge: mode(rng, replicas),
+            failover: Failover::default(),
+            preferred: self.busy.then_some(Preferred { home, failback_ms: Some(FAILBACK_MS) }),
+            source: None,
+            rebalance: Rebalance {
+                strategy,
+                batch_slots: [1024, 4096, 16384][rng.usize(0..3)],
+                max_concurrent_moves: rng.u16(1..3),
+                ..Rebalance::default()
+            },
+            durable: true,
+            config: BTreeMap::new(),
+        }
+    }
+
+    /// Picks a replica count. Single-shard clusters are tested with more replicas.
+    fn replicas(&self, rng: &mut fastrand::Rng) -> u16 {
+        if self.shards == 1 { rng.u16(1..5) } else { rng.u16(0..3) }
+    }
+}
+
+fn mode(rng: &mut fastrand::Rng, replicas: u16) -> Acknowledge {
+    match rng.u8(0..5) {
+        0 => Acknowledge::Async,
+        _ if replicas == 0 => Acknowledge::Async,
+        1 => Acknowledge::SemiSync { replicas: rng.u16(1..=replicas), timeout_ms: 500 },
+        _ => Acknowledge::Quorum { copies: rng.u16(2..=replicas + 1), timeout_ms: 1000 },
+    }
+}
+
+impl World {
+    /// Clears all faults and stops injecting new ones.
+    pub fn heal(&mut self) {
+        say!(self, "all faults end");
+        self.faults = false;
+        self.cut.clear();
+        self.unseen.clear();
+        self.operators.iter_mut().for_each(|operator| operator.unseen.clear());
+        self.forgotten.clear();
+        self.draining = None;
+        self.nodes.iter_mut().for_each(|node| (node.frozen_until, node.full) = (0, false));
+        if self.operators.iter().all(|operator| operator.replaced.is_some()) {
+            self.replace_operator();
+        }
+    }
+
+    pub fn inject(&mut self) {
+        for i in 0..self.nodes.len() {
+            self.hurt_node(i);
+            self.hurt_links(i);
+        }
+        if self.climate.operator_dies && self.one_in(200) {
+            if self.one_in(2) {
+                self.operators.clear();
+                say!(self, "no operator");
+            } else {
+                self.replace_operator();
+            }
+        }
+        if self.one_in(300) {
+            self.spec.acknowledge = mode(&mut self.rng, self.spec.replicas_per_shard);
+            say!(self, "{}", self.spec.acknowledge);
+        }
+        if self.climate.resizes && self.one_in(400) {
+            self.spec.replicas_per_shard = self.climate.replicas(&mut self.rng);
+            self.spec.acknowledge = mode(&mut self.rng, self.spec.replicas_per_shard);
+            say!(self, "{} replicas, {}", self.spec.replicas_per_shard, self.spec.acknowledge);
+        }
+        if self.climate.busy {
+            self.want_more();
+        }
+        if self.climate.disasters && self.one_in(200) {
+            self.devastate();
+        }
+        if self.climate.blackouts && self.one_in(200) {
+            self.black_out();
+        }
+        // Only direct replicas of the master acknowledge writes.
+        if self.spec.acknowledge.holds_replies() {
+            self.spec.topology = Topology::Star;
+        }
+        if self.climate.reshards && self.one_in(200) {
+            self.spec.shards = self.rng.u16(1..=self.climate.shards);
+            say!(self, "{} shards", self.spec.shards);
+        }
+    }
+
+    fn want_more(&mut self) {
+        if self.one_in(200) {
+            self.spec.topology = match self.rng.u8(0..3) {
+                0 => Topology::Star,
+                1 => Topology::Chain,
+                _ => Topology::Tree { fanout: self.rng.u16(1..4) },
+            };
+        }
+        if self.one_in(300) {
+            self.template += 1;
+            say!(self, "all nodes are outdated");
+        }
+        if self.one_in(200) {
+            self.draining = self.rng.bool().then(|| self.rng.u16(0..4));
+            say!(self, "draining: {:?}", self.draining);
+        }
+        for i in 0..self.nodes.len() {
+            if self.one_in(300) {
+                self.nodes[i].full = self.one_in(3);
+                say!(self, "{} full: {}", self.nodes[i].name, self.nodes[i].full);
+            }
+            if self.one_in(500) {
+                self.nodes[i].leaving = true;
+                say!(self, "{} is to end", self.nodes[i].name);
+            }
+        }
+    }
+
+    fn hurt_node(&mut self, i: usize) {
+        if self.climate.crashes && self.one_in(400) && self.may_crash(i) {
+            say!(self, "{} crashes", self.nodes[i].name);
+            self.nodes[i].crash();
+            if self.one_in(4) && self.may_lose_volume(i) {
+                self.lose_volume(i);
+            }
+        }
+        if self.one_in(500) && self.nodes[i].state() == NodeState::Replica {
+            say!(self, "{} is asked to lead", self.nodes[i].name);
+            self.nodes[i].asked_at = Some(self.now);
+        }
+        if self.climate.freezes && self.one_in(300) {
+            let until = self.now + self.rng.u64(100..6000);
+            say!(self, "{} is frozen until {until}", self.nodes[i].name);
+            self.nodes[i].frozen_until = until;
+        }
+    }
+
+    pub fn lose_volume(&mut self, i: usize) {
+        say!(self, "{} loses its volume", self.nodes[i].name);
+        let id = self.new_id();
+        self.nodes[i] = Node { running: false, ..Node::new(self.nodes[i].place(), id, self.now) };
+    }
+
+    fn hurt_links(&mut self, i: usize) {
+        let place = self.nodes[i].place();
+        if self.climate.cuts {
+            for j in 0..self.nodes.len() {
+                if i != j && self.one_in(200) {
+                    let link = (place, self.nodes[j].place());
+                    let cut = self.change(|world| &mut world.cut, link);
+                    say!(self, "{link:?} cut: {cut}");
+                }
+            }
+            if self.one_in(200) {
+                let cut = self.change(|world| &mut world.unseen, place);
+                say!(self, "the operator does not reach {place:?}: {cut}");
+            }
+        }
+        if self.climate.provider_forgets && self.one_in(300) {
+            let forgets = self.change(|world| &mut world.forgotten, place);
+            say!(self, "the provider forgets {place:?}: {forgets}");
+        }
+    }
+
+    /// Randomly adds `what` to a set or, more often, removes it. Returns whether it is now in the set.
+    fn change<T: Ord + Copy>(
+        &mut self,
+        which: impl Fn(&mut Self) -> &mut std::collections::BTreeSet<T>,
+        what: T,
+    ) -> bool {
+        let holds = self.one_in(3);
+        let all = which(self);
+        if holds {
+            all.insert(what)
+        } else {
+            all.remove(&what)
+        };
+        holds
+    }
+
+    fn others_of_shard(&self, lost: usize) -> impl Iterator<Item = &Node> {
+        let shard = self.nodes[lost].shard;
+        let others = self.nodes.iter().enumerate().filter(move |(i, node)| *i != lost && node.shard == shard);
+        others.map(|(_, node)| node)
+    }
+
+    /// Whether this node may crash. Without fsync, a crash loses writes, so no other node in the shard may
+    /// crash until the last one has recovered its data.
+    fn may_crash(&self, lost: usize) -> bool {
+        self.climate.syncs
+            || self.others_of_shard(lost).all(|node| node.running && node.data.len() >= node.forgot)
+    }
+
+    /// Whether this node may lose its volume: all other nodes must be stable members that have all of its
+    /// data, with no election or membership change in progress.
+    fn may_lose_volume(&self, lost: usize) -> bool {
+        let others = || self.others_of_shard(lost);
+        let epoch = others().chain([&self.nodes[lost]]).map(Node::epoch).max();
+        let longest = others().chain([&self.nodes[lost]]).map(|node| node.data.len()).max();
+        others().count() > 1
+            && others().all(|node| {
+                node.running
+                    && node.worth == DataState::Live
+                    && Some(node.epoch()) == epoch
+                    && node.promised == node.epoch()
+                    && Some(node.data.len()) == longest
+                    && node
+                        .config
+                        .as_ref()
+                        .is_some_and(|config| config.overlap.is_empty() && config.member(node.id).is_some())
+            })
+    }
+
+    /// Simulates the provider, which creates and removes nodes to match the workloads.
+    pub fn provide(&mut self) {
+        let sets = &self.sets;
+        let wanted = |(shard, ordinal): Place| sets.get(&shard).is_some_and(|nodes| ordinal < *nodes);
+        let gone: Vec<Node> = self.nodes.extract_if(.., |node| !wanted(node.place())).collect();
+        for mut node in gone {
+            say!(self, "{} is taken away", node.name);
+            node.crash();
+            if self.climate.keeps_volumes {
+                self.volumes.insert(node.place(), node);
+            }
+        }
+        let places = self.sets.iter().flat_map(|(shard, nodes)| (0..*nodes).map(|ordinal| (*shard, ordinal)));
+        let there = |place: &Place| self.nodes.iter().any(|node| node.place() == *place);
+        let missing: Vec<Place> = places.filter(|place| !there(place)).collect();
+        for place in missing {
+            say!(self, "{place:?} is made");
+            let id = self.new_id();
+            let retained = self.volumes.remove(&place);
+            self.retained.extend(retained.as_ref().map(|_| place.0));
+            let node = retained.unwrap_or_else(|| Node::new(place, id, self.now));
+            self.nodes.push(Node { template: self.template, full: false, ..node });
+        }
+        self.nodes.sort_by_key(Node::place);
+    }
+}

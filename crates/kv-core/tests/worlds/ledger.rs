@@ -1,0 +1,88 @@
+//! Records what was acknowledged to clients, and checks the resulting guarantees.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use kv_core::id::Epoch;
+
+use crate::data::{Entry, Key};
+use crate::node::Waiting;
+
+/// Number of recently written keys that clients read back.
+const RECENT: usize = 3;
+
+/// The acknowledgements that clients have received.
+#[derive(Default)]
+pub struct Ledger {
+    pub acked: u64,
+    /// How many reads were answered.
+    pub answered: u64,
+    /// The keys of the most recent guaranteed writes.
+    recent: VecDeque<Key>,
+    /// For each shard, the newest epoch in which a write was acknowledged.
+    newest: BTreeMap<u16, Epoch>,
+    /// Whether each key is guaranteed to exist or to be absent. `None` while a write to it is unacknowledged.
+    promised: BTreeMap<Key, Option<bool>>,
+}
+
+impl Ledger {
+    /// Records that a client has sent a write.
+    pub fn begin(&mut self, entry: Entry) {
+        if let Entry::Delete(key) = entry {
+            self.promised.insert(key, None);
+        }
+    }
+
+    /// Records that a shard's master acknowledged a write in this epoch.
+    pub fn acknowledge(
+        &mut self,
+        shard: u16,
+        epoch: Epoch,
+        write: Waiting,
+        promises: bool,
+    ) -> Result<(), String> {
+        let newest = self.newest.entry(shard).or_default();
+        if epoch < *newest {
+            return Err(format!("a write is acknowledged under {epoch}, and one was under {newest} before"));
+        }
+        *newest = epoch;
+        self.acked += 1;
+        match write.entry {
+            _ if !promises => {}
+            Entry::Put(key, 0) | Entry::Persist(key) => _ = self.promised.entry(key).or_insert(Some(true)),
+            Entry::Delete(key) => _ = self.promised.insert(key, Some(false)),
+            Entry::Put(..) | Entry::Barrier(_) => {}
+        }
+        if let Some(key) = write.entry.key().filter(|key| promises && self.promised.contains_key(key)) {
+            self.recent.push_front(key);
+            self.recent.truncate(RECENT);
+        }
+        Ok(())
+    }
+
+    /// The recently written keys whose guarantees still apply, and whether each must exist.
+    pub fn last_promises(&self) -> impl Iterator<Item = (Key, bool)> {
+        self.recent.iter().filter_map(|key| Some((*key, (*self.promised.get(key)?)?)))
+    }
+
+    /// Records that a shard was removed. If it is recreated, its epochs start over.
+    pub fn end_shard(&mut self, shard: u16) {
+        self.newest.remove(&shard);
+    }
+
+    /// Drops all guarantees when data loss is expected, such as after losing a master under Async.
+    /// Unacknowledged writes remain undecided.
+    pub fn forget(&mut self) {
+        self.promised.retain(|_, there| there.is_none());
+    }
+
+    /// Describes the first violated guarantee. `is_there` returns whether a key exists.
+    pub fn broken(&self, is_there: impl Fn(Key) -> bool) -> Option<String> {
+        let broken = |(key, there): (&Key, &Option<bool>)| match there {
+            Some(there) => is_there(*key) != *there,
+            None => false,
+        };
+        let (key, there) = self.promised.iter().find(|(key, there)| broken((key, there)))?;
+        let what = if *there == Some(true) { "is lost" } else { "is there again" };
+        Some(format!("{key:?} {what}"))
+    }
+}

@@ -1,0 +1,194 @@
+//! Loss reports. Every restart of a shard without some acknowledged write must be reported, and the term
+//! history must never show "nothing lost" for a master that lacks one.
+
+use std::collections::BTreeMap;
+
+use kv_core::control::{DataState, NodeState};
+use kv_core::id::Epoch;
+use kv_core::plan::{Observed, Plan};
+use kv_core::shard::ShardConfig;
+use kv_core::terms::{Checkpoint, DataLoss, Position, Predecessor, RestartMonitor, Term, TermHistory};
+
+use crate::node::{Node, Waiting};
+use crate::world::{World, say};
+
+/// The ground truth about a shard's data, and the state that operators have stored about it.
+#[derive(Default)]
+pub struct LossOracle {
+    /// The acknowledged writes that have survived on every serving master so far.
+    acknowledged: Vec<Waiting>,
+    /// The epoch of the last acknowledged write.
+    acknowledged_epoch: Option<Epoch>,
+    /// The terms that have served, and whether their master lacked acknowledged writes.
+    served: Vec<(Term, bool)>,
+    /// The term whose writes a restart has lost, until an operator has reported a loss after that term.
+    unreported: Option<Epoch>,
+    /// Start time of the latest term for which a loss was reported.
+    reported_ms: u64,
+    /// Whether a failover has lost writes since a term last served. A later restart is then not to blame.
+    is_lost_by_failover: bool,
+    checkpoint: Option<Checkpoint>,
+    /// The epoch in which an operator first stored a checkpoint. It cannot report earlier losses.
+    first_epoch: Option<Epoch>,
+}
+
+impl LossOracle {
+    pub fn lossy_restarts(&self) -> usize {
+        self.served.iter().filter(|(term, has_lost)| term.is_restart && *has_lost).count()
+    }
+
+    /// Called after a node is sent a config. Records whether a failover lost writes.
+    pub fn note_config(&mut self, node: &Node) {
+        let is_failover =
+            node.term.as_ref().is_some_and(|term| !term.is_restart && term.started_ms > self.last_start());
+        self.is_lost_by_failover |= is_failover && !self.acknowledged.iter().all(|write| node.has(write));
+    }
+
+    /// A shard whose keys have all expired or been deleted has nothing to lose.
+    pub fn forget_if_empty(&mut self, node: &Node) {
+        if node.data.keys.is_empty()
+            && self.served.last().is_some_and(|(last, _)| node.term.as_ref() == Some(last))
+        {
+            self.acknowledged.clear();
+        }
+    }
+
+    /// Records a write that this master has acknowledged.
+    pub fn acknowledge(&mut self, master: &Node, write: Waiting) {
+        let term = master.term.as_ref().expect("a master has a term");
+        if self.served.last().is_none_or(|(last, _)| last != term) {
+            let before = self.acknowledged.len();
+            self.acknowledged.retain(|write| master.has(write));
+            let has_lost = self.acknowledged.len() < before;
+            if !std::mem::take(&mut self.is_lost_by_failover)
+                && has_lost
+                && term.is_restart
+                && self.first_epoch.zip(self.acknowledged_epoch).is_some_and(|(first, last)| first <= last)
+                && self.reported_ms <= self.last_start()
+            {
+                self.unreported = self.served.last().map(|(last, _)| last.epoch);
+            }
+            self.served.push((term.clone(), has_lost));
+        }
+        self.acknowledged.push(write);
+        self.acknowledged_epoch = Some(master.epoch());
+    }
+
+    fn last_start(&self) -> u64 {
+        self.served.last().map_or(0, |(term, _)| term.started_ms)
+    }
+
+    /// A term for which the history wrongly proves that nothing was lost since the last term that served.
+    fn false_proof(&self, history: &TermHistory) -> Option<&Term> {
+        self.served.array_windows().find_map(|[(before, _), (term, has_lost)]| {
+            let is_known = history
+                .terms()
+                .iter()
+                .any(|known| (known.epoch, known.started_ms) == (term.epoch, term.started_ms));
+            let is_proven = is_known && history.bytes_lost_between(before.epoch, term.epoch) == Some(0);
+            (*has_lost && is_proven).then_some(term)
+        })
+    }
+}
+
+impl Node {
+    fn has(&self, write: &Waiting) -> bool {
+        self.data.log.get(write.offset - 1) == Some(&write.entry)
+    }
+
+    fn position(&self) -> Position {
+        Position {
+            epoch: self.data.write_epoch,
+            offset: self.data.len() as u64,
+            keys: self.data.keys.len() as u64,
+        }
+    }
+
+    pub fn end_term(&mut self) {
+        if let Some(term) = self.term.take() {
+            self.terms.end(term.epoch, self.position());
+        }
+    }
+
+    /// Call this after accepting a config, and before the new role changes the data.
+    pub fn record_term_change(&mut self, was_master: bool, predecessor: Option<Predecessor>, now: u64) {
+        let is_master = self.state() == NodeState::Master;
+        if was_master && is_master {
+            return;
+        }
+        self.end_term();
+        if is_master {
+            let term = Term {
+                epoch: self.epoch(),
+                master: self.name.clone(),
+                started_ms: now,
+                predecessor,
+                is_restart: self.worth != DataState::Live,
+                start: self.position(),
+                end: None,
+            };
+            self.terms.begin(term.clone());
+            self.term = Some(term);
+        }
+    }
+}
+
+impl World {
+    /// All nodes of a shard stop at once. They crash or shut down, and keep all, some or none of their data.
+    pub fn black_out(&mut self) {
+        let Some(shard) = self.rng.choice(&self.nodes).map(|node| node.shard) else { return };
+        let (has_volumes, is_clean) = (self.rng.bool(), self.one_in(3));
+        say!(self, "all nodes of shard {shard} stop; volumes: {has_volumes}, clean: {is_clean}");
+        for node in self.nodes.iter_mut().filter(|node| node.shard == shard) {
+            if is_clean && node.running {
+                node.synced = node.data.len();
+                node.end_term();
+            }
+            if !has_volumes {
+                node.synced = 0;
+            }
+            node.crash();
+        }
+        self.ledger.forget();
+    }
+
+    /// An operator's check for restarts. `history` merges what the nodes of a shard have reported to it.
+    pub fn report_restarts(
+        &mut self,
+        monitors: &mut BTreeMap<u16, RestartMonitor>,
+        (observed, plan): (&Observed, &Plan),
+        history: impl Fn(&ShardConfig) -> TermHistory,
+    ) {
+        monitors.retain(|index, _| plan.shards.iter().any(|shard| shard.index == *index));
+        for shard in &plan.shards {
+            let seen = observed.shards.iter().find(|seen| seen.index == shard.index);
+            let Some((config, seen)) = shard.config.as_ref().zip(seen) else { continue };
+            let (oracle, history) = (self.losses.entry(shard.index).or_default(), history(config));
+            let monitor = monitors
+                .entry(shard.index)
+                .or_insert_with(|| RestartMonitor::resume(oracle.checkpoint, None));
+            for restart in monitor.observe(config, &seen.nodes, &history) {
+                if restart.loss != DataLoss::None {
+                    oracle.reported_ms = oracle.reported_ms.max(restart.term.started_ms);
+                    oracle.unreported.take_if(|epoch| *epoch < restart.term.epoch);
+                }
+            }
+            oracle.checkpoint = monitor.checkpoint();
+            oracle.first_epoch = oracle.checkpoint.map(|_| oracle.first_epoch.unwrap_or(config.epoch));
+            if let Some(term) = oracle.false_proof(&history).cloned() {
+                panic!("nothing is said to be lost at {term:?}: {history:#?}\n{}", self.history());
+            }
+        }
+    }
+
+    pub fn assert_losses_reported(&self) {
+        for (shard, oracle) in &self.losses {
+            assert_eq!(
+                oracle.unreported,
+                None,
+                "a loss in shard {shard} was not reported\n{}",
+                self.history()
+            );
+        }
+    }
+}

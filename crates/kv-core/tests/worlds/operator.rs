@@ -1,0 +1,441 @@
+//! Simulated operators, which observe the nodes and execute the planner's steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::control::{Consent, NodeReport};
+use kv_core::id::NodeId;
+use kv_core::plan::check::check;
+use kv_core::plan::{
+    Action, NodeObserved, Observed, Presence, ShardObserved, ShardPlan, Site, Step, Template, Vote, plan,
+};
+use kv_core::shard::{ClusterMap, ShardConfig};
+use kv_core::terms::{RestartMonitor, TermHistory};
+
+use crate::node::{Node, Place};
+use crate::world::{World, say};
+
+/// Average number of ticks between reconciliation passes. The operator probes nodes five times per second.
+const PASS_EVERY: u32 = 4;
+
+/// Maximum time for an operator to notice that it has lost leadership, in milliseconds.
+const OVERLAP_MS: u64 = 7000;
+
+pub struct Operator {
+    since: u64,
+    /// The shards that existed when this operator started.
+    inherited: BTreeSet<u16>,
+    /// When another operator became the leader, and when this one will notice.
+    pub replaced: Option<(u64, u64)>,
+    /// The nodes that this operator cannot reach since it was replaced. The new leader may be in a different
+    /// network partition.
+    pub unseen: BTreeSet<Place>,
+    heard: BTreeMap<Place, Heard>,
+    /// The time since which each node has been in sync.
+    steady: BTreeMap<Place, u64>,
+    monitors: BTreeMap<u16, RestartMonitor>,
+}
+
+/// An operator's view of a node.
+struct Heard {
+    life: (NodeId, u32),
+    report: Option<NodeReport>,
+    terms: TermHistory,
+    at: u64,
+    /// When this incarnation of the node was first observed.
+    first: u64,
+    /// When the operator last granted a lease to each master.
+    granted: BTreeMap<NodeId, u64>,
+}
+
+/// A delayed message.
+pub struct Late {
+    at: u64,
+    what: Message,
+}
+
+enum Message {
+    Step(Step),
+    /// The recipients, the map and its digest.
+    Map(Vec<NodeId>, ClusterMap, String),
+}
+
+impl Operator {
+    pub fn new(since: u64, inherited: BTreeSet<u16>) -> Self {
+        let (heard, steady) = (BTreeMap::new(), BTreeMap::new());
+        Self {
+            since,
+            inherited,
+            replaced: None,
+            unseen: BTreeSet::new(),
+            heard,
+            steady,
+            monitors: BTreeMap::new(),
+        }
+    }
+}
+
+impl World {
+    /// Starts a new operator. The previous one may keep running for a while before it notices.
+    pub fn replace_operator(&mut self) {
+        say!(self, "another operator");
+        let until = self.now + self.rng.u64(0..OVERLAP_MS);
+        let unseen = if self.one_in(2) { self.unseen.clone() } else { BTreeSet::new() };
+        for old in self.operators.iter_mut().filter(|old| old.replaced.is_none()) {
+            old.replaced = Some((self.now, until));
+            old.unseen.clone_from(&unseen);
+        }
+        let nodes = self.nodes.iter().map(|node| node.shard);
+        let inherited = self.sets.keys().copied().chain(nodes).collect();
+        self.operators.push(Operator::new(self.now, inherited));
+    }
+
+    /// Runs a reconciliation pass for each operator that is due. Returns whether the last pass found nothing
+    /// left to do.
+    pub fn operate(&mut self) -> bool {
+        let now = self.now;
+        self.operators.retain(|operator| operator.replaced.is_none_or(|(_, until)| until > now));
+        let due: Vec<Late> = self.late.extract_if(.., |late| late.at <= now).collect();
+        for late in due {
+            match late.what {
+                Message::Step(step) => {
+                    say!(self, "late: {step:?}");
+                    self.execute(&step, None);
+                }
+                Message::Map(targets, map, digest) => self.tell_map(&targets, &map, &digest),
+            }
+        }
+        for mut operator in std::mem::take(&mut self.operators) {
+            self.operator_ends = false;
+            if self.one_in(PASS_EVERY) {
+                let replaced = operator.replaced.is_some();
+                if replaced {
+                    std::mem::swap(&mut self.unseen, &mut operator.unseen);
+                }
+                self.settled = self.pass(&mut operator);
+                if replaced {
+                    std::mem::swap(&mut self.unseen, &mut operator.unseen);
+                }
+            }
+            if !self.operator_ends {
+                self.operators.push(operator);
+            }
+        }
+        self.settled && self.late.is_empty()
+    }
+
+    pub fn operator_reaches(&mut self, i: usize) -> bool {
+        let lost = self.faults && self.one_in(20);
+        let place = self.nodes[i].place();
+        let known = !self.unseen.contains(&place) && !self.forgotten.contains(&place);
+        known && self.nodes[i].acts(self.now) && !lost
+    }
+
+    fn pass(&mut self, operator: &mut Operator) -> bool {
+        self.listen(operator);
+        let observed = self.observed(operator);
+        let plan = plan(&self.spec, &observed);
+        let violations = check(&self.spec, &observed, &plan);
+        assert!(violations.is_empty(), "{violations:#?}\n{:#?}\n{}", plan.shards, self.history());
+        self.report_restarts(&mut operator.monitors, (&observed, &plan), |config| {
+            let mut history = TermHistory::default();
+            for heard in operator.heard.values() {
+                if config.voters().any(|voter| voter.id == heard.life.0) {
+                    history.merge(&heard.terms);
+                }
+            }
+            history
+        });
+        let sets = plan.workloads.iter().map(|workload| (workload.shard, workload.nodes)).collect();
+        for shard in std::mem::replace(&mut self.sets, sets).into_keys() {
+            if !self.sets.contains_key(&shard) {
+                self.votes.remove(&shard);
+                self.retained.remove(&shard);
+                self.ledger.end_shard(shard);
+                self.losses.remove(&shard);
+            }
+        }
+        for shard in &plan.shards {
+            // A forced recovery applies only to the config that was lost.
+            if shard.config.as_ref().map(|config| config.epoch) > self.forced.get(&shard.index).copied() {
+                self.forced.remove(&shard.index);
+            }
+            self.grant(operator, shard);
+            self.give_up(shard);
+            self.take_step(shard, operator.replaced.is_some());
+        }
+        if self.faults && !plan.map_targets.is_empty() && self.one_in(8) {
+            let map = Message::Map(plan.map_targets.clone(), plan.map.clone(), plan.map_digest.clone());
+            self.be_late(map);
+        }
+        self.tell_map(&plan.map_targets, &plan.map, &plan.map_digest);
+        let done = |shard: &ShardPlan| {
+            shard.step == Step::Nothing && shard.serving && shard.ready_nodes == self.spec.nodes_per_shard()
+        };
+        let is_done = self.nodes.iter().all(|node| !node.leaving && node.template == self.template)
+            && plan.shards.len() == usize::from(self.spec.shards)
+            && plan.shards.iter().all(done)
+            && plan.moves.is_empty()
+            && plan.map_targets.is_empty();
+        self.plans = plan.shards;
+        is_done
+    }
+
+    fn listen(&mut self, operator: &mut Operator) {
+        for i in 0..self.nodes.len() {
+            let reached = self.operator_reaches(i);
+            let node = &self.nodes[i];
+            let life = (node.id, node.life);
+            let fresh = || Heard {
+                life,
+                report: None,
+                terms: TermHistory::default(),
+                at: self.now,
+                first: u64::MAX,
+                granted: BTreeMap::new(),
+            };
+            let heard = operator.heard.entry(node.place()).or_insert_with(fresh);
+            let forgotten = self.forgotten.contains(&node.place());
+            if heard.life != life && node.running || forgotten && heard.report.is_some() {
+                *heard = Heard { granted: std::mem::take(&mut heard.granted), ..fresh() };
+            }
+            if reached {
+                heard.report = Some(node.report(&self.uid, self.now));
+                heard.terms.clone_from(&node.terms);
+                heard.at = self.now;
+                heard.first = heard.first.min(self.now);
+            }
+            if reached && node.streaming {
+                operator.steady.entry(node.place()).or_insert(self.now);
+            } else {
+                operator.steady.remove(&node.place());
+            }
+        }
+    }
+
+    fn observed(&self, operator: &Operator) -> Observed {
+        let shards: BTreeSet<u16> =
+            self.sets.keys().copied().chain(self.nodes.iter().map(|node| node.shard)).collect();
+        let shards = shards.into_iter().map(|index| {
+            let nodes = self.nodes.iter().filter(|node| node.shard == index);
+            let (bound_ms, bound_to) = self.bound(operator, index);
+            ShardObserved {
+                index,
+                workload_nodes: self.sets.get(&index).copied(),
+                nodes: nodes.map(|node| self.observe(operator, node)).collect(),
+                bound_ms: Some(bound_ms),
+                bound_to,
+                is_settling: false,
+                is_new: !self.retained.contains(&index)
+                    && !self.volumes.keys().any(|(shard, _)| *shard == index),
+                witness: self.votes.get(&index).copied(),
+                wish: None,
+                forced: self.forced.get(&index).copied(),
+            }
+        });
+        Observed { uid: self.uid.clone(), name: "a".into(), shards: shards.collect() }
+    }
+
+    /// The remaining time of the leases that the operator may have granted in a shard, and their holder if
+    /// there is only one.
+    fn bound(&self, operator: &Operator, shard: u16) -> (u64, Option<NodeId>) {
+        let lease = self.spec.failover.lease_ms;
+        let of_shard = operator.heard.iter().filter(|((index, _), _)| *index == shard);
+        let granted = of_shard.flat_map(|(_, heard)| &heard.granted);
+        let standing: Vec<_> = granted.filter(|(_, at)| **at + lease > self.now).collect();
+        let last = standing.iter().map(|(_, at)| **at).max().unwrap_or(0);
+        // A previous operator may have granted a lease to any node.
+        let since = if operator.inherited.contains(&shard) { operator.since } else { 0 };
+        let bound = last.max(since).saturating_add(lease).saturating_sub(self.now);
+        let alone = |first: &NodeId| since + lease <= self.now && standing.iter().all(|(id, _)| *id == first);
+        (bound, standing.first().map(|(id, _)| **id).filter(alone))
+    }
+
+    fn observe(&self, operator: &Operator, node: &Node) -> NodeObserved {
+        let heard = &operator.heard[&node.place()];
+        NodeObserved {
+            name: node.name.clone(),
+            ordinal: node.ordinal,
+            presence: match node.running {
+                _ if self.forgotten.contains(&node.place()) => Presence::Starting,
+                true if node.leaving => Presence::Leaving,
+                true => Presence::Running,
+                false => Presence::Exited,
+            },
+            report: heard.report.clone(),
+            silent_ms: self.now - heard.at,
+            address: None,
+            template: if node.template == self.template { Template::Current } else { Template::Outdated },
+            site: Site {
+                zone: None,
+                draining: self.draining == Some(node.ordinal),
+                steady_ms: operator.steady.get(&node.place()).map_or(0, |since| self.now - since),
+                ..Site::default()
+            },
+        }
+    }
+
+    /// Renews the master's lease by echoing its last reported clock, unless the operator is about to elect
+    /// another master.
+    fn grant(&mut self, operator: &mut Operator, shard: &ShardPlan) {
+        let electing = matches!(
+            &shard.step,
+            Step::Do(Action::Prepare { consent: Consent::IfSilent | Consent::Ended, .. }, _)
+        );
+        let Some(config) = shard.config.as_ref().filter(|_| shard.serving && !electing) else { return };
+        let Some(i) = self.index(config.master) else { return };
+        let Some(heard) = operator.heard.get_mut(&self.nodes[i].place()) else { return };
+        let Some(report) = heard.report.as_ref().filter(|report| report.id == config.master) else { return };
+        heard.granted.insert(config.master, heard.at);
+        let same = report.run_id == self.nodes[i].life.to_string() && self.nodes[i].epoch() == config.epoch;
+        // A lease granted by a replaced operator starts no later than its replacement.
+        let latest = operator.replaced.map_or(u64::MAX, |(since, _)| since);
+        if heard.first > latest {
+            return;
+        }
+        let clock = report.clock_ms.min(latest);
+        if same && self.operator_reaches(i) {
+            let node = &mut self.nodes[i];
+            node.witness = node.witness.max(Some(clock));
+        }
+    }
+
+    /// Executes a shard's step. `replaced` means that another operator is now the leader.
+    fn take_step(&mut self, shard: &ShardPlan, replaced: bool) {
+        if matches!(shard.step, Step::Nothing | Step::Wait(_)) {
+            return;
+        }
+        say!(self, "shard {}: {:?}", shard.index, shard.step);
+        // The operator's vote is persisted before it is used, and counts only if the operator is still the
+        // leader at that point.
+        if let Step::Do(Action::Accept { config, .. }, _) = &shard.step
+            && shard.needs_vote
+            && (!self.vote(shard.index, Vote { epoch: config.epoch, master: config.master }) || replaced)
+        {
+            return;
+        }
+        if self.faults && self.one_in(16) {
+            self.be_late(Message::Step(shard.step.clone()));
+            if self.one_in(2) {
+                return;
+            }
+        }
+        self.execute(&shard.step, None);
+    }
+
+    fn be_late(&mut self, what: Message) {
+        let at = self.now + self.rng.u64(50..4000);
+        self.late.push(Late { at, what });
+    }
+
+    /// Persists a vote. Returns false if a different vote exists for this epoch or a newer one.
+    fn vote(&mut self, shard: u16, vote: Vote) -> bool {
+        let kept = self.votes.get(&shard).filter(|kept| **kept != vote);
+        let outvoted = kept.is_some_and(|kept| kept.epoch >= vote.epoch);
+        if !outvoted {
+            self.votes.insert(shard, vote);
+        }
+        !outvoted
+    }
+
+    fn tell_map(&mut self, targets: &[NodeId], map: &ClusterMap, digest: &str) {
+        for id in targets {
+            if let Some(i) = self.delivered(*id, None) {
+                let now = self.now;
+                self.nodes[i].take_map(map, digest, now);
+            }
+        }
+    }
+
+    /// Executes a step, subject to message loss. `by` is the sending node, or `None` for an operator.
+    pub fn execute(&mut self, step: &Step, by: Option<usize>) {
+        let Step::Do(action, _) = step else { return };
+        match action {
+            Action::Prepare { epoch, nodes, consent } => {
+                for id in nodes {
+                    if let Some(j) = self.delivered(*id, by) {
+                        self.nodes[j].prepare(*epoch, *consent, self.now);
+                    }
+                }
+            }
+            Action::Accept { config, first, then } => {
+                if self.accept(config, *first, by) {
+                    let ends = by.is_none() && self.ends_midway();
+                    for id in then {
+                        if !ends || self.rng.bool() {
+                            self.accept(config, *id, by);
+                        }
+                    }
+                }
+            }
+            Action::Pause { master, epoch, milliseconds, .. } => {
+                if let Some(j) = self.serving(*master, *epoch, by) {
+                    self.nodes[j].paused_until = self.now + milliseconds;
+                }
+            }
+            Action::Import { master, epoch, from, slots } => {
+                if let Some(j) = self.serving(*master, *epoch, by) {
+                    self.nodes[j].begin_import(*from, slots, self.now);
+                }
+            }
+            Action::Hold { master, epoch, to, slots, milliseconds } => {
+                if let Some(j) = self.serving(*master, *epoch, by) {
+                    let id = self.new_number();
+                    // Shorter pauses are more likely to expire before the step that depends on them.
+                    let most = if self.faults { self.rng.u64(0..=*milliseconds) } else { *milliseconds };
+                    self.nodes[j].hold_slots(*to, slots, self.now + most, id);
+                }
+            }
+            Action::Replace { node: name, .. } => {
+                let outdated = |node: &&mut Node| node.name == *name && node.template != self.template;
+                self.nodes.iter_mut().find(outdated).into_iter().for_each(|node| node.leaving = true);
+            }
+            Action::CutOver { .. } => panic!("nobody follows a source"),
+        }
+    }
+
+    /// Randomly decides whether the operator crashes after sending a config to the master, but before sending
+    /// it to all other nodes.
+    fn ends_midway(&mut self) -> bool {
+        let ends = self.faults && self.climate.operator_dies && self.one_in(32);
+        if ends {
+            say!(self, "the operator ends midway");
+            self.operator_ends = true;
+        }
+        ends
+    }
+
+    /// Returns the recipient's index if the message arrives and the node is the serving master in `epoch`.
+    fn serving(&mut self, id: NodeId, epoch: kv_core::id::Epoch, by: Option<usize>) -> Option<usize> {
+        let j = self.delivered(id, by)?;
+        let serves = self.nodes[j].state() == kv_core::control::NodeState::Master;
+        (serves && self.nodes[j].epoch() == epoch).then_some(j)
+    }
+
+    fn delivered(&mut self, id: NodeId, by: Option<usize>) -> Option<usize> {
+        let j = self.index(id)?;
+        let arrives = match by {
+            None => self.operator_reaches(j),
+            Some(i) => self.reaches(i, j) && self.nodes[j].acts(self.now),
+        };
+        arrives.then_some(j)
+    }
+
+    /// Sends a config to a node. Returns whether the sender learns that it was accepted.
+    fn accept(&mut self, config: &ShardConfig, id: NodeId, by: Option<usize>) -> bool {
+        let Some(j) = self.delivered(id, by) else { return false };
+        let history = self.new_number();
+        let accepted = self.nodes[j].accept(config, self.now, history);
+        self.losses.entry(config.shard).or_default().note_config(&self.nodes[j]);
+        let rivals = |node: &&Node| {
+            let other = node.config.as_ref().filter(|other| other.shard == config.shard);
+            other.is_some_and(|other| other.epoch == config.epoch && other != config)
+        };
+        let rival = accepted.then(|| self.nodes.iter().find(rivals)).flatten();
+        assert!(rival.is_none(), "two configs under epoch {}\n{}", config.epoch, self.history());
+        let told = match by {
+            None => !(self.faults && self.one_in(20)),
+            Some(i) => self.reaches(j, i),
+        };
+        accepted && told
+    }
+}

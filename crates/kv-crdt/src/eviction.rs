@@ -1,0 +1,194 @@
+//! Eviction, which drops atoms at one site without removing them at the others.
+//!
+//! An evicted atom looks like a removed one: it is missing although the context contains its dot. Recording
+//! each one permanently would use up the memory that eviction is meant to free, so a slot summarizes them in
+//! a context instead. This leads to two rules:
+//!
+//! - A write that replaces, removes or creates a key [clears](crate::Clear) that context, since the key may
+//!   have been evicted.
+//! - A [`Merge`] keeps atoms that the sender may have evicted, unless the receiver has missed a later write
+//!   to that key. For each such write, the sender has either the value or a [`Tombstone`]. If the sender has
+//!   purged a tombstone that the receiver missed, that write could have been to any key. The receiver then
+//!   evicts whatever the sender has evicted, because a cache may lose a key but must not keep a deleted one.
+
+use std::collections::BTreeMap;
+
+use crate::{Amount, Atom, Change, Context, Delta, Dot, Kind, Origin, Register, SlotCopy};
+
+/// A slot's metadata about evicted and removed atoms.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Absent {
+    /// Covers the dots of all evicted atoms, including those missing from a merge because the sender had
+    /// evicted them.
+    pub evicted: Context,
+    /// Covers the dots of all purged tombstones.
+    pub forgotten: Context,
+    /// The remaining tombstones, unordered.
+    pub tombstones: Vec<Tombstone>,
+}
+
+/// The dot of a [removal](Delta::is_removal) or an evicted atom, and a hash of its key. The fields are
+/// flattened to fit in 16 bytes; embedding a [`Dot`] would take 24.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tombstone {
+    time: u64,
+    origin: Origin,
+    pub(crate) key: u32,
+}
+
+impl Tombstone {
+    pub(crate) const fn new(Dot { time, origin }: Dot, key: u32) -> Self {
+        Self { time, origin, key }
+    }
+
+    /// The dot of the write that the tombstone represents.
+    #[must_use]
+    pub const fn dot(self) -> Dot {
+        Dot { time: self.time, origin: self.origin }
+    }
+}
+
+/// FNV-1a, which gives the same result at all sites. A collision can at worst cause an unnecessary eviction.
+fn hash_of(db: usize, key: &[u8]) -> u32 {
+    key.iter().fold(0x811c_9dc5 ^ db as u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+}
+
+impl Absent {
+    /// Adds the metadata returned by a [`Merge`].
+    pub fn extend(&mut self, more: &Self) {
+        self.evicted.join(&more.evicted);
+        self.forgotten.join(&more.forgotten);
+        self.reserve(more.tombstones.len());
+        self.tombstones.extend(&more.tombstones);
+    }
+
+    /// Grows the capacity by an eighth, since doubling could waste as much memory as the whole tombstone
+    /// budget.
+    fn reserve(&mut self, more: usize) {
+        if self.tombstones.capacity() - self.tombstones.len() < more {
+            self.tombstones.reserve_exact(more + self.tombstones.len() / 8);
+        }
+    }
+
+    /// Records a write to `key` that left no value at this site.
+    pub fn add_tombstone(&mut self, dot: Dot, db: usize, key: &[u8]) {
+        self.reserve(1);
+        self.tombstones.push(Tombstone::new(dot, hash_of(db, key)));
+    }
+
+    /// Records that these atoms of `key` were evicted.
+    pub fn add_eviction(&mut self, atoms: &Context, db: usize, key: &[u8]) {
+        self.evicted.join(atoms);
+        atoms.last_dots().iter().for_each(|dot| self.add_tombstone(*dot, db, key));
+    }
+
+    /// Purges old tombstones. This is safe on any node at any time.
+    pub fn forget(&mut self, is_old: impl Fn(Dot) -> bool) {
+        for tombstone in self.tombstones.extract_if(.., |it| is_old(it.dot())) {
+            self.forgotten.add(tombstone.dot());
+        }
+        self.tombstones.shrink_to(self.tombstones.len() + self.tombstones.len() / 8);
+    }
+
+    /// The subset needed by a slot with the context `seen`. That slot has its own values or tombstones for
+    /// the writes that it has seen.
+    #[must_use]
+    pub fn since(&self, seen: &Context) -> Self {
+        Self {
+            evicted: self.evicted.clone(),
+            forgotten: self.forgotten.last_dots().iter().copied().filter(|dot| !seen.covers(*dot)).collect(),
+            tombstones: self.tombstones.iter().copied().filter(|it| !seen.covers(it.dot())).collect(),
+        }
+    }
+}
+
+/// Whether a string may be evicted. A number may not: an increment from another site would be added to 0.
+#[must_use]
+pub fn is_evictable(string: &[u8]) -> bool {
+    Amount::parse(string).is_none()
+}
+
+impl Register<'_> {
+    /// Whether a key that has this register as its whole value and no elements may be evicted. Only strings
+    /// qualify: for other types, a later write would recreate part of the value, which clients would mistake
+    /// for all of it.
+    #[must_use]
+    pub fn is_evictable(&self) -> bool {
+        !self.has_counts() && self.values().all(|atom| !atom.is_dump() && is_evictable(atom.bytes()))
+    }
+}
+
+impl Delta<'_> {
+    /// Whether the delta may remove a string or TTL without leaving a new whole value as evidence.
+    #[must_use]
+    pub fn is_removal(&self) -> bool {
+        let removes = |change: &Change<'_>| {
+            matches!(change.place.kind, Kind::Whole | Kind::Expiry)
+                && !change.removes.is_empty()
+                && change.adds.iter().all(|atom| atom.count().is_none())
+        };
+        self.whole_value().is_none() && (self.clear.is_some() || self.changes.iter().any(removes))
+    }
+
+    /// The whole value that the delta adds, if any.
+    #[must_use]
+    pub fn whole_value(&self) -> Option<&Atom<'_>> {
+        let whole = self.changes.iter().filter(|change| change.place.kind == Kind::Whole);
+        whole.flat_map(|change| &change.adds).find(|atom| atom.is_value())
+    }
+}
+
+/// Decides which of a slot's atoms to remove when merging a copy.
+#[derive(Debug)]
+pub struct Merge<'c> {
+    copy: &'c SlotCopy<'c>,
+    /// The time of the latest write that the slot has missed, by key hash.
+    missed: BTreeMap<u32, u64>,
+    learnt: Absent,
+}
+
+impl<'c> Merge<'c> {
+    /// Starts merging `copy` into a slot with the context `own`.
+    #[must_use]
+    pub fn new(copy: &'c SlotCopy<'c>, own: &Context) -> Self {
+        let (learnt, mut missed) = (copy.absent.since(own), BTreeMap::new());
+        if !learnt.evicted.is_empty() {
+            let values = copy.adds(own).filter(|it| it.place.kind == Kind::Whole && it.atom.is_value());
+            let values = values.map(|it| (hash_of(it.db, &it.key), it.atom.dot.time));
+            for (key, time) in values.chain(learnt.tombstones.iter().map(|it| (it.key, it.time))) {
+                let latest = missed.entry(key).or_default();
+                *latest = time.max(*latest);
+            }
+        }
+        Self { copy, missed, learnt }
+    }
+
+    /// Whether to remove a local atom.
+    ///
+    /// Any write that removed the atom has a later dot, and either was a removal or left a value. That value
+    /// is in the copy, or was evicted, or was itself removed.
+    pub fn removes(&mut self, db: usize, key: &[u8], kind: Kind, atom: &Atom<'_>) -> bool {
+        if !self.copy.lacks(atom.dot) {
+            return false;
+        }
+        let is_of_string = kind == Kind::Expiry || (kind == Kind::Whole && atom.is_value());
+        if !is_of_string || !self.learnt.evicted.covers(atom.dot) {
+            return true;
+        }
+        let missed = self.missed.get(&hash_of(db, key)).copied().unwrap_or(0);
+        let may_be_dead = atom.dot.time < missed.max(self.learnt.forgotten.latest());
+        if may_be_dead {
+            // If the atom is actually live, this is an eviction, and a third site may still have the value
+            // that it replaced.
+            self.learnt.add_tombstone(atom.dot, db, key);
+        }
+        may_be_dead
+    }
+
+    /// Returns the metadata for the slot to [add](Absent::extend) to its own. Call this after checking every
+    /// atom.
+    #[must_use]
+    pub fn finish(self) -> Absent {
+        self.learnt
+    }
+}

@@ -1,0 +1,93 @@
+//! The protocol between an active-active site's cross-site replicator and the masters of all sites.
+//!
+//! The replicator only reads from other sites and only writes to the local one. It is stateless: masters
+//! validate every update themselves, so a wrong position costs time but never data. `site` is the name of the
+//! requesting site, and `term` is a [`State::term`].
+//!
+//! | request to another site, as a user with `+sitesync` | reply |
+//! |---|---|
+//! | `SITESYNC MASTERS`, `LIBRARIES`, `USERS` | the same as for a [standby](kv_core::sites) |
+//! | `SITESYNC STATE uid shard` | a [`State`] |
+//! | `SITESYNC UPDATES uid shard site replid offset kept` | a [`State`], and confirmed bytes of the stream starting at `offset` |
+//! | `SITESYNC CONTEXTS uid shard site first` | a [`State`], the next slot to request (if any), and commands with the [contexts](crate::Update::Context) from slot `first` up to that slot |
+//! | `SITESYNC COPY uid shard site wanted` | a prefix of the wanted slots, and their [copies](crate::SlotCopy) |
+//!
+//! Payloads are compressed with zstd.
+//!
+//! | request to the local site, as the control user | reply |
+//! |---|---|
+//! | `KV SITE STATE uid shard` | a [`State`] |
+//! | `KV SITE UPDATE uid shard term key update ...` | the slots that are behind; the other updates are applied in one transaction |
+//! | `KV SITE WANTED uid shard term slots` | the argument for `COPY` |
+//! | `KV SITE MERGE uid shard term copies` | `OK` |
+//! | `KV SITE HEARD uid shard term heard` | `OK`; see [`Heard`] |
+//! | `KV SITE FUNCTIONS uid shard term payload` | `OK`; the libraries are replaced |
+//!
+//! Any node replies to `SITESYNC CONFLICTS` with its shard's recent [`Conflict`]s, newest first.
+
+use std::collections::BTreeMap;
+
+use kv_core::sites::Status;
+use serde::{Deserialize, Serialize};
+
+use crate::Origin;
+
+/// The name of the command that carries an [`Update`](crate::Update) in a stream.
+pub const COMMAND: &str = "CRDT";
+
+/// Maximum number of sites.
+pub const MOST_SITES: usize = 5;
+
+/// The state of a master that holds its lease.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct State {
+    /// The fields shared with standby mode. There is no record, and `wish.primary` is the site that may write
+    /// non-mergeable types.
+    pub status: Status,
+    /// The names of the other sites.
+    pub peers: Vec<String>,
+    /// False if the shard already had keys when active-active mode was enabled. It then does not participate.
+    pub is_active: bool,
+    /// Whether some slots have not [caught up](crate::Update::CaughtUp) with the peers, in which case
+    /// non-mergeable writes are rejected.
+    pub awaits_peers: bool,
+    /// Whether the master has an evicting `maxmemory-policy`, so that its copies may be missing values that
+    /// other sites have.
+    pub may_evict: bool,
+    /// Changes whenever the shard may have lost writes or its slots change.
+    pub term: String,
+    /// The origin of its writes; `None` until it writes.
+    pub origin: Option<Origin>,
+    /// For each site that reads the stream, the offset from which it has asked for the stream to be retained.
+    pub kept: BTreeMap<String, u64>,
+    /// Number of conflicts detected since the data was loaded.
+    pub conflicts: u64,
+}
+
+/// How far a site has caught up with its peers. Times are Unix milliseconds by the writing site's clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Heard {
+    /// For each peer, the time up to which this site has its writes. If a key expired before all of these
+    /// times, no site extended its TTL in time. A master is caught up once every peer is listed.
+    pub sites: BTreeMap<String, u64>,
+}
+
+/// A write that lost to a concurrent write.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Conflict {
+    /// When this site detected the conflict, as Unix time in milliseconds.
+    pub time_ms: u64,
+    /// The database.
+    pub db: usize,
+    /// The first 256 bytes of the key, with everything except printable ASCII escaped.
+    pub key: String,
+    /// The field or member, in the same form.
+    pub element: Option<String>,
+    /// Whether the writes conflicted in type rather than in value.
+    pub is_of_types: bool,
+    /// Whether the losing write is the one that this site already had.
+    pub lost_here: bool,
+}

@@ -1,0 +1,293 @@
+//! Copies all atoms of a slot, either to a site that is behind or to the target of a slot migration.
+
+use std::borrow::Cow;
+
+use kv_core::slot::Slot;
+use kv_crdt::{
+    Absent, Atom, Change, Clear, Context, Delta, Dot, Kind, Malformed, Merge, Missing, Place, Register,
+    SlotCopy, Update, Wire,
+};
+use smallvec::{SmallVec, smallvec};
+
+use super::apply::check_payload;
+use super::stored::{Name, fill, kind_of, parse, shared, shown};
+use super::{Updates, absent, context};
+use crate::command::CommandError;
+use crate::keyspace::{Keyspace, Layer};
+
+/// Maximum number of changes per update. Also the approximate number of elements visited per [`Walk`] step.
+const MOST_CHANGES: usize = 256;
+
+/// Iterates incrementally over the atoms of a slot. An atom that exists for the whole iteration is always
+/// visited, regardless of concurrent changes.
+#[derive(Debug, Default)]
+pub struct Walk {
+    /// The stored database being scanned, and the scan cursor within it.
+    stored: usize,
+    cursor: u64,
+    /// The stored database at which the walk stops (exclusive), or `None` to scan through the last database.
+    end: Option<usize>,
+    /// Keys found by the scan but not yet visited, and the cursor into the elements of the last key.
+    found: Vec<(Layer, usize, Box<[u8]>)>,
+    within: u64,
+}
+
+impl Walk {
+    /// Calls `show` for the next batch of registers. Shared atoms are passed without their bytes. Returns
+    /// false when the walk is complete.
+    pub(super) fn step(
+        &mut self,
+        keyspace: &Keyspace,
+        slot: Slot,
+        mut show: impl FnMut(Layer, Name<'_>, Place<'_>, Register<'_>),
+    ) -> bool {
+        let Some((layer, db, key)) = self.found.last() else { return self.scan(keyspace, slot) };
+        let (layer, name) = (*layer, Name { db: *db, key });
+        self.within = match layer {
+            Layer::Keys => {
+                show(layer, name, Place::WHOLE, name.header(keyspace).0.whole);
+                0
+            }
+            Layer::Headers => {
+                show(layer, name, Place::EXPIRY, name.header(keyspace).0.expiry);
+                0
+            }
+            Layer::Elements | Layer::Resets => name.hash(keyspace, layer).map_or(0, |hash| {
+                hash.scan(self.within, MOST_CHANGES, |field, atoms| {
+                    parse(field, atoms)
+                        .into_iter()
+                        .for_each(|(place, atoms)| show(layer, name, place, atoms));
+                })
+            }),
+        };
+        if self.within == 0 {
+            self.found.pop();
+        }
+        true
+    }
+
+    /// Creates a walk over a single layer.
+    pub(super) fn only(keyspace: &Keyspace, layer: Layer) -> Self {
+        Self {
+            stored: keyspace.stored(layer, 0),
+            end: Some(keyspace.stored(layer, keyspace.databases())),
+            ..Self::default()
+        }
+    }
+
+    fn scan(&mut self, keyspace: &Keyspace, slot: Slot) -> bool {
+        let end = self.end.unwrap_or(keyspace.stored_databases());
+        let next = (self.stored..end).find(|db| keyspace.slot_len(*db, slot) > 0);
+        let Some((stored, &layer)) =
+            next.and_then(|db| Some((db, Layer::ALL.get(db / keyspace.databases())?)))
+        else {
+            self.stored = end;
+            return false;
+        };
+        let (db, cursor) =
+            (stored % keyspace.databases(), if stored == self.stored { self.cursor } else { 0 });
+        self.cursor =
+            keyspace.scan_slot(stored, slot, cursor, |entry| self.found.push((layer, db, entry.key.into())));
+        self.stored = stored + usize::from(self.cursor == 0);
+        true
+    }
+
+    /// Appends updates that send the next batch of atoms to the migration target. Returns the number of new
+    /// keys in the batch, or `None` when the walk is complete.
+    ///
+    /// The target must already have received [`Updates::push_slot`] and every update since.
+    pub fn send(&mut self, keyspace: &Keyspace, slot: Slot, out: &mut Updates) -> Option<u64> {
+        let (mut patch, mut keys) = (Patch::new(slot, out), 0);
+        let goes_on = self.step(keyspace, slot, |layer, name, place, register| {
+            keys += u64::from(layer == Layer::Keys);
+            let adds = with_bytes(keyspace, name, &place, register).map(Atom::into_owned).collect();
+            patch.add(name, &place, SmallVec::new(), adds);
+        });
+        patch.end();
+        goes_on.then_some(keys)
+    }
+}
+
+/// Returns the atoms of a register, with the shared atom's bytes filled in.
+fn with_bytes<'a>(
+    keyspace: &'a Keyspace,
+    name: Name<'_>,
+    place: &Place<'_>,
+    register: Register<'_>,
+) -> impl Iterator<Item = Atom<'a>> + use<'a> {
+    let mut register: Register<'a> =
+        register.into_atoms().map(|atom| -> Atom<'a> { atom.into_owned() }).collect();
+    let value = name.entry(keyspace, Layer::Keys).map(|entry| entry.value);
+    if let Some((dot, value)) = shared(&register).zip(value.filter(|value| kind_of(*value) == place.kind)) {
+        fill(&mut register, dot, || shown(value, place).unwrap_or_default());
+    }
+    register.into_atoms()
+}
+
+/// Batches changes that do not originate from a write into one update per key.
+struct Patch<'u> {
+    key: Vec<u8>,
+    delta: Delta<'static>,
+    out: &'u mut Updates,
+}
+
+impl<'u> Patch<'u> {
+    fn new(slot: Slot, out: &'u mut Updates) -> Self {
+        let delta = Delta { slot, span: None, db: 0, clear: None, changes: SmallVec::new(), edit: None };
+        Self { key: Vec::new(), delta, out }
+    }
+
+    fn begin(&mut self, name: Name<'_>) {
+        if (self.delta.db, &*self.key) != (name.db, name.key) || self.delta.changes.len() >= MOST_CHANGES {
+            self.end();
+            self.delta.db = name.db;
+            name.key.clone_into(&mut self.key);
+        }
+    }
+
+    fn add(
+        &mut self,
+        name: Name<'_>,
+        place: &Place<'_>,
+        removes: SmallVec<[Dot; 1]>,
+        adds: SmallVec<[Atom<'static>; 1]>,
+    ) {
+        if !removes.is_empty() || !adds.is_empty() {
+            self.begin(name);
+            self.delta.changes.push(Change {
+                place: Place::new(place.kind, place.name.to_vec()),
+                removes,
+                adds,
+            });
+        }
+    }
+
+    fn end(&mut self) {
+        if self.delta.clear.is_some() || !self.delta.changes.is_empty() {
+            self.out.push(&self.key, |out| self.delta.write_update(out));
+            self.delta.clear = None;
+            self.delta.changes.clear();
+        }
+    }
+}
+
+/// Returns the state of a slot for a site whose context is `base`, or `None` if that site is up to date.
+#[must_use]
+pub fn copy(keyspace: &Keyspace, slot: Slot, base: Context) -> Option<SlotCopy<'_>> {
+    let context = Some(context(keyspace, slot)).filter(|own| !base.covers_all(own))?;
+    let (mut walk, mut live, mut missing) = (Walk::default(), Vec::new(), Vec::new());
+    let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
+        live.extend(register.atoms().iter().map(|atom| atom.dot));
+        if register.atoms().iter().any(|atom| !base.covers(atom.dot)) {
+            let atoms = with_bytes(keyspace, name, &place, register).filter(|atom| !base.covers(atom.dot));
+            missing.extend(atoms.map(|atom| {
+                let place = Place::new(place.kind, place.name.to_vec());
+                Missing { db: name.db, key: Cow::Owned(name.key.to_vec()), place, atom }
+            }));
+        }
+    };
+    while walk.step(keyspace, slot, &mut show) {}
+    live.sort_unstable();
+    let absent = absent(keyspace, slot, &base);
+    Some(SlotCopy { slot, base, context, absent, live, missing })
+}
+
+/// Returns the updates that merge a slot copy. They must be [applied](super::apply) atomically. The result is
+/// empty if the copy does not [fit](SlotCopy::fits).
+///
+/// # Errors
+/// If the copy comes from a site with different key groups or more databases, or contains an undecodable
+/// value.
+pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, CommandError> {
+    let (mut own, mut out) = (context(keyspace, copy.slot), Updates::default());
+    if !copy.fits(&own) || own.covers_all(&copy.context) {
+        return Ok(out);
+    }
+    // Remove a replaced atom in the same change that adds its successor, so that the key never disappears and
+    // no false conflict is recorded.
+    let mut changes = std::collections::BTreeMap::new();
+    let (mut walk, mut merge) = (Walk::default(), Merge::new(copy, &own));
+    let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
+        let goes = |atom: &&Atom<'_>| merge.removes(name.db, name.key, place.kind, atom);
+        for dot in register.atoms().iter().filter(goes).map(|atom| atom.dot) {
+            let at: (usize, Vec<u8>, Kind, Vec<u8>) =
+                (name.db, name.key.to_vec(), place.kind, place.name.to_vec());
+            changes.entry(at).or_insert_with(|| (SmallVec::new(), SmallVec::new())).0.push(dot);
+        }
+    };
+    while walk.step(keyspace, copy.slot, &mut show) {}
+    for Missing { db, key, place, atom } in copy.adds(&own) {
+        if *db >= keyspace.databases() || keyspace.groups().slot(key) != copy.slot {
+            return Err(Malformed.into());
+        }
+        check_payload(atom)?;
+        let at = (*db, key.to_vec(), place.kind, place.name.to_vec());
+        changes.entry(at).or_default().1.push(atom.clone().into_owned());
+    }
+    let mut patch = Patch::new(copy.slot, &mut out);
+    for ((db, key, kind, element), (removes, adds)) in changes {
+        patch.add(Name { db, key: &key }, &Place::new(kind, element), removes, adds);
+    }
+    patch.end();
+    own.join(&copy.context);
+    let learnt = merge.finish();
+    if learnt != Absent::default() {
+        out.push(b"", |out| Update::MoreAbsent(copy.slot, learnt).write(out));
+    }
+    out.push(b"", |out| Update::Context(copy.slot, own).write(out));
+    Ok(out)
+}
+
+/// Whether a merge would add more bytes than it removes.
+#[must_use]
+pub fn grows_by_merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> bool {
+    let size = |key: &[u8], place: &Place<'_>, atom: &Atom<'_>| {
+        key.len() + place.name.len() + Dot::BYTES + atom.bytes().len()
+    };
+    let own = context(keyspace, copy.slot);
+    let (mut walk, mut merge, mut removed) = (Walk::default(), Merge::new(copy, &own), 0);
+    let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
+        let mut goes = |atom: &Atom<'_>| merge.removes(name.db, name.key, place.kind, atom);
+        if register.atoms().iter().any(&mut goes) {
+            let atoms = with_bytes(keyspace, name, &place, register).filter(goes);
+            removed += atoms.map(|atom| size(name.key, &place, &atom)).sum::<usize>();
+        }
+    };
+    while walk.step(keyspace, copy.slot, &mut show) {}
+    copy.adds(&own).map(|it| size(&it.key, &it.place, &it.atom)).sum::<usize>() > removed
+}
+
+/// Returns updates that remove a batch of keys from a slot that this shard does not own. They do not affect
+/// other sites. The result is empty once all remaining keys can be deleted the ordinary way.
+#[must_use]
+pub fn purge(keyspace: &Keyspace, slot: Slot) -> Updates {
+    const KEYS: usize = 64;
+    let mut out = Updates::default();
+    let mut patch = Patch::new(slot, &mut out);
+    for db in 0..keyspace.databases() {
+        let keys = |layer| keyspace.slot_entries(keyspace.stored(layer, db), slot).take(KEYS);
+        for name in keys(Layer::Headers).map(|entry| Name { db, key: entry.key }) {
+            let header = name.header(keyspace).0;
+            let mut seen = header.seen;
+            header.whole.atoms().iter().chain(header.expiry.atoms()).for_each(|atom| seen.add(atom.dot));
+            patch.begin(name);
+            patch.delta.clear = Some(Clear { seen, spared: None });
+        }
+        for name in keys(Layer::Resets).map(|entry| Name { db, key: entry.key }) {
+            for (field, atoms) in
+                name.hash(keyspace, Layer::Resets).into_iter().flat_map(|hash| hash.iter()).take(MOST_CHANGES)
+            {
+                if let Some((place, resets)) = parse(&field, &atoms) {
+                    patch.add(
+                        name,
+                        &place,
+                        resets.atoms().iter().map(|atom| atom.dot).collect(),
+                        smallvec![],
+                    );
+                }
+            }
+        }
+    }
+    patch.end();
+    out
+}

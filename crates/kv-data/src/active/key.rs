@@ -1,0 +1,344 @@
+//! Changes the atoms of one key and keeps its visible value in sync with them.
+
+use std::borrow::Cow;
+
+use kv_core::slot::Slot;
+use kv_crdt::protocol::Conflict;
+use kv_crdt::{Atom, Change, Clear, Content, Delta, Dot, Kind, Place, Register, Shown};
+
+use super::MOST_CONFLICTS;
+use super::stored::{Header, Name, fill, shared, shown};
+use crate::keyspace::value::{Hash, Set, ZSet};
+use crate::keyspace::{At, Expire, Keyspace, Layer};
+use crate::rdb::dump::restore;
+
+/// Key and element names in a conflict record are truncated to this many bytes.
+const SHOWN_NAME: usize = 256;
+
+/// A key whose atoms are being changed. [`Key::close`] stores the pending changes.
+#[derive(Debug)]
+pub(super) struct Key<'k> {
+    pub name: Name<'k>,
+    pub slot: Slot,
+    now: u64,
+    /// Unlike in the stored header, the whole-value register here includes reset records.
+    pub header: Header,
+    was_stored: bool,
+    had_resets: bool,
+    /// The kind that is visible to clients.
+    pub kind: Option<Kind>,
+    /// The shared atom of the whole-value register, which is stored without its bytes.
+    pub shared: Option<Dot>,
+    /// Whether a command has already updated the visible value, so that only the atoms need to change.
+    pub is_done: bool,
+    /// The previous value, if the command was an increment.
+    pub before: Option<Vec<u8>>,
+    /// `Some` if the whole-value register has changed. Holds the dot of the last value added to it, if any.
+    whole_change: Option<Option<Dot>>,
+    /// How the value has changed. Used for keyspace events.
+    pub has_gained: bool,
+    pub has_lost: bool,
+    pub has_new_expiry: bool,
+}
+
+impl<'k> Key<'k> {
+    #[inline]
+    pub(super) fn open(keyspace: &Keyspace, name: Name<'k>, slot: Slot, now: u64) -> Self {
+        let (mut header, was_stored) = name.header(keyspace);
+        let had_resets = name.load(keyspace, Layer::Resets, &Place::WHOLE, &mut header.whole);
+        let (kind, shared) = (header.kinds().next(), shared(&header.whole));
+        Self {
+            name,
+            slot,
+            now,
+            header,
+            was_stored,
+            had_resets,
+            kind,
+            shared,
+            is_done: false,
+            before: None,
+            whole_change: None,
+            has_gained: false,
+            has_lost: false,
+            has_new_expiry: false,
+        }
+    }
+
+    /// Applies a delta to the atoms and adds its span to the slot's context.
+    pub(super) fn apply(&mut self, keyspace: &mut Keyspace, delta: Delta<'_>) {
+        let (before, is_removal) = (self.kind, delta.is_removal());
+        let clashes = self.header.kinds().count().max(1);
+        if let Some(clear) = &delta.clear {
+            self.clear(keyspace, clear);
+        }
+        for change in delta.changes {
+            if self.kind.is_none_or(|kind| !self.header.is_live(kind)) {
+                let adds = change.adds.iter().any(|atom| atom.reset().is_none());
+                let coming = Some(change.place.kind).filter(|kind| adds && *kind != Kind::Expiry);
+                let next = self.header.kinds().next().or(coming);
+                self.show(keyspace, next);
+            }
+            match change.place.kind {
+                Kind::Whole => self.change_whole(change),
+                Kind::Expiry => change_owned(&mut self.header.expiry, change),
+                _ => self.change_element(keyspace, change),
+            }
+        }
+        let kind = self.header.kinds().next();
+        self.show(keyspace, kind);
+        if self.header.kinds().count() > clashes {
+            self.note_conflict(keyspace, None, true, kind != before);
+        }
+        if let Some(span) = &delta.span {
+            keyspace.active_mut().add_write(
+                self.slot,
+                span.last,
+                is_removal.then_some((self.name.db, self.name.key)),
+            );
+        }
+    }
+
+    fn change_whole(&mut self, mut change: Change<'_>) {
+        let added = last_value(&change);
+        self.whole_change = Some(added);
+        if self.is_done && added.is_some() {
+            self.shared = added;
+            for atom in &mut change.adds {
+                if let Content::Value { bytes, .. } = &mut atom.content {
+                    *bytes = Cow::default();
+                }
+            }
+        }
+        change_owned(&mut self.header.whole, change);
+    }
+
+    fn clear(&mut self, keyspace: &mut Keyspace, clear: &Clear) {
+        let atoms = self.header.whole.atoms().len();
+        self.header.whole.retain(|atom| !clear.removes(Kind::Whole, atom));
+        self.header.expiry.retain(|atom| !clear.removes(Kind::Expiry, atom));
+        if self.header.whole.atoms().len() < atoms {
+            self.whole_change = Some(None);
+        }
+        if !self.header.has_elements() {
+            return;
+        }
+        if clear.spared.is_none_or(|kind| matches!(kind, Kind::Whole | Kind::Expiry))
+            && clear.seen.covers_all(&self.header.seen)
+        {
+            (self.header.elements, self.header.counters) = Default::default();
+            self.header.seen = Default::default();
+            self.name.remove(keyspace, Layer::Elements);
+            let kind = self.header.kinds().next();
+            return self.show(keyspace, kind);
+        }
+        let is_hit =
+            |kind, register: &Register<'_>| register.atoms().iter().any(|atom| clear.removes(kind, atom));
+        for place in self.name.places(keyspace, Layer::Elements, is_hit) {
+            let register = self.name.element(keyspace, &place);
+            let removed = register.atoms().iter().filter(|atom| clear.removes(place.kind, atom));
+            let removes = removed.map(|atom| atom.dot).collect();
+            self.change_element(keyspace, Change { place, removes, adds: Default::default() });
+        }
+    }
+
+    fn change_element(&mut self, keyspace: &mut Keyspace, change: Change<'_>) {
+        let (place, is_shown) = (&change.place, self.kind == Some(change.place.kind));
+        let mut register = self.name.element(keyspace, place);
+        let (was_live, had_counts) = (register.is_live(), register.has_counts());
+        let had_resets = register.atoms().iter().any(|atom| atom.reset().is_some());
+        let old = shared(&register).filter(|_| is_shown);
+        register.apply(&change);
+        for atom in change.adds.iter().filter(|atom| atom.reset().is_none()) {
+            self.header.seen.add(atom.dot);
+        }
+        let counters = &mut self.header.counters;
+        *counters = (*counters + usize::from(register.has_counts())).saturating_sub(had_counts.into());
+        if let Some(count) = self.header.elements_of(place.kind) {
+            *count = (*count + usize::from(register.is_live())).saturating_sub(was_live.into());
+        }
+        if is_shown {
+            self.follow(keyspace, place, &mut register, old, last_value(&change));
+        }
+        self.store_resets(keyspace, place, &mut register, had_resets);
+        self.name.store(keyspace, Layer::Elements, place, &register);
+    }
+
+    /// Moves the reset records from the register to their storage layer.
+    fn store_resets(
+        &self,
+        keyspace: &mut Keyspace,
+        place: &Place<'_>,
+        register: &mut Register<'_>,
+        had: bool,
+    ) {
+        if had || register.atoms().iter().any(|atom| atom.reset().is_some()) {
+            let resets = register.atoms().iter().filter(|atom| atom.reset().is_some()).cloned().collect();
+            self.name.store(keyspace, Layer::Resets, place, &resets);
+            register.retain(|atom| atom.reset().is_none());
+        }
+    }
+
+    /// Updates the visible value after a register has changed. `old` is the register's previous shared atom,
+    /// and `added` is the newly added value.
+    fn follow(
+        &mut self,
+        keyspace: &mut Keyspace,
+        place: &Place<'_>,
+        register: &mut Register<'_>,
+        old: Option<Dot>,
+        added: Option<Dot>,
+    ) {
+        let (new, has_rivals) = (shared(register), register.values().nth(1).is_some());
+        if let Some(old) = old.filter(|old| new != Some(*old) || has_rivals) {
+            fill(register, old, || self.bytes_at(keyspace, place).into());
+        }
+        if let Some(added) = register.values().find(|atom| has_rivals && Some(atom.dot) == added)
+            && register.values().any(|atom| atom.bytes() != added.bytes())
+        {
+            let is_of_types = register.values().any(|atom| atom.is_dump() != added.is_dump());
+            let has_won = register.winner().is_some_and(|winner| winner.dot == added.dot);
+            let element = (place.kind != Kind::Whole).then_some(&*place.name);
+            self.note_conflict(keyspace, element, is_of_types, has_won);
+        }
+        if !self.is_done && (new.is_none() || new != old) {
+            self.put(keyspace, place, register);
+        }
+        if let Some(new) = new.filter(|new| Some(*new) != old || has_rivals) {
+            fill(register, new, Cow::default);
+        }
+    }
+
+    /// The bytes of the shared atom at a place.
+    fn bytes_at(&mut self, keyspace: &Keyspace, place: &Place<'_>) -> Vec<u8> {
+        let now = || Some(shown(self.name.entry(keyspace, Layer::Keys)?.value, place)?.into_owned());
+        self.before.take().or_else(now).unwrap_or_default()
+    }
+
+    /// Writes the client-visible value at a place.
+    fn put(&mut self, keyspace: &mut Keyspace, place: &Place<'_>, register: &Register<'_>) {
+        let (value, expire) =
+            (register.shown(), Expire::time(kv_crdt::expiry(register, &self.header.expiry)));
+        let (at, key, name) = (At { db: self.name.db, now: self.now }, self.name.key, &*place.name);
+        let is_dump = matches!(&value, Some(Shown::Atom(atom)) if atom.is_dump());
+        let bytes = value.as_ref().map(Shown::bytes);
+        let score = |bytes| str::from_utf8(bytes).ok()?.parse().ok().filter(|score: &f64| !score.is_nan());
+        // The key cannot hold a value of another type, because `show` has removed it. Payloads from other
+        // sites were validated on arrival.
+        let has_changed = keyspace.aside(false, |keyspace| match (place.kind, bytes) {
+            (Kind::Hash, Some(bytes)) => {
+                keyspace.upsert(at, key, |hash: &mut Hash| hash.set(name, bytes)).is_ok()
+            }
+            (Kind::Hash, None) => {
+                keyspace.modify(at, key, |hash: &mut Hash| hash.remove(name)) == Ok(Some(true))
+            }
+            (Kind::Set, Some(_)) => keyspace.upsert(at, key, |set: &mut Set| set.insert(name)) == Ok(true),
+            (Kind::Set, None) => keyspace.modify(at, key, |set: &mut Set| set.remove(name)) == Ok(Some(true)),
+            (Kind::SortedSet, Some(bytes)) => {
+                keyspace.upsert(at, key, |set: &mut ZSet| set.set(name, score(bytes).unwrap_or(0.0))).is_ok()
+            }
+            (Kind::SortedSet, None) => {
+                keyspace.modify(at, key, |set: &mut ZSet| set.remove(name).is_some()) == Ok(Some(true))
+            }
+            (_, Some(bytes)) if is_dump => {
+                restore(bytes).map(|restored| keyspace.insert(at, key, restored.value, expire)).is_ok()
+            }
+            (_, Some(bytes)) => {
+                keyspace.set_str(at, key, bytes, expire);
+                true
+            }
+            (_, None) => false,
+        });
+        *if bytes.is_some() { &mut self.has_gained } else { &mut self.has_lost } |= has_changed;
+    }
+
+    /// Changes which kind is visible to clients. A whole value is written later, by [`Key::close`].
+    fn show(&mut self, keyspace: &mut Keyspace, kind: Option<Kind>) {
+        let Some(old) = Some(std::mem::replace(&mut self.kind, kind)).filter(|old| *old != kind) else {
+            return;
+        };
+        for (place, mut register) in self.elements(keyspace, old) {
+            if let Some(dot) = shared(&register) {
+                fill(&mut register, dot, || self.bytes_at(keyspace, &place).into());
+            }
+            register.retain(|atom| atom.reset().is_none());
+            self.name.store(keyspace, Layer::Elements, &place, &register);
+        }
+        if old.is_some() && !self.is_done {
+            let at = At { db: self.name.db, now: self.now };
+            keyspace.aside(false, |keyspace| keyspace.delete(at, self.name.key, true));
+            self.has_lost = true;
+        }
+        for (place, mut register) in self.elements(keyspace, kind) {
+            self.follow(keyspace, &place, &mut register, None, None);
+            register.retain(|atom| atom.reset().is_none());
+            self.name.store(keyspace, Layer::Elements, &place, &register);
+        }
+    }
+
+    /// Returns the live element registers of the given kind.
+    fn elements(&self, keyspace: &Keyspace, kind: Option<Kind>) -> Vec<(Place<'static>, Register<'static>)> {
+        let Some(kind) = kind.filter(|kind| *kind != Kind::Whole && self.header.is_live(*kind)) else {
+            return Vec::new();
+        };
+        let places = self.name.places(keyspace, Layer::Elements, |of, _| of == kind).into_iter();
+        places
+            .map(|place| (self.name.element(keyspace, &place), place))
+            .map(|(atoms, place)| (place, atoms))
+            .collect()
+    }
+
+    fn note_conflict(
+        &self,
+        keyspace: &mut Keyspace,
+        element: Option<&[u8]>,
+        is_of_types: bool,
+        lost_here: bool,
+    ) {
+        if keyspace.is_arriving(self.slot) {
+            return;
+        }
+        let text = |name: &[u8]| name.get(..SHOWN_NAME).unwrap_or(name).escape_ascii().to_string();
+        let (time_ms, Name { db, key }, active) = (self.now, self.name, keyspace.active_mut());
+        if active.conflicts.len() == MOST_CONFLICTS {
+            active.conflicts.pop_front();
+        }
+        let (key, element) = (text(key), element.map(text));
+        active.conflicts.push_back(Conflict { time_ms, db, key, element, is_of_types, lost_here });
+        active.conflicts_total += 1;
+    }
+
+    /// Writes the whole value, the TTL and the header.
+    pub(super) fn close(&mut self, keyspace: &mut Keyspace) {
+        let (at, key) = (At { db: self.name.db, now: self.now }, self.name.key);
+        let expire_at = kv_crdt::expiry(&self.header.whole, &self.header.expiry);
+        if let Some(added) = self.whole_change {
+            let mut whole = std::mem::take(&mut self.header.whole);
+            self.follow(keyspace, &Place::WHOLE, &mut whole, self.shared, added);
+            self.header.whole = whole;
+        }
+        if !self.is_done
+            && self.name.entry(keyspace, Layer::Keys).is_some_and(|entry| entry.expire_at != expire_at)
+        {
+            keyspace.aside(false, |keyspace| keyspace.set_expire(at, key, expire_at));
+            self.has_new_expiry = true;
+        }
+        let mut whole = std::mem::take(&mut self.header.whole);
+        self.store_resets(keyspace, &Place::WHOLE, &mut whole, self.had_resets);
+        self.header.whole = whole;
+        if !self.header.has_elements() {
+            self.header.seen = Default::default();
+        }
+        self.name.store_header(keyspace, &self.header, self.was_stored);
+    }
+}
+
+fn last_value(change: &Change<'_>) -> Option<Dot> {
+    change.adds.iter().rfind(|atom| atom.is_value()).map(|atom| atom.dot)
+}
+
+#[inline]
+fn change_owned(register: &mut Register<'static>, change: Change<'_>) {
+    register.retain(|atom| !change.removes.contains(&atom.dot));
+    change.adds.into_iter().map(Atom::into_owned).for_each(|atom| register.insert(atom));
+}

@@ -1,0 +1,168 @@
+//! Data storage for an active-active site, which keeps [`kv_crdt`] atoms alongside the client-visible values.
+//!
+//! A client command runs as it would on any node. Its command table entry then determines which atoms change
+//! ([`Site::write`]). Every data change is expressed as an [`Update`]. Replication, file loading, slot
+//! migration and other sites all process updates through [`apply`].
+
+mod apply;
+mod copy;
+mod eviction;
+mod key;
+mod stored;
+mod strings;
+mod upkeep;
+mod write;
+
+use std::ops::Range;
+
+pub use apply::{admit, apply, grows};
+pub use copy::{Walk, copy, grows_by_merge, merge, purge};
+pub use eviction::{forget_tombstones, may_have_lost, tombstones_memory};
+use kv_core::slot::{Slot, SlotSet};
+use kv_crdt::protocol::Conflict;
+use kv_crdt::{Absent, Context, Origin, Update, Wire};
+
+use crate::keyspace::{Keyspace, Layer};
+
+/// Maximum number of conflicts that a node retains, and their retention time in milliseconds.
+const MOST_CONFLICTS: usize = 1000;
+const CONFLICTS_MS: u64 = 24 * 3600 * 1000;
+
+/// The state that a master needs to process writes.
+#[derive(Debug, Default)]
+pub struct Site {
+    /// The primary site, which accepts non-mergeable writes. `None` if the local site is the primary.
+    pub primary: Option<String>,
+    /// Whether the primary site is still unknown. Until it is known, this site must not act as the primary.
+    pub awaits_primary: bool,
+    /// Whether some slots have not [caught up](Update::CaughtUp). A list created in such a slot would
+    /// overwrite the list at the other sites.
+    pub awaits_peers: bool,
+    /// The Unix time up to which this site has received the writes of all other sites, or has stopped waiting
+    /// for them.
+    pub heard_ms: u64,
+    /// Updates that have been applied locally. The caller appends them to the replication stream and then
+    /// clears them.
+    pub written: Updates,
+    resets: upkeep::Cursor,
+    expiries: upkeep::Cursor,
+}
+
+/// Encoded updates, each with its key.
+#[derive(Debug, Default)]
+pub struct Updates {
+    bytes: Vec<u8>,
+    ranges: Vec<(Range<usize>, Range<usize>)>,
+}
+
+impl Updates {
+    /// Adds an update, and returns its bytes.
+    #[inline]
+    fn push(&mut self, key: &[u8], write: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(key);
+        write(&mut self.bytes);
+        self.ranges.push((start..start + key.len(), start + key.len()..self.bytes.len()));
+        self.bytes.get(start + key.len()..).unwrap_or_default()
+    }
+
+    /// Appends the updates that start a slot migration. Even an empty slot needs them, because its context
+    /// records removals.
+    pub fn push_slot(&mut self, keyspace: &Keyspace, slot: Slot) {
+        self.push(b"", |out| Update::Absent(slot, absent(keyspace, slot, &Context::default())).write(out));
+        self.push(b"", |out| Update::Context(slot, context(keyspace, slot)).write(out));
+        let has_caught_up = keyspace.active().is_some_and(|active| active.caught_up.contains(slot));
+        self.push(b"", |out| Update::CaughtUp(slot, slot, has_caught_up).write(out));
+    }
+
+    /// Appends the updates that mark `slots` as [caught up](Update::CaughtUp).
+    pub fn push_caught_up(&mut self, slots: &SlotSet) {
+        for range in slots.ranges() {
+            self.push(b"", |out| Update::CaughtUp(range.first, range.last, true).write(out));
+        }
+    }
+
+    /// Iterates over the key and the encoded bytes of each update.
+    #[inline]
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let part = |range: &Range<usize>| self.bytes.get(range.clone()).unwrap_or_default();
+        self.ranges.iter().map(move |(key, update)| (part(key), part(update)))
+    }
+
+    /// The number of updates.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.ranges.len()
+    }
+
+    /// Whether there are no updates.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// Removes all updates. Keeps the allocation unless it is large.
+    #[inline]
+    pub fn clear(&mut self) {
+        const KEPT: usize = 64 * 1024;
+        if self.bytes.capacity() > KEPT {
+            *self = Self::default();
+        }
+        self.bytes.clear();
+        self.ranges.clear();
+    }
+}
+
+/// The context of a slot.
+#[must_use]
+pub fn context(keyspace: &Keyspace, slot: Slot) -> Context {
+    keyspace.active().and_then(|active| active.context(slot)).cloned().unwrap_or_default()
+}
+
+fn absent(keyspace: &Keyspace, slot: Slot, since: &Context) -> Absent {
+    keyspace.active().and_then(|active| active.absent(slot)).map(|it| it.since(since)).unwrap_or_default()
+}
+
+/// Whether all these slots have [caught up](Update::CaughtUp).
+#[must_use]
+pub fn have_caught_up(keyspace: &Keyspace, slots: &SlotSet) -> bool {
+    keyspace.active().is_some_and(|active| active.caught_up.is_superset(slots))
+}
+
+/// The origin of this node's writes, or `None` before its first write.
+#[must_use]
+pub fn origin(keyspace: &Keyspace) -> Option<Origin> {
+    keyspace.active()?.origin
+}
+
+/// The recent conflicts, newest first.
+pub fn conflicts(keyspace: &Keyspace, now: u64) -> impl Iterator<Item = &Conflict> {
+    let all = keyspace.active().into_iter().flat_map(|active| active.conflicts.iter().rev());
+    all.filter(move |conflict| now.saturating_sub(conflict.time_ms) < CONFLICTS_MS)
+}
+
+/// The number of conflicts since the data was loaded.
+#[must_use]
+pub fn conflicts_total(keyspace: &Keyspace) -> u64 {
+    keyspace.active().map_or(0, |active| active.conflicts_total)
+}
+
+/// Memory used by reset records, which track removed increments, in bytes.
+#[must_use]
+pub fn resets_memory(keyspace: &Keyspace) -> usize {
+    keyspace.layer_memory(Layer::Resets)
+}
+
+/// Approximate number of bytes that a key's atoms use outside its entry.
+#[must_use]
+pub fn hidden_memory(keyspace: &Keyspace, db: usize, key: &[u8]) -> usize {
+    let entries =
+        Layer::ALL.into_iter().skip(1).filter_map(|layer| stored::Name { db, key }.entry(keyspace, layer));
+    entries.map(|entry| key.len() + entry.value.memory()).sum()
+}
+
+/// Whether a slot has atoms in the hidden layers, outside the key entries.
+#[must_use]
+pub fn has_hidden(keyspace: &Keyspace, slot: Slot) -> bool {
+    (keyspace.databases()..keyspace.stored_databases()).any(|db| keyspace.slot_len(db, slot) > 0)
+}

@@ -1,0 +1,245 @@
+//! Storage layout of a key's atoms.
+//!
+//! A client-visible value is not stored twice: its atom is *shared*, meaning that it holds no bytes of its
+//! own. In the key's visible kind, the winning atom of every register without increments is shared.
+
+use std::borrow::Cow;
+
+use kv_crdt::{Atom, Content, Context, Dot, Kind, Malformed, Place, Reader, Register, Wire};
+
+use crate::keyspace::value::Hash;
+use crate::keyspace::{At, EntryRef, Expire, Keyspace, Layer, ValueRef};
+use crate::rdb::dump::dump;
+
+/// A key together with its database number.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Name<'k> {
+    pub db: usize,
+    pub key: &'k [u8],
+}
+
+/// The key-level atoms of a key, plus a summary of its element atoms.
+#[derive(Debug, Default)]
+pub(super) struct Header {
+    pub whole: Register<'static>,
+    pub expiry: Register<'static>,
+    /// Covers the dots of all elements.
+    pub seen: Context,
+    /// The number of live hash, set and sorted set registers, in that order.
+    pub elements: [usize; 3],
+    /// The number of element registers that contain increments.
+    pub counters: usize,
+}
+
+/// Returns the kind of a value.
+pub(super) const fn kind_of(value: ValueRef<'_>) -> Kind {
+    match value {
+        ValueRef::Hash(_) => Kind::Hash,
+        ValueRef::Set(_) => Kind::Set,
+        ValueRef::ZSet(_) => Kind::SortedSet,
+        ValueRef::Str { .. } | ValueRef::List(_) | ValueRef::Stream(_) | ValueRef::Bloom(_) => Kind::Whole,
+    }
+}
+
+/// Whether a value has a non-mergeable type.
+pub(super) const fn is_dump(value: ValueRef<'_>) -> bool {
+    matches!(kind_of(value), Kind::Whole) && !matches!(value, ValueRef::Str { .. })
+}
+
+/// Returns the client-visible bytes of a value at a place.
+pub(super) fn shown<'v>(value: ValueRef<'v>, place: &Place<'_>) -> Option<Cow<'v, [u8]>> {
+    match (value, place.kind) {
+        (ValueRef::Str { bytes, .. }, Kind::Whole) => Some(bytes.into()),
+        (_, Kind::Whole) => is_dump(value).then(|| dump(value).into()),
+        (ValueRef::Hash(hash), Kind::Hash) => Some(hash.get(&place.name)?.to_vec().into()),
+        (ValueRef::Set(set), Kind::Set) => set.contains(&place.name).then(Cow::default),
+        (ValueRef::ZSet(set), Kind::SortedSet) => {
+            Some(set.score(&place.name)?.to_string().into_bytes().into())
+        }
+        _ => None,
+    }
+}
+
+/// Returns the atom that is shared when the register belongs to the key's visible kind.
+pub(super) fn shared(register: &Register<'_>) -> Option<Dot> {
+    register.winner().filter(|_| !register.has_counts()).map(|atom| atom.dot)
+}
+
+/// Replaces the bytes of the value atom identified by `dot`.
+pub(super) fn fill<'a>(register: &mut Register<'a>, dot: Dot, bytes: impl FnOnce() -> Cow<'a, [u8]>) {
+    let found = register.values().find(|atom| atom.dot == dot).map(|atom| &atom.content);
+    if let Some(&Content::Value { is_dump, expire_at, .. }) = found {
+        register.insert(Atom { dot, content: Content::Value { bytes: bytes(), is_dump, expire_at } });
+    }
+}
+
+fn owned(register: Register<'_>) -> Register<'static> {
+    register.into_atoms().map(Atom::into_owned).collect()
+}
+
+/// Returns the hash field under which the hidden layers store a place.
+fn field_of(place: &Place<'_>) -> Vec<u8> {
+    [&[place.kind as u8], &*place.name].concat()
+}
+
+/// Decodes a field of a hidden hash into its place and atoms.
+pub(super) fn parse<'a>(field: &'a [u8], atoms: &'a [u8]) -> Option<(Place<'a>, Register<'a>)> {
+    let (kind, name) = field.split_at_checked(1)?;
+    Some((Place::new(Kind::decode(kind).ok()?, name), Register::decode(atoms).ok()?))
+}
+
+impl Header {
+    pub(super) fn elements_of(&mut self, kind: Kind) -> Option<&mut usize> {
+        self.elements.get_mut((kind as usize).checked_sub(1)?)
+    }
+
+    pub(super) fn is_live(&self, kind: Kind) -> bool {
+        match (kind as usize).checked_sub(1) {
+            None => self.whole.is_live(),
+            Some(index) => self.elements.get(index).is_some_and(|count| *count > 0),
+        }
+    }
+
+    /// The kinds that have live atoms. The first is the visible kind.
+    pub(super) fn kinds(&self) -> impl Iterator<Item = Kind> {
+        Kind::VALUES.into_iter().filter(|kind| self.is_live(*kind))
+    }
+
+    pub(super) fn has_elements(&self) -> bool {
+        self.elements != [0; 3]
+    }
+
+    /// Builds the header of a key whose only atom is stored inline in its entry.
+    #[inline]
+    fn of_entry(entry: &EntryRef<'_>) -> Option<Self> {
+        let (bytes, is_dump, expire_at) = (Cow::default(), is_dump(entry.value), entry.expire_at);
+        let mut header = Self::default();
+        header
+            .whole
+            .insert(Atom { dot: entry.dot()?, content: Content::Value { bytes, is_dump, expire_at } });
+        Some(header)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+        let from = &mut Reader(bytes);
+        let (whole, expiry, seen) = (owned(from.read()?), owned(from.read()?), from.read()?);
+        let elements = [from.read()?, from.read()?, from.read()?];
+        Ok(Self { whole, expiry, seen, elements, counters: from.read()? })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(64);
+        Wire::write(&self.whole, &mut out);
+        Wire::write(&self.expiry, &mut out);
+        self.seen.write(&mut out);
+        self.elements.iter().chain([&self.counters]).for_each(|count| count.write(&mut out));
+        out
+    }
+}
+
+impl Name<'_> {
+    fn at(self, keyspace: &Keyspace, layer: Layer) -> At {
+        At { db: keyspace.stored(layer, self.db), now: 0 }
+    }
+
+    /// Returns the key's entry in a layer, even if it has expired.
+    #[inline]
+    pub(super) fn entry(self, keyspace: &Keyspace, layer: Layer) -> Option<EntryRef<'_>> {
+        keyspace.stored_entry(keyspace.stored(layer, self.db), self.key)
+    }
+
+    /// Returns the hash value stored under the key in a hidden layer.
+    pub(super) fn hash(self, keyspace: &Keyspace, layer: Layer) -> Option<&Hash> {
+        if let ValueRef::Hash(hash) = self.entry(keyspace, layer)?.value { Some(hash) } else { None }
+    }
+
+    /// Returns the header, excluding reset records, and whether it is stored in the header layer.
+    #[inline]
+    pub(super) fn header(self, keyspace: &Keyspace) -> (Header, bool) {
+        if let Some(header) = self.entry(keyspace, Layer::Keys).as_ref().and_then(Header::of_entry) {
+            return (header, false);
+        }
+        let bytes = self.entry(keyspace, Layer::Headers).and_then(|entry| entry.value.string());
+        (bytes.and_then(|bytes| Header::decode(bytes).ok()).unwrap_or_default(), bytes.is_some())
+    }
+
+    /// Stores a header, which must not contain reset records. `was_stored` is the flag returned by
+    /// [`Name::header`].
+    #[inline]
+    pub(super) fn store_header(self, keyspace: &mut Keyspace, header: &Header, was_stored: bool) {
+        let only_whole = header.expiry.atoms().is_empty() && !header.has_elements();
+        let single = shared(&header.whole).filter(|_| only_whole && header.whole.atoms().len() == 1);
+        keyspace.set_dot(self.db, self.key, single);
+        let at = self.at(keyspace, Layer::Headers);
+        if single.is_none() && (!only_whole || header.whole.is_live()) {
+            keyspace.aside(true, |keyspace| keyspace.set_str(at, self.key, &header.encode(), Expire::Never));
+        } else if was_stored {
+            self.remove(keyspace, Layer::Headers);
+        }
+    }
+
+    /// Removes the key from a hidden layer.
+    pub(super) fn remove(self, keyspace: &mut Keyspace, layer: Layer) {
+        let at = self.at(keyspace, layer);
+        keyspace.aside(true, |keyspace| keyspace.delete(at, self.key, true));
+    }
+
+    /// Loads the atoms of a place from a hidden layer into `to`. Returns whether there were any.
+    #[inline]
+    pub(super) fn load(
+        self,
+        keyspace: &Keyspace,
+        layer: Layer,
+        place: &Place<'_>,
+        to: &mut Register<'_>,
+    ) -> bool {
+        let Some(bytes) = self.hash(keyspace, layer).and_then(|hash| hash.get(&field_of(place))) else {
+            return false;
+        };
+        Register::decode(&bytes)
+            .into_iter()
+            .flat_map(Register::into_atoms)
+            .for_each(|atom| to.insert(atom.into_owned()));
+        true
+    }
+
+    /// All atoms of a field or member.
+    pub(super) fn element<'a>(self, keyspace: &Keyspace, place: &Place<'_>) -> Register<'a> {
+        let mut register = Register::default();
+        self.load(keyspace, Layer::Elements, place, &mut register);
+        self.load(keyspace, Layer::Resets, place, &mut register);
+        register
+    }
+
+    /// Replaces the atoms of a place in a hidden layer.
+    pub(super) fn store(
+        self,
+        keyspace: &mut Keyspace,
+        layer: Layer,
+        place: &Place<'_>,
+        atoms: &Register<'_>,
+    ) {
+        let (at, field) = (self.at(keyspace, layer), field_of(place));
+        let change = |hash: &mut Hash| match atoms.atoms() {
+            [] => hash.remove(&field),
+            _ => hash.set(&field, &atoms.encode()),
+        };
+        // Cannot fail, because these layers contain only hashes.
+        let _ = keyspace.aside(true, |keyspace| keyspace.upsert(at, self.key, change));
+    }
+
+    /// Returns the places in a hidden layer whose atoms satisfy `wanted`.
+    pub(super) fn places(
+        self,
+        keyspace: &Keyspace,
+        layer: Layer,
+        wanted: impl Fn(Kind, &Register<'_>) -> bool,
+    ) -> Vec<Place<'static>> {
+        let fields = self.hash(keyspace, layer).into_iter().flat_map(Hash::iter);
+        let found = fields.filter_map(|(field, atoms)| {
+            let (place, register) = parse(&field, &atoms)?;
+            wanted(place.kind, &register).then(|| Place::new(place.kind, place.name.into_owned()))
+        });
+        found.collect()
+    }
+}

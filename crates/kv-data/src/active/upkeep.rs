@@ -1,0 +1,150 @@
+//! Background cleanup of expired keys and of reset records, which track removed increments. Each removal is
+//! replicated as an ordinary write, so the sites converge regardless of when it runs.
+
+use kv_core::slot::{Slot, SlotSet};
+use kv_crdt::{Atom, Change, Kind, Place, Register};
+use smallvec::SmallVec;
+
+use super::Site;
+use super::copy::Walk;
+use super::eviction::evicted;
+use super::key::Key;
+use super::stored::Name;
+use crate::command::Ctx;
+use crate::keyspace::{ExpiryMode, ExpirySearch, Keyspace, Layer};
+
+/// The position at which the scan of a layer resumes.
+#[derive(Debug, Default)]
+pub(super) struct Cursor {
+    slot: Slot,
+    walk: Option<Walk>,
+}
+
+impl Cursor {
+    /// Scans about `budget` keys or elements in `slots`, and returns the database, key and place of each
+    /// register that satisfies `wanted`. Stops early at the end of a full pass.
+    fn find(
+        &mut self,
+        keyspace: &Keyspace,
+        layer: Layer,
+        slots: &SlotSet,
+        budget: usize,
+        wanted: impl Fn(Name<'_>, &Register<'_>) -> bool,
+    ) -> Vec<(usize, Vec<u8>, Place<'static>)> {
+        let mut found = Vec::new();
+        let used: Vec<_> = (0..keyspace.databases())
+            .map(|db| keyspace.stored(layer, db))
+            .filter(|db| keyspace.len(*db) > 0)
+            .collect();
+        let mut spent = 0;
+        while spent < budget {
+            spent += 1;
+            let Some(walk) = &mut self.walk else {
+                let next = used.iter().filter_map(|db| keyspace.next_occupied_slot(*db, self.slot)).min();
+                (self.slot, self.walk) = (next.unwrap_or(0), next.map(|_| Walk::only(keyspace, layer)));
+                if next.is_none() {
+                    break;
+                }
+                continue;
+            };
+            let show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
+                spent += usize::from(place.kind != Kind::Expiry);
+                if wanted(name, &register) {
+                    found.push((name.db, name.key.to_vec(), Place::new(place.kind, place.name.into_owned())));
+                }
+            };
+            if !slots.contains(self.slot) || !walk.step(keyspace, self.slot, show) {
+                (self.slot, self.walk) = (self.slot + 1, None);
+            }
+        }
+        found
+    }
+}
+
+impl Site {
+    /// Like [`Keyspace::expire_cycle`], but limited to keys in `slots` that expired before the Unix time
+    /// `before_ms`.
+    pub fn expire(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        slots: &SlotSet,
+        before_ms: u64,
+        budget: usize,
+    ) -> ExpirySearch {
+        ctx.keyspace.set_expiry_mode(ExpiryMode::Delete);
+        let found = ctx.keyspace.expire_cycle(before_ms.min(ctx.now), budget);
+        ctx.keyspace.set_expiry_mode(ExpiryMode::Hide);
+        for (db, key) in std::mem::take(&mut ctx.keyspace.active_mut().due) {
+            if slots.contains(ctx.keyspace.groups().slot(&key)) {
+                self.remove_expired(ctx, Name { db, key: &key }, false);
+            }
+        }
+        found
+    }
+
+    /// Removes a batch of [spent](kv_crdt::Register::spent_resets) reset records and returns the number
+    /// removed.
+    pub fn sweep_resets(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        slots: &SlotSet,
+        before_ms: u64,
+        budget: usize,
+    ) -> usize {
+        let origin = super::origin(ctx.keyspace);
+        let is_old = |_: Name<'_>, resets: &Register<'_>| {
+            let is_own = |atom: &Atom<'_>| atom.reset().is_some_and(|reset| Some(reset.of.origin) == origin);
+            resets.atoms().iter().any(|atom| atom.dot.unix_ms() < before_ms || is_own(atom))
+        };
+        let found = self.resets.find(ctx.keyspace, Layer::Resets, slots, budget, is_old);
+        found
+            .into_iter()
+            .map(|(db, key, place)| self.forget(ctx, Name { db, key: &key }, place, before_ms))
+            .sum()
+    }
+
+    /// Removes a batch of orphaned TTLs, whose keys have no other atoms, and returns the number removed. A
+    /// TTL is kept until the writes of all sites have been received up to its expiry time, because it must
+    /// apply to elements still in flight. If the key may have been evicted locally, the TTL is evicted too.
+    pub fn sweep_expiries(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet, budget: usize) -> usize {
+        let (keyspace, heard, now) = (&*ctx.keyspace, self.heard_ms, ctx.now);
+        let has_evicted =
+            |keyspace: &Keyspace, key: &[u8]| evicted(keyspace, keyspace.groups().slot(key)).is_some();
+        let is_spent = |name: Name<'_>, expiry: &Register<'_>| {
+            let time = kv_crdt::expiry(&Register::default(), expiry);
+            name.entry(keyspace, Layer::Keys).is_none()
+                && (time < heard || (time > now && has_evicted(keyspace, name.key)))
+        };
+        let found = self.expiries.find(keyspace, Layer::Headers, slots, budget, is_spent);
+        for (db, key, _) in &found {
+            let name = Name { db: *db, key };
+            if has_evicted(ctx.keyspace, key) {
+                let header = name.header(ctx.keyspace).0;
+                self.note_eviction(ctx.keyspace, name, &header);
+            } else {
+                self.remove_expired(ctx, name, false);
+            }
+        }
+        found.len()
+    }
+
+    fn forget(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, place: Place<'_>, before_ms: u64) -> usize {
+        let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
+        let register = if place.kind == Kind::Whole {
+            key.header.whole.clone()
+        } else {
+            name.element(ctx.keyspace, &place)
+        };
+        let origin = *ctx.keyspace.active_mut().origin.get_or_insert_with(|| ctx.random.u32(..));
+        let removes: SmallVec<_> = register.spent_resets(origin, before_ms).collect();
+        let count = removes.len();
+        if count > 0 {
+            key.is_done = true;
+            self.emit(ctx, &mut key, |_, _, _, delta, _| {
+                delta.changes.push(Change { place, removes, adds: SmallVec::new() })
+            });
+            key.close(ctx.keyspace);
+        }
+        count
+    }
+}

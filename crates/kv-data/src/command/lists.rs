@@ -1,0 +1,456 @@
+//! Lists.
+
+use super::data::{
+    length, limit, negatable, pop_count, pop_keys, positive, resolve_index, resolve_range, timeout_ms,
+};
+use super::long_reply::{Form, end_with};
+use super::row::Words;
+use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
+use crate::keyspace::value::{End, List};
+use crate::keyspace::{Collection, ValueRef};
+use crate::resp::element_bytes;
+
+crate::commands! { DataHandler, List;
+    "lpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, true),
+        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Prepends one or more elements to a list. Creates the key if it doesn't exist.",
+        usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
+        history: ["2.4.0" "Accepts multiple elements."];
+    "rpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, true),
+        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Appends one or more elements to a list. Creates the key if it doesn't exist.",
+        usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
+        history: ["2.4.0" "Accepts multiple elements."];
+    "lpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, false),
+        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Prepends one or more elements to a list only when the list exists.", usage: "key element...",
+        since: "2.2.0", complexity: "O(N) for N arguments.",
+        history: ["4.0.0" "Accepts multiple elements."];
+    "rpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, false),
+        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Appends an element to a list only when the list exists.", usage: "key element...", since: "2.2.0",
+        complexity: "O(N) for N arguments.",
+        history: ["4.0.0" "Accepts multiple elements."];
+    "lpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Left),
+        keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Returns the first elements in a list after removing it. Deletes the list if the last element was popped.",
+        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.",
+        history: ["6.2.0" "New argument: a count."];
+    "rpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Right),
+        keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Returns and removes the last elements of a list. Deletes the list if the last element was popped.",
+        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.",
+        history: ["6.2.0" "New argument: a count."];
+    "lmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
+        keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Returns multiple elements from a list after removing them. Deletes the list if the last element was popped.",
+        usage: "numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
+        complexity: "O(K + N) for K keys, and N elements popped.";
+    "llen" 2 [READONLY FAST] => |ctx, args| length(ctx, args, List::len), keys: FIRST [Value(RO)], acl: [LIST], proxy: Forward,
+        summary: "Returns the length of a list.", usage: "key", since: "1.0.0", complexity: "O(1)";
+    "lrange" 4 [READONLY] => lrange, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
+        summary: "Returns a range of elements from a list.", usage: "key start stop", since: "1.0.0",
+        complexity: "O(N + M) for N elements before the range, and M within it.";
+    "lindex" 3 [READONLY] => lindex, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
+        summary: "Returns an element from a list by its index.", usage: "key index", since: "1.0.0",
+        complexity: "O(N) for a list of N elements; O(1) near its ends.";
+    "lset" 4 [WRITE DENYOOM] => lset, keys: FIRST [Value(RW UPDATE)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Sets the value of an element in a list by its index.", usage: "key index element", since: "1.0.0",
+        complexity: "O(N) for a list of N elements; O(1) near its ends.";
+    "linsert" 5 [WRITE DENYOOM] => linsert, keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Inserts an element before or after another element in a list.",
+        usage: "key <BEFORE | AFTER> pivot element", since: "2.2.0", complexity: "O(N) for a list of N elements.";
+    "lrem" 4 [WRITE] => lrem, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Removes elements from a list. Deletes the list if the last element was removed.",
+        usage: "key count element", since: "1.0.0", complexity: "O(N) for a list of N elements.";
+    "ltrim" 4 [WRITE] => ltrim, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Trims a list to a range. Deletes the list if no elements remain.",
+        usage: "key start stop", since: "1.0.0", complexity: "O(N) for N elements removed.";
+    "lpos" -3 [READONLY] => lpos, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
+        summary: "Returns the index of matching elements in a list.",
+        usage: "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", since: "6.0.6",
+        complexity: "O(N) for a list of N elements.";
+    "lmove" 5 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, end(args, 3)?, end(args, 4)?).map(drop),
+        keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
+        per_key: |args, at, value| shift_per_key(args, at, value, end(args, at + 2).ok()?),
+        summary: "Returns an element after popping it from one list and pushing it to another. Deletes the list if the last element was moved.",
+        usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT>", since: "6.2.0", complexity: "O(1)";
+    "rpoplpush" 3 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, End::Right, End::Left).map(drop),
+        keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
+        per_key: |args, at, value| shift_per_key(args, at, value, if at == 1 { End::Right } else { End::Left }),
+        summary: "Returns the last element of a list after removing and pushing it to another list. Deletes the list if the last element was popped.",
+        usage: "source destination", since: "1.2.0", complexity: "O(1)";
+    "blpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Left),
+        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Removes and returns the first element in a list. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
+        usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
+        history: ["6.0.0" "Accepts a fractional timeout."];
+    "brpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Right),
+        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Removes and returns the last element in a list. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
+        usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
+        history: ["6.0.0" "Accepts a fractional timeout."];
+    "blmpop" -5 [WRITE BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
+        keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Pops the first element from one of multiple lists. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
+        usage: "timeout numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
+        complexity: "O(K + N) for K keys, and N elements popped.";
+    "blmove" 6 [WRITE DENYOOM BLOCKING] => blmove, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST],
+        proxy: Forward, merge: Primary,
+        summary: "Pops an element from a list, pushes it to another list and returns it. Blocks until an element is available otherwise. Deletes the list if the last element was moved.",
+        usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout", since: "6.2.0", complexity: "O(1)";
+    "brpoplpush" 4 [WRITE DENYOOM BLOCKING] => brpoplpush, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)],
+        acl: [LIST], proxy: Forward, merge: Primary,
+        summary: "Pops an element from a list, pushes it to another list and returns it. Block until an element is available otherwise. Deletes the list if the last element was popped.",
+        usage: "source destination timeout", since: "2.2.0", complexity: "O(1)",
+        history: ["6.0.0" "Accepts a fractional timeout."];
+}
+
+/// The name of the type.
+const LIST: &str = "list";
+
+fn pushed(end: End) -> Event {
+    Event::List(if end == End::Left { "lpush" } else { "rpush" })
+}
+
+fn popped(end: End) -> Event {
+    Event::List(if end == End::Left { "lpop" } else { "rpop" })
+}
+
+fn push(ctx: &mut Ctx<'_>, args: Args<'_>, end: End, create: bool) -> CommandResult {
+    let key = args.at(1);
+    let at = ctx.at();
+    if !create && ctx.keyspace.read::<List>(at, key)?.is_none() {
+        ctx.reply.integer(0);
+        return Ok(());
+    }
+    let items = args.from(2);
+    let len = ctx.keyspace.upsert(at, key, |list: &mut List| {
+        items.iter().for_each(|item| list.push(end, item));
+        list.len()
+    })?;
+    ctx.changed(key, pushed(end), items.len());
+    ctx.reply.count(len);
+    Ok(())
+}
+
+/// Checks that there is enough memory to pop `count` elements and reply with them.
+fn ensure_pop(ctx: &Ctx<'_>, key: &[u8], end: End, count: usize) -> CommandResult {
+    let Some(list) = ctx.keyspace.peek_as::<List>(ctx.at(), key)? else { return Ok(()) };
+    let (len, count) = (list.len(), count.min(list.len()));
+    let bytes = match list.parted() {
+        // Measuring the elements would load them from disk.
+        Some(parted) => count * (parted.bytes() / len.max(1) + element_bytes(&[])),
+        None => {
+            let (mut bytes, mut seen) = (0, 0);
+            list.search(end, |item| {
+                bytes += element_bytes(item);
+                seen += 1;
+                seen < count
+            });
+            bytes
+        }
+    };
+    Ok(ctx.reply.ensure(2 * bytes)?)
+}
+
+/// Removes up to `count` elements. Returns `None` if there is no list.
+fn take(
+    ctx: &mut Ctx<'_>,
+    key: &[u8],
+    end: End,
+    count: usize,
+) -> Result<Option<Vec<Box<[u8]>>>, CommandError> {
+    let at = ctx.at();
+    if count == 0 {
+        return Ok(ctx.keyspace.read::<List>(at, key)?.map(|_| Vec::new()));
+    }
+    ensure_pop(ctx, key, end, count)?;
+    let items = ctx.keyspace.modify(at, key, |list: &mut List| {
+        let count = count.min(list.len());
+        (0..count).map_while(|_| list.pop(end)).collect::<Vec<_>>()
+    })?;
+    ctx.changed(key, popped(end), items.as_ref().map_or(0, Vec::len));
+    Ok(items)
+}
+
+fn pop(ctx: &mut Ctx<'_>, args: Args<'_>, end: End) -> CommandResult {
+    if args.len() > 3 {
+        return Err(CommandError::Arity(String::from_utf8_lossy(args.at(0)).to_ascii_lowercase()));
+    }
+    if args.len() == 2 {
+        ensure_pop(ctx, args.at(1), end, 1)?;
+        let item = ctx.keyspace.modify(ctx.at(), args.at(1), |list: &mut List| list.pop(end))?.flatten();
+        ctx.changed(args.at(1), popped(end), usize::from(item.is_some()));
+        ctx.reply.bulk_or_nil(item.as_deref());
+        return Ok(());
+    }
+    let count = positive(args, 2)?;
+    match take(ctx, args.at(1), end, count)? {
+        Some(items) => ctx.reply.strings(&items),
+        None => ctx.reply.nil_array(),
+    }
+    Ok(())
+}
+
+fn end(args: Args<'_>, index: usize) -> Result<End, CommandError> {
+    args.choice(index, [("LEFT", End::Left), ("RIGHT", End::Right)]).ok_or(CommandError::Syntax)
+}
+
+/// Pops from the first existing list, like LMPOP. If `waits` is set, the first argument is a timeout.
+fn pop_first(ctx: &mut Ctx<'_>, args: Args<'_>, waits: bool) -> CommandResult {
+    let (keys, index) = pop_keys(args, waits)?;
+    let end = end(args, index)?;
+    let count = pop_count(args, index + 1)?;
+    let timeout_ms = waits.then(|| timeout_ms(args, 1)).transpose()?;
+    for key in keys {
+        let Some(items) = take(ctx, key, end, count)? else { continue };
+        let command: &[u8] = if end == End::Left { b"LPOP" } else { b"RPOP" };
+        ctx.effects.replicate(&[command, key, itoa::Buffer::new().format(items.len()).as_bytes()]);
+        ctx.reply.array(2);
+        ctx.reply.bulk(key);
+        ctx.reply.strings(&items);
+        return Ok(());
+    }
+    ctx.reply.nil_array();
+    if let Some(timeout_ms) = timeout_ms {
+        ctx.wait(keys, LIST, timeout_ms);
+    }
+    Ok(())
+}
+
+fn blocking_pop(ctx: &mut Ctx<'_>, args: Args<'_>, end: End) -> CommandResult {
+    let last = args.len() - 1;
+    let timeout_ms = timeout_ms(args, last)?;
+    let keys = args.from(1).get(..last - 1).unwrap_or_default();
+    for key in keys {
+        let Some(item) = take(ctx, key, end, 1)?.and_then(|items| items.into_iter().next()) else { continue };
+        let command: &[u8] = if end == End::Left { b"LPOP" } else { b"RPOP" };
+        ctx.effects.replicate(&[command, key]);
+        ctx.reply.strings(&[(*key).into(), item]);
+        return Ok(());
+    }
+    ctx.reply.nil_array();
+    ctx.wait(keys, LIST, timeout_ms);
+    Ok(())
+}
+
+fn lrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let (start, stop) = (args.integer(2)?, args.integer(3)?);
+    let Some(list) = ctx.keyspace.read::<List>(ctx.at(), args.at(1))? else {
+        ctx.reply.array(0);
+        return Ok(());
+    };
+    let range = resolve_range(start, stop, list.len());
+    ctx.reply.array(range.len());
+    if let Some(parted) = list.parted() {
+        return Ok(end_with(
+            (&mut ctx.reply, ctx.effects),
+            (args.at(1), parted),
+            (range, false),
+            Form::Items,
+        )?);
+    }
+    list.range(range).for_each(|item| ctx.reply.bulk(&item));
+    Ok(())
+}
+
+fn lindex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let Some(list) = ctx.keyspace.read::<List>(ctx.at(), args.at(1))? else {
+        ctx.reply.nil();
+        return Ok(());
+    };
+    let index = resolve_index(args.integer(2)?, list.len());
+    ctx.reply.bulk_or_nil(index.and_then(|index| list.get(index)).as_deref());
+    Ok(())
+}
+
+fn lset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let at = ctx.at();
+    let len = ctx.keyspace.read::<List>(at, args.at(1))?.map(List::len).ok_or(CommandError::NoSuchKey)?;
+    let index = resolve_index(args.integer(2)?, len).ok_or(CommandError::IndexOutOfRange)?;
+    ctx.keyspace.modify(at, args.at(1), |list: &mut List| list.set(index, args.at(3)))?;
+    ctx.changed(args.at(1), Event::List("lset"), 1);
+    ctx.reply.ok();
+    Ok(())
+}
+
+fn linsert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let after = args.choice(2, [("BEFORE", 0), ("AFTER", 1)]).ok_or(CommandError::Syntax)?;
+    let at = ctx.at();
+    let Some(list) = ctx.keyspace.read::<List>(at, args.at(1))? else {
+        ctx.reply.integer(0);
+        return Ok(());
+    };
+    let Some(&pivot) = Search::FIRST.run(list, args.at(3)).first() else {
+        ctx.reply.integer(-1);
+        return Ok(());
+    };
+    let len = ctx.keyspace.modify(at, args.at(1), |list: &mut List| {
+        list.insert(pivot + after, args.at(4));
+        list.len()
+    })?;
+    ctx.changed(args.at(1), Event::List("linsert"), 1);
+    ctx.reply.count(len.unwrap_or(0));
+    Ok(())
+}
+
+fn lrem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let count = negatable(args, 2)?;
+    let from = if count < 0 { End::Right } else { End::Left };
+    let limit = usize::try_from(count.unsigned_abs()).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    let removed =
+        ctx.keyspace.modify(ctx.at(), args.at(1), |list: &mut List| list.remove(from, limit, args.at(3)));
+    let removed = removed?.unwrap_or(0);
+    ctx.changed(args.at(1), Event::List("lrem"), removed);
+    ctx.reply.count(removed);
+    Ok(())
+}
+
+fn ltrim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let (start, stop) = (args.integer(2)?, args.integer(3)?);
+    let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |list: &mut List| {
+        let before = list.len();
+        list.keep(resolve_range(start, stop, before));
+        before - list.len()
+    })?;
+    ctx.changed(args.at(1), Event::List("ltrim"), removed.unwrap_or(0));
+    ctx.reply.ok();
+    Ok(())
+}
+
+/// The options of LPOS: which match to show first, how many matches, and how many elements to compare.
+#[derive(Debug)]
+struct Search {
+    backwards: bool,
+    skip: usize,
+    count: Option<usize>,
+    max_len: usize,
+}
+
+impl Search {
+    const FIRST: Self = Self { backwards: false, skip: 0, count: None, max_len: usize::MAX };
+
+    fn parse(args: Args<'_>) -> Result<Self, CommandError> {
+        let mut search = Self::FIRST;
+        let mut index = 3;
+        while index < args.len() {
+            if index + 1 >= args.len() {
+                return Err(CommandError::Syntax);
+            } else if args.is(index, "RANK") {
+                let rank = negatable(args, index + 1)?;
+                let skip = rank.unsigned_abs().checked_sub(1).ok_or(CommandError::text(
+                    "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to \
+                     start from the end of the list",
+                ))?;
+                search.backwards = rank < 0;
+                search.skip = usize::try_from(skip).unwrap_or(usize::MAX);
+            } else if args.is(index, "COUNT") {
+                search.count = Some(limit(args, index + 1, "COUNT")?);
+            } else if args.is(index, "MAXLEN") {
+                search.max_len = limit(args, index + 1, "MAXLEN")?;
+            } else {
+                return Err(CommandError::Syntax);
+            }
+            index += 2;
+        }
+        Ok(search)
+    }
+
+    fn run(&self, list: &List, item: &[u8]) -> Vec<usize> {
+        let (mut found, mut compared, mut equal) = (Vec::new(), 0, 0);
+        list.search(if self.backwards { End::Right } else { End::Left }, |other| {
+            compared += 1;
+            if other == item {
+                equal += 1;
+                found.extend(
+                    (equal > self.skip)
+                        .then(|| if self.backwards { list.len() - compared } else { compared - 1 }),
+                );
+            }
+            compared < self.max_len && found.len() < self.count.unwrap_or(1)
+        });
+        found
+    }
+}
+
+fn lpos(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let search = Search::parse(args)?;
+    let list = ctx.keyspace.read::<List>(ctx.at(), args.at(1))?;
+    let found = list.map(|list| search.run(list, args.at(2))).unwrap_or_default();
+    if search.count.is_some() {
+        ctx.reply.array(found.len());
+        found.into_iter().for_each(|position| ctx.reply.count(position));
+    } else {
+        ctx.reply.or_nil(found.first(), |reply, position| reply.count(*position));
+    }
+    Ok(())
+}
+
+/// Moves an element from the list at the first key to the one at the second. Returns whether there was an element.
+fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Result<bool, CommandError> {
+    let (from, to) = (args.at(1), args.at(2));
+    let at = ctx.at();
+    if ctx.keyspace.read::<List>(at, from)?.is_none() {
+        ctx.reply.nil();
+        return Ok(false);
+    }
+    ensure_pop(ctx, from, from_end, 1)?;
+    let item = if from == to {
+        ctx.keyspace.modify(at, from, |list: &mut List| {
+            let item = list.pop(from_end)?;
+            list.push(to_end, &item);
+            Some(item)
+        })?
+    } else {
+        // Make sure that the push can succeed before popping the element.
+        if let Some(parted) = ctx.keyspace.read::<List>(at, to)?.and_then(List::parted) {
+            let end = if to_end == End::Left { 0 } else { parted.len() - 1 };
+            parted.touch_items(end..end + 1);
+        }
+        ctx.keyspace.modify(at, from, |list: &mut List| list.pop(from_end))?
+    };
+    let Some(item) = item.flatten() else {
+        ctx.reply.nil();
+        return Ok(false);
+    };
+    if from != to {
+        ctx.keyspace.upsert(at, to, |list: &mut List| list.push(to_end, &item))?;
+    }
+    ctx.changed(to, pushed(to_end), 1);
+    ctx.notify(at.db, from, popped(from_end));
+    ctx.reply.bulk(&item);
+    Ok(true)
+}
+
+/// Expresses the effect of [`shift`] on the key at index `at` as a single-key pop or push.
+fn shift_per_key<'a>(args: Args<'a>, at: usize, value: Option<ValueRef<'_>>, end: End) -> Option<Words<'a>> {
+    let (is_left, key) = (matches!(end, End::Left), args.at(at).into());
+    if at == 1 {
+        return Some(vec![if is_left { b"LPOP" } else { b"RPOP" }.into(), key]);
+    }
+    let list = List::of_ref(value?)?;
+    let item = list.get(if is_left { 0 } else { list.len().checked_sub(1)? })?;
+    Some(vec![if is_left { b"LPUSH" } else { b"RPUSH" }.into(), key, item.to_vec().into()])
+}
+
+fn blmove(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let (from_end, to_end) = (end(args, 3)?, end(args, 4)?);
+    let timeout_ms = timeout_ms(args, 5)?;
+    if shift(ctx, args, from_end, to_end)? {
+        ctx.effects.replicate(&[b"LMOVE", args.at(1), args.at(2), args.at(3), args.at(4)]);
+    } else {
+        ctx.wait(&[args.at(1)], LIST, timeout_ms);
+    }
+    Ok(())
+}
+
+fn brpoplpush(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let timeout_ms = timeout_ms(args, 3)?;
+    if shift(ctx, args, End::Right, End::Left)? {
+        ctx.effects.replicate(&[b"RPOPLPUSH", args.at(1), args.at(2)]);
+    } else {
+        ctx.wait(&[args.at(1)], LIST, timeout_ms);
+    }
+    Ok(())
+}

@@ -1,0 +1,309 @@
+//! Commands on streams.
+
+mod claims;
+mod entries;
+mod groups;
+mod info;
+mod read;
+mod references;
+
+use super::data::length;
+use super::{CommandError, DataHandler};
+use crate::keyspace::value::Stream;
+use crate::keyspace::value::stream::{Entry, Group, StreamId};
+use crate::keyspace::{At, Keyspace};
+use crate::resp::{Meter, Reply, Shortfall};
+
+crate::commands! { DataHandler, Stream;
+    "xadd" -5 [WRITE DENYOOM FAST] => entries::xadd, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
+        summary: "Appends a new message to a stream. Creates the key if it doesn't exist.",
+        usage: "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> <field value>...",
+        since: "5.0.0", complexity: "O(log N) for a stream of N entries, and the time to trim it.",
+        tips: "nondeterministic_output",
+        history: ["6.2.0" "New options: NOMKSTREAM, MINID and LIMIT.",
+            "7.0.0" "The server can generate the sequence number of an ID: ms-*."];
+    "xtrim" -4 [WRITE] => entries::xtrim, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
+        summary: "Deletes messages from the beginning of a stream.",
+        usage: "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]", since: "5.0.0",
+        complexity: "O(N) for N entries removed.", tips: "nondeterministic_output",
+        history: ["6.2.0" "New options: MINID and LIMIT."];
+    "xdel" -3 [WRITE FAST] => entries::xdel, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
+        summary: "Returns the number of messages after removing them from a stream.", usage: "key id...",
+        since: "5.0.0",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+    "xdelex" -5 [WRITE FAST] => references::xdelex, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
+        summary: "Deletes stream entries, with a policy for entries that consumer groups still reference.",
+        usage: "key [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+    "xackdel" -6 [WRITE FAST] => references::xackdel, keys: FIRST [Value(RW UPDATE DELETE)], acl: [STREAM],
+        proxy: Forward, merge: Primary,
+        summary: "Acknowledges entries of a stream for a group, and deletes them.",
+        usage: "key group [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+    "xrange" -4 [READONLY] => |ctx, args| entries::range(ctx, args, false),
+        keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
+        summary: "Returns the messages from a stream within a range of IDs.", usage: "key start end [COUNT count]",
+        since: "5.0.0", complexity: "O(log N + M) for a stream of N entries, with M in the reply.",
+        history: ["6.2.0" "Accepts exclusive bounds."];
+    "xrevrange" -4 [READONLY] => |ctx, args| entries::range(ctx, args, true),
+        keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
+        summary: "Returns the messages from a stream within a range of IDs in reverse order.",
+        usage: "key end start [COUNT count]", since: "5.0.0",
+        complexity: "O(log N + M) for a stream of N entries, with M in the reply.",
+        history: ["6.2.0" "Accepts exclusive bounds."];
+    "xlen" 2 [READONLY FAST] => |ctx, args| length(ctx, args, Stream::len), keys: FIRST [Value(RO)], acl: [STREAM], proxy: Forward,
+        summary: "Returns the number of messages in a stream.", usage: "key", since: "5.0.0", complexity: "O(1)";
+    "xsetid" -3 [WRITE DENYOOM FAST] => entries::xsetid, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
+        summary: "An internal command for replicating stream values.",
+        usage: "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", since: "5.0.0",
+        complexity: "O(log N) for N entries, groups or consumers.",
+        history: ["7.0.0" "New options: ENTRIESADDED and MAXDELETEDID."];
+    "xread" -4 [READONLY BLOCKING MOVABLE_KEYS] => read::xread, keys: Streams [Value(RO ACCESS)], acl: [STREAM],
+        proxy: Split(Streams),
+        summary: "Returns messages from multiple streams with IDs greater than the ones requested. Blocks until a message is available otherwise.",
+        usage: "[COUNT count] [BLOCK milliseconds] STREAMS key... id...", since: "5.0.0",
+        complexity: "O(log N + M) for a stream of N entries, with M in the reply.";
+    "xreadgroup" -7 [WRITE BLOCKING MOVABLE_KEYS LOOKUP] => read::xreadgroup, keys: Streams [ChangeByRead(RO ACCESS)],
+        acl: [STREAM], proxy: Forward, merge: Primary,
+        summary: "Returns new or historical messages from a stream for a consumer in a group. Blocks until a message is available otherwise.",
+        usage: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key... id...",
+        since: "5.0.0",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+    "xgroup" -2 [WRITE DENYOOM] => groups::xgroup, keys: SECOND, acl: [], proxy: Forward, merge: Primary,
+        summary: "A container for consumer groups commands.", usage: "", since: "5.0.0",
+        complexity: "Depends on the subcommand.",
+        subcommands: {
+            "xgroup|create" -5 [WRITE DENYOOM], keys: SECOND [Value(RW INSERT)], acl: [STREAM], proxy: Forward,
+                merge: Primary,
+                summary: "Creates a consumer group.", usage: "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
+                since: "5.0.0", complexity: "O(log N) for N entries, groups or consumers.",
+                history: ["7.0.0" "New option: ENTRIESREAD."];
+            "xgroup|createconsumer" 5 [WRITE DENYOOM], keys: SECOND [Value(RW INSERT)], acl: [STREAM], proxy: Forward,
+                merge: Primary,
+                summary: "Creates a consumer in a group.", usage: "key group consumer", since: "6.2.0",
+                complexity: "O(log N) for N entries, groups or consumers.";
+            "xgroup|delconsumer" 5 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
+                summary: "Deletes a consumer of a group.", usage: "key group consumer", since: "5.0.0",
+                complexity: "O(N log N) for N pending entries.";
+            "xgroup|destroy" 4 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
+                summary: "Deletes a consumer group.", usage: "key group", since: "5.0.0",
+                complexity: "O(N log N) for N pending entries.";
+            "xgroup|help" 2 [LOADING STALE], keys: None, acl: [STREAM], proxy: Forward,
+                summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
+            "xgroup|setid" -5 [WRITE], keys: SECOND [Value(RW UPDATE)], acl: [STREAM], proxy: Forward, merge: Primary,
+                summary: "Sets a consumer group's read position.", usage: "key group <id | $> [ENTRIESREAD entries-read]",
+                since: "5.0.0", complexity: "O(log N) for N entries, groups or consumers.",
+                history: ["7.0.0" "New option: ENTRIESREAD."];
+        };
+    "xinfo" -2 [READONLY] => info::xinfo, keys: SECOND, acl: [], proxy: Forward,
+        summary: "A container for stream introspection commands.", usage: "", since: "5.0.0",
+        complexity: "Depends on the subcommand.",
+        subcommands: {
+            "xinfo|consumers" 4 [READONLY], keys: SECOND [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
+                summary: "Describes the consumers of a group.", usage: "key group", since: "5.0.0",
+                complexity: "O(N) for N groups, consumers and entries in the reply.", tips: "nondeterministic_output",
+                history: ["7.2.0" "idle counts from the last attempt to read, and the new field inactive from the last success."];
+            "xinfo|groups" 3 [READONLY], keys: SECOND [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
+                summary: "Describes the groups of a stream.", usage: "key", since: "5.0.0",
+                complexity: "O(N) for N groups, consumers and entries in the reply.",
+                history: ["7.0.0" "New fields: entries-read and lag."];
+            "xinfo|help" 2 [LOADING STALE], keys: None, acl: [STREAM], proxy: Forward,
+                summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
+            "xinfo|stream" -3 [READONLY], keys: SECOND [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
+                summary: "Describes a stream.", usage: "key [FULL [COUNT count]]", since: "5.0.0",
+                complexity: "O(N) for N groups, consumers and entries in the reply.",
+                history: ["6.0.0" "New option: FULL.",
+                    "7.0.0" "New fields: max-deleted-entry-id, entries-added, recorded-first-entry-id, entries-read and lag.",
+                    "7.2.0" "seen-time is the last attempt to read, and the new field active-time the last success."];
+        };
+    "xack" -4 [WRITE FAST LOOKUP] => claims::xack, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
+        summary: "Returns the number of messages that were successfully acknowledged by the consumer group member of a stream.",
+        usage: "key group id...", since: "5.0.0",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+    "xpending" -3 [READONLY] => claims::xpending, keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
+        summary: "Returns the information and entries from a stream consumer group's pending entries list.",
+        usage: "key group [[IDLE min-idle-time] start end count [consumer]]", since: "5.0.0",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
+        tips: "nondeterministic_output",
+        history: ["6.2.0" "New option: IDLE.", "6.2.0" "Accepts exclusive bounds."];
+    "xclaim" -6 [WRITE FAST LOOKUP] => claims::xclaim, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
+        summary: "Changes, or acquires, ownership of a message in a consumer group, as if the message was delivered a consumer group member.",
+        usage: "key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
+        since: "5.0.0",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
+        tips: "nondeterministic_output";
+    "xautoclaim" -6 [WRITE FAST LOOKUP] => claims::xautoclaim, keys: FIRST [Value(RW DELETE)], acl: [STREAM],
+        proxy: Forward, merge: Primary,
+        summary: "Changes, or acquires, ownership of messages in a consumer group, as if the messages were delivered to as consumer group member.",
+        usage: "key group consumer min-idle-time start [COUNT count] [JUSTID]", since: "6.2.0",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
+        tips: "nondeterministic_output",
+        history: ["7.0.0" "The reply also lists pending entries that were deleted."];
+}
+
+/// Maximum length of an ID argument.
+const ID_MAX: usize = 127;
+
+fn invalid_id() -> CommandError {
+    CommandError::text("ERR Invalid stream ID specified as stream command argument")
+}
+
+/// Parses an unsigned integer. Leading zeros are allowed.
+fn unsigned(text: &[u8]) -> Option<u64> {
+    let digits =
+        std::str::from_utf8(text).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()))?;
+    digits.parse().ok()
+}
+
+/// Parses an ID. The sequence number defaults to `missing`.
+fn id(text: &[u8], missing: u64) -> Result<StreamId, CommandError> {
+    let parse = || {
+        let mut parts = text
+            .get(..ID_MAX.min(text.len()))
+            .filter(|part| part.len() == text.len())?
+            .splitn(2, |byte| *byte == b'-');
+        let ms = unsigned(parts.next()?)?;
+        Some(StreamId { ms, seq: parts.next().map_or(Some(missing), unsigned)? })
+    };
+    parse().ok_or_else(invalid_id)
+}
+
+/// Parses a list of IDs.
+fn ids(texts: &[&[u8]]) -> Result<Vec<StreamId>, CommandError> {
+    texts.iter().map(|text| id(text, 0)).collect()
+}
+
+/// Parses an ID, accepting `-` and `+` for the minimum and maximum.
+fn bound(text: &[u8], missing: u64) -> Result<StreamId, CommandError> {
+    match text {
+        b"-" => Ok(StreamId::MIN),
+        b"+" => Ok(StreamId::MAX),
+        text => id(text, missing),
+    }
+}
+
+/// Parses the lower bound of an ID range. A `(` prefix makes it exclusive.
+pub(super) fn start(text: &[u8]) -> Result<StreamId, CommandError> {
+    match text {
+        [b'(', rest @ ..] if !rest.is_empty() => {
+            id(rest, 0)?.next().ok_or(CommandError::text("ERR invalid start ID for the interval"))
+        }
+        text => bound(text, 0),
+    }
+}
+
+/// Parses the upper bound of an ID range. A `(` prefix makes it exclusive.
+pub(super) fn end(text: &[u8]) -> Result<StreamId, CommandError> {
+    match text {
+        [b'(', rest @ ..] if !rest.is_empty() => {
+            id(rest, u64::MAX)?.previous().ok_or(CommandError::text("ERR invalid end ID for the interval"))
+        }
+        text => bound(text, u64::MAX),
+    }
+}
+
+fn reply_id(reply: &mut Reply<'_>, id: StreamId) {
+    reply.bulk(&id.text());
+}
+
+fn reply_entry(reply: &mut Reply<'_>, entry: &Entry<'_>) {
+    reply.array(2);
+    reply_id_and_fields(reply, entry);
+}
+
+/// Accounts for the memory needed to deliver entries to a consumer, and fails as soon as the budget is
+/// exceeded.
+fn count_delivery<'e>(
+    meter: &mut Meter,
+    mut entries: impl Iterator<Item = Entry<'e>>,
+) -> Result<(), Shortfall> {
+    /// Per-entry overhead for the ID in the reply, the pending entries list and the replication stream.
+    const PER_ENTRY: usize = 384;
+    const PER_FIELD: usize = 16;
+    entries.try_for_each(|entry| {
+        let bytes: usize = entry.fields().map(|(field, value)| field.len() + value.len() + PER_FIELD).sum();
+        // The reply may be copied as it grows.
+        meter.add(PER_ENTRY + 2 * bytes)
+    })
+}
+
+fn reply_id_and_fields(reply: &mut Reply<'_>, entry: &Entry<'_>) {
+    reply_id(reply, entry.id);
+    reply.array(2 * entry.len);
+    for (field, value) in entry.fields() {
+        reply.bulk(&field);
+        reply.bulk(&value);
+    }
+}
+
+/// Replies with these entries.
+fn reply_entries<'e>(reply: &mut Reply<'_>, entries: impl Iterator<Item = Entry<'e>> + Clone) {
+    /// At or above this count, iterate twice: once to count the entries and once to write them. Below it,
+    /// collecting them is faster.
+    const MANY: usize = 1000;
+    let some: Vec<_> = entries.clone().take(MANY).collect();
+    if some.len() < MANY {
+        reply.array(some.len());
+        some.iter().for_each(|entry| reply_entry(reply, entry));
+    } else {
+        reply.array(entries.clone().count());
+        entries.for_each(|entry| reply_entry(reply, &entry));
+    }
+}
+
+/// The milliseconds between `then` and `now`.
+fn since(now: u64, then: u64) -> i64 {
+    i64::try_from(now.saturating_sub(then)).unwrap_or(i64::MAX)
+}
+
+/// Looks up the stream at `key` and its group `name`.
+fn stream_and_group<'k>(
+    keyspace: &'k mut Keyspace,
+    at: At,
+    key: &[u8],
+    name: &[u8],
+) -> Result<Option<(&'k Stream, &'k Group)>, CommandError> {
+    let stream = keyspace.read::<Stream>(at, key)?;
+    Ok(stream.and_then(|stream| Some((stream, stream.group(name)?))))
+}
+
+fn no_group(key: &[u8], name: &[u8], rest: &str) -> CommandError {
+    let (key, name) = (String::from_utf8_lossy(key), String::from_utf8_lossy(name));
+    CommandError::text(format!("NOGROUP No such key '{key}' or consumer group '{name}'{rest}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_are_read_as_redis_does() {
+        let of = |ms, seq| Some(StreamId { ms, seq });
+        for (text, expected) in [
+            ("5", of(5, 9)),
+            ("5-0", of(5, 0)),
+            ("007-01", of(7, 1)),
+            ("18446744073709551615-1", of(u64::MAX, 1)),
+            ("18446744073709551616-1", None),
+            ("-", None),
+            ("5-", None),
+            ("-5", None),
+            ("+5-1", None),
+            ("5-1-1", None),
+            ("5-*", None),
+            ("", None),
+        ] {
+            assert_eq!(id(text.as_bytes(), 9).ok(), expected, "{text}");
+        }
+        assert_eq!(start(b"(5").ok(), of(5, 1));
+        assert_eq!(end(b"(5").ok(), of(5, u64::MAX - 1));
+        assert_eq!(end(b"(5-0").ok(), of(4, u64::MAX));
+        assert_eq!(start(b"-").ok(), of(0, 0));
+        assert!(start(b"(-").is_err() && end(b"(0-0").is_err());
+    }
+}

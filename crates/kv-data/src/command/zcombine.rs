@@ -1,0 +1,282 @@
+//! Unions, intersections and differences of sorted sets. Plain sets are accepted as input, with a score of 1
+//! for each member.
+
+use hashbrown::HashMap;
+
+use super::data::{limit, numbered_keys};
+use super::zranges::{reply_members, store_members};
+use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
+use crate::keyspace::ValueRef;
+use crate::keyspace::WrongType;
+use crate::keyspace::value::ZSet;
+use crate::resp::{Meter, parse_f64};
+
+crate::commands! { DataHandler, SortedSet;
+    "zunion" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Union, Purpose::Show),
+        keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
+        summary: "Returns the union of multiple sorted sets.",
+        usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]", since: "6.2.0",
+        complexity: "O(N + M log M) for N members in all sets, and M in the result.";
+    "zinter" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Show),
+        keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
+        summary: "Returns the intersect of multiple sorted sets.",
+        usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]", since: "6.2.0",
+        complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
+    "zdiff" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Difference, Purpose::Show),
+        keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
+        summary: "Returns the difference between multiple sorted sets.", usage: "numkeys key... [WITHSCORES]",
+        since: "6.2.0", complexity: "O(N + M log M) for N members in all sets, and M in the result.";
+    "zintercard" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Count),
+        keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
+        summary: "Returns the number of members of the intersect of multiple sorted sets.",
+        usage: "numkeys key... [LIMIT limit]", since: "7.0.0",
+        complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
+    "zunionstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
+        |ctx, args| combine(ctx, args, Operation::Union, Purpose::Store),
+        keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
+        proxy: Forward, merge: Whole,
+        summary: "Stores the union of multiple sorted sets in a key.",
+        usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
+        complexity: "O(N + M log M) for N members in all sets, and M in the result.";
+    "zinterstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
+        |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Store),
+        keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
+        proxy: Forward, merge: Whole,
+        summary: "Stores the intersect of multiple sorted sets in a key.",
+        usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
+        complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
+    "zdiffstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
+        |ctx, args| combine(ctx, args, Operation::Difference, Purpose::Store),
+        keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
+        proxy: Forward, merge: Whole,
+        summary: "Stores the difference of multiple sorted sets in a key.", usage: "destination numkeys key...",
+        since: "6.2.0", complexity: "O(N + M log M) for N members in all sets, and M in the result.";
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operation {
+    Union,
+    Intersection,
+    Difference,
+}
+
+impl Operation {
+    /// The keyspace event for the destination key.
+    fn event(self) -> &'static str {
+        match self {
+            Self::Union => "zunionstore",
+            Self::Intersection => "zinterstore",
+            Self::Difference => "zdiffstore",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Aggregate {
+    Sum,
+    Min,
+    Max,
+}
+
+impl Aggregate {
+    fn of(self, a: f64, b: f64) -> f64 {
+        match self {
+            Self::Sum => number(a + b),
+            Self::Min => a.min(b),
+            Self::Max => a.max(b),
+        }
+    }
+}
+
+/// Replaces a NaN score, such as the sum of +inf and -inf, with 0.
+fn number(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+/// What to do with the result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Show,
+    Count,
+    Store,
+}
+
+#[derive(Debug)]
+struct Options {
+    weights: Vec<f64>,
+    aggregate: Aggregate,
+    with_scores: bool,
+    limit: usize,
+}
+
+impl Options {
+    fn parse(
+        args: Args<'_>,
+        mut index: usize,
+        keys: usize,
+        operation: Operation,
+        purpose: Purpose,
+    ) -> Result<Self, CommandError> {
+        let weighs = operation != Operation::Difference && purpose != Purpose::Count;
+        let mut options = Self {
+            weights: vec![1.0; keys],
+            aggregate: Aggregate::Sum,
+            with_scores: false,
+            limit: usize::MAX,
+        };
+        while index < args.len() {
+            let left = args.len() - index;
+            if weighs && left > keys && args.is(index, "WEIGHTS") {
+                options.weights = weights(args.from(index + 1), keys)?;
+                index += keys;
+            } else if weighs && left >= 2 && args.is(index, "AGGREGATE") {
+                index += 1;
+                let words = [("SUM", Aggregate::Sum), ("MIN", Aggregate::Min), ("MAX", Aggregate::Max)];
+                options.aggregate = args.choice(index, words).ok_or(CommandError::Syntax)?;
+            } else if purpose == Purpose::Show && args.is(index, "WITHSCORES") {
+                options.with_scores = true;
+            } else if purpose == Purpose::Count && left >= 2 && args.is(index, "LIMIT") {
+                index += 1;
+                options.limit = limit(args, index, "LIMIT")?;
+            } else {
+                return Err(CommandError::Syntax);
+            }
+            index += 1;
+        }
+        Ok(options)
+    }
+}
+
+fn weights(texts: &[&[u8]], keys: usize) -> Result<Vec<f64>, CommandError> {
+    let error = || CommandError::text("ERR weight value is not a float");
+    texts.iter().take(keys).map(|text| parse_f64(text).ok_or_else(error)).collect()
+}
+
+type Scores = HashMap<Box<[u8]>, f64>;
+
+/// One of the sets to combine.
+#[derive(Clone, Copy)]
+enum Input<'a> {
+    Missing,
+    Value(ValueRef<'a>),
+}
+
+impl Input<'_> {
+    fn len(self) -> usize {
+        match self {
+            Self::Value(ValueRef::ZSet(set)) => set.len(),
+            Self::Value(ValueRef::Set(set)) => set.len(),
+            _ => 0,
+        }
+    }
+
+    fn score(self, member: &[u8]) -> Option<f64> {
+        match self {
+            Self::Value(ValueRef::ZSet(set)) => set.score(member),
+            Self::Value(ValueRef::Set(set)) => set.contains(member).then_some(1.0),
+            _ => None,
+        }
+    }
+
+    fn for_each(self, mut show: impl FnMut(f64, &[u8])) {
+        match self {
+            Self::Value(ValueRef::ZSet(set)) => set.iter().for_each(|(score, member)| show(score, &member)),
+            Self::Value(ValueRef::Set(set)) => set.iter().for_each(|member| show(1.0, &member)),
+            _ => {}
+        }
+    }
+}
+
+fn inputs<'c>(ctx: &'c mut Ctx<'_>, keys: &[&[u8]]) -> Result<Vec<Input<'c>>, CommandError> {
+    let at = ctx.at();
+    keys.iter().for_each(|key| _ = ctx.keyspace.use_key(at, key));
+    let keyspace = &*ctx.keyspace;
+    let input = |key: &&[u8]| match keyspace.peek(at, key).map(|entry| entry.value) {
+        None => Ok(Input::Missing),
+        Some(value @ (ValueRef::ZSet(_) | ValueRef::Set(_))) => Ok(Input::Value(value)),
+        Some(_) => Err(WrongType.into()),
+    };
+    keys.iter().map(input).collect()
+}
+
+/// Adds a member to the result, unless memory has run out.
+fn insert(scores: &mut Scores, member: &[u8], score: f64, meter: &mut Meter) {
+    if let Ok(member) = meter.copy(member) {
+        scores.insert(member, score);
+    }
+}
+
+fn union(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> Scores {
+    let mut scores = Scores::default();
+    for (input, weight) in inputs.iter().zip(&options.weights) {
+        input.for_each(|score, member| {
+            let score = number(weight * score);
+            match scores.get_mut(member) {
+                Some(total) => *total = options.aggregate.of(*total, score),
+                None => insert(&mut scores, member, score, meter),
+            }
+        });
+    }
+    scores
+}
+
+fn intersection(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> Scores {
+    let mut scores = Scores::default();
+    let mut weighted: Vec<_> = inputs.iter().zip(&options.weights).collect();
+    weighted.sort_by_key(|(input, _)| input.len());
+    let Some(((smallest, first), others)) = weighted.split_first() else { return scores };
+    smallest.for_each(|score, member| {
+        if scores.len() >= options.limit {
+            return;
+        }
+        let mut others = others.iter().map(|(input, weight)| Some(*weight * input.score(member)?));
+        let aggregated = others.try_fold(number(*first * score), |a, b| Some(options.aggregate.of(a, b?)));
+        if let Some(score) = aggregated {
+            insert(&mut scores, member, score, meter);
+        }
+    });
+    scores
+}
+
+fn difference(inputs: &[Input<'_>], meter: &mut Meter) -> Scores {
+    let mut scores = Scores::default();
+    let Some((first, others)) = inputs.split_first() else { return scores };
+    first.for_each(|score, member| {
+        if others.iter().all(|other| other.score(member).is_none()) {
+            insert(&mut scores, member, score, meter);
+        }
+    });
+    scores
+}
+
+/// Shared implementation of all commands in this module. The key count is at index 1, or at index 2 if the
+/// result is stored.
+fn combine(ctx: &mut Ctx<'_>, args: Args<'_>, operation: Operation, purpose: Purpose) -> CommandResult {
+    let count_at = if purpose == Purpose::Store { 2 } else { 1 };
+    let count = usize::try_from(args.integer(count_at)?).unwrap_or(0);
+    if count == 0 {
+        let name = String::from_utf8_lossy(args.at(0)).to_ascii_lowercase();
+        let text = format!("ERR at least 1 input key is needed for '{name}' command");
+        return Err(CommandError::text(text));
+    }
+    let (keys, index) = numbered_keys(args, count_at, count)?;
+    let mut meter = ctx.reply.meter();
+    let inputs = inputs(ctx, keys)?;
+    let options = Options::parse(args, index, count, operation, purpose)?;
+    let scores = match operation {
+        Operation::Union => union(&inputs, &options, &mut meter),
+        Operation::Intersection => intersection(&inputs, &options, &mut meter),
+        Operation::Difference => difference(&inputs, &mut meter),
+    };
+    meter.status()?;
+    let mut members: Vec<_> = scores.into_iter().map(|(member, score)| (score, member)).collect();
+    match purpose {
+        Purpose::Count => ctx.reply.count(members.len()),
+        Purpose::Store => store_members(ctx, args.at(1), operation.event(), &members)?,
+        Purpose::Show => {
+            members.sort_by(|a, b| ZSet::order((a.0, &a.1), (b.0, &b.1)));
+            reply_members(ctx, &members, options.with_scores);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,371 @@
+//! Additional keyspace state for an active-active site. [`crate::active`] defines its semantics.
+//!
+//! A key's atoms are stored under the same key name in hidden databases, so that snapshots, defragmentation
+//! and memory accounting cover them. A key with a single atom needs no hidden entries, because its dot is
+//! stored inline.
+
+use std::collections::VecDeque;
+
+use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_crdt::protocol::Conflict;
+use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
+
+use super::{Address, EntryRef, ExpiryMode, Keyspace, Place, address_of, prefetch};
+
+/// Hard limit on tombstone memory, in bytes. It is needed because a snapshot writes all tombstones in one
+/// step.
+const MOST_TOMBSTONES: usize = 16 * 1024 * 1024;
+
+/// Approximate number of tombstones sampled to estimate the age of the oldest eighth.
+const SAMPLES: usize = 256;
+
+/// A set of databases. Every layer has one database per client-visible database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Layer {
+    /// The client-visible data.
+    #[default]
+    Keys,
+    /// One string per key, holding its key-level atoms.
+    Headers,
+    /// One hash per key, holding the atoms of each element.
+    Elements,
+    /// One hash per key, holding the reset records for removed increments.
+    Resets,
+}
+
+impl Layer {
+    pub(crate) const ALL: [Self; 4] = [Self::Keys, Self::Headers, Self::Elements, Self::Resets];
+}
+
+/// The slot metadata in a snapshot: each slot's context and absent atoms, and the slot ranges that have
+/// caught up.
+pub(crate) type StoredSlots = (Vec<(Slot, (Context, Option<Absent>))>, Vec<(Slot, Slot)>);
+
+/// The entry fields that the write fast path reads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StringEntry<'a> {
+    pub(super) key: &'a [u8],
+    pub(crate) bytes: &'a [u8],
+    pub(crate) expire_at: u64,
+    pub(crate) dot: Option<Dot>,
+}
+
+/// Where an entry was found. It may have moved since.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Position(Address, Place);
+
+/// The state of an active-active keyspace. It is dropped with the data, so that contexts and the origin never
+/// outlive their atoms.
+#[derive(Debug, Default)]
+pub(crate) struct Active {
+    /// Indexed by slot. Trailing empty slots are omitted.
+    slots: Vec<Known>,
+    /// Heap memory owned by the elements of `slots`, in bytes.
+    memory: usize,
+    /// The total number of tombstones, and the cutoff (Unix time) of the last tombstone expiry.
+    tombstones: usize,
+    forgotten_ms: u64,
+    /// See [`kv_crdt::Update::CaughtUp`].
+    pub(crate) caught_up: SlotSet,
+    pub(crate) clock: Clock,
+    /// `None` until the first write.
+    pub(crate) origin: Option<Origin>,
+    /// Ordered from oldest to newest.
+    pub(crate) conflicts: VecDeque<Conflict>,
+    pub(crate) conflicts_total: u64,
+    /// Expired keys found by the expiry cycle.
+    pub(crate) due: Vec<(usize, Box<[u8]>)>,
+}
+
+/// Per-slot metadata.
+#[derive(Clone, Debug, Default)]
+struct Known {
+    context: Context,
+    /// Allocated on first use.
+    absent: Option<Box<Absent>>,
+}
+
+impl Known {
+    /// Approximate heap usage in bytes.
+    #[inline]
+    fn memory(&self) -> usize {
+        let dots = |context: &Context| size_of_val(context.last_dots());
+        let absent = |it: &Absent| {
+            size_of::<Absent>()
+                + dots(&it.evicted)
+                + dots(&it.forgotten)
+                + it.tombstones.capacity() * size_of::<Tombstone>()
+        };
+        dots(&self.context) + self.absent.as_deref().map_or(0, absent)
+    }
+
+    fn tombstones(&self) -> &[Tombstone] {
+        self.absent.as_deref().map_or(&[], |absent| &absent.tombstones)
+    }
+}
+
+impl Active {
+    /// Prefetches the slot metadata that a write needs into the CPU cache.
+    pub(super) fn warm(&self, slot: Slot) {
+        self.slots.get(usize::from(slot)).into_iter().for_each(prefetch::whole);
+    }
+
+    #[inline]
+    pub(crate) fn context(&self, slot: Slot) -> Option<&Context> {
+        Some(&self.slots.get(usize::from(slot))?.context)
+    }
+
+    #[inline]
+    pub(crate) fn absent(&self, slot: Slot) -> Option<&Absent> {
+        self.slots.get(usize::from(slot))?.absent.as_deref()
+    }
+
+    /// Returns the context of a slot's evicted atoms, or `None` if it has evicted nothing.
+    #[inline]
+    pub(crate) fn evicted(&self, slot: Slot) -> Option<&Context> {
+        Some(&self.absent(slot)?.evicted).filter(|evicted| !evicted.is_empty())
+    }
+
+    /// Serializes every slot that was ever written as [`StoredSlots`], without building an intermediate copy
+    /// of all tombstones.
+    pub(crate) fn write_slots(&self, out: &mut Vec<u8>) {
+        let written = || (0..SLOT_COUNT).zip(&self.slots).filter(|(_, known)| !known.context.is_empty());
+        out.reserve(self.memory);
+        written().count().write(out);
+        for (slot, known) in written() {
+            (slot, (known.context.clone(), known.absent.as_deref().cloned())).write(out);
+        }
+        Vec::from_iter(self.caught_up.ranges().iter().map(|range| (range.first, range.last))).write(out);
+    }
+
+    pub(crate) fn set_caught_up(&mut self, first: Slot, last: Slot, are: bool) {
+        for slot in first..=last {
+            if are { self.caught_up.insert(slot) } else { self.caught_up.remove(slot) }
+        }
+    }
+
+    #[inline]
+    fn extend_to(&mut self, slot: Slot) {
+        if self.slots.len() <= usize::from(slot) {
+            self.slots.resize((usize::from(slot) + 1).next_power_of_two(), Known::default());
+        }
+    }
+
+    fn change(&mut self, slot: Slot, change: impl FnOnce(&mut Known)) {
+        self.extend_to(slot);
+        if let Some(known) = self.slots.get_mut(usize::from(slot)) {
+            self.memory -= known.memory();
+            self.tombstones -= known.tombstones().len();
+            change(known);
+            self.tombstones += known.tombstones().len();
+            self.memory += known.memory();
+        }
+    }
+
+    /// Records the last dot of a write. For a [removal](kv_crdt::Delta::is_removal), `removed` holds the
+    /// database and key.
+    #[inline]
+    pub(crate) fn add_write(&mut self, slot: Slot, dot: Dot, removed: Option<(usize, &[u8])>) {
+        self.clock.observe(dot.time);
+        let is_own = self.origin == Some(dot.origin);
+        self.extend_to(slot);
+        if let Some(Known { context, .. }) = self.slots.get_mut(usize::from(slot)) {
+            self.memory -= size_of_val(context.last_dots());
+            if is_own {
+                context.add_own(dot)
+            } else {
+                context.add(dot)
+            }
+            self.memory += size_of_val(context.last_dots());
+        }
+        if let Some((db, key)) = removed {
+            self.add_absent(slot, |absent| absent.add_tombstone(dot, db, key));
+        }
+    }
+
+    pub(crate) fn add_absent(&mut self, slot: Slot, add: impl FnOnce(&mut Absent)) {
+        self.change(slot, |known| add(known.absent.get_or_insert_default()));
+        self.limit_tombstones(MOST_TOMBSTONES);
+    }
+
+    pub(crate) fn set_absent(&mut self, slot: Slot, new: Absent) {
+        self.change(slot, |known| known.absent = (new != Absent::default()).then(|| Box::new(new)));
+        self.limit_tombstones(MOST_TOMBSTONES);
+    }
+
+    pub(crate) fn tombstones_memory(&self) -> usize {
+        self.tombstones * size_of::<Tombstone>()
+    }
+
+    /// Drops tombstones older than the Unix time `before_ms`. Does nothing if the cutoff is unchanged since
+    /// the last call.
+    pub(crate) fn expire_tombstones(&mut self, before_ms: u64) {
+        if std::mem::replace(&mut self.forgotten_ms, before_ms) != before_ms {
+            self.forget(|dot| dot.unix_ms() < before_ms);
+        }
+    }
+
+    /// If tombstones use more than `most_bytes`, drops the oldest across all slots until they use about 7/8
+    /// of the limit.
+    pub(crate) fn limit_tombstones(&mut self, most_bytes: usize) {
+        let most = most_bytes / size_of::<Tombstone>();
+        while self.tombstones > most {
+            let (all, step) =
+                (self.slots.iter().flat_map(Known::tombstones), self.tombstones.div_ceil(SAMPLES));
+            let mut samples: Vec<_> = all.step_by(step).map(|it| it.dot()).collect();
+            samples.sort_unstable();
+            let Some(&last) = samples.iter().rev().take((most - most / 8) / step + 1).next_back() else {
+                return;
+            };
+            self.forget(|dot| dot <= last);
+        }
+    }
+
+    fn forget(&mut self, is_old: impl Fn(Dot) -> bool) {
+        for slot in (0..SLOT_COUNT).take(self.slots.len()) {
+            self.change(slot, |known| known.absent.iter_mut().for_each(|absent| absent.forget(&is_old)));
+        }
+    }
+
+    /// Replaces a slot's context. If a slot returns from another shard without some of this node's writes,
+    /// the node must pick a new origin.
+    pub(crate) fn set_context(&mut self, slot: Slot, new: Context) {
+        let written = |origin| self.context(slot).map_or(0, |old| old.time_of(origin));
+        self.origin = self.origin.filter(|origin| new.time_of(*origin) >= written(*origin));
+        self.clock.observe(new.latest());
+        self.change(slot, |known| known.context = new);
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.slots.len() * size_of::<Known>() + self.memory
+    }
+}
+
+impl Keyspace {
+    /// Whether this is the keyspace of an active-active site.
+    #[inline(always)]
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.active.is_some()
+    }
+
+    /// Enables active-active mode. The keyspace should be empty, because existing keys would not be
+    /// replicated to other sites.
+    #[cold]
+    pub fn activate(&mut self) {
+        if self.active.is_none() {
+            self.dbs.resize_with(self.databases * Layer::ALL.len(), || None);
+            self.active = Some(Box::default());
+        }
+    }
+
+    /// The number of databases in a snapshot. Databases beyond [`Keyspace::databases`] are hidden.
+    #[must_use]
+    pub fn stored_databases(&self) -> usize {
+        self.dbs.len()
+    }
+
+    #[inline]
+    pub(crate) fn active(&self) -> Option<&Active> {
+        self.active.as_deref()
+    }
+
+    /// Enables active-active mode on demand, because a replica learns the mode from its replication stream.
+    #[inline]
+    pub(crate) fn active_mut(&mut self) -> &mut Active {
+        if self.active.is_none() {
+            self.activate();
+        }
+        self.active.get_or_insert_default()
+    }
+
+    /// Returns the storage index of database `db` in a layer.
+    #[inline]
+    pub(crate) fn stored(&self, layer: Layer, db: usize) -> usize {
+        layer as usize * self.databases + db
+    }
+
+    /// Memory used by a layer, in bytes.
+    pub(crate) fn layer_memory(&self, layer: Layer) -> usize {
+        (0..self.databases).filter_map(|db| self.db(self.stored(layer, db))).map(|db| db.memory()).sum()
+    }
+
+    /// Returns a key's entry, even if it has expired.
+    #[inline]
+    pub(crate) fn stored_entry(&self, db: usize, key: &[u8]) -> Option<EntryRef<'_>> {
+        self.db(db).filter(|db| db.len() > 0)?;
+        self.locate(db, key).map(|(.., entry)| entry)
+    }
+
+    /// Sets or clears the dot in a key's entry.
+    pub(crate) fn set_dot(&mut self, db: usize, key: &[u8], dot: Option<Dot>) {
+        if let Some((address, place, entry)) = self.locate(db, key)
+            && entry.dot() != dot
+            && let Some((db, seen)) = self.writable(db)
+        {
+            db.set_dot(seen, address, place, key, dot);
+        }
+    }
+
+    /// Returns the position of a key's entry, even if it has expired.
+    #[inline(always)]
+    pub(crate) fn position(&self, db: usize, key: &[u8]) -> Option<Position> {
+        let (noted, db) = (self.memo.recall(db, key), self.db(db)?);
+        let address = address_of(noted, db, key);
+        Some(Position(address, db.place(address, key)?.0))
+    }
+
+    /// Returns the entry currently at a position, if it is a string.
+    #[inline(always)]
+    pub(crate) fn string_at(&self, db: usize, Position(address, place): Position) -> Option<StringEntry<'_>> {
+        self.db(db)?.slot(address.slot)?.pages().get(place.page)?.string_entry(place.index)
+    }
+
+    /// Sets the dot of a string entry to the result of `make`. Returns false if the key holds no string.
+    /// Skips the lookup if the entry is still at its `former` position.
+    #[inline]
+    pub(crate) fn stamp(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        former: Option<Position>,
+        make: impl FnOnce(&mut Active, Slot, StringEntry<'_>) -> Dot,
+    ) -> bool {
+        let Some(mut active) = self.active.take() else { return false };
+        let found = if let Some(at) = former
+            && let Some(entry) = self.string_at(db, at)
+            && entry.key == key
+        {
+            Some((at, entry))
+        } else {
+            self.position(db, key).and_then(|at| Some((at, self.string_at(db, at)?)))
+        };
+        let found = found.map(|(at, entry)| (at, make(&mut active, at.0.slot, entry)));
+        self.active = Some(active);
+        if let Some((Position(address, place), dot)) = found
+            && let Some((db, mut seen)) = self.writable(db)
+            && !db.replace_dot(seen.again(), address.slot, place, dot)
+        {
+            db.set_dot(seen, address, place, key, Some(dot));
+        }
+        found.is_some()
+    }
+
+    /// Runs `change` without counting lookups, and treats expired keys as live. If `is_hidden`, watchers are
+    /// not notified.
+    pub(crate) fn aside<R>(&mut self, is_hidden: bool, change: impl FnOnce(&mut Self) -> R) -> R {
+        let (lookups, touched) = (self.lookups, self.touched().len());
+        let expiry = std::mem::replace(&mut self.expiry, ExpiryMode::Ignore);
+        let result = change(self);
+        (self.lookups, self.expiry) = (lookups, expiry);
+        if is_hidden {
+            self.watches.untouch(touched);
+        }
+        result
+    }
+
+    /// Whether a slot is being imported from another shard.
+    pub(crate) fn is_arriving(&self, slot: Slot) -> bool {
+        self.is_staged(slot)
+    }
+}

@@ -1,0 +1,92 @@
+//! Inserts keys loaded from a file or received from a master, without checking for expiry.
+
+use kv_core::slot::Slot;
+
+use super::entry::{Head, KEY_MAX, Meta};
+use super::page::{NewValue, Room};
+use super::value::Value;
+use super::{At, Keyspace, Tracking, Usage, address_of};
+
+/// A key that is about to be loaded.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Coming<'a> {
+    pub(crate) key: &'a [u8],
+    /// The string value or stub, at most [`STRING_MAX`](super::STRING_MAX) bytes long. `None` for any other
+    /// value.
+    pub(crate) value: Option<&'a [u8]>,
+    pub(crate) expire_at: u64,
+    pub(crate) usage: Option<Usage>,
+}
+
+impl Coming<'_> {
+    fn meta(self, tracking: Tracking, now: u64) -> Meta {
+        Meta { expire_at: self.expire_at, access: tracking.restored(self.usage, now) }
+    }
+
+    fn room(self, meta: Meta) -> Room {
+        let key = Some(self.key).filter(|key| key.len() <= KEY_MAX);
+        Room::of(&match key.zip(self.value) {
+            Some((key, value)) => Head::string(key, value.len(), false, meta),
+            None => Head::object(key, 0, meta),
+        })
+    }
+}
+
+impl Keyspace {
+    /// Preallocates a slot's pages for `keys`, so that no page has to grow or split. The keys must be loaded
+    /// next. Returns false and does nothing if the slot is not empty.
+    pub(crate) fn reserve<'a>(&mut self, at: At, slot: Slot, keys: impl Iterator<Item = Coming<'a>>) -> bool {
+        let (tracking, is_empty) = (self.tracking, self.slot_len(at.db, slot) == 0);
+        if is_empty && let Some((db, seen)) = self.writable(at.db) {
+            db.reserve(
+                seen,
+                slot,
+                keys.map(|coming| (coming.key, coming.room(coming.meta(tracking, at.now)))),
+            );
+        }
+        is_empty
+    }
+
+    /// Loads strings into the space reserved for them and returns the number loaded. Stops at the first key
+    /// that already exists or does not fit.
+    pub(crate) fn fill<'a>(
+        &mut self,
+        at: At,
+        slot: Slot,
+        strings: impl Iterator<Item = Coming<'a>>,
+    ) -> usize {
+        let tracking = self.tracking;
+        let strings =
+            strings.map_while(|coming| Some((coming.key, coming.value?, coming.meta(tracking, at.now))));
+        self.writable(at.db).map_or(0, |(db, seen)| db.fill(seen, slot, strings))
+    }
+
+    /// Sets `key` to a value loaded from a file or received from a master, without checking for expiry.
+    pub fn insert_loaded(&mut self, db: usize, key: &[u8], value: Value, expire_at: u64) {
+        let noted = self.memo.recall(db, key);
+        let Some((found, _)) = self.writable(db) else { return };
+        let address = address_of(noted, found, key);
+        let place = found.find(address, key).map(|(place, _)| place);
+        self.put(db, address, place, key, value, Meta::expiring(expire_at));
+    }
+
+    /// Like [`Keyspace::insert_loaded`], but also restores the key's access metadata if it is tracked.
+    pub fn load(&mut self, at: At, key: &[u8], value: Value, expire_at: u64, usage: Option<Usage>) {
+        let access = self.tracking.restored(usage, at.now);
+        let noted = self.memo.recall(at.db, key);
+        let Some((found, _)) = self.writable(at.db) else { return };
+        let address = address_of(noted, found, key);
+        let place = found.find(address, key).map(|(place, _)| place);
+        self.put(at.db, address, place, key, value, Meta { expire_at, access });
+    }
+
+    /// Like [`Keyspace::load`], for a string.
+    pub fn load_str(&mut self, at: At, key: &[u8], text: &[u8], expire_at: u64, usage: Option<Usage>) {
+        let access = self.tracking.restored(usage, at.now);
+        let noted = self.memo.recall(at.db, key);
+        let Some((found, seen)) = self.writable(at.db) else { return };
+        let address = address_of(noted, found, key);
+        let place = found.find(address, key).map(|(place, _)| place);
+        found.insert(seen, address, place, key, NewValue::string(text), Meta { expire_at, access });
+    }
+}

@@ -1,0 +1,89 @@
+//! Provides a point-in-time view of the keyspace while writes continue.
+
+use kv_core::slot::Slot;
+
+use super::value::{Part, Reader, Sink, Value, Whereabouts};
+use super::{Keyspace, Page, Showing};
+
+/// Receives a notification before the keyspace changes.
+pub trait WriteObserver: Send {
+    /// Called before an entry is added, changed or removed in a page that the observer has not yet seen.
+    fn before_write(&mut self, db: usize, slot: Slot, page: &mut Page);
+
+    /// Called before whole databases are flushed or swapped.
+    fn before_flush(&mut self, dbs: &[usize]);
+}
+
+impl Keyspace {
+    /// Sets the observer, and returns the previous one. For a new observer all pages count as unseen.
+    pub fn observe(&mut self, observer: Option<Box<dyn WriteObserver>>) -> Option<Box<dyn WriteObserver>> {
+        if observer.is_some() {
+            self.version = self.version.wrapping_add(1);
+        }
+        std::mem::replace(&mut self.observer, observer)
+    }
+
+    /// Passes a page to `show`, unless the observer has already seen it. Returns whether the page exists.
+    pub fn visit_page(&mut self, db: usize, slot: Slot, page: usize, show: impl FnOnce(&mut Page)) -> bool {
+        let version = self.version;
+        let found = self.db_mut(db).and_then(|db| db.slot_mut(slot)?.page_mut(page));
+        let Some(page) = found else { return false };
+        if page.version != version {
+            page.version = version;
+            show(page);
+        }
+        true
+    }
+
+    /// Frees a value that an observer no longer needs. Large values are freed in the background.
+    pub fn release(&mut self, value: Value) {
+        self.freer.value(Some(value), true);
+    }
+
+    /// Returns how to read a point-in-time view of a key's value while writes continue.
+    #[must_use]
+    pub fn showing(&self, db: usize, key: &[u8]) -> Showing {
+        let value = self
+            .locate(db, key)
+            .and_then(|(address, place, _)| self.db(db)?.slot(address.slot)?.object(place));
+        value.map_or(Showing::Whole, Value::showing)
+    }
+
+    /// Starts an incremental traversal of a [`Showing::Elements`] collection for a slot migration,
+    /// independently of any running snapshot. The traversal stops once the key no longer holds the
+    /// collection. Returns `None` if the key does not exist.
+    pub fn show_to_move(&mut self, db: usize, key: &[u8], sink: Sink) -> Option<Part> {
+        let elements = self.locate(db, key)?.2.value.elements();
+        let (part, tap) = Part::of(Reader::Move, db, key, elements, sink);
+        self.change_unseen(db, key, |value| value.set_tap(tap)).map(|()| part)
+    }
+
+    /// Changes a value's taps. This is not a write, so the observer is not notified.
+    pub(super) fn change_unseen<R>(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        change: impl FnOnce(&mut Value) -> R,
+    ) -> Option<R> {
+        let (address, place, _) = self.locate(db, key)?;
+        self.db_mut(db)?.slot_mut(address.slot)?.page_mut(place.page)?.change_object(place.index, change)
+    }
+
+    /// Advances an incremental traversal by a few elements. Returns whether any elements remained.
+    pub fn show_more(&mut self, part: &Part) -> bool {
+        match part.whereabouts() {
+            Whereabouts::Key(db, key) => {
+                self.change_unseen(db, &key, |value| value.show_more(part.reader())) == Some(true)
+            }
+            Whereabouts::Removed(mut value) => {
+                let more = value.show_more(part.reader());
+                if more && part.left() > 0 {
+                    part.keep(value);
+                } else {
+                    self.freer.value(Some(value), true);
+                }
+                more
+            }
+        }
+    }
+}

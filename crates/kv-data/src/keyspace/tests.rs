@@ -1,0 +1,371 @@
+//! Tests of the keyspace and its values against simple models.
+
+use std::sync::{Arc, Mutex};
+
+use kv_core::slot::key_slot;
+use proptest::prelude::*;
+
+use super::value::{Hash, Kind, Set, Value};
+use super::*;
+
+const AT: At = At { db: 0, now: 1000 };
+
+fn later(now: u64) -> At {
+    At { db: 0, now }
+}
+
+#[test]
+fn a_keyspace_can_be_handed_to_another_thread() {
+    fn is_send<T: Send>() {}
+    is_send::<Keyspace>();
+}
+
+#[test]
+fn expired_keys_by_mode() {
+    for (mode, seen, kept, recorded) in
+        [(ExpiryMode::Delete, false, 0, 1), (ExpiryMode::Hide, false, 1, 0), (ExpiryMode::Ignore, true, 1, 0)]
+    {
+        let mut keyspace = Keyspace::new(16);
+        keyspace.set_expiry_mode(mode);
+        keyspace.insert(AT, b"k", Value::string(b"v"), Expire::At(1500));
+        assert!(keyspace.find(later(1500), b"k").is_some());
+        assert_eq!(keyspace.find(later(1501), b"k").is_some(), seen, "{mode:?}");
+        assert_eq!(keyspace.entries(later(1501)).count(), usize::from(seen), "{mode:?}");
+        assert_eq!(keyspace.len(0), kept, "{mode:?}");
+        assert_eq!(keyspace.take_expired().len(), recorded, "{mode:?}");
+    }
+}
+
+#[test]
+fn the_removal_of_a_hidden_key_is_a_change_to_who_watched_it() {
+    let mut keyspace = Keyspace::new(1);
+    keyspace.set_expiry_mode(ExpiryMode::Hide);
+    keyspace.insert(AT, b"k", Value::string(b"v"), Expire::At(1500));
+    let ticket = keyspace.watch(AT, b"k");
+    assert!(!keyspace.remove(later(2000), b"k"));
+    assert!(keyspace.changed_since(later(2000), b"k", ticket));
+}
+
+#[test]
+fn the_expiry_cycle_removes_what_is_due_within_its_budget() {
+    let mut keyspace = Keyspace::new(2);
+    for i in 0..1000u64 {
+        let expire = if i % 2 == 0 { Expire::At(2000 + i) } else { Expire::Never };
+        let at = At { db: (i % 4 / 2) as usize, now: 1000 };
+        keyspace.insert(at, format!("key:{i}").as_bytes(), Value::string(b"v"), expire);
+    }
+    let found = keyspace.expire_cycle(2000, 100_000);
+    assert_eq!(found, ExpirySearch { round: true, ..found });
+    assert_eq!(found.expired, 0);
+    assert!(keyspace.expire_cycle(2501, 100).expired <= 100);
+    for _ in 0..100 {
+        keyspace.expire_cycle(2501, 100);
+    }
+    assert_eq!(keyspace.len(0) + keyspace.len(1), 1000 - 251);
+    assert_eq!(keyspace.take_expired().len(), 251);
+    assert_eq!(keyspace.expiring_len(0) + keyspace.expiring_len(1), 249);
+}
+
+#[test]
+fn many_expired_keys_of_one_slot_go_bit_by_bit() {
+    let mut keyspace = Keyspace::new(1);
+    for i in 0..500 {
+        keyspace.insert(AT, format!("{{tag}}{i}").as_bytes(), Value::string(b"v"), Expire::At(1001));
+    }
+    let mut rounds = 0;
+    while !keyspace.is_empty() {
+        keyspace.expire_cycle(2000, 50);
+        rounds += 1;
+        assert!(rounds <= 20, "{} keys left", keyspace.len(0));
+    }
+    assert!(rounds >= 5);
+    assert_eq!(keyspace.used_memory(), 0);
+}
+
+#[test]
+fn a_scan_shows_every_key_once() {
+    let mut keyspace = Keyspace::new(1);
+    for i in 0..1000 {
+        keyspace.insert(AT, format!("key:{i}").as_bytes(), Value::string(b"v"), Expire::Never);
+    }
+    let mut seen = Vec::new();
+    let mut cursor = 0;
+    loop {
+        cursor = keyspace.scan(AT, cursor, 10, |entry| seen.push(entry.key.to_vec()));
+        if cursor == 0 {
+            break;
+        }
+    }
+    seen.sort();
+    seen.dedup();
+    assert_eq!(seen.len(), 1000);
+}
+
+#[test]
+fn flush_swap_and_replace() {
+    let mut keyspace = Keyspace::new(2);
+    keyspace.insert(AT, b"a", Value::string(b"1"), Expire::Never);
+    assert!(keyspace.swap_databases(0, 1));
+    assert!(!keyspace.swap_databases(0, 2));
+    assert_eq!((keyspace.len(0), keyspace.len(1)), (0, 1));
+    let mut loaded = Keyspace::new(1);
+    loaded.insert_loaded(0, b"b", Value::string(b"2"), 0);
+    keyspace.replace_all(loaded);
+    assert_eq!((keyspace.len(0), keyspace.len(1), keyspace.databases()), (1, 0, 2));
+    keyspace.flush(0, true);
+    assert!(keyspace.is_empty());
+    assert_eq!(keyspace.used_memory(), 0);
+}
+
+#[test]
+fn a_collection_takes_the_place_of_a_string_of_any_length() {
+    for len in 0..20 {
+        let mut keyspace = Keyspace::new(1);
+        keyspace.set_str(AT, b"{t}k", &vec![b'x'; len], Expire::Never);
+        (0..100).for_each(|i| keyspace.set_str(AT, format!("{{t}}{i}").as_bytes(), b"v", Expire::Never));
+        for _ in 0..20 {
+            let mut set = Set::default();
+            set.insert(b"m");
+            keyspace.insert(AT, b"{t}k", set.into_value(), Expire::Never);
+            assert_eq!(keyspace.read::<Set>(AT, b"{t}k").unwrap().unwrap().len(), 1);
+            keyspace.set_str(AT, b"{t}k", &vec![b'x'; len], Expire::Never);
+            assert_eq!(keyspace.read_str(AT, b"{t}k").unwrap().unwrap().len(), len);
+        }
+        assert_eq!(keyspace.len(0), 101);
+    }
+}
+
+#[test]
+fn what_was_noted_of_keys_does_not_outlive_their_database() {
+    type Change = fn(&mut Keyspace);
+    let changes: [Change; 5] = [
+        |_| {},
+        |keyspace| keyspace.flush(0, true),
+        |keyspace| keyspace.flush_all(true),
+        |keyspace| assert!(keyspace.swap_databases(0, 1)),
+        |keyspace| {
+            let mut loaded = Keyspace::new(2);
+            loaded.set_str(AT, b"c", b"1", Expire::Never);
+            keyspace.replace_all(loaded);
+        },
+    ];
+    for change in changes {
+        let mut keyspace = Keyspace::new(2);
+        (0..2).for_each(|db| keyspace.set_str(At { db, ..AT }, b"b", b"1", Expire::Never));
+        let keys = [b"a".to_vec(), b"b".to_vec(), b"a".to_vec()];
+        keyspace.warm(0, keys.iter().map(Vec::as_slice));
+        change(&mut keyspace);
+        for key in &keys {
+            keyspace.set_str(AT, key, b"v", Expire::Never);
+            keyspace.upsert(AT, &[key, b"s".as_slice()].concat(), |set: &mut Set| set.insert(b"m")).unwrap();
+        }
+        keyspace.forget();
+        for key in [b"a".as_slice(), b"b"] {
+            assert_eq!(keyspace.read_str(AT, key).unwrap(), Some(b"v".as_slice()));
+        }
+        assert!(keyspace.slot_len(0, key_slot(b"a")) == 1 && keyspace.slot_len(0, key_slot(b"b")) == 1);
+    }
+}
+
+#[test]
+fn any_number_of_members_of_any_keys_can_be_loaded_in_advance() {
+    let mut keyspace = Keyspace::new(1);
+    let names: Vec<_> = (0..600).map(|number| format!("name {number}").into_bytes()).collect();
+    for name in &names {
+        keyspace.upsert(AT, b"hash", |hash: &mut Hash| hash.set(name, &[0; 600])).unwrap();
+        keyspace.upsert(AT, b"set", |set: &mut Set| set.insert(name)).unwrap();
+        keyspace.upsert(AT, b"sorted", |set: &mut value::ZSet| set.set(name, 1.0)).unwrap();
+    }
+    keyspace.upsert(AT, b"small", |set: &mut Set| set.insert(b"m")).unwrap();
+    keyspace.set_str(AT, b"string", b"v", Expire::Never);
+    let keys: [&[u8]; 6] = [b"hash", b"set", b"sorted", b"small", b"string", b"missing"];
+    assert_eq!(keys.map(|key| keyspace.has_many_members(0, key)), [true, true, true, false, false, false]);
+    let before = keyspace.lookups();
+    for keys in keys.chunks(1).chain([&keys[..]]) {
+        let members = names.iter().zip(keys.iter().cycle()).map(|(name, key)| Member { key, name });
+        keyspace.warm_members(0, &members.collect::<Vec<_>>(), true);
+    }
+    assert_eq!(keyspace.lookups(), before, "a guess is no hit and no miss");
+}
+
+#[derive(Clone, Default)]
+struct Seen(Arc<Mutex<Vec<(usize, Slot, usize)>>>);
+
+impl WriteObserver for Seen {
+    fn before_write(&mut self, db: usize, slot: Slot, page: &mut Page) {
+        self.0.lock().unwrap().push((db, slot, page.len()));
+    }
+
+    fn before_flush(&mut self, _dbs: &[usize]) {}
+}
+
+#[test]
+fn an_observer_sees_each_page_once_and_before_it_changes() {
+    type Change = fn(&mut Keyspace);
+    let changes: [Change; 6] = [
+        |keyspace| keyspace.insert(AT, b"k", Value::string(b"w"), Expire::Never),
+        |keyspace| _ = keyspace.set_expire(AT, b"k", 1002).unwrap(),
+        |keyspace| _ = keyspace.find(later(2000), b"k").is_none(),
+        |keyspace| _ = keyspace.remove(AT, b"k"),
+        |keyspace| keyspace.set_str(AT, b"{k}new", b"", Expire::Never),
+        |keyspace| keyspace.update_str(AT, b"k", |text| text.append(b"+")).unwrap(),
+    ];
+    for change in changes {
+        let mut keyspace = Keyspace::new(1);
+        keyspace.insert(AT, b"k", Value::string(b"v"), Expire::At(1500));
+        let seen = Seen::default();
+        keyspace.observe(Some(Box::new(seen.clone())));
+        keyspace.find(AT, b"k");
+        assert!(seen.0.lock().unwrap().is_empty());
+        change(&mut keyspace);
+        assert_eq!(*seen.0.lock().unwrap(), [(0, key_slot(b"k"), 1)]);
+        keyspace.insert(AT, b"k", Value::string(b"x"), Expire::Never);
+        assert_eq!(seen.0.lock().unwrap().len(), 1, "once is enough");
+    }
+}
+
+#[test]
+fn a_scan_of_one_slot_misses_no_key_that_stays_while_its_table_grows_and_shrinks() {
+    let name = |i: u32| format!("{{tag}}{i}").into_bytes();
+    for (before, after) in [(100, 5000), (5000, 100), (3000, 3000)] {
+        let mut keyspace = Keyspace::new(1);
+        (0..before).for_each(|i| keyspace.set_str(AT, &name(i), b"v", Expire::Never));
+        let mut missing: std::collections::BTreeSet<_> = (0..before.min(after)).map(name).collect();
+        let (mut cursor, mut at) = (0, before);
+        let mut rounds = 0;
+        loop {
+            cursor = keyspace.scan(AT, cursor, 10, |entry| _ = missing.remove(entry.key));
+            rounds += 1;
+            for _ in 0..100 {
+                if at < after {
+                    keyspace.set_str(AT, &name(at), b"v", Expire::Never);
+                    at += 1;
+                } else if at > after {
+                    at -= 1;
+                    assert!(keyspace.remove(AT, &name(at)));
+                }
+            }
+            if cursor == 0 {
+                break;
+            }
+        }
+        assert!(rounds > 2, "it took only {rounds} calls");
+        assert!(missing.is_empty(), "{before} to {after}: {} missed", missing.len());
+    }
+}
+
+#[test]
+fn encodings_of_strings() {
+    assert_eq!(Value::string(b"123").encoding(), "int");
+    assert_eq!(Value::string(b"0123").encoding(), "embstr");
+    assert_eq!(Value::string(&[b'a'; 45]).encoding(), "raw");
+}
+
+/// Configuration for slow property tests. They run the full number of cases only if `KV_TEST_LONG` is set.
+pub(super) fn slow_cases() -> proptest::test_runner::Config {
+    let cases = if std::env::var_os("KV_TEST_LONG").is_some() { 256 } else { 48 };
+    proptest::test_runner::Config::with_cases(cases)
+}
+
+proptest! {
+    #![proptest_config(slow_cases())]
+
+    #[test]
+    fn memory_adds_up(changes in prop::collection::vec((0..200u8, 0..4u8, 0..600usize), 0..800)) {
+        let mut keyspace = Keyspace::new(1);
+        for (key, action, len) in changes {
+            let key = [b"{t}".as_slice(), &[key]].concat();
+            match action {
+                0 => keyspace.insert(AT, &key, Value::string(&vec![b'x'; len]), Expire::Never),
+                1 => _ = keyspace.remove(AT, &key),
+                _ => _ = keyspace.upsert(AT, &key, |hash: &mut Hash| hash.set(&[len as u8], &vec![0; len])),
+            }
+        }
+        let tables = (0..SLOT_COUNT).filter_map(|slot| keyspace.db(0)?.slot(slot));
+        prop_assert_eq!(keyspace.used_memory(), tables.map(|table| table.recount()).sum::<usize>());
+    }
+}
+
+#[test]
+fn a_value_takes_no_more_room_than_its_largest_kind() {
+    assert_eq!(size_of::<Value>(), 32);
+    assert_eq!(size_of::<Page>(), 40);
+}
+
+#[test]
+fn a_sample_is_found_also_beside_pages_that_became_empty() {
+    let mut random = fastrand::Rng::with_seed(1);
+    for round in 0..200 {
+        let mut keyspace = Keyspace::new(1);
+        let name = |key: usize| format!("{{t}}{round}:{key}");
+        (0..40).for_each(|key| keyspace.set_str(AT, name(key).as_bytes(), &[b'x'; 500], Expire::At(10_000)));
+        for key in 1..40 {
+            assert!(keyspace.remove(AT, name(key).as_bytes()));
+            let found = |_| keyspace.db(0).and_then(|db| db.sample(&mut random, true, None, false)).is_some();
+            assert!((0..16).all(found), "{} keys are left in round {round}", 40 - key);
+        }
+    }
+}
+
+#[test]
+fn a_key_among_many_staged_ones_is_counted_drawn_and_evicted_alone() {
+    let (at, mut keyspace) = (At { db: 0, now: 1 }, Keyspace::new(1));
+    (0..5000).for_each(|n| keyspace.set_str(at, format!("{{b}}{n}").as_bytes(), b"v", Expire::Never));
+    keyspace.set_str(at, b"a", b"v", Expire::Never);
+    keyspace.stage(Some(std::iter::once(key_slot(b"b")).collect()));
+    assert_eq!(keyspace.shown_len(0), 1);
+    assert_eq!(keyspace.random_key(at, &mut fastrand::Rng::with_seed(1)), Some(&b"a"[..]));
+    let policy = Policy { volatile: false, by: super::eviction::By::Chance };
+    let mut evict = || keyspace.evict(policy, 1, at.now, &mut Pool::default()).map(|(_, key)| key);
+    assert_eq!([evict(), evict()], [Some(b"a"[..].into()), None]);
+}
+
+#[test]
+fn compaction_in_slices_reaches_all_blocks_and_changes_no_data() {
+    use super::value::{End, List, ZSet};
+    let mut keyspace = Keyspace::new(2);
+    let name = |n: usize| format!("{n:0width$}", width = 1 + n % 300).into_bytes();
+    for (db, len) in [(0, 3), (1, 5000)] {
+        let (mut list, mut hash, mut set, mut zset) =
+            (List::default(), Hash::default(), Set::default(), ZSet::default());
+        for n in 0..len {
+            list.push(End::Right, &name(n));
+            hash.set(&name(n), &name(n).repeat(3));
+            set.insert(&name(n));
+            zset.set(&name(n), n as f64);
+        }
+        let values = [list.into(), hash.into(), set.into(), zset.into(), Value::string(&[b'x'; 900])];
+        for (n, value) in values.into_iter().enumerate() {
+            keyspace.insert(At { db, now: 0 }, &[b'a' + n as u8].repeat(1 + n * 200), value, Expire::Never);
+        }
+    }
+    (0..3000).for_each(|n| keyspace.set_str(AT, &[b"{a}", &name(n)[..]].concat(), b"v", Expire::At(5000)));
+    (0..3000).step_by(4).for_each(|n| _ = keyspace.remove(AT, &[b"{a}", &name(n)[..]].concat()));
+    for (key, fields) in (0..600).map(|n| (name(n), if n == 0 { 600 } else { 1 })) {
+        let mut hash = Hash::default();
+        (0..fields).for_each(|n| _ = hash.set_expiring(&name(n), b"v", 9000 + n as u64 % 3));
+        keyspace.insert(AT, &key, hash.into(), Expire::Never);
+    }
+    let before = crate::testing::content::content(&keyspace);
+    let mut pass = |bytes, moves: bool| {
+        let mut pass = Compaction::default();
+        let slices = (1_u64..).find(|_| keyspace.compact(&mut pass, bytes, &|_| moves)).unwrap();
+        (slices, pass.moved(), pass.gained())
+    };
+    assert!(pass(1000, false).2 > 50_000, "removed entries are cut out of their pages");
+    assert_eq!(pass(1000, false).2, 0);
+    let ((one, whole, bytes), (many, sliced, _)) = (pass(usize::MAX, true), pass(1, true));
+    assert!(one == 1 && many > 3000, "{many}");
+    // Each slice revisits the few blocks on the path to its resume position.
+    assert!((whole..whole + 3 * many).contains(&sliced), "{whole} and {sliced} in {many} slices");
+    // The indexes of expiring fields, 6 % of this data, are not counted as moved.
+    assert!(bytes as usize > keyspace.used_memory() / 100 * 92, "{bytes} of {}", keyspace.used_memory());
+    assert!(crate::testing::content::content(&keyspace) == before);
+    assert_eq!(keyspace.db(0).unwrap().hashes.len(), 600);
+    for db in keyspace.dbs.iter().flatten() {
+        assert_eq!(
+            db.memory() - db.hashes.memory(),
+            db.occupied().map(|slot| db.slot(slot).unwrap().recount()).sum::<usize>()
+        );
+    }
+}

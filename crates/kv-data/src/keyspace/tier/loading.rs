@@ -1,0 +1,206 @@
+//! Loads values from disk into memory, either synchronously or on another thread.
+
+use std::sync::Arc;
+
+use kv_disk::{Locator, Pin, Store};
+
+use super::{Hand, Stub, Unreadable, checked};
+use crate::keyspace::entry::{KEY_MAX, Meta};
+use crate::keyspace::page::Residence;
+use crate::keyspace::table::Place;
+use crate::keyspace::value::Value;
+use crate::keyspace::{At, EntryRef, Keyspace, Usage};
+use crate::rdb::record;
+
+/// A pending read of one value or chunk. It can run on any thread.
+#[derive(Debug)]
+pub struct Fetch {
+    pin: Pin,
+    of: Owner,
+    key: Box<[u8]>,
+    locator: Locator,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Owner {
+    /// A key in the given database.
+    Key(usize),
+    /// The chunk in the given slot of the chunk table.
+    Part(u32),
+}
+
+#[derive(Debug)]
+enum Found {
+    Value(usize, Value),
+    Part(u32, Vec<u8>),
+}
+
+/// The result of a [`Fetch`].
+#[derive(Debug)]
+pub struct Fetched {
+    fetch: Fetch,
+    found: Result<Found, Unreadable>,
+}
+
+impl Fetch {
+    pub(super) fn of_part(pin: Pin, key: &[u8], slot: u32, locator: Locator) -> Self {
+        Self { pin, of: Owner::Part(slot), key: key.into(), locator }
+    }
+
+    /// The record to read.
+    #[must_use]
+    pub fn locator(&self) -> Locator {
+        self.locator
+    }
+
+    /// Starts readahead for the record without blocking.
+    pub fn announce(&self) {
+        self.pin.store().will_read(self.locator);
+    }
+
+    /// Performs the read.
+    #[must_use]
+    pub fn run(self) -> Fetched {
+        let (store, key) = (self.pin.store(), &self.key);
+        let found = match self.of {
+            Owner::Key(db) => read(store, key, self.locator).map(|value| Found::Value(db, value)),
+            Owner::Part(slot) => store
+                .read(self.locator)
+                .map(|bytes| Found::Part(slot, bytes))
+                .map_err(|cause| Unreadable::new(key, cause)),
+        };
+        Fetched { found, fetch: self }
+    }
+}
+
+impl Fetched {
+    /// The record that was read.
+    #[must_use]
+    pub fn locator(&self) -> Locator {
+        self.fetch.locator
+    }
+}
+
+fn read(store: &Store, key: &[u8], locator: Locator) -> Result<Value, Unreadable> {
+    let value = store
+        .read(locator)
+        .and_then(|bytes| record::decode(locator, &bytes).ok_or_else(|| store.invalid(locator)));
+    value.map_err(|cause| Unreadable::new(key, cause))
+}
+
+impl Keyspace {
+    /// Loads a key's value into memory, blocking on the disk if necessary. Returns whether a disk read was
+    /// needed, or `None` if the key does not exist.
+    ///
+    /// # Errors
+    /// If the value cannot be read.
+    pub fn load_value(&mut self, at: At, key: &[u8]) -> Result<Option<bool>, Unreadable> {
+        let Some(entry) = self.peek(at, key) else { return Ok(None) };
+        let (Some(stub), Some(value)) = (entry.stub(), self.read_cold(&entry)?) else {
+            return Ok(Some(false));
+        };
+        self.make_clean(at.db, key, stub.locator, value);
+        Ok(Some(true))
+    }
+
+    /// Reads a cold entry's value without changing the entry. Returns `None` if the entry is not cold.
+    ///
+    /// # Errors
+    /// If the value cannot be read.
+    pub fn read_cold(&self, entry: &EntryRef<'_>) -> Result<Option<Value>, Unreadable> {
+        entry.stub().zip(self.store()).map(|(stub, store)| read(store, entry.key, stub.locator)).transpose()
+    }
+
+    /// Calls `show` with the entry and its value. A cold value is read temporarily, and the entry stays cold.
+    ///
+    /// # Errors
+    /// If the value cannot be read.
+    pub fn with_value<R>(
+        &self,
+        entry: &EntryRef<'_>,
+        show: impl FnOnce(&EntryRef<'_>) -> R,
+    ) -> Result<R, Unreadable> {
+        // Read from a copy, so that any borrowed chunks are released when the copy is dropped.
+        let copy = || entry.value.is_in_parts().then(|| entry.value.to_value());
+        match self.read_cold(entry)?.or_else(copy) {
+            Some(value) => checked(entry.key, value.parted(), || show(&entry.with_value(&value))),
+            None => Ok(show(entry)),
+        }
+    }
+
+    /// Prepares a read of a cold key's record. Pass the result to [`Keyspace::accept`].
+    #[must_use]
+    pub fn fetch(&self, db: usize, key: &[u8], locator: Locator) -> Option<Fetch> {
+        Some(Fetch { pin: self.store()?.pin(), of: Owner::Key(db), key: key.into(), locator })
+    }
+
+    /// Installs a fetched value, unless its key has changed in the meantime. The value is marked as accessed
+    /// at `now`, so that it stays in memory until its command has run.
+    ///
+    /// # Errors
+    /// If the value could not be read.
+    pub fn accept(&mut self, Fetched { fetch, found }: Fetched, now: u64) -> Result<(), Unreadable> {
+        match found? {
+            Found::Part(slot, bytes) => {
+                if let Some(parts) = self.parts() {
+                    parts.cache(slot, fetch.locator, Arc::new(bytes));
+                }
+            }
+            Found::Value(db, value) => {
+                if self.make_clean(db, &fetch.key, fetch.locator, value).is_some()
+                    && let Some((address, place, _)) = self.locate(db, &fetch.key)
+                {
+                    self.note_use(At { db, now }, address, place);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn make_clean(&mut self, db: usize, key: &[u8], locator: Locator, value: Value) -> Option<()> {
+        let (address, place, entry) = self.locate(db, key)?;
+        entry.stub().filter(|stub| stub.locator == locator)?;
+        let (store, db) = (&self.tier.as_ref()?.store, self.dbs.get_mut(db)?.as_mut()?);
+        db.change_residence(store, address.slot, place, |page| page.set_clean(place.index, locator, value))
+    }
+
+    /// Loads a snapshot key that refers to a disk record. Returns false if the record does not exist.
+    pub(crate) fn load_cold(
+        &mut self,
+        at: At,
+        key: &[u8],
+        stub: Stub,
+        expire_at: u64,
+        usage: Option<Usage>,
+    ) -> bool {
+        let store = self.store().filter(|store| key.len() <= KEY_MAX && store.retain(stub.locator));
+        let Some(store) = store.map(Arc::clone) else { return false };
+        let meta = Meta { expire_at, access: self.tracking.restored(usage, at.now) };
+        let Some((db, seen)) = self.writable(at.db) else { return false };
+        let address = db.address(db.slot_of(key), key);
+        db.insert_cold((seen, &store), address, key, stub, meta);
+        true
+    }
+
+    /// Performs one step of moving the keyspace off the disk. Releases the records of the next page's clean
+    /// values and passes its cold keys to `cold`. Returns the number of entries in the page.
+    pub fn leave_disk(&mut self, hand: &mut Hand, mut cold: impl FnMut(usize, &[u8], Locator)) -> usize {
+        let Some((at, page)) = self.next_page(hand) else { return 0 };
+        let len = page.len();
+        for index in 0..len {
+            if let (Residence::Cold(locator), Some(entry)) = (page.residence(index), page.entry(index)) {
+                cold(at.db, entry.key, locator);
+            }
+        }
+        if let Some(db) = self.db_mut(at.db) {
+            (0..len).for_each(|index| db.make_dirty(at.slot, Place { page: at.page, index }));
+        }
+        len
+    }
+
+    /// Returns the cold hashes that [`Keyspace::expire_fields`] has encountered since the last call. Their
+    /// fields can only expire once they are loaded.
+    pub fn take_wanted(&mut self) -> Vec<(usize, Box<[u8]>)> {
+        std::mem::take(&mut self.wanted)
+    }
+}

@@ -1,0 +1,223 @@
+//! Selects values to spill. A clock hand sweeps over the pages, and spills the idlest quarter of each batch
+//! of a few dozen values.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use super::parting::IDLE;
+use super::{Hand, Stub};
+use crate::keyspace::entry::KEY_MAX;
+use crate::keyspace::page::Residence;
+use crate::keyspace::table::Place;
+use crate::keyspace::value::Value;
+use crate::keyspace::{EntryRef, Keyspace, Page, Policy, ValueRef};
+use crate::rdb::record;
+
+/// Number of candidates per batch, and the maximum number of entries scanned to find them.
+const CANDIDATES: usize = 24;
+const ENTRIES: usize = 2048;
+
+/// Minimum size of a spilled value. Replacing a smaller value with a stub would save too little.
+const SMALLEST: usize = 24;
+/// Values larger than `LARGEST` bytes or 1/`LARGEST_PART` of the memory budget are not spilled, because
+/// writing them would stall all clients for too long.
+pub(super) const LARGEST: usize = 64 << 20;
+const LARGEST_PART: usize = 8;
+
+/// If a full sweep finds less than 1/`SCARCE_PART` of the memory budget to spill, further searching is not
+/// worth its cost.
+const SCARCE_PART: usize = 64;
+
+/// Bytes of chunks to spill per step.
+const PARTS_STEP: usize = 64 * 1024;
+
+/// State of the spill sweep.
+#[derive(Debug, Default)]
+pub struct Spilling {
+    hand: Hand,
+    /// Total size of the spillable values found in this sweep, in bytes.
+    found: usize,
+    /// The oversized values found in this sweep, and those from the previous sweep if they used over half of
+    /// the memory budget.
+    oversized: Oversized,
+    evictable: Oversized,
+    record: Vec<u8>,
+}
+
+/// Values that are too large to spill. Because of their size, there are only a few.
+#[derive(Debug, Default)]
+struct Oversized {
+    bytes: usize,
+    /// The idleness, database and key of each value.
+    keys: Vec<(u64, usize, Box<[u8]>)>,
+}
+
+/// The result of [`Keyspace::spill`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Swept {
+    /// The sweep is still in progress.
+    Partly,
+    /// A sweep has finished.
+    Round,
+    /// A sweep has finished and found almost nothing to spill, because memory is full of keys and unspillable
+    /// values.
+    Exhausted,
+}
+
+struct Candidate {
+    idleness: u64,
+    at: Hand,
+    index: usize,
+}
+
+/// Returns an entry and the size of its value, if the value can be spilled.
+fn freeable(page: &Page, index: usize) -> Option<(EntryRef<'_>, usize)> {
+    let entry = page.entry(index).filter(|entry| !entry.is_cold() && entry.key.len() <= KEY_MAX)?;
+    (!page.value(index).is_some_and(Value::is_shown) && !entry.value.is_in_parts())
+        .then(|| (entry, entry.value.memory()))
+}
+
+/// Whether a value is spilled in chunks.
+fn goes_in_parts(page: &Page, index: usize) -> bool {
+    let is_large =
+        |value: &Value| (IDLE..=LARGEST).contains(&value.memory()) && ValueRef::from(value).can_be_parted();
+    page.residence(index) == Residence::Dirty && page.value(index).is_some_and(is_large)
+}
+
+impl Keyspace {
+    /// Spills a batch of idle values or chunks. Unless `may_write` is set, only clean ones are dropped.
+    /// `memory` is the memory budget for the data.
+    pub fn spill(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
+        let Some(parts) = self.parts().map(Arc::clone) else { return Swept::Exhausted };
+        parts.forget_growth();
+        let totals = parts.totals();
+        let resident = totals.cached + totals.changes;
+        // Spill chunks and whole values in proportion to their memory usage.
+        let others = self.used_memory().saturating_sub(parts.memory());
+        let is_due = resident > 0 && self.random.usize(..others + resident) < resident;
+        if is_due && resident >= memory / SCARCE_PART && parts.spill(PARTS_STEP, may_write).is_some() {
+            return Swept::Partly;
+        }
+        match self.spill_values(state, memory, may_write, now) {
+            Swept::Partly => Swept::Partly,
+            swept => match parts.spill(PARTS_STEP, may_write) {
+                Some(_) if resident >= memory / SCARCE_PART => Swept::Round,
+                _ => swept,
+            },
+        }
+    }
+
+    fn spill_values(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
+        let sizes = SMALLEST..=LARGEST.min(memory / LARGEST_PART);
+        let (mut candidates, mut entries, mut swept) = (Vec::with_capacity(2 * CANDIDATES), 0, Swept::Partly);
+        while candidates.len() < CANDIDATES && entries < ENTRIES {
+            let Some((at, page)) = self.next_page(&mut state.hand) else {
+                let is_scarce = std::mem::take(&mut state.found) < memory / SCARCE_PART;
+                let oversized = std::mem::take(&mut state.oversized);
+                state.evictable = if oversized.bytes > memory / 2 { oversized } else { Oversized::default() };
+                swept = if is_scarce { Swept::Exhausted } else { Swept::Round };
+                break;
+            };
+            entries += page.len().max(1);
+            for index in (0..page.len()).filter(|index| !page.is_cold(*index)) {
+                let is_clean = page.residence(index) != Residence::Dirty;
+                let Some((entry, bytes)) = freeable(page, index) else { continue };
+                let idleness = self.tracking.idleness(entry.access, now);
+                if is_clean || sizes.contains(&bytes) || goes_in_parts(page, index) {
+                    state.found += bytes;
+                    candidates.extend((is_clean || may_write).then_some(Candidate { idleness, at, index }));
+                } else if bytes > *sizes.end().max(&IDLE) {
+                    state.oversized.bytes += bytes;
+                    state.oversized.keys.push((idleness, at.db, entry.key.into()));
+                }
+            }
+        }
+        candidates.sort_by_key(|candidate| Reverse(candidate.idleness));
+        candidates.truncate(candidates.len().div_ceil(4));
+        for Candidate { at, index, .. } in candidates {
+            let place = Place { page: at.page, index };
+            match self
+                .db(at.db)
+                .and_then(|db| db.page(at.slot, place))
+                .is_some_and(|page| goes_in_parts(page, index))
+            {
+                true => self.put_in_parts(at.db, at.slot, place),
+                false => self.make_cold(at, index, &mut state.record),
+            };
+        }
+        if state.record.capacity() > 64 * 1024 {
+            state.record = Vec::new();
+        }
+        swept
+    }
+
+    /// If oversized values used over half of the memory budget in the last sweep, evicts the idlest one that
+    /// the policy allows. Returns its database and key.
+    pub fn evict_oversized(&mut self, state: &mut Spilling, policy: Policy) -> Option<(usize, Box<[u8]>)> {
+        let mut keys = std::mem::take(&mut state.evictable).keys;
+        keys.sort_unstable();
+        keys.into_iter()
+            .rev()
+            .map(|(_, db, key)| (db, key))
+            .find(|(db, key)| self.evict_key(policy, *db, key))
+    }
+
+    /// Spills a key's value regardless of its size and idleness. Unless `may_write` is set, the value must be
+    /// clean.
+    pub fn spill_key(&mut self, db: usize, key: &[u8], may_write: bool) -> Option<()> {
+        if may_write && let Some(parts) = self.parts().filter(|parts| parts.is_all_cold()).map(Arc::clone) {
+            self.part_key_if_outgrown(db, key);
+            parts.spill_all();
+        }
+        let (address, place, _) = self.locate(db, key)?;
+        let page = self.db(db)?.page(address.slot, place)?;
+        freeable(page, place.index)
+            .filter(|_| may_write || page.residence(place.index) != Residence::Dirty)?;
+        self.make_cold(Hand { db, slot: address.slot, page: place.page }, place.index, &mut Vec::new())
+    }
+
+    fn make_cold(&mut self, at: Hand, index: usize, scratch: &mut Vec<u8>) -> Option<()> {
+        let (store, db) = (&self.tier.as_ref()?.store, self.dbs.get_mut(at.db)?.as_mut()?);
+        let place = Place { page: at.page, index };
+        let page = db.page(at.slot, place)?;
+        let clean = page.stub(index);
+        let stub = match clean {
+            Some(stub) => stub,
+            None => {
+                let tag = record::encode(page.entry(index)?.value, scratch);
+                let first_expiry = page.value(index).map_or(0, Value::first_expiry);
+                Stub { locator: store.append(tag, scratch)?, first_expiry }
+            }
+        };
+        let object = db.change_residence(store, at.slot, place, |page| {
+            page.set_stub(index, stub).inspect(|_| page.pack_objects())
+        });
+        if object.is_none() && clean.is_none() {
+            store.release(stub.locator);
+        }
+        self.freer.value(object?, true);
+        Some(())
+    }
+
+    /// Keeps the data within the memory budget while a snapshot is loading, blocking on the disk if
+    /// necessary. `floor` is the memory usage below which nothing more could be spilled. Fails if disk writes
+    /// fail while the data is far over budget.
+    pub(crate) fn spill_loaded(
+        &mut self,
+        state: &mut Spilling,
+        floor: &mut usize,
+        now: u64,
+    ) -> Result<(), String> {
+        let Some(budget) = self.tier.as_ref().and_then(|tier| tier.budget) else { return Ok(()) };
+        self.parts().into_iter().for_each(|parts| parts.forget_growth());
+        while self.used_memory() > budget.max(*floor) {
+            if let Some(Err(error)) = self.store().map(|store| store.wait(budget as u64 / 32)) {
+                return if self.used_memory() > budget + budget / 8 { Err(error) } else { Ok(()) };
+            }
+            if self.spill(state, budget, true, now) == Swept::Exhausted {
+                *floor = self.used_memory() + self.used_memory() / 32;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,121 @@
+//! The Redis and Valkey formats for hashes with expiring fields.
+//!
+//! | type | dialect | header | each field |
+//! |---|---|---|---|
+//! | 22 | Valkey | count | field, value, 8-byte expiry time (-1: no TTL) |
+//! | 24 | Redis | 8-byte earliest expiry time, count | length-encoded offset from that time plus 1 (0: no TTL), field, value |
+//! | 25 | Redis | 8-byte earliest expiry time | in one listpack: field, value, expiry time (0: no TTL) |
+
+use std::io::BufRead;
+
+use super::reader::{Growth, tell_growth};
+use super::source::Source;
+use super::writer::Piece;
+use super::{Dialect, RdbError, WRITTEN_VERSION, kind, packed};
+use crate::keyspace::ValueRef;
+use crate::keyspace::value::{Element, Hash};
+use crate::resp::parse_i64;
+
+/// The latest field expiry time that Redis accepts, in the year 4199. A later time makes Redis reject the
+/// whole file.
+const LATEST_OF_REDIS: u64 = (1 << 46) - 1;
+
+/// How the elements of one value are written.
+#[derive(Clone, Copy, Debug)]
+pub struct Layout(Option<(Dialect, u64)>);
+
+impl Layout {
+    /// The layout without field expiry times.
+    pub(super) const PLAIN: Self = Self(None);
+
+    /// Returns the layout for a value. The dialect only affects hashes with expiring fields.
+    #[must_use]
+    pub fn of(value: ValueRef<'_>, dialect: Dialect) -> Self {
+        let earliest = if let ValueRef::Hash(hash) = value { hash.first_expiry() } else { 0 };
+        Self((earliest != 0).then_some((dialect, earliest.min(LATEST_OF_REDIS))))
+    }
+
+    /// The RDB type, if the value is a hash with expiring fields.
+    pub(super) fn kind(self) -> Option<u8> {
+        self.0.map(|(dialect, _)| if dialect == Dialect::Redis { kind::HASH_METADATA } else { kind::HASH_2 })
+    }
+
+    /// The RDB version for a payload that contains the value.
+    pub(super) fn version(self) -> u16 {
+        self.0.map_or(WRITTEN_VERSION, |(dialect, _)| dialect.with_expiring_fields().0)
+    }
+
+    /// Writes the header fields that precede the element count.
+    pub(super) fn begin(self, out: &mut Piece) {
+        if let Some((Dialect::Redis, earliest)) = self.0 {
+            out.bytes.extend_from_slice(&earliest.to_le_bytes());
+        }
+    }
+
+    /// Writes an element of the value.
+    #[inline]
+    pub fn write(self, out: &mut Piece, element: Element<'_>) {
+        let Some((dialect, earliest)) = self.0 else { return out.element(element) };
+        let time = if let Element::Expiring(.., time) = element { Some(time) } else { None };
+        if dialect == Dialect::Redis {
+            out.number(time.map_or(0, |time| time.min(LATEST_OF_REDIS).saturating_sub(earliest) + 1));
+        }
+        out.element(element);
+        if dialect == Dialect::Valkey {
+            out.bytes.extend_from_slice(&time.unwrap_or(u64::MAX).to_le_bytes());
+        }
+    }
+}
+
+/// Whether `kind` denotes a hash with expiring fields in this RDB version.
+pub(super) fn is_expiring(kind: u8, version: u16) -> bool {
+    match kind {
+        kind::HASH_2 => Dialect::of(version) == Dialect::Valkey,
+        kind::HASH_METADATA | kind::HASH_LISTPACK_EX => Dialect::of(version) == Dialect::Redis,
+        _ => false,
+    }
+}
+
+/// Reads a hash with expiring fields into `hash`, which must be empty. Returns `None` if the data is invalid.
+pub(super) fn hash<R: BufRead>(
+    source: &mut Source<R>,
+    kind: u8,
+    text: &mut Vec<u8>,
+    mut hash: Hash,
+    growth: &mut Growth<'_>,
+) -> Result<Option<Hash>, RdbError> {
+    let earliest = if kind == kind::HASH_2 { 0 } else { u64::from_le_bytes(source.array()?) };
+    if kind == kind::HASH_LISTPACK_EX {
+        source.string(text)?;
+        return Ok(triples(text));
+    }
+    let mut field = Vec::new();
+    for _ in 0..source.length()? {
+        let distance = if kind == kind::HASH_2 { 0 } else { source.length()? };
+        source.string(&mut field)?;
+        source.string(text)?;
+        let time = match kind {
+            kind::HASH_2 => Some(u64::from_le_bytes(source.array()?)).filter(|time| *time != u64::MAX),
+            _ => distance.checked_sub(1).map(|distance| earliest.saturating_add(distance)),
+        };
+        if time.is_some_and(|time| i64::try_from(time).is_err()) {
+            return Ok(None);
+        }
+        hash.set_expiring(&field, text, time.map_or(0, |time| time.max(1)));
+        tell_growth(growth, &mut hash);
+    }
+    Ok(Some(hash))
+}
+
+fn triples(listpack: &[u8]) -> Option<Hash> {
+    let (mut hash, mut pair, mut is_valid) = (Hash::default(), Vec::<Vec<u8>>::new(), true);
+    packed::listpack(listpack, |entry| {
+        let [field, value] = pair.as_slice() else { return pair.push(entry.to_vec()) };
+        match parse_i64(entry).and_then(|time| u64::try_from(time).ok()) {
+            Some(time) => _ = hash.set_expiring(field, value, time),
+            None => is_valid = false,
+        }
+        pair.clear();
+    })?;
+    (is_valid && pair.is_empty()).then_some(hash)
+}

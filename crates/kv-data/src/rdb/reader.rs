@@ -1,0 +1,547 @@
+//! Reads a snapshot item by item. All input is validated, and errors report the offset of the first invalid
+//! byte.
+
+use std::io::BufRead;
+use std::sync::Arc;
+
+use kv_core::id::Epoch;
+use kv_crdt::{Dot, Wire};
+
+use super::source::{Source, split_plain, split_string};
+use super::{
+    Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, blooms, fields, kind, opcode,
+    packed, parted, streams,
+};
+use crate::keyspace::tier::Parts;
+use crate::keyspace::value::{End, Hash, Kind, List, Set, Shape, Value, ZSet};
+use crate::keyspace::{EntryRef, Stub, Usage, ValueRef};
+
+/// Keys in error messages are truncated to this many bytes.
+const SHOWN_KEY: usize = 128;
+
+/// The value of a key.
+#[derive(Debug)]
+pub enum Content<'a> {
+    /// A string.
+    Text(&'a [u8]),
+    /// Any other value. It may be an empty collection.
+    Collection(Value),
+}
+
+/// A key with its value.
+#[derive(Debug)]
+pub struct Item<'a> {
+    /// The database.
+    pub db: u64,
+    /// The key.
+    pub key: &'a [u8],
+    /// The value.
+    pub content: Content<'a>,
+    /// Expiry time in Unix milliseconds, or 0 for no expiry.
+    pub expire_at: u64,
+    /// Access metadata, if the snapshot contains any.
+    pub usage: Option<Usage>,
+    /// The auxiliary fields of the snapshot that were read so far.
+    pub aux: &'a Aux,
+}
+
+impl Item<'_> {
+    /// Returns the item as an entry for writing to another snapshot, without its access metadata.
+    #[must_use]
+    pub fn entry(&self) -> EntryRef<'_> {
+        let value = match &self.content {
+            Content::Text(bytes) => ValueRef::Str { bytes, edited: false },
+            Content::Collection(value) => value.into(),
+        };
+        EntryRef::new(self.key, value, self.expire_at, None)
+    }
+}
+
+/// Reads a whole snapshot, verifies its checksum and passes every item to `show`. Returns the auxiliary
+/// fields. No input past the end of the snapshot is consumed. For an active-active site, only client-visible
+/// keys are passed.
+///
+/// # Errors
+/// If the snapshot is invalid or `show` rejects an item. The caller must then discard the items already
+/// received.
+pub fn read(
+    input: impl BufRead,
+    mut show: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<Aux, RdbError> {
+    let mut shown = u64::MAX;
+    read_all(
+        input,
+        None,
+        |_| false,
+        |found| match found {
+            Found::Item(item) if item.db < shown => show(item),
+            Found::Contexts(databases, _) => {
+                shown = databases as u64;
+                Ok(())
+            }
+            Found::Item(_) | Found::Dot(_) | Found::End => Ok(()),
+            _ => Err(NO_DISK),
+        },
+    )
+}
+
+/// The error for a snapshot that refers to values on disk when no value log is available.
+pub(super) const NO_DISK: RdbErrorKind =
+    RdbErrorKind::Unsupported("a file with values on disk (kv-tiering) without its \"values\" directory");
+
+/// The information needed to decompress a string later.
+#[derive(Clone, Copy)]
+pub(super) struct Packing {
+    /// The decompressed length.
+    pub(super) len: usize,
+    /// The string's end offset in the snapshot, for error reporting.
+    pub(super) offset: u64,
+}
+
+/// An event produced while reading a snapshot.
+pub(super) enum Found<'a> {
+    Item(Item<'a>),
+    /// An item whose string is still compressed.
+    Packed(Item<'a>, Packing),
+    /// The snapshot comes from an active-active site with this many client-visible databases.
+    Contexts(usize, crate::keyspace::StoredSlots),
+    /// The dot of the next item.
+    Dot(Dot),
+    Segment {
+        number: u64,
+        id: u64,
+    },
+    /// A collection is about to be read. These are the auxiliary fields so far.
+    Begin(&'a Aux),
+    /// The collection being read has grown. The receiver may split it into chunks.
+    Growing(Option<&'a mut Value>),
+    Cold {
+        db: u64,
+        key: &'a [u8],
+        stub: Stub,
+        expire_at: u64,
+        usage: Option<Usage>,
+    },
+    /// The snapshot is complete and its checksum is valid.
+    End,
+}
+
+/// A callback that runs whenever the collection being read has grown.
+pub(super) type Growth<'a> = Option<&'a mut dyn FnMut(&mut Value)>;
+
+/// Runs the growth callback for a collection of a concrete type.
+pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
+    if let Some(tell) = growth {
+        let mut value = std::mem::take(typed).into_value();
+        tell(&mut value);
+        *typed = T::of_mut(&mut value).map(std::mem::take).unwrap_or_default();
+    }
+}
+
+/// Like [`read`], for a snapshot that may refer to values on disk. Growth is only reported if `parts` is
+/// given. `takes_packed` selects the keys whose strings may be passed on still compressed.
+pub(super) fn read_all(
+    input: impl BufRead,
+    parts: Option<&Arc<Parts>>,
+    takes_packed: impl Fn(&[u8]) -> bool,
+    mut show: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<Aux, RdbError> {
+    let mut source = Source::new(input);
+    let version = header(&mut source)?;
+    let dialect = Dialect::of(version);
+    let mut aux = Aux::default();
+    let (mut db, mut expire_at, mut usage) = (0, 0, None);
+    let (mut key, mut text, mut builder) = (Vec::new(), Vec::new(), Builder::default());
+    loop {
+        match source.byte()? {
+            opcode::EOF => break,
+            opcode::SELECT_DB => db = source.length()?,
+            opcode::EXPIRE_TIME_MS => expire_at = expiry(i64::from_le_bytes(source.array()?)),
+            opcode::EXPIRE_TIME => {
+                let seconds = i64::from(i32::from_le_bytes(source.array()?));
+                expire_at = expiry(seconds * 1000);
+            }
+            opcode::IDLE => usage = Some(Usage::Idle(source.length()?)),
+            opcode::FREQ => usage = Some(Usage::Frequency(source.byte()?)),
+            opcode::AUX => {
+                let (name, value) = (source.short_string()?, source.short_string()?);
+                note_aux(&mut aux, &name, &value);
+            }
+            opcode::FUNCTION2 => aux.functions.push(source.short_string()?.into()),
+            opcode::KEY_META if dialect == Dialect::Redis => {
+                skip_key_meta(&mut source)?;
+                aux.left_out = aux.left_out.saturating_add(1);
+            }
+            opcode::CONTEXTS => {
+                source.string(&mut text)?;
+                let (databases, contexts) =
+                    Wire::decode(&text).map_err(|_| source.corrupt("the slot contexts are invalid"))?;
+                show(Found::Contexts(databases, contexts)).map_err(|kind| source.error(kind))?;
+            }
+            opcode::DOT => {
+                show(Found::Dot(Dot::from_bytes(source.array()?))).map_err(|kind| source.error(kind))?
+            }
+            opcode::SEGMENT if aux.aof_base => {
+                let (number, id) = (source.length()?, u64::from_le_bytes(source.array()?));
+                show(Found::Segment { number, id }).map_err(|kind| source.error(kind))?;
+            }
+            opcode::COLD_KEY if aux.aof_base => {
+                source.string(&mut key)?;
+                source.string(&mut text)?;
+                let stub = Stub::from_bytes(&text)
+                    .ok_or_else(|| source.corrupt("the disk location of a value is invalid"))?;
+                let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
+                show(Found::Cold { db, key: &key, stub, expire_at, usage })
+                    .map_err(|kind| source.error(kind))?;
+            }
+            opcode::PARTED_KEY if aux.aof_base => {
+                source.string(&mut key)?;
+                let parts = parts.ok_or_else(|| source.error(NO_DISK))?;
+                let content = Content::Collection(parted::read(&mut source, parts, &mut show)?);
+                let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
+                show(Found::Item(Item { db, key: &key, content, expire_at, usage, aux: &aux }))
+                    .map_err(|kind| source.error(kind))?;
+            }
+            opcode @ opcode::FIRST..=opcode::RESIZE_DB => {
+                skip(&mut source, opcode)?;
+                aux.left_out += u32::from(opcode == opcode::MODULE_AUX);
+            }
+            kind => {
+                let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
+                // Fast path: pass a fully buffered string without copying it.
+                let (start, ready) = (source.offset(), source.peek());
+                if kind == kind::STRING
+                    && let Some((key, rest)) = split_plain(ready)
+                    && let Some((text, len, rest)) = split_string(rest)
+                    && (len.is_none() || takes_packed(key))
+                {
+                    let taken = ready.len() - rest.len();
+                    let item = Item { db, key, content: Content::Text(text), expire_at, usage, aux: &aux };
+                    let shown = show(match len {
+                        Some(len) => Found::Packed(item, Packing { len, offset: start + taken as u64 }),
+                        None => Found::Item(item),
+                    });
+                    source.skip(taken);
+                    shown.map_err(|kind| source.error(kind))?;
+                    continue;
+                }
+                source.string(&mut key)?;
+                let content = if kind == kind::STRING {
+                    source.string(&mut text)?;
+                    Content::Text(&text)
+                } else {
+                    let mut outcome = parts.map_or(Ok(()), |_| show(Found::Begin(&aux)));
+                    let mut tell = |value: &mut Value| {
+                        if outcome.is_ok() {
+                            outcome = show(Found::Growing(Some(value)));
+                        }
+                        if outcome.is_err() {
+                            // There is no memory for the rest of the value, so read and discard it.
+                            *value = Value::string(b"");
+                        }
+                    };
+                    let growth = &mut parts.map(|_| &mut tell as _);
+                    let value =
+                        collection(&mut source, (kind, version), &key, &mut text, (&mut builder, growth));
+                    outcome.map_err(|kind| source.error(kind))?;
+                    Content::Collection(value?)
+                };
+                let item = Item { db, key: &key, content, expire_at, usage, aux: &aux };
+                show(Found::Item(item)).map_err(|kind| source.error(kind))?;
+            }
+        }
+    }
+    if version >= FIRST_WITH_CRC {
+        check(&mut source)?;
+    }
+    source.settle();
+    show(Found::End).map_err(|kind| source.error(kind))?;
+    Ok(aux)
+}
+
+fn header<R: BufRead>(source: &mut Source<R>) -> Result<u16, RdbError> {
+    let head: [u8; 9] = source.array()?;
+    let families = [(&b"REDIS"[..], 1..FIRST_OF_VALKEY), (b"VALKEY", FIRST_OF_VALKEY..u16::MAX)];
+    let found = families.iter().find_map(|(magic, versions)| Some((versions, head.strip_prefix(*magic)?)));
+    let Some((versions, digits)) = found.filter(|(_, digits)| digits.iter().all(u8::is_ascii_digit)) else {
+        return Err(source.error(RdbErrorKind::NotRdb));
+    };
+    let version = digits.iter().fold(0, |number, digit| number * 10 + u16::from(digit - b'0'));
+    if !versions.contains(&version) {
+        return Err(source.error(RdbErrorKind::Version(version)));
+    }
+    Ok(version)
+}
+
+fn check<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
+    let expected = source.checksum();
+    let found = u64::from_le_bytes(source.array()?);
+    // A checksum of 0 means that the writer had `rdbchecksum no` set.
+    if found != 0 && found != expected {
+        return Err(source.error(RdbErrorKind::Checksum { expected, found }));
+    }
+    Ok(())
+}
+
+/// Converts an expiry. 0 means "never" in the keyspace, so times before 1970 become 1.
+fn expiry(millis: i64) -> u64 {
+    u64::try_from(millis).unwrap_or(1).max(1)
+}
+
+fn note_aux(aux: &mut Aux, name: &[u8], value: &[u8]) {
+    let Ok(text) = std::str::from_utf8(value) else { return };
+    match name {
+        b"redis-ver" | b"valkey-ver" => aux.redis_ver = Some(text.to_owned()),
+        b"ctime" => aux.ctime = text.parse().ok(),
+        b"used-mem" => aux.used_mem = text.parse().ok(),
+        b"repl-id" => aux.repl_id = Some(text.to_owned()),
+        b"repl-offset" => aux.repl_offset = text.parse().ok(),
+        b"repl-stream-db" => aux.repl_stream_db = text.parse().ok(),
+        b"kv-write-epoch" => aux.write_epoch = text.parse().ok().map(Epoch),
+        b"kv-site" if value.starts_with(super::SITE_RECORD) => aux.functions.push(value.into()),
+        b"aof-base" => aux.aof_base = text == "1",
+        _ => {}
+    }
+}
+
+/// Skips data that is not needed: size hints and module auxiliary data.
+fn skip<R: BufRead>(source: &mut Source<R>, opcode: u8) -> Result<(), RdbError> {
+    match opcode {
+        opcode::SLOT_INFO => (0..3).try_for_each(|_| source.length().map(drop)),
+        opcode::RESIZE_DB => (0..2).try_for_each(|_| source.length().map(drop)),
+        opcode::MODULE_AUX => source.length().and_then(|_| skip_module_data(source)),
+        opcode::FUNCTION_PRE_GA => {
+            Err(source.error(RdbErrorKind::Unsupported("a function from a Redis 7 release candidate")))
+        }
+        opcode::SLOT_IMPORT => Err(source.error(RdbErrorKind::Unsupported("an unfinished slot import"))),
+        _ => Err(source.error(RdbErrorKind::UnsupportedOperation(opcode))),
+    }
+}
+
+/// Skips the module metadata attached to the next key. Each item is a four-byte identifier followed by its
+/// data.
+pub(super) fn skip_key_meta<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
+    (0..source.length()?).try_for_each(|_| source.array::<4>().and_then(|_| skip_module_data(source)))
+}
+
+fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
+    loop {
+        match source.length()? {
+            0 => return Ok(()),
+            1 | 2 => source.length().map(drop)?,
+            3 => source.array::<4>().map(drop)?,
+            4 => source.array::<8>().map(drop)?,
+            5 => source.short_string().map(drop)?,
+            _ => return Err(source.corrupt("unknown type in module data")),
+        }
+    }
+}
+
+fn shown(key: &[u8]) -> String {
+    String::from_utf8_lossy(key.get(..SHOWN_KEY).unwrap_or(key)).into_owned()
+}
+
+/// Builds a collection from its entries.
+#[derive(Default)]
+pub(super) struct Builder {
+    /// The first half of a pair, until the second half arrives.
+    first: Vec<u8>,
+    half: bool,
+    wrong: bool,
+    shape: Option<Shape>,
+}
+
+impl Builder {
+    /// Creates a builder for collections of the given shape.
+    pub(super) fn shaped(shape: Shape) -> Self {
+        Self { shape: Some(shape), ..Self::default() }
+    }
+
+    /// Returns the empty collection to start from.
+    fn empty<T: Kind>(&self) -> Value {
+        let mut value = T::default().into_value();
+        self.shape.into_iter().for_each(|shape| shape.before_elements(&mut value));
+        value
+    }
+
+    fn add(&mut self, value: &mut Value, entry: &[u8]) {
+        match value {
+            Value::Str(_) | Value::Stream(_) | Value::Bloom(_) => {}
+            Value::List(list) => list.push(End::Right, entry),
+            Value::Set(set) => _ = set.insert(entry),
+            Value::Hash(_) | Value::ZSet(_) if !self.half => {
+                self.first.clear();
+                self.first.extend_from_slice(entry);
+                self.half = true;
+            }
+            Value::Hash(hash) => {
+                hash.set(&self.first, entry);
+                self.half = false;
+            }
+            Value::ZSet(zset) => {
+                match number(entry) {
+                    Some(score) => _ = zset.set(&self.first, score),
+                    None => self.wrong = true,
+                }
+                self.half = false;
+            }
+        }
+    }
+
+    /// Returns `None` if any entry was invalid. Resets the builder for the next collection.
+    fn finish(&mut self) -> Option<()> {
+        let Self { half, wrong, .. } = *self;
+        (self.half, self.wrong) = (false, false);
+        (!half && !wrong).then_some(())
+    }
+}
+
+/// Reads any value but a string. It may be an empty collection.
+pub(super) fn collection<R: BufRead>(
+    source: &mut Source<R>,
+    (kind, version): (u8, u16),
+    key: &[u8],
+    text: &mut Vec<u8>,
+    (builder, growth): (&mut Builder, &mut Growth<'_>),
+) -> Result<Value, RdbError> {
+    let corrupt =
+        |source: &Source<R>, what| source.error(RdbErrorKind::CorruptValue { key: shown(key), what });
+    let module = if kind == kind::MODULE { source.length()? } else { 0 };
+    let mut value = match kind {
+        kind::MODULE if [blooms::ID, super::redis_blooms::ID].contains(&module) => {
+            let read = if module == blooms::ID { blooms::bloom } else { super::redis_blooms::bloom };
+            let bloom = read(source, text)?;
+            return bloom.map(Value::from).ok_or_else(|| corrupt(source, "the Bloom filter is inconsistent"));
+        }
+        _ if fields::is_expiring(kind, version) => {
+            let empty = Hash::of_mut(&mut builder.empty::<Hash>()).map(std::mem::take).unwrap_or_default();
+            let hash = fields::hash(source, kind, text, empty, growth)?;
+            return hash
+                .map(Value::from)
+                .ok_or_else(|| corrupt(source, "the hash fields or their expiry times are invalid"));
+        }
+        kind::STREAM | kind::STREAM_2 | kind::STREAM_3 | kind::STREAM_4 | kind::STREAM_5
+            if kind <= kind::STREAM_3 || Dialect::of(version) == Dialect::Redis =>
+        {
+            let stream = streams::stream(source, kind, text, growth)?;
+            return stream.map(Value::from).ok_or_else(|| corrupt(source, "the stream is inconsistent"));
+        }
+        kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
+            List::default().into_value()
+        }
+        kind::SET | kind::SET_INTSET | kind::SET_LISTPACK => builder.empty::<Set>(),
+        kind::HASH | kind::HASH_ZIPMAP | kind::HASH_ZIPLIST | kind::HASH_LISTPACK => builder.empty::<Hash>(),
+        kind::ZSET | kind::ZSET_2 | kind::ZSET_ZIPLIST | kind::ZSET_LISTPACK => builder.empty::<ZSet>(),
+        _ => return Err(source.error(RdbErrorKind::UnsupportedType { key: shown(key), kind })),
+    };
+    let mut add = |entry: &[u8]| {
+        builder.add(&mut value, entry);
+        growth.iter_mut().for_each(|tell| tell(&mut value));
+    };
+    let read = match kind {
+        kind::LIST | kind::SET => entries(source, 1, text, add)?,
+        kind::HASH => entries(source, 2, text, add)?,
+        kind::ZSET | kind::ZSET_2 => zset(source, kind, text, &mut value, growth)?,
+        kind::LIST_QUICKLIST => quicklist(source, false, text, add)?,
+        kind::LIST_QUICKLIST_2 => quicklist(source, true, text, add)?,
+        _ => {
+            source.string(text)?;
+            match kind {
+                kind::HASH_ZIPMAP => packed::zipmap(text, &mut add),
+                kind::SET_INTSET => packed::intset(text, &mut add),
+                kind::LIST_ZIPLIST | kind::ZSET_ZIPLIST | kind::HASH_ZIPLIST => {
+                    packed::ziplist(text, &mut add)
+                }
+                _ => packed::listpack(text, &mut add),
+            }
+        }
+    };
+    let whole = builder.finish();
+    read.and(whole)
+        .map(|()| value)
+        .ok_or_else(|| corrupt(source, "a packed collection or a score cannot be decoded"))
+}
+
+/// Reads a count, and `width` strings for each item.
+fn entries<R: BufRead>(
+    source: &mut Source<R>,
+    width: u64,
+    text: &mut Vec<u8>,
+    mut add: impl FnMut(&[u8]),
+) -> Result<Option<()>, RdbError> {
+    let count =
+        source.length()?.checked_mul(width).ok_or_else(|| source.corrupt("an element count is too large"))?;
+    for _ in 0..count {
+        source.string(text)?;
+        add(text);
+    }
+    Ok(Some(()))
+}
+
+fn number(text: &[u8]) -> Option<f64> {
+    std::str::from_utf8(text).ok()?.parse::<f64>().ok().filter(|score| !score.is_nan())
+}
+
+fn zset<R: BufRead>(
+    source: &mut Source<R>,
+    kind: u8,
+    text: &mut Vec<u8>,
+    value: &mut Value,
+    growth: &mut Growth<'_>,
+) -> Result<Option<()>, RdbError> {
+    for _ in 0..source.length()? {
+        source.string(text)?;
+        let score = match kind {
+            kind::ZSET_2 => Some(f64::from_le_bytes(source.array()?)).filter(|score| !score.is_nan()),
+            _ => text_score(source)?,
+        };
+        let (Some(score), Value::ZSet(zset)) = (score, &mut *value) else { return Ok(None) };
+        zset.set(text, score);
+        growth.iter_mut().for_each(|tell| tell(value));
+    }
+    Ok(Some(()))
+}
+
+/// Reads a score in the original sorted set format: either a special-value marker, or a length followed by
+/// decimal digits.
+fn text_score<R: BufRead>(source: &mut Source<R>) -> Result<Option<f64>, RdbError> {
+    Ok(match source.byte()? {
+        253 => None,
+        254 => Some(f64::INFINITY),
+        255 => Some(f64::NEG_INFINITY),
+        len => {
+            let mut digits = Vec::new();
+            source.append(len.into(), &mut digits)?;
+            number(&digits)
+        }
+    })
+}
+
+/// Reads a quicklist, which is a sequence of packed lists. In version 2, large elements are stored as
+/// separate plain nodes.
+fn quicklist<R: BufRead>(
+    source: &mut Source<R>,
+    second: bool,
+    text: &mut Vec<u8>,
+    mut add: impl FnMut(&[u8]),
+) -> Result<Option<()>, RdbError> {
+    const PLAIN: u64 = 1;
+    const PACKED: u64 = 2;
+    for _ in 0..source.length()? {
+        let container = if second { source.length()? } else { PACKED };
+        source.string(text)?;
+        let read = match container {
+            PLAIN => {
+                add(text);
+                Some(())
+            }
+            PACKED if second => packed::listpack(text, &mut add),
+            PACKED => packed::ziplist(text, &mut add),
+            _ => None,
+        };
+        if read.is_none() {
+            return Ok(None);
+        }
+    }
+    Ok(Some(()))
+}

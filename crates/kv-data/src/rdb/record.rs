@@ -1,0 +1,74 @@
+//! The disk record format of a value: its shape, followed by either the raw string or the RDB type and
+//! elements.
+
+use kv_disk::Locator;
+
+use super::reader::{Builder, collection};
+use super::source::Source;
+use super::writer::{Piece, kind_of};
+use super::{Dialect, FIRST_OF_VALKEY, Layout, kind};
+use crate::keyspace::ValueRef;
+use crate::keyspace::value::{Seed, Shape, Value};
+
+/// Value type names, indexed by record tag.
+const TYPES: [&str; 7] = ["string", "list", "hash", "set", "zset", "stream", "bloomfltr"];
+
+/// Returns a record's type name, as reported by `TYPE`.
+pub(crate) fn type_name(locator: Locator) -> &'static str {
+    TYPES.get(usize::from(locator.tag())).unwrap_or(&"none")
+}
+
+/// Encodes a value into `out`, replacing its contents. Returns the record tag.
+pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> u8 {
+    out.clear();
+    match Shape::of(value) {
+        Shape::Usual => out.push(0),
+        Shape::Grown => out.push(1),
+        Shape::Table(Seed(seed)) => out.extend(std::iter::once(2).chain(seed.to_le_bytes())),
+    }
+    let mut piece = Piece { bytes: std::mem::take(out), strings: Vec::new() };
+    let layout = Layout::of(value, Dialect::Valkey);
+    match value {
+        ValueRef::Str { bytes, .. } => piece.bytes.extend_from_slice(bytes),
+        ValueRef::Stream(stream) => {
+            piece.bytes.push(kind::STREAM_3);
+            piece.stream(stream, kind::STREAM_3);
+        }
+        _ => {
+            piece.bytes.push(kind_of(value, layout));
+            piece.value(value, layout);
+        }
+    }
+    *out = piece.bytes;
+    TYPES.iter().position(|name| *name == value.type_name()).unwrap_or_default() as u8
+}
+
+/// Calls `show` with a record's value, without copying it if it is a string. Returns `None` if the record is
+/// invalid.
+pub(crate) fn show<R>(locator: Locator, record: &[u8], show: impl FnOnce(ValueRef<'_>) -> R) -> Option<R> {
+    match (locator.tag(), record.split_first()?) {
+        (0, (shape, bytes)) => Some(show(ValueRef::Str { bytes, edited: *shape != 0 })),
+        _ => decode(locator, record).map(|value| show((&value).into())),
+    }
+}
+
+/// Decodes a record. Returns `None` if it is invalid.
+pub(crate) fn decode(locator: Locator, record: &[u8]) -> Option<Value> {
+    if locator.tag() == 0 {
+        return show(locator, record, |value| value.to_value());
+    }
+    let (shape, rest) = match record.split_first()? {
+        (0, rest) => (Shape::Usual, rest),
+        (1, rest) => (Shape::Grown, rest),
+        (2, rest) => rest
+            .split_first_chunk()
+            .map(|(seed, rest)| (Shape::Table(Seed(u64::from_le_bytes(*seed))), rest))?,
+        _ => return None,
+    };
+    let (kind, elements) = rest.split_first()?;
+    let (source, builder) = (&mut Source::new(elements), &mut Builder::shaped(shape));
+    let mut value =
+        collection(source, (*kind, FIRST_OF_VALKEY), &[], &mut Vec::new(), (builder, &mut None)).ok()?;
+    shape.after_elements(&mut value);
+    Some(value)
+}

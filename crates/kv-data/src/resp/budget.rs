@@ -1,0 +1,89 @@
+//! Lets a command find out whether a large allocation fits into memory before it makes the allocation.
+
+/// Decides whether a request that already holds `held` bytes may allocate `bytes` more.
+pub type Budget = fn(bytes: usize, held: usize) -> Result<(), Shortfall>;
+
+/// The budget is not consulted while a client's output and the command's allocations stay below this size.
+pub(super) const THRESHOLD: usize = 64 << 10;
+
+/// A reply of up to this size is never refused, because the error would be just as long.
+pub(super) const NEGLIGIBLE: usize = 256;
+
+/// The estimated bytes that a copied element takes in addition to its content.
+const ELEMENT_OVERHEAD: usize = 48;
+
+/// A request needs more memory than is available.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "OOM this request needs at least {needed} bytes, but the node's memory limit leaves {available}. \
+     Request less data at a time, or raise the limit"
+)]
+pub struct Shortfall {
+    /// A lower bound on the bytes that the request needs.
+    pub needed: usize,
+    /// The bytes available to the request.
+    pub available: usize,
+}
+
+/// Counts the memory of a command's intermediate result, and checks that the total is free.
+///
+/// A command that counts elements while it collects them therefore keeps enough memory for one more copy: in a
+/// vector that grows, in the reply, or in the destination key.
+#[derive(Debug)]
+pub(crate) struct Meter {
+    budget: Option<Budget>,
+    /// The bytes in the client's output buffer.
+    held: usize,
+    total: usize,
+    /// The total above which the budget is consulted again.
+    checkpoint: usize,
+    status: Result<(), Shortfall>,
+}
+
+impl Meter {
+    #[inline]
+    pub(super) fn new(budget: Option<Budget>, held: usize) -> Self {
+        Self { budget, held, total: 0, checkpoint: THRESHOLD, status: Ok(()) }
+    }
+
+    /// Counts `bytes`. After one failure, all further calls fail.
+    #[inline]
+    pub(crate) fn add(&mut self, bytes: usize) -> Result<(), Shortfall> {
+        self.total = self.total.saturating_add(bytes);
+        if self.total > self.checkpoint
+            && let (Some(budget), Ok(())) = (self.budget, self.status)
+        {
+            self.checkpoint = self.total.saturating_add(THRESHOLD);
+            self.status = budget(self.total, self.held);
+        }
+        self.status
+    }
+
+    /// Counts a copy of an element.
+    #[inline]
+    pub(crate) fn element(&mut self, element: &[u8]) -> Result<(), Shortfall> {
+        self.add(element_bytes(element))
+    }
+
+    /// Copies an element if it fits.
+    #[inline]
+    pub(crate) fn copy(&mut self, element: &[u8]) -> Result<Box<[u8]>, Shortfall> {
+        self.element(element).map(|()| element.into())
+    }
+
+    /// Collects items that own no heap memory.
+    pub(crate) fn collect<T>(mut self, items: impl Iterator<Item = T>) -> Result<Vec<T>, Shortfall> {
+        items.map(|item| self.add(size_of::<T>()).map(|()| item)).collect()
+    }
+
+    /// The first failure, for callers that count inside a callback.
+    pub(crate) fn status(&self) -> Result<(), Shortfall> {
+        self.status
+    }
+}
+
+/// The estimated memory for a copy of an element.
+#[inline]
+pub(crate) fn element_bytes(element: &[u8]) -> usize {
+    element.len() + ELEMENT_OVERHEAD
+}

@@ -1,0 +1,185 @@
+//! Segment accounting. Decides, without any I/O, which segments can be deleted and which are worth
+//! compacting.
+
+use std::collections::BTreeMap;
+
+use crate::locator::{Locator, SEGMENT_MAX, SEGMENTS};
+
+/// The target segment size is 1/`SEGMENT_PART` of the live bytes, which keeps the segment count in the
+/// hundreds.
+const SEGMENT_PART: u64 = 100;
+const SEGMENT_MIN: u64 = 256 * 1024;
+
+/// Compaction starts when garbage exceeds 1/`GARBAGE_PART` of the live bytes, and aims for half that
+/// threshold.
+const GARBAGE_PART: u64 = 6;
+/// One compaction copies at most 1/`COPIED_PART` of the live bytes, because the copies need disk space in
+/// addition to the originals.
+const COPIED_PART: u64 = 12;
+
+/// Disk usage of all segments, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Space {
+    /// Size of the records that are still referenced.
+    pub live: u64,
+    /// Size of the segment files.
+    pub files: u64,
+    /// Size of the segments that only the AOF still needs. An AOF rewrite frees them.
+    pub kept: u64,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    len: u64,
+    live: u64,
+    references: usize,
+    /// The latest pin number at the time a record was last released.
+    died: u64,
+    /// Whether the AOF may refer to this segment.
+    is_kept: bool,
+    /// Whether the segment has an unreadable record, which cannot be copied.
+    is_damaged: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    accounts: BTreeMap<u32, Account>,
+    /// The segment to which new records are appended.
+    open: Option<u32>,
+    last: u32,
+    live: u64,
+    pins: Vec<u64>,
+    latest_pin: u64,
+}
+
+impl Ledger {
+    /// Registers a segment left by a previous process. It is kept until the AOF is known not to refer to it.
+    pub(crate) fn found(&mut self, number: u32, len: u64) {
+        self.accounts.insert(number, Account { len, is_kept: true, ..Account::default() });
+        self.last = self.last.max(number);
+    }
+
+    /// The segment and the offset for the next record, if a segment is open and has room.
+    pub(crate) fn end(&self) -> Option<(u32, u64)> {
+        let most = (self.live / SEGMENT_PART).clamp(SEGMENT_MIN, SEGMENT_MAX);
+        Some((self.open?, self.accounts.get(&self.open?)?.len)).filter(|(_, len)| *len < most)
+    }
+
+    /// Opens a new segment with a header of `head` bytes. Returns `None` if all segment numbers are in use.
+    pub(crate) fn begin(&mut self, head: u64) -> Option<u32> {
+        let mut numbers = (self.last + 1..SEGMENTS).chain(0..=self.last);
+        self.last = numbers.find(|number| !self.accounts.contains_key(number))?;
+        self.accounts.insert(self.last, Account { len: head, ..Account::default() });
+        self.open = Some(self.last);
+        self.open
+    }
+
+    /// Accounts for a newly appended record and its initial reference.
+    pub(crate) fn append(&mut self, locator: Locator) {
+        if let Some(account) = self.accounts.get_mut(&locator.segment) {
+            account.len = locator.end();
+        }
+        self.retain(locator);
+    }
+
+    /// Adds a reference to a record. Returns false if the record does not exist.
+    pub(crate) fn retain(&mut self, locator: Locator) -> bool {
+        let account = self.accounts.get_mut(&locator.segment).filter(|account| locator.end() <= account.len);
+        let Some(account) = account else { return false };
+        account.live += locator.extent();
+        account.references += 1;
+        self.live += locator.extent();
+        true
+    }
+
+    pub(crate) fn release(&mut self, locator: Locator) {
+        let Some(account) = self.accounts.get_mut(&locator.segment) else { return };
+        debug_assert!(
+            account.live >= locator.extent(),
+            "a record was released more often than it was retained"
+        );
+        account.live = account.live.saturating_sub(locator.extent());
+        account.references = account.references.saturating_sub(1);
+        account.died = self.latest_pin;
+        self.live = self.live.saturating_sub(locator.extent());
+    }
+
+    pub(crate) fn live(&self) -> u64 {
+        self.live
+    }
+
+    pub(crate) fn note_damage(&mut self, segment: u32) {
+        self.accounts.get_mut(&segment).into_iter().for_each(|account| account.is_damaged = true);
+    }
+
+    pub(crate) fn forget_damage(&mut self) {
+        self.accounts.values_mut().for_each(|account| account.is_damaged = false);
+    }
+
+    pub(crate) fn pin(&mut self) -> u64 {
+        self.latest_pin += 1;
+        self.pins.push(self.latest_pin);
+        self.latest_pin
+    }
+
+    pub(crate) fn unpin(&mut self, pin: u64) {
+        if let Ok(index) = self.pins.binary_search(&pin) {
+            self.pins.remove(index);
+        }
+    }
+
+    /// Marks as kept every segment that has had a live record since `pin`. If `only` is set, unmarks all
+    /// other segments.
+    pub(crate) fn keep(&mut self, pin: u64, only: bool) {
+        for account in self.accounts.values_mut() {
+            account.is_kept = account.live > 0 || account.died >= pin || (account.is_kept && !only);
+        }
+    }
+
+    pub(crate) fn keep_nothing(&mut self) {
+        self.accounts.values_mut().for_each(|account| account.is_kept = false);
+    }
+
+    /// Removes the segments that are no longer needed and not `busy`, and returns their numbers.
+    pub(crate) fn take_dead(&mut self, busy: impl Fn(u32) -> bool) -> Vec<u32> {
+        let oldest = self.pins.first().copied().unwrap_or(u64::MAX);
+        let is_dead = |account: &Account| account.live == 0 && account.died < oldest && !account.is_kept;
+        let dead = self.accounts.extract_if(.., |number, account| is_dead(account) && !busy(*number));
+        dead.map(|(number, _)| number).collect()
+    }
+
+    pub(crate) fn space(&self) -> Space {
+        let all = || self.accounts.values();
+        let kept =
+            all().filter(|account| account.live == 0 && account.is_kept).map(|account| account.len).sum();
+        Space { live: self.live, files: all().map(|account| account.len).sum(), kept }
+    }
+
+    /// Returns the segments to compact, in ascending order, or none if there is little garbage. Unless only
+    /// one is returned, they hold at most `most` records in total, because partly copying a segment frees
+    /// nothing.
+    pub(crate) fn victims(&self, most: usize) -> Vec<u32> {
+        let may_go = |(number, account): &(&u32, &Account)| {
+            account.live > 0 && !account.is_damaged && self.open != Some(**number)
+        };
+        let mut sparse: Vec<_> = self.accounts.iter().filter(may_go).collect();
+        let garbage_of = |account: &Account| account.len.saturating_sub(account.live);
+        let mut garbage: u64 = sparse.iter().map(|(_, account)| garbage_of(account)).sum();
+        if garbage <= (self.live / GARBAGE_PART).max(SEGMENT_MIN) {
+            return Vec::new();
+        }
+        sparse.sort_by_key(|(_, account)| account.live * 1000 / account.len.max(1));
+        let (mut victims, mut copied, mut records) = (Vec::new(), 0, 0);
+        for (number, account) in sparse {
+            records += account.references;
+            let is_enough = copied > self.live / COPIED_PART || (records > most && copied > 0);
+            if garbage <= self.live / GARBAGE_PART / 2 || is_enough {
+                break;
+            }
+            victims.push(*number);
+            (garbage, copied) = (garbage - garbage_of(account), copied + account.live);
+        }
+        victims.sort_unstable();
+        victims
+    }
+}
