@@ -141,15 +141,7 @@ fn ensure_pop(ctx: &Ctx<'_>, key: &[u8], end: End, count: usize) -> CommandResul
     let bytes = match list.parted() {
         // Measuring the elements would load them from disk.
         Some(parted) => count * (parted.bytes() / len.max(1) + element_bytes(&[])),
-        None => {
-            let (mut bytes, mut seen) = (0, 0);
-            list.search(end, |item| {
-                bytes += element_bytes(item);
-                seen += 1;
-                seen < count
-            });
-            bytes
-        }
+        None => list.chunk_bytes(end, count) + count * element_bytes(&[]),
     };
     Ok(ctx.reply.ensure(2 * bytes)?)
 }

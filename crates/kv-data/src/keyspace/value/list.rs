@@ -490,6 +490,22 @@ impl List {
         }
     }
 
+    /// The bytes of the in-memory chunks that hold the `count` elements at one end.
+    pub(crate) fn chunk_bytes(&self, end: End, count: usize) -> usize {
+        let mut chunks = match &self.0 {
+            Form::One(chunk) => return chunk.size(),
+            Form::Many(many) => many.chunks.iter(),
+        };
+        let (mut bytes, mut elements) = (0, 0);
+        while elements < count
+            && let Some(chunk) = if end == End::Left { chunks.next() } else { chunks.next_back() }
+        {
+            bytes += chunk.size();
+            elements += chunk.len();
+        }
+        bytes
+    }
+
     /// Iterates over the elements in an index range.
     pub fn range(&self, range: Range<usize>) -> impl Iterator<Item = Text<'_>> {
         if let Some(parted) = self.parted() {
