@@ -254,13 +254,14 @@ screenshots: build ## Regenerate docs/dashboard.png, and save every view in targ
 	KV_BIN_DIR=$(BIN) node e2e/browser/screenshots.js $${CARGO_TARGET_DIR:-target}/screenshots docs/dashboard.png
 
 .PHONY: crd
-crd: ## Generate crds/, the chart's CRD and docs/reference/spec.md from the Rust types
+crd: ## Generate crds/, the chart's CRD and docs/reference/{spec,status}.md from the Rust types
 	cargo build --locked -p kv-operator
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd >crds/kvclusters.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --template >charts/kvcluster/templates/crd.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvbackups >crds/kvbackups.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvbackups --template >charts/kvcluster/templates/crd-kvbackups.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --reference >docs/reference/spec.md
+	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --status-reference >docs/reference/status.md
 
 .PHONY: cli
 cli: ## Generate docs/reference/cli.md from --help (KV_BIN_DIR=DIR: use existing binaries)

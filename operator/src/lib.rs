@@ -7,6 +7,7 @@
 //! - `cli` implements the subcommands.
 
 pub mod cli;
+mod compat;
 mod consent;
 #[cfg(feature = "kubernetes")]
 pub mod controller;
@@ -22,6 +23,8 @@ pub mod quote;
 mod rebuild;
 mod restarts;
 mod restore;
+#[cfg(feature = "kubernetes")]
+mod status_reference;
 #[cfg(test)]
 mod testing;
 pub mod tls;

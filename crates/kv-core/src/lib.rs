@@ -8,6 +8,9 @@
 
 pub mod backup;
 pub mod commit;
+mod compat;
+#[doc(hidden)]
+pub mod condition;
 pub mod control;
 pub mod directive;
 pub mod election;

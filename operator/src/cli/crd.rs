@@ -19,6 +19,9 @@ pub struct Args {
     /// Print a Markdown reference of all fields instead.
     #[arg(long, conflicts_with = "template")]
     reference: bool,
+    /// Print a Markdown reference of all conditions and events instead.
+    #[arg(long, hide = true, exclusive = true)]
+    status_reference: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -37,6 +40,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Resource::Kvbackups => crd::backup_definition(),
     };
     let text = match args {
+        Args { status_reference: true, .. } => crate::status_reference::render(),
         Args { reference: true, .. } => crd::reference(&definition),
         Args { template: true, .. } => crd::template_of(definition)?,
         Args { .. } => crd::yaml_of(&definition)?,

@@ -462,8 +462,9 @@ impl Operator {
         tracing::info!(namespace = %key.0, cluster = %key.1, "this operator now manages the cluster");
         let before = lock(&object).status.clone();
         let span = span(&key.0, &key.1);
-        let engine =
-            span.in_scope(|| Engine::new(identity, Arc::clone(&provider), publisher, wake, before.as_ref()));
+        let engine = span.in_scope(|| {
+            Engine::with_sink(identity, Arc::clone(&provider), publisher, wake, before.as_ref())
+        });
         let task = tokio::spawn(engine.run(wanted_rx).instrument(span.clone()));
         let running =
             Running { uid, provider, object, wanted, task: task.abort_handle(), writes: JoinSet::new() };

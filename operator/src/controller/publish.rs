@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{kstatus, size};
 use crate::crd::{KvCluster, KvClusterStatus, NodeStatus, UNUSED_VOLUMES};
-use crate::engine::{Event, FAILED_OVER, HANDED_OVER, Hook, Publisher, StatusUpdate, resource_status};
+use crate::engine::{Event, FAILED_OVER, HANDED_OVER, Hook, StatusReport, StatusSink, build_status};
 use crate::provider::kubernetes::external::Exposure;
 use crate::provider::kubernetes::{KubernetesProvider, claims, lock, names, volumes};
 
@@ -132,15 +132,15 @@ impl KubernetesPublisher {
     }
 }
 
-impl Publisher for KubernetesPublisher {
+impl StatusSink for KubernetesPublisher {
     type Error = kube::Error;
 
-    async fn status(&self, update: &StatusUpdate) -> Result<(), kube::Error> {
+    async fn status(&self, update: &StatusReport) -> Result<(), kube::Error> {
         lock(&self.recorders).retain(|_, (_, used)| used.elapsed() < REPEATED);
         let object = Arc::clone(&lock(&self.object));
         let published = lock(&self.published).clone();
         let before = published.as_ref().map(|published| &published.status);
-        let mut status = resource_status(&object, before, update, Timestamp::now());
+        let mut status = build_status(&object, before, update, Timestamp::now());
         kstatus::add_reconciling(&mut status, before);
         let cluster = self.provider.cluster();
         status.image.clone_from(&cluster.image);

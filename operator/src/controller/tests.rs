@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use axum::http::Method;
 use kube::runtime::controller::Action;
-use kv_core::plan::ClusterStatus;
+use kv_core::plan::Overview;
 use kv_core::shard::Role;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::charge::Charges;
 use super::*;
-use crate::engine::{Publisher, StatusUpdate};
+use crate::engine::{StatusReport, StatusSink};
 use crate::provider::kubernetes::tests::{Server, UID, labels, object, pod, provider, refusal, store};
 
 mod services;
@@ -166,14 +166,14 @@ async fn pods_are_labelled_though_the_status_is_refused() {
     let node = |name: &str, role: Role| json!({ "name": name, "role": role, "state": "Ready" });
     let shard =
         json!({ "index": 0, "nodes": [node("shop-0-0", Role::Replica), node("shop-0-1", Role::Master)] });
-    let status = ClusterStatus {
+    let overview = Overview {
         ready_nodes: 2,
         total_nodes: 2,
         masters: "1/1".into(),
         shards: vec![serde_json::from_value(shard).unwrap()],
-        ..ClusterStatus::default()
+        ..Overview::default()
     };
-    let update = StatusUpdate { generation: 1, status, shards: 1, ..StatusUpdate::default() };
+    let update = StatusReport { generation: 1, overview, shards: 1, ..StatusReport::default() };
     publisher.status(&update).await.unwrap_err();
     let requests = lock(&server.requests);
     let labelled: Vec<_> = requests

@@ -308,6 +308,7 @@ mod tests {
             ("crds/kvbackups.yaml", yaml_of(&backup_definition()).unwrap()),
             ("charts/kvcluster/templates/crd-kvbackups.yaml", template_of(backup_definition()).unwrap()),
             ("docs/reference/spec.md", super::super::reference(&definition())),
+            ("docs/reference/status.md", crate::status_reference::render()),
         ];
         for (file, printed) in files {
             if std::env::var_os("KV_UPDATE_GOLDEN").is_some() {

@@ -1,21 +1,6 @@
-//! Reports a provider's findings that are not failures: why nodes are slow to start, and warnings about a
-//! valid spec.
+//! Deduplicates warnings about a valid spec, so that each is emitted once while it applies.
 
-use kv_core::plan::{ClusterStatus, ConditionKind, Problem};
-
-/// Adds the causes of delays to the Progressing and Ready conditions. Delays do not make a cluster Degraded.
-pub(super) fn explain(status: &mut ClusterStatus, waits: &[Problem]) {
-    let Some(first) = waits.first() else { return };
-    let waits = waits.iter().map(|wait| wait.message.as_str()).collect::<Vec<_>>().join("; ");
-    for condition in &mut status.conditions {
-        match (condition.kind, condition.status) {
-            (ConditionKind::Progressing, true) => condition.reason.clone_from(&first.reason),
-            (ConditionKind::Ready, false) => {}
-            _ => continue,
-        }
-        condition.message = format!("{waits}; {}", condition.message);
-    }
-}
+use kv_core::plan::Problem;
 
 /// The most recently reported advice.
 #[derive(Debug, Default)]
@@ -31,35 +16,11 @@ impl Advice {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::plan::Condition;
 
     use super::*;
 
     fn problem(reason: &str, message: &str) -> Problem {
         Problem { reason: reason.into(), message: message.into() }
-    }
-
-    #[test]
-    fn what_nodes_wait_for_is_told_as_progress_and_not_as_a_fault() {
-        let condition = |kind, status| Condition { kind, status, reason: "r".into(), message: "m".into() };
-        let mut status = ClusterStatus {
-            conditions: vec![
-                condition(ConditionKind::Ready, false),
-                condition(ConditionKind::Progressing, true),
-                condition(ConditionKind::Degraded, false),
-            ],
-            total_nodes: 1,
-            masters: "0/1".into(),
-            ..ClusterStatus::default()
-        };
-        let before = status.clone();
-        explain(&mut status, &[]);
-        assert_eq!(status, before);
-        explain(&mut status, &[problem("Unschedulable", "pod a finds no machine")]);
-        let told: Vec<_> =
-            status.conditions.iter().map(|one| (one.reason.as_str(), one.message.as_str())).collect();
-        let text = "pod a finds no machine; m";
-        assert_eq!(told, [("r", text), ("Unschedulable", text), ("r", "m")]);
     }
 
     #[test]

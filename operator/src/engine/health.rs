@@ -112,7 +112,8 @@ fn starts(spec: &ClusterSpec, shard: &ShardPlan) -> bool {
 mod tests {
     use super::*;
     use kv_core::id::{ClusterUid, Epoch, NodeId};
-    use kv_core::plan::{Action, Loss, Observed, Template, plan, status};
+    use kv_core::plan::{Action, Loss, Observed, Template, plan};
+    use kv_core::plan::{Diagnostics, assess};
     use kv_core::shard::ShardConfig;
     use kv_core::slot::SlotSet;
     use serde_json::json;
@@ -146,8 +147,10 @@ mod tests {
         plans.map(|plan| {
             now += Duration::from_secs(3);
             let plan = health.strict(&plan);
-            let status = status(&spec, &observed, &plan, health.note(&spec, &plan, now), &[]);
-            status.conditions[2].message.contains("shard 0: ")
+            assess(&spec, &observed, &plan, health.note(&spec, &plan, now), &Diagnostics::default())
+                .degraded
+                .message
+                .contains("shard 0: ")
         })
     }
 

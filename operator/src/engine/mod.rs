@@ -30,9 +30,8 @@ mod act;
 mod advice;
 mod backup;
 pub mod client;
-mod combined;
+mod conditions;
 mod config;
-mod corrections;
 mod damage;
 pub mod dialer;
 mod execute;
@@ -59,19 +58,19 @@ mod report;
 mod resource;
 mod seen;
 mod settling;
+mod shardable;
 mod shared_directives;
 mod sight;
 mod site_directives;
 mod steady;
 mod tiering;
 mod tls;
-mod turns;
+mod transitions;
 mod usage;
 mod users;
 
+pub use crate::compat::status::{Publisher, StatusUpdate, resource_status};
 pub(crate) use backup::{BACKUP_NOT_RUNNING, RESTORE_FAILS, backup_client, hindrance, moment, percent};
-pub(crate) use combined::SHARDABLE;
-pub(crate) use corrections::name_failure;
 pub use hook::{BadHook, Hook};
 use jobs::{Job, Jobs};
 #[cfg(feature = "kubernetes")]
@@ -81,10 +80,12 @@ use lost::Lost;
 pub use prober::Prober;
 use proxies::Proxies;
 pub use proxies::look_at_proxies;
-pub use publish::{Event, Publisher, StatusUpdate};
+pub use publish::Event;
+pub(crate) use publish::{StatusReport, StatusSink};
 use report::Reporter;
-pub(crate) use resource::{FIELDS_LOST, UNKNOWN_FIELDS};
-pub use resource::{INVALID_SPEC, STALLED, resource_status};
+pub(crate) use resource::{FIELDS_LOST, UNKNOWN_FIELDS, build_status};
+pub use resource::{INVALID_SPEC, STALLED};
+pub(crate) use shardable::SHARDABLE;
 use sight::Sight;
 pub use sight::{look, look_by, observe};
 use steady::Steady;
@@ -200,10 +201,10 @@ pub struct Engine<P: Provider + 'static> {
 impl<P: Provider + 'static> Engine<P> {
     /// Creates an engine. The provider notifies `wake` on changes, which triggers an immediate pass. `before`
     /// is the status left by the cluster's previous engine, if any.
-    pub fn new(
+    pub(crate) fn with_sink(
         identity: Identity,
         provider: Arc<P>,
-        publisher: impl Publisher,
+        publisher: impl StatusSink,
         wake: Arc<Notify>,
         before: Option<&KvClusterStatus>,
     ) -> Self {
@@ -328,7 +329,8 @@ impl<P: Provider + 'static> Engine<P> {
         self.reporter.combinations = self.sight.prober.combinations();
         self.reporter.note_busy(self.sight.prober.busy());
         let problems = faults.into_iter().chain(refusals).chain(sighting.problems).collect();
-        let problems = (problems, sighting.waits.as_slice(), sighting.conditions);
+        let problems =
+            (problems, sighting.waits.as_slice(), sighting.conditions.into_iter().map(Into::into).collect());
         self.reporter.status(
             wanted,
             (generation, asked),

@@ -7,7 +7,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::plan::ClusterStatus;
+use kv_core::condition::Condition;
+use kv_core::plan::Overview;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -39,13 +40,15 @@ pub struct Event {
     pub receipt: Option<Box<Receipt>>,
 }
 
-/// The planner's status, plus the additional data shown in a KvCluster's status.
+/// The result of a reconciliation pass, as shown in a KvCluster's status.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct StatusUpdate {
+pub(crate) struct StatusReport {
     /// Generation of the spec that is rolled out.
     pub generation: i64,
-    /// The status.
-    pub status: ClusterStatus,
+    /// The conditions.
+    pub conditions: Vec<Condition>,
+    /// Node counts, shards and active slot migrations.
+    pub overview: Overview,
     /// The target number of shards.
     pub shards: u16,
     /// Receipts of recent failovers and switchovers, most recent first.
@@ -60,7 +63,7 @@ pub struct StatusUpdate {
 
 /// A sink for status updates and events. The engine calls it in every pass, so publishing an unchanged status
 /// must be cheap.
-pub trait Publisher: Send + Sync + 'static {
+pub(crate) trait StatusSink: Send + Sync + 'static {
     /// Why a status could not be published.
     type Error: std::error::Error + Send + Sync + 'static;
 
@@ -68,9 +71,9 @@ pub trait Publisher: Send + Sync + 'static {
     ///
     /// # Errors
     /// If publishing fails. The caller then retries with the latest status.
-    fn status(&self, update: &StatusUpdate) -> impl Future<Output = Result<(), Self::Error>> + Send;
+    fn status(&self, update: &StatusReport) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// When to call [`Publisher::status`] again, if the last call deferred the write.
+    /// When to call [`StatusSink::status`] again, if the last call deferred the write.
     fn due(&self) -> Option<Instant> {
         None
     }
@@ -80,8 +83,8 @@ pub trait Publisher: Send + Sync + 'static {
 }
 
 /// Passes status updates and events to the publishing tasks. Dropping it aborts the tasks.
-pub struct Outbox {
-    statuses: watch::Sender<Option<StatusUpdate>>,
+pub(super) struct Outbox {
+    statuses: watch::Sender<Option<StatusReport>>,
     events: mpsc::Sender<Event>,
     /// The receipts in the last status that was written.
     published: watch::Receiver<Vec<Receipt>>,
@@ -90,7 +93,7 @@ pub struct Outbox {
 
 impl Outbox {
     /// Starts the publishing tasks.
-    pub fn start(publisher: impl Publisher) -> Self {
+    pub fn start(publisher: impl StatusSink) -> Self {
         let (statuses, status_rx) = watch::channel(None);
         let (events, event_rx) = mpsc::channel(WAITING_EVENTS);
         let (published_tx, published) = watch::channel(Vec::new());
@@ -102,7 +105,7 @@ impl Outbox {
     }
 
     /// Publishes the status, if it has changed.
-    pub fn status(&self, update: StatusUpdate) {
+    pub fn status(&self, update: StatusReport) {
         self.statuses.send_if_modified(|last| {
             let news = last.as_ref() != Some(&update);
             if news {
@@ -125,7 +128,7 @@ impl Outbox {
     }
 }
 
-async fn publish_events(publisher: Arc<impl Publisher>, mut events: mpsc::Receiver<Event>) {
+async fn publish_events(publisher: Arc<impl StatusSink>, mut events: mpsc::Receiver<Event>) {
     let mut last: Option<(Event, Instant)> = None;
     while let Some(event) = events.recv().await {
         if last.as_ref().is_none_or(|(told, at)| *told != event || at.elapsed() >= AGAIN) {
@@ -137,8 +140,8 @@ async fn publish_events(publisher: Arc<impl Publisher>, mut events: mpsc::Receiv
 }
 
 async fn publish_statuses(
-    publisher: Arc<impl Publisher>,
-    mut statuses: watch::Receiver<Option<StatusUpdate>>,
+    publisher: Arc<impl StatusSink>,
+    mut statuses: watch::Receiver<Option<StatusReport>>,
     published: watch::Sender<Vec<Receipt>>,
 ) {
     loop {
@@ -178,10 +181,10 @@ mod tests {
     #[derive(Clone, Default)]
     struct Told(Arc<Mutex<Notes>>);
 
-    impl Publisher for Told {
+    impl StatusSink for Told {
         type Error = Infallible;
 
-        async fn status(&self, update: &StatusUpdate) -> Result<(), Infallible> {
+        async fn status(&self, update: &StatusReport) -> Result<(), Infallible> {
             let mut told = self.0.lock().unwrap();
             told.2 = if told.2.take().is_some() {
                 told.1.push(update.generation);
@@ -222,8 +225,7 @@ mod tests {
     async fn what_is_held_back_is_told_later_by_the_newest_status() {
         let told = Told::default();
         let outbox = Outbox::start(told.clone());
-        let status = ClusterStatus::default();
-        let update = StatusUpdate { generation: 1, status, shards: 1, ..StatusUpdate::default() };
+        let update = StatusReport { generation: 1, shards: 1, ..StatusReport::default() };
         outbox.status(update);
         sleep(Duration::from_millis(100)).await;
         assert!(told.0.lock().unwrap().1.is_empty());

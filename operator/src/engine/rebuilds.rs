@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use kv_core::plan::{Memory, NodeHealth, Observed, Plan, ShardPlan, ShardStatus, Step, status};
+use kv_core::plan::{Diagnostics, Memory, NodeHealth, Observed, Plan, ShardPlan, ShardStatus, Step, assess};
 use kv_core::spec::ClusterSpec;
 
 use super::Engine;
@@ -44,7 +44,8 @@ impl<P: Provider + 'static> Engine<P> {
         if requests.is_empty() {
             return;
         }
-        let shards = status(spec, observed, plan, &Memory::default(), &[]).shards;
+        let shards =
+            assess(spec, observed, plan, &Memory::default(), &Diagnostics::default()).overview.shards;
         for (index, node) in requests {
             let shard = plan.shards.iter().find(|shard| shard.index == index);
             let verdict = match shard.zip(shards.iter().find(|shard| shard.index == index)) {

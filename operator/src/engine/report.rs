@@ -3,27 +3,30 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use kv_core::condition::Condition;
 use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::advice::Combination;
-use kv_core::plan::{Condition, ConditionKind, GroupsPlan, Observed, Plan, Problem, Reason, status};
+use kv_core::plan::{Diagnostics, GroupsPlan, Observed, Overview, Plan, Problem, Reason, Step, assess};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
 use tokio::time::Instant;
 
-use super::advice::{self, Advice};
+use super::advice::Advice;
+use super::conditions::Inputs;
 use super::config::Idle;
 use super::health::Health;
 use super::jobs::Job;
-use super::lifecycle::Explainer;
+use super::lifecycle::LifecycleStatus;
 use super::losses::Losses;
 use super::moves::Moves;
 use super::prober::Prober;
 use super::proxies::Proxies;
-use super::publish::{Event, Outbox, Publisher, StatusUpdate};
+use super::publish::{Event, Outbox, StatusReport, StatusSink};
 use super::receipts::{News, Receipts};
-use super::turns::{self, Turns};
-use super::{FAILED_OVER, HANDED_OVER, MASTER_RETURNED, Wanted, backup, corrections, steady};
+use super::transitions::{self, Transitions};
+use super::{FAILED_OVER, HANDED_OVER, MASTER_RETURNED, Wanted, backup, steady};
 use crate::crd::{KvClusterStatus, Lost, Receipt, ReceiptKind};
+use crate::provider::backup::PROGRAM;
 use crate::restarts::Record;
 
 /// Composes the status and events, and tracks what has already been reported.
@@ -42,14 +45,14 @@ pub(super) struct Reporter {
     /// The key prefixes that clients use together while a single shard owns all slots.
     pub combinations: Vec<Combination>,
     /// Explains the changes that `spec.state` and `spec.updates` defer.
-    pub lifecycle: Explainer,
+    pub lifecycle: LifecycleStatus,
     /// Backup and restore status.
     pub backups: backup::Findings,
     /// Why each busy node is busy, by node name.
     busy: BTreeMap<String, String>,
     receipts: Receipts,
     moves: Moves,
-    turns: Turns,
+    transitions: Transitions,
     idle: Idle,
     advice: Advice,
 }
@@ -58,7 +61,7 @@ impl Reporter {
     /// `before` and `restarts` are the state stored by this cluster's previous engine, if any.
     pub fn new(
         cluster: String,
-        publisher: impl Publisher,
+        publisher: impl StatusSink,
         before: Option<&KvClusterStatus>,
         restarts: Record,
     ) -> Self {
@@ -70,12 +73,12 @@ impl Reporter {
             secure: None,
             groups: GroupsPlan::default(),
             combinations: Vec::new(),
-            lifecycle: Explainer::of(before, Instant::now()),
+            lifecycle: LifecycleStatus::of(before, Instant::now()),
             backups: backup::Findings::default(),
             busy: BTreeMap::new(),
             receipts: Receipts::of(before, restarts),
             moves: Moves::of(before),
-            turns: Turns::default(),
+            transitions: Transitions::default(),
             idle: Idle::default(),
             advice: Advice::default(),
         }
@@ -219,63 +222,86 @@ impl Reporter {
         (proxies, losses): (&Proxies, &Losses),
         (problems, waits, conditions): (Vec<Problem>, &[Problem], Vec<Condition>),
     ) {
-        let mut all = wanted.problems.clone();
-        all.extend(problems);
-        all.extend(self.groups.problem());
-        let failed = self.failures.iter().filter(|(job, _)| !matches!(job, Job::Shard(_) | Job::Restarts));
-        all.extend(
-            failed.map(|(job, text)| Problem { reason: job.failure_reason().into(), message: text.clone() }),
-        );
+        let diagnostics = self.diagnostics([wanted.problems.clone(), problems].concat(), plan, losses);
         let strict = self.health.strict(plan);
         let memory = self.health.note(&wanted.spec, &strict, Instant::now());
-        let mut status = status(&wanted.spec, observed, &strict, memory, &all);
-        corrections::name_commands(&mut status, &self.busy);
-        corrections::name_failures(&mut status, plan, &self.failures);
-        self.backups.explain(&mut status);
-        self.groups.explain(&mut status);
-        advice::explain(&mut status, waits);
-        losses.explain(&mut status, &all);
-        status.conditions.extend(conditions);
-        let moves = status.conditions.iter().any(|condition| condition.kind == ConditionKind::Rebalancing);
-        if asked < wanted.spec.shards && !moves {
-            status.conditions.push(steady::waiting(asked, &wanted.spec));
+        let nodes = assess(&wanted.spec, observed, &strict, memory, &diagnostics);
+        let inputs = Inputs {
+            nodes: &nodes,
+            has_shards: !observed.shards.is_empty(),
+            problems: &diagnostics.problems,
+            delays: waits,
+            provided: &conditions,
+            key_groups: self.groups.delay.as_ref(),
+            restore: self.backups.unfinished_restore(),
+            secure: self.secure.as_ref(),
+            delayed_scale_in: (asked < wanted.spec.shards).then(|| steady::waiting(asked, &wanted.spec)),
+            proxies: proxies.health(),
+        };
+        let events = self.lifecycle.advance(inputs.is_healthy(), Instant::now());
+        let mut conditions = inputs.conditions(&self.lifecycle);
+        conditions.extend(self.backups.conditions());
+        if !self.combinations.is_empty() {
+            conditions.extend(super::shardable::condition(&KeyGroups::of(&wanted.spec), &self.combinations));
         }
-        if let Some((secure, is_moving)) = &self.secure {
-            let progressing = status.conditions.iter_mut().find(|one| one.kind == ConditionKind::Progressing);
-            if let Some(progressing) =
-                progressing.filter(|one| *is_moving && (!one.status || observed.shards.is_empty()))
-            {
-                *progressing = Condition { kind: ConditionKind::Progressing, status: true, ..secure.clone() };
-            }
-            status.conditions.push(secure.clone());
-        }
-        proxies.judge(&mut status);
-        corrections::name_update(&mut status);
-        let (events, states) = self.lifecycle.explain(&mut status, &all, Instant::now());
+        let overview = self.annotate(nodes.overview, losses);
         let serves = plan.shards.iter().all(|shard| shard.serving || shard.follows);
-        let is_whole = serves && status.ready_nodes >= status.total_nodes;
+        let is_whole = serves && overview.ready_nodes >= overview.total_nodes;
         let is_weakened = matches!(wanted.spec.acknowledge, Acknowledge::SemiSync { .. })
             && plan.shards.iter().any(|shard| shard.serving && !shard.durable);
-        let turned = self.turns.look(&turns::settled(&status.conditions, is_weakened), is_whole);
-        for turn in events.into_iter().chain(turned) {
-            self.event(None, turn.warning, &turn.reason, turn.message);
-        }
-        status.conditions.extend(states.into_iter().chain(self.backups.conditions()));
-        if !self.combinations.is_empty() {
-            status
-                .conditions
-                .extend(super::combined::condition(&KeyGroups::of(&wanted.spec), &self.combinations));
+        let changes = self.transitions.look(&transitions::settled(&conditions, is_weakened), is_whole);
+        for transition in events.into_iter().chain(changes) {
+            self.event(None, transition.warning, &transition.reason, transition.message);
         }
         let moved = self.moves.look(&wanted.spec, observed, plan);
-        self.outbox.status(StatusUpdate {
+        self.outbox.status(StatusReport {
             generation,
-            status,
+            conditions,
+            overview,
             shards: wanted.spec.shards,
             failovers: self.receipts.list().to_vec(),
             moved,
             moves: self.moves.over().to_vec(),
             proxy: proxies.status().filter(|_| !self.lifecycle.is_hibernated()),
         });
+    }
+
+    /// Collects the causes that the planner cannot observe.
+    fn diagnostics(&self, mut problems: Vec<Problem>, plan: &Plan, losses: &Losses) -> Diagnostics {
+        problems.extend(self.groups.problem());
+        let failed = self.failures.iter().filter(|(job, _)| !matches!(job, Job::Shard(_) | Job::Restarts));
+        problems.extend(
+            failed.map(|(job, text)| Problem { reason: job.failure_reason().into(), message: text.clone() }),
+        );
+        let step_errors = plan.shards.iter().filter_map(|shard| {
+            let Step::Do(_, reason) = &shard.step else { return None };
+            // A failure with a different reason belongs to an earlier step.
+            let error = self.failures.get(&Job::Shard(shard.index))?.strip_prefix(&format!("{reason}: "))?;
+            Some((shard.index, error.to_owned()))
+        });
+        let for_key_groups = self.groups.delay.as_ref().map(|_| self.groups.word(&Reason::RebalancingPaused));
+        Diagnostics {
+            problems,
+            busy_nodes: self.busy.clone(),
+            step_errors: step_errors.collect(),
+            lost_shards: losses.reported_shards(),
+            migration_pause: self.lifecycle.facts.migration_pause().or(for_key_groups),
+        }
+    }
+
+    /// Adds what only the engine knows about individual nodes and shards.
+    fn annotate(&self, mut overview: Overview, losses: &Losses) -> Overview {
+        for node in overview.shards.iter_mut().flat_map(|shard| &mut shard.nodes) {
+            node.problem = self.busy.get(&node.name).cloned().or(node.problem.take());
+        }
+        if self.backups.unfinished_restore().is_some() {
+            for source in overview.shards.iter_mut().filter_map(|shard| shard.source.as_mut()) {
+                (source.address, source.lag_bytes, source.problem) = (PROGRAM.to_owned(), None, None);
+            }
+        }
+        losses.mark_nodes(&mut overview);
+        self.lifecycle.hide_stopped_nodes(&mut overview);
+        overview
     }
 }
 

@@ -1,13 +1,10 @@
-//! Turns the engine's status into the status of a KvCluster.
+//! Transitions the engine's status into the status of a KvCluster.
 
 use crate::object::{Condition, Time};
 use jiff::Timestamp;
-use kv_core::plan::{self, ShardStatus, ShardUsage};
+use kv_core::plan::{ShardStatus, ShardUsage};
 
-use super::StatusUpdate;
-use super::backup::type_and_reason;
-use super::combined::{SHARDABLE, is_shardable};
-use super::lifecycle::condition_type;
+use super::StatusReport;
 use crate::crd::{HIBERNATED, KvCluster, KvClusterStatus, State, TopologyType};
 
 /// Maximum number of active slot migrations shown in the status.
@@ -28,15 +25,15 @@ pub const STALLED: &str = "Stalled";
 /// Builds the status of a KvCluster. Unchanged conditions keep their last transition time from `before`, the
 /// previous status.
 #[must_use]
-pub fn resource_status(
+pub(crate) fn build_status(
     cluster: &KvCluster,
     before: Option<&KvClusterStatus>,
-    update: &StatusUpdate,
+    update: &StatusReport,
     now: Timestamp,
 ) -> KvClusterStatus {
-    let status = &update.status;
+    let status = &update.overview;
     let mut conditions: Vec<_> =
-        status.conditions.iter().map(|new| condition(new, before, update.generation, now)).collect();
+        update.conditions.iter().map(|new| condition(new, before, update.generation, now)).collect();
     let stalled = stalled(cluster, &conditions, before, now);
     let observed = stalled.as_ref().and_then(|stalled| stalled.observed_generation);
     conditions.extend(stalled);
@@ -83,14 +80,12 @@ fn recall(shard: &mut ShardStatus, known: &[ShardStatus]) {
 }
 
 fn condition(
-    new: &plan::Condition,
+    new: &kv_core::condition::Condition,
     before: Option<&KvClusterStatus>,
     generation: i64,
     now: Timestamp,
 ) -> Condition {
-    let (of_backups, reason) = type_and_reason(new).unzip();
-    let added = of_backups.or(condition_type(new)).or(is_shardable(new).then_some(SHARDABLE));
-    let type_ = added.map_or_else(|| format!("{:?}", new.kind), str::to_owned);
+    let type_ = new.kind.as_str().to_owned();
     let status = if new.status { "True" } else { "False" }.to_owned();
     let old = before.and_then(|before| before.conditions.iter().find(|old| old.type_ == type_));
     let since =
@@ -98,7 +93,7 @@ fn condition(
     Condition {
         type_,
         status,
-        reason: reason.unwrap_or(&new.reason).to_owned(),
+        reason: new.reason.clone(),
         message: new.message.clone(),
         last_transition_time: since,
         observed_generation: Some(generation),
@@ -137,7 +132,7 @@ fn topology(cluster: &KvCluster) -> String {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::plan::{ClusterStatus, ConditionKind};
+    use kv_core::condition::ConditionType;
 
     use super::*;
     use crate::crd;
@@ -147,19 +142,16 @@ mod tests {
         let text = "{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: shop, generation: 7}, spec: {shards: 1}}";
         let cluster = crd::read(text).unwrap();
         let told = |reason: &str| {
-            let condition =
-                |kind, status| plan::Condition { kind, status, reason: reason.into(), message: "m".into() };
-            let conditions =
-                vec![condition(ConditionKind::Ready, true), condition(ConditionKind::Degraded, true)];
-            let status = ClusterStatus {
-                conditions,
-                ready_nodes: 1,
-                total_nodes: 1,
-                masters: "1/1".into(),
-                ..ClusterStatus::default()
+            let condition = |kind, status| kv_core::condition::Condition {
+                kind,
+                status,
+                reason: reason.into(),
+                message: "m".into(),
             };
-            let update = StatusUpdate { generation: 3, status, shards: 1, ..StatusUpdate::default() };
-            resource_status(&cluster, None, &update, Timestamp::UNIX_EPOCH)
+            let conditions =
+                vec![condition(ConditionType::Ready, true), condition(ConditionType::Degraded, true)];
+            let update = StatusReport { generation: 3, conditions, shards: 1, ..StatusReport::default() };
+            build_status(&cluster, None, &update, Timestamp::UNIX_EPOCH)
         };
         let generations = |status: &KvClusterStatus| -> Vec<(String, Option<i64>)> {
             status.conditions.iter().map(|one| (one.type_.clone(), one.observed_generation)).collect()

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kv_core::plan::{Condition, ConditionKind};
+use kv_core::condition::{Condition, ConditionType};
 use kv_core::spec::ClusterSpec;
 use tokio::time::Instant;
 
@@ -39,7 +39,7 @@ impl Steady {
 pub(super) fn waiting(asked: u16, spec: &ClusterSpec) -> Condition {
     let seconds = spec.rebalance.stabilization_ms / 1000;
     Condition {
-        kind: ConditionKind::Rebalancing,
+        kind: ConditionType::Rebalancing,
         status: false,
         reason: "Stabilizing".to_owned(),
         message: format!(

@@ -9,7 +9,6 @@
 //! groups in that order.
 
 // Inputs and outputs.
-mod condition;
 mod observed;
 mod reason;
 mod step;
@@ -54,13 +53,15 @@ mod progress;
 mod shard_status;
 mod status;
 
-pub use condition::{Condition, ConditionKind};
+pub use crate::compat::status::{ClusterStatus, Condition, ConditionKind, status};
 pub use groups::{GroupsAnswers, GroupsDelay, GroupsPlan, plan_with_groups};
 pub use observed::{NodeObserved, Observed, Presence, ShardObserved, Site, Template, Vote};
 pub use progress::{MoveState, MoveStatus};
 pub use reason::{Change, Departure, DiskError, Loss, Reason};
 pub use shard_status::{NodeHealth, NodeStatus, ShardStatus, ShardUsage, SourceStatus};
-pub use status::{ClusterStatus, Memory, Problem, status};
+#[doc(hidden)]
+pub use status::{Assessment, Diagnostics, Overview, assess};
+pub use status::{Memory, Problem};
 pub use step::{Action, Plan, ShardPlan, Step, WishEnd, Workload};
 
 /// The former name of [`NodeHealth`].

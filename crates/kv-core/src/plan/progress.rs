@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::condition::{Condition, ConditionType};
 use crate::control::NodeReport;
-use crate::plan::condition::{Condition, ConditionKind};
 use crate::plan::observed::Observed;
 use crate::plan::step::Plan;
 use crate::progress::Progress;
@@ -73,8 +73,13 @@ fn master_report<'a>(observed: &'a Observed, config: &ShardConfig) -> Option<&'a
     nodes.filter_map(|node| node.report.as_ref()).find(|report| report.id == config.master)
 }
 
-/// The `Rebalancing` condition, or `None` if no slots need to migrate.
-pub(super) fn rebalancing(plan: &Plan, moves: &[MoveStatus]) -> Option<Condition> {
+/// The `Rebalancing` condition, or `None` if no slots need to migrate. `hindrance` is the reason and message
+/// for [`Plan::hindrance`].
+pub(super) fn rebalancing(
+    plan: &Plan,
+    moves: &[MoveStatus],
+    hindrance: Option<(&str, String)>,
+) -> Option<Condition> {
     const SHOWN: usize = 3;
     let slots: usize = plan.moves.iter().map(|one| one.slots.len()).sum();
     if slots == 0 && moves.is_empty() {
@@ -85,13 +90,13 @@ pub(super) fn rebalancing(plan: &Plan, moves: &[MoveStatus]) -> Option<Condition
         0 => String::new(),
         more => format!("; and {more} more"),
     };
-    let (reason, now) = match &plan.hindrance {
-        Some(hindrance) if moves.is_empty() => (hindrance.code(), hindrance.to_string()),
+    let (reason, now) = match hindrance {
+        Some(hindrance) if moves.is_empty() => hindrance,
         _ => ("MovingSlots", format!("now migrating {}{more}", shown.join("; "))),
     };
     let status = plan.hindrance.is_none() || !moves.is_empty();
     let message = format!("{slots} slots left to migrate: {now}");
-    Some(Condition { kind: ConditionKind::Rebalancing, status, reason: reason.to_owned(), message })
+    Some(Condition { kind: ConditionType::Rebalancing, status, reason: reason.to_owned(), message })
 }
 
 fn describe(one: &MoveStatus) -> String {

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::condition::{Condition, ConditionType};
 use crate::id::NodeId;
-use crate::plan::condition::{Condition, ConditionKind};
 use crate::plan::observed::{Presence, Template};
 use crate::plan::view::{Seen, View};
 
@@ -105,7 +105,7 @@ pub(super) fn condition(views: &[View<'_>]) -> Option<Condition> {
         return None;
     }
     let shared: Vec<_> = views.iter().filter_map(crowded).collect();
-    let kind = ConditionKind::Spread;
+    let kind = ConditionType::Spread;
     if shared.is_empty() {
         let message = "no Kubernetes node runs more than half of a shard's pods".to_owned();
         return Some(Condition { kind, status: true, reason: "OnSeveralMachines".to_owned(), message });

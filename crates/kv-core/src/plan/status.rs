@@ -1,11 +1,12 @@
 //! Builds a cluster's status (conditions, shards and nodes) from the same facts and reasons as the plan.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::plan::condition::{Condition, ConditionKind};
+use crate::condition::{Condition, ConditionType};
 use crate::plan::free::Free;
 use crate::plan::observed::{NodeObserved, Observed, Template};
 use crate::plan::progress::{self, MoveStatus};
+use crate::plan::reason::Reason;
 use crate::plan::shard_status::{NodeHealth, ShardStatus, shard_status};
 use crate::plan::step::{Plan, ShardPlan, Step};
 use crate::plan::survey::survey;
@@ -14,11 +15,36 @@ use crate::plan::{adoption, spread};
 use crate::quorum::Acknowledge;
 use crate::spec::ClusterSpec;
 
-/// The status of a cluster. It has no timestamps; the operator tracks condition transitions.
+/// The state of a cluster's nodes and slots. Each condition covers only those; the operator also takes proxies,
+/// TLS, restores and `spec.state` into account.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Assessment {
+    pub ready: Condition,
+    pub progressing: Condition,
+    pub degraded: Condition,
+    pub up_to_date: Condition,
+    pub spread: Option<Condition>,
+    pub durable: Option<Condition>,
+    pub adopting: Option<Condition>,
+    pub rebalancing: Option<Condition>,
+    pub overview: Overview,
+}
+
+impl Assessment {
+    /// All conditions that apply.
+    #[must_use]
+    pub fn conditions(&self) -> Vec<Condition> {
+        let required = [&self.ready, &self.progressing, &self.degraded, &self.up_to_date];
+        let optional = [&self.spread, &self.durable, &self.adopting, &self.rebalancing];
+        required.into_iter().chain(optional.into_iter().flatten()).cloned().collect()
+    }
+}
+
+/// A cluster's node counts, shards and slot migrations.
+#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClusterStatus {
-    /// Ready, Progressing, Degraded and UpToDate, in that order, followed by any other conditions that apply.
-    pub conditions: Vec<Condition>,
+pub struct Overview {
     /// Number of nodes that are healthy and in their configured role.
     pub ready_nodes: u32,
     /// Number of nodes in the spec, plus any temporary second nodes.
@@ -29,6 +55,48 @@ pub struct ClusterStatus {
     pub shards: Vec<ShardStatus>,
     /// The slot migrations in progress.
     pub moves: Vec<MoveStatus>,
+}
+
+/// Causes that the operator knows and the planner cannot observe.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct Diagnostics {
+    /// Failures that make the cluster Degraded.
+    pub problems: Vec<Problem>,
+    /// Why each busy node is unresponsive, by node name.
+    pub busy_nodes: BTreeMap<String, String>,
+    /// The error of the last attempt at the planned step, by shard.
+    pub step_errors: BTreeMap<u16, String>,
+    /// Shards whose data loss is described in `problems`.
+    pub lost_shards: BTreeSet<u16>,
+    /// The reason and message for paused slot migration, if the cause is not `spec.rebalance.paused`.
+    pub migration_pause: Option<(&'static str, String)>,
+}
+
+impl Diagnostics {
+    fn describe(&self, reason: &Reason) -> (&'static str, String) {
+        match (reason, &self.migration_pause) {
+            (Reason::RebalancingPaused, Some(pause)) => pause.clone(),
+            _ => (reason.code(), reason.to_string()),
+        }
+    }
+
+    /// The reason and message for a shard's step, or `None` if the shard is idle.
+    fn describe_step(&self, shard: &ShardPlan) -> Option<(&'static str, String)> {
+        let (Step::Wait(reason) | Step::Do(_, reason)) = &shard.step else { return None };
+        let (code, planned) = self.describe(reason);
+        let message = match (self.step_errors.get(&shard.index), reason) {
+            (None, _) => planned,
+            (
+                Some(error),
+                Reason::Promoting { loss, master } | Reason::Electing { loss, candidate: master },
+            ) => {
+                format!("{loss}; cannot promote {master}: {error}")
+            }
+            (Some(error), _) => format!("{planned}, which failed: {error}"),
+        };
+        Some((code, format!("shard {}: {message}", shard.index)))
+    }
 }
 
 /// A problem that the planner does not see, such as an invalid spec, or an object that cannot be written.
@@ -49,15 +117,16 @@ pub struct Memory {
     pub in_passing: BTreeSet<u16>,
 }
 
-/// Describes a cluster. `problems` are those that the planner does not see.
+/// Assesses a cluster's nodes and slots.
+#[doc(hidden)]
 #[must_use]
-pub fn status(
+pub fn assess(
     spec: &ClusterSpec,
     observed: &Observed,
     plan: &Plan,
     memory: &Memory,
-    problems: &[Problem],
-) -> ClusterStatus {
+    diagnostics: &Diagnostics,
+) -> Assessment {
     let views = survey(spec, observed);
     let spare: u32 = views.iter().map(|view| u32::from(view.spare)).sum();
     let total_nodes = u32::from(spec.shards) * u32::from(spec.nodes_per_shard()) + spare;
@@ -66,13 +135,14 @@ pub fn status(
     let masters = plan.shards.iter().filter(wanted).filter(|shard| shard.takes_writes()).count();
     let unserved = unserved_slots(plan, &views);
     let found = refused_source(spec, plan).into_iter().chain(no_room(plan)).chain(unserved.clone());
-    let problems: Vec<_> = problems.iter().cloned().chain(found).collect();
+    let problems: Vec<_> = diagnostics.problems.iter().cloned().chain(found).collect();
     let paused = clients_paused(observed, plan);
     let shards: Vec<_> = views.iter().map(shard_status).collect();
     let facts = Facts {
         spec,
         plan,
         memory,
+        diagnostics,
         problems: &problems,
         unserved,
         shards: &shards,
@@ -81,19 +151,23 @@ pub fn status(
         total_nodes,
     };
     let moves = progress::moves(observed, plan);
-    ClusterStatus {
-        conditions: [facts.ready(), facts.progressing(), facts.degraded(), up_to_date(spec, observed)]
-            .into_iter()
-            .chain(spread::condition(&views))
-            .chain(facts.durable())
-            .chain(facts.adopting())
-            .chain(progress::rebalancing(plan, &moves))
-            .collect(),
-        ready_nodes,
-        total_nodes,
-        masters: format!("{masters}/{}", spec.shards),
-        shards,
-        moves,
+    let hindrance = plan.hindrance.as_ref().map(|reason| diagnostics.describe(reason));
+    Assessment {
+        ready: facts.ready(),
+        progressing: facts.progressing(),
+        degraded: facts.degraded(),
+        up_to_date: up_to_date(spec, observed),
+        spread: spread::condition(&views),
+        durable: facts.durable(),
+        adopting: facts.adopting(),
+        rebalancing: progress::rebalancing(plan, &moves, hindrance),
+        overview: Overview {
+            ready_nodes,
+            total_nodes,
+            masters: format!("{masters}/{}", spec.shards),
+            shards,
+            moves,
+        },
     }
 }
 
@@ -101,6 +175,7 @@ struct Facts<'a> {
     spec: &'a ClusterSpec,
     plan: &'a Plan,
     memory: &'a Memory,
+    diagnostics: &'a Diagnostics,
     problems: &'a [Problem],
     /// Set if some slots belong to no shard.
     unserved: Option<Problem>,
@@ -125,20 +200,20 @@ impl Facts<'_> {
 
     /// A combined reason and message for all shards that do not match the spec. Shards that reject writes
     /// come first.
-    fn unwell(&self) -> Option<(String, String)> {
-        let reason = |shard: &ShardPlan| match &shard.step {
-            Step::Nothing => None,
-            Step::Wait(reason) | Step::Do(_, reason) => {
-                Some((reason.code().to_owned(), format!("shard {}: {reason}", shard.index)))
-            }
-        };
+    fn pending_steps(&self) -> Option<(String, String)> {
+        self.describe_steps(|_| true).map(|(code, messages)| (code.to_owned(), messages.join("; ")))
+    }
+
+    /// The first pending step's reason, and the messages for the first few shards that pass the filter.
+    fn describe_steps(&self, filter: impl Fn(&ShardPlan) -> bool) -> Option<(&'static str, Vec<String>)> {
+        const SHOWN: usize = 3;
         let (down, up): (Vec<_>, Vec<_>) = self.plan.shards.iter().partition(|shard| !shard.takes_writes());
-        let reasons: Vec<_> = down.into_iter().chain(up).filter_map(reason).collect();
-        let (code, _) = reasons.first()?.clone();
-        let shown: Vec<_> = reasons.iter().take(3).map(|(_, text)| text.clone()).collect();
-        let more = reasons.len().saturating_sub(shown.len());
-        let more = if more > 0 { format!("; and {more} more shards") } else { String::new() };
-        Some((code, shown.join("; ") + &more))
+        let describe = |shard| Some((shard, self.diagnostics.describe_step(shard)?));
+        let steps: Vec<_> = down.into_iter().chain(up).filter_map(describe).collect();
+        let &(_, (code, _)) = steps.first()?;
+        let more = (steps.len() > SHOWN).then(|| format!("and {} more shards", steps.len() - SHOWN));
+        let shown = steps.into_iter().take(SHOWN).filter(|(shard, _)| filter(shard));
+        Some((code, shown.map(|(_, (_, message))| message).chain(more).collect()))
     }
 
     fn problem(&self) -> Option<(String, String)> {
@@ -155,14 +230,16 @@ impl Facts<'_> {
             }
             Some(paused) if well => (false, ("ClientsPaused".to_owned(), paused.clone())),
             None if well => (true, ("AllNodesReady".to_owned(), self.summary())),
-            _ => (false, self.unwell().unwrap_or_else(|| ("NodesNotReady".to_owned(), self.summary()))),
+            _ => {
+                (false, self.pending_steps().unwrap_or_else(|| ("NodesNotReady".to_owned(), self.summary())))
+            }
         };
-        Condition { kind: ConditionKind::Ready, status, reason, message }
+        Condition { kind: ConditionType::Ready, status, reason, message }
     }
 
     fn progressing(&self) -> Condition {
-        let (status, (reason, message)) = match self.unwell() {
-            Some(unwell) => (true, unwell),
+        let (status, (reason, message)) = match self.pending_steps() {
+            Some(steps) => (true, steps),
             None if self.all_is_well() => (
                 false,
                 // If there is a problem, report it as the reason for making no progress.
@@ -171,7 +248,7 @@ impl Facts<'_> {
             ),
             None => (true, ("NodesNotReady".to_owned(), self.summary())),
         };
-        Condition { kind: ConditionKind::Progressing, status, reason, message }
+        Condition { kind: ConditionType::Progressing, status, reason, message }
     }
 
     /// A cluster is degraded if a bootstrapped shard rejects writes or is missing nodes. Newly added nodes
@@ -190,21 +267,27 @@ impl Facts<'_> {
         let lacking = self.plan.shards.iter().filter(founded).any(lacks);
         let healthy = || ("AllWell".to_owned(), self.summary());
         let troubled = self.troubled();
-        let lacks = || {
-            let (code, text) = self.unwell().unwrap_or_else(|| ("NodesNotReady".to_owned(), self.summary()));
-            let more = troubled.as_ref().map_or_else(String::new, |text| format!("; {text}"));
-            (code, text + &more)
+        // The cause comes first, then its effect on shards and nodes.
+        let outage = |cause: Option<(String, String)>| {
+            let repeats_cause = |shard: &ShardPlan| {
+                self.diagnostics.lost_shards.contains(&shard.index)
+                    && matches!(shard.step, Step::Wait(Reason::WaitingForNodes { .. }))
+            };
+            let (code, effects) = self
+                .describe_steps(|shard| !repeats_cause(shard))
+                .unwrap_or_else(|| ("NodesNotReady", vec![self.summary()]));
+            let (reason, cause) = cause.unzip();
+            let messages: Vec<_> = cause.into_iter().chain(effects).chain(troubled.clone()).collect();
+            (reason.unwrap_or_else(|| code.to_owned()), messages.join("; "))
         };
         let (status, (reason, message)) = match (self.problem(), troubled.clone()) {
-            // The cause comes first, then its effect on shards.
-            (Some((code, text)), _) if lacking => (true, (code, format!("{text}; {}", lacks().1))),
+            (cause, _) if lacking => (true, outage(cause)),
             (Some(problem), _) => (true, problem),
-            (None, _) if lacking => (true, lacks()),
             // All nodes work, but some cannot reach each other, which could affect the next election.
             (None, Some(text)) if self.all_is_well() => (true, ("NodesApart".to_owned(), text)),
             (None, _) => (false, healthy()),
         };
-        Condition { kind: ConditionKind::Degraded, status, reason, message }
+        Condition { kind: ConditionType::Degraded, status, reason, message }
     }
 
     /// Describes problems with individual nodes.
@@ -213,8 +296,16 @@ impl Facts<'_> {
         // A full disk is already covered by the shard's reason.
         let nodes = self.shards.iter().flat_map(|shard| &shard.nodes);
         let nodes = nodes.filter(|node| node.state != NodeHealth::DiskFull);
-        let all: Vec<_> =
-            nodes.filter_map(|node| Some(format!("{} {}", node.name, node.problem.as_ref()?))).collect();
+        let all: Vec<_> = nodes
+            .filter_map(|node| {
+                let inferred = node.problem.as_ref()?;
+                Some(format!(
+                    "{} {}",
+                    node.name,
+                    self.diagnostics.busy_nodes.get(&node.name).unwrap_or(inferred)
+                ))
+            })
+            .collect();
         let shown = all.iter().take(SHOWN).cloned().collect::<Vec<_>>().join("; ");
         match all.len().saturating_sub(SHOWN) {
             _ if all.is_empty() => None,
@@ -228,12 +319,8 @@ impl Facts<'_> {
         let follows =
             |shard: &&ShardPlan| shard.config.as_ref().is_some_and(|config| config.source.is_some());
         let shard = self.plan.shards.iter().find(follows)?;
-        let (reason, message) = match &shard.step {
-            Step::Wait(reason) | Step::Do(_, reason) => (reason.code(), reason.to_string()),
-            Step::Nothing => return None,
-        };
-        let (reason, message) = (reason.to_owned(), format!("shard {}: {message}", shard.index));
-        Some(Condition { kind: ConditionKind::Adopting, status: true, reason, message })
+        let (reason, message) = self.diagnostics.describe_step(shard)?;
+        Some(Condition::new(ConditionType::Adopting, true, reason, message))
     }
 
     fn durable(&self) -> Option<Condition> {
@@ -260,7 +347,7 @@ impl Facts<'_> {
             }
         };
         let status = short.is_empty();
-        Some(Condition { kind: ConditionKind::Durable, status, reason: reason.to_owned(), message })
+        Some(Condition { kind: ConditionType::Durable, status, reason: reason.to_owned(), message })
     }
 }
 
@@ -332,5 +419,5 @@ fn up_to_date(spec: &ClusterSpec, observed: &Observed) -> Condition {
         ("OutdatedNodes", text)
     };
     let status = outdated.is_empty();
-    Condition { kind: ConditionKind::UpToDate, status, reason: reason.to_owned(), message }
+    Condition { kind: ConditionType::UpToDate, status, reason: reason.to_owned(), message }
 }

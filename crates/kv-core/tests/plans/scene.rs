@@ -37,8 +37,8 @@ use kv_core::load::SlotLoads;
 use kv_core::opinion::{Opinion, Trouble};
 use kv_core::plan::check::check;
 use kv_core::plan::{
-    Action, Memory, NodeObserved, Observed, Plan, Presence, ShardObserved, Site, Step, Template, Vote, plan,
-    status,
+    Action, Diagnostics, Memory, NodeObserved, Observed, Plan, Presence, ShardObserved, Site, Step, Template,
+    Vote, assess, plan,
 };
 use kv_core::progress::Progress;
 use kv_core::quorum::{Acknowledge, Electorate};
@@ -205,7 +205,7 @@ impl Scene {
         let founded = plan.shards.iter().filter(|shard| shard.config.is_some()).map(|shard| shard.index);
         self.memory.founded.extend(founded);
         let text = if std::mem::take(&mut self.show_status) {
-            show::status(&status(&self.spec, &self.observed, &plan, &self.memory, &[]))
+            show::status(&assess(&self.spec, &self.observed, &plan, &self.memory, &Diagnostics::default()))
         } else {
             show::plan(&plan)
         };

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use kv_core::control::Consent;
 use kv_core::id::NodeId;
-use kv_core::plan::{Action, ClusterStatus, NodeHealth, Plan, ShardPlan, Step};
+use kv_core::plan::{Action, Assessment, NodeHealth, Plan, ShardPlan, Step};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
 use kv_core::slot::SlotSet;
@@ -124,10 +124,11 @@ fn action(action: &Action) -> String {
     }
 }
 
-pub fn status(status: &ClusterStatus) -> String {
+pub fn status(assessment: &Assessment) -> String {
+    let status = &assessment.overview;
     let mut text =
         format!("{}/{} nodes, {} masters\n", status.ready_nodes, status.total_nodes, status.masters);
-    for condition in &status.conditions {
+    for condition in assessment.conditions() {
         let (kind, holds) = (condition.kind, condition.status);
         writeln!(text, "{kind:?} {holds} {}: {}", condition.reason, condition.message).expect("a text");
     }

@@ -13,7 +13,7 @@ use tokio::time::interval;
 use super::Failure;
 use super::output::LocalPublisher;
 use crate::crd::{self, Access, KvCluster, KvClusterSpec, Retention};
-use crate::engine::{Event, PASSWORD, Publisher, Wanted};
+use crate::engine::{Event, PASSWORD, StatusSink, Wanted};
 use crate::force::Force;
 use crate::provider::local::launch::{Launch, RESTARTED};
 use crate::provider::local::layout::Layout;

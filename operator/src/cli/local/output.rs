@@ -10,7 +10,7 @@ use super::super::overview::{Watched, overview};
 use super::super::screen::Screen;
 use super::processes::{ProcessRow, node_columns, processes};
 use crate::crd::{KvCluster, KvClusterStatus, ProxyStatus, State};
-use crate::engine::{Event, Hook, Publisher, StatusUpdate, resource_status};
+use crate::engine::{Event, Hook, StatusReport, StatusSink, build_status};
 use crate::provider::local::admit::now;
 use crate::provider::local::layout::{Layout, LayoutError, Settings, StatusFile};
 use crate::provider::local::{node_name, proxy};
@@ -60,13 +60,13 @@ impl LocalPublisher {
     }
 }
 
-impl Publisher for LocalPublisher {
+impl StatusSink for LocalPublisher {
     type Error = LayoutError;
 
-    async fn status(&self, update: &StatusUpdate) -> Result<(), LayoutError> {
+    async fn status(&self, update: &StatusReport) -> Result<(), LayoutError> {
         let mut cluster = self.cluster.borrow().clone();
         let before = self.layout.load_status().ok().flatten();
-        let status = resource_status(&cluster, before.as_ref().map(|file| &file.status), update, now());
+        let status = build_status(&cluster, before.as_ref().map(|file| &file.status), update, now());
         let saved = self.save(before.as_ref(), &status);
         let ready = status.state == Some(State::Ready);
         cluster.status = Some(status);

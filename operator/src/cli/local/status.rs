@@ -1,10 +1,11 @@
 //! `kv-operator local status`.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use kv_core::id::ClusterUid;
 use kv_core::opinion::Trouble;
-use kv_core::plan::{ClusterStatus, Memory, Observed, Plan, Presence, Problem, Step};
+use kv_core::plan::{Diagnostics, Memory, Observed, Plan, Presence, Problem, Step, assess};
 
 use super::super::overview::{Watched, overview};
 use super::super::show::Format;
@@ -14,12 +15,11 @@ use super::output::all_processes;
 use super::processes::{node_columns, proxy_process};
 use crate::crd::{KvCluster, KvClusterStatus, RESTORED};
 use crate::engine::dialer::Dialer;
-use crate::engine::{Identity, StatusUpdate, look_at_proxies, look_by, name_failure, resource_status};
+use crate::engine::{Identity, StatusReport, build_status, look_at_proxies, look_by};
 use crate::provider::Sighting;
 use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::ports::DEFAULT_BASE;
-use crate::provider::local::tls;
-use crate::provider::local::{admit, proxy, sight_processes};
+use crate::provider::local::{admit, proxy, sight_processes, tls};
 use crate::quote::quoted_path;
 
 /// Prints the cluster's status.
@@ -93,18 +93,27 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
         let memory = Memory { founded, ..Memory::default() };
         let plan = kv_core::plan::plan(&spec, &observed);
         let problem = not_running(layout, &sighting);
-        let mut status = kv_core::plan::status(&spec, &observed, &plan, &memory, problem.as_slice());
+        let mut diagnostics = Diagnostics { problems: problem.as_slice().to_vec(), ..Diagnostics::default() };
         if holder.is_some() && is_full(layout) {
-            without_votes(layout, &plan, &mut status);
+            diagnostics.step_errors = vote_errors(layout, &plan);
         }
+        let nodes = assess(&spec, &observed, &plan, &memory, &diagnostics);
         let generation = cluster.metadata.generation.unwrap_or_default();
         let failovers = layout.load_failovers()?;
         let before = written.as_ref().and_then(|file| file.status.target_shards);
         let shards = before.unwrap_or(spec.shards);
-        let update =
-            StatusUpdate { generation, status, shards, failovers, moved: None, moves: Vec::new(), proxy };
+        let update = StatusReport {
+            generation,
+            conditions: nodes.conditions(),
+            overview: nodes.overview,
+            shards,
+            failovers,
+            moved: None,
+            moves: Vec::new(),
+            proxy,
+        };
         let before = written.as_ref().map(|file| &file.status);
-        let mut status = resource_status(&cluster, before, &update, admit::now());
+        let mut status = build_status(&cluster, before, &update, admit::now());
         // Only the engine knows the progress of a restore. The planner would mistake it for an adoption.
         if let Some(restored) =
             before.into_iter().flat_map(|old| &old.conditions).find(|one| one.type_ == RESTORED)
@@ -136,17 +145,14 @@ fn is_full(layout: &Layout) -> bool {
     rustix::fs::statvfs(layout.dir()).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < NEEDED)
 }
 
-/// Marks the steps that need the operator's vote as blocked by the full disk.
-fn without_votes(layout: &Layout, plan: &Plan, status: &mut ClusterStatus) {
+/// The errors of the steps that need the operator's vote while its disk is full, by shard.
+fn vote_errors(layout: &Layout, plan: &Plan) -> BTreeMap<u16, String> {
     let error = format!(
         "the operator cannot store its vote; free space on the disk that holds {}",
         quoted_path(layout.dir())
     );
-    for shard in plan.shards.iter().filter(|shard| shard.needs_vote) {
-        if let Step::Do(_, reason) = &shard.step {
-            name_failure(status, shard.index, reason, &error);
-        }
-    }
+    let blocked = plan.shards.iter().filter(|shard| shard.needs_vote && matches!(shard.step, Step::Do(..)));
+    blocked.map(|shard| (shard.index, error.clone())).collect()
 }
 
 /// Treats unresponsive nodes as down. A single probe cannot tell how long they have been unresponsive, but

@@ -16,7 +16,7 @@ use super::follow::{Follower, in_force, launch, retains, wanted};
 use super::output::{LocalPublisher, all_processes, loses_data};
 use super::{Failure, UpArgs};
 use crate::crd::{KvCluster, KvClusterStatus};
-use crate::engine::{Engine, Event, Hook, Identity, Publisher, Wanted};
+use crate::engine::{Engine, Event, Hook, Identity, StatusSink, Wanted};
 use crate::provider::local::launch::find_program;
 use crate::provider::local::layout::{Layout, Settings};
 use crate::provider::local::ports::{DEFAULT_BASE, Ports};
@@ -112,7 +112,7 @@ impl Running {
             LocalPublisher::new(&self.layout, &self.settings, applied, &self.screen, hook)
         };
         let (provider, wake) = (Arc::clone(&self.provider), Arc::clone(&self.wake));
-        let engine = Engine::new(identity, provider, publisher(), wake, Some(before));
+        let engine = Engine::with_sink(identity, provider, publisher(), wake, Some(before));
         let teller = publisher();
         let follower = Follower {
             layout: &self.layout,

@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kv_core::backup::orders::Progress;
-use kv_core::plan::{ClusterStatus, Condition, ConditionKind, Observed, Plan, Problem};
+use kv_core::condition::Condition;
+use kv_core::plan::{Observed, Plan, Problem};
 use tokio::time::Instant;
 
 pub(crate) use self::attendant::client as backup_client;
@@ -28,12 +29,12 @@ use self::restorable::Restorable;
 pub(crate) use self::restorable::{BACKUP_NOT_RUNNING, hindrance};
 use self::restore::{Phase, Restoring};
 pub(crate) use self::restored::RESTORE_FAILS;
-use self::restored::Restored;
+pub(super) use self::restored::Restored;
 use self::sites::InSync;
 use super::jobs::Job;
-use super::turns::Turn;
+use super::transitions::Transition;
 use super::{Engine, Wanted};
-use crate::crd::{KvClusterStatus, RESTORABLE, RESTORED, SITES_IN_SYNC, WantedState};
+use crate::crd::{KvClusterStatus, WantedState};
 use crate::lifecycle::Lifecycle;
 use crate::provider::backup::{Archiving, PROGRAM};
 use crate::provider::{Annotations, Login, Provider};
@@ -54,42 +55,12 @@ pub(crate) fn percent(progress: Progress) -> u64 {
     progress.done_bytes.saturating_mul(20).checked_div(progress.total_bytes).unwrap_or(0).min(20) * 5
 }
 
-/// The contents of a condition.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Verdict {
-    holds: bool,
-    reason: String,
-    message: String,
-}
-
-impl Verdict {
-    fn new(holds: bool, reason: &str, message: String) -> Self {
-        Self { holds, reason: reason.to_owned(), message }
-    }
-
-    /// Adding a variant to [`ConditionKind`] would be a breaking change, so the type is encoded as a prefix
-    /// of the reason. [`type_and_reason`] decodes it.
-    fn condition(&self, type_: &str) -> Condition {
-        let (reason, message) = (format!("{type_}/{}", self.reason), self.message.clone());
-        Condition { kind: ConditionKind::Adopting, status: self.holds, reason, message }
-    }
-}
-
-/// Decodes the type and reason of a Restorable, Restored or SitesInSync condition. Returns `None` for other
-/// conditions.
-pub(super) fn type_and_reason(condition: &Condition) -> Option<(&str, &str)> {
-    condition
-        .reason
-        .split_once('/')
-        .filter(|(type_, _)| [RESTORABLE, RESTORED, SITES_IN_SYNC].contains(type_))
-}
-
 /// The backup, restore and site results to report in the status.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    restorable: Option<Verdict>,
+    restorable: Option<Condition>,
     restored: Option<Restored>,
-    in_sync: Option<Verdict>,
+    in_sync: Option<Condition>,
 }
 
 impl Findings {
@@ -98,15 +69,14 @@ impl Findings {
         self.restored.as_ref()?.problem.clone()
     }
 
-    /// Adjusts the planner's conditions while a restore is in progress.
-    pub fn explain(&self, status: &mut ClusterStatus) {
-        self.restored.iter().for_each(|restored| restored.explain(status));
+    /// The restore, unless it has finished.
+    pub fn unfinished_restore(&self) -> Option<&Restored> {
+        self.restored.as_ref().filter(|restored| !restored.condition.status)
     }
 
     pub fn conditions(&self) -> impl Iterator<Item = Condition> {
-        let restored = self.restored.iter().map(|restored| restored.verdict.condition(RESTORED));
-        let in_sync = self.in_sync.iter().map(|verdict| verdict.condition(SITES_IN_SYNC));
-        restored.chain(self.restorable.iter().map(|verdict| verdict.condition(RESTORABLE))).chain(in_sync)
+        let restored = self.restored.iter().map(|restored| &restored.condition);
+        restored.chain(&self.restorable).chain(&self.in_sync).cloned()
     }
 }
 
@@ -213,16 +183,16 @@ impl<P: Provider + 'static> Engine<P> {
             None => self.backups.restorable = Restorable::default(),
             Some(_) if self.is_restoring() => findings.restorable = Some(Restorable::awaiting_restore()),
             Some(stream) => {
-                let (verdict, events) = self.backups.restorable.look(&heard, stream);
-                findings.restorable = Some(verdict);
+                let (condition, events) = self.backups.restorable.look(&heard, stream);
+                findings.restorable = Some(condition);
                 self.tell(events);
             }
         }
         match self.backups.asked.sites.as_ref().filter(|_| is_awake) {
             None => self.backups.in_sync = InSync::default(),
             Some(sites) => {
-                let (verdict, events) = self.backups.in_sync.look(&heard, sites);
-                findings.in_sync = Some(verdict);
+                let (condition, events) = self.backups.in_sync.look(&heard, sites);
+                findings.in_sync = Some(condition);
                 self.tell(events);
             }
         }
@@ -243,7 +213,7 @@ impl<P: Provider + 'static> Engine<P> {
             let waits = state != WantedState::Running && restoring.phase == Phase::Loading;
             if let Some(restored) = findings.restored.as_mut().filter(|_| waits) {
                 restored
-                    .verdict
+                    .condition
                     .message
                     .push_str("; the restore can only finish while spec.state is Running");
             }
@@ -291,8 +261,8 @@ impl<P: Provider + 'static> Engine<P> {
         }
     }
 
-    fn tell(&self, events: impl IntoIterator<Item = Turn>) {
-        for Turn { warning, reason, message } in events {
+    fn tell(&self, events: impl IntoIterator<Item = Transition>) {
+        for Transition { warning, reason, message } in events {
             self.reporter.event(None, warning, &reason, message);
         }
     }

@@ -1,11 +1,12 @@
 //! Computes the Restorable condition and the events for backups and drills, without I/O.
 
 use kv_core::backup::orders::{Problem, Report};
+use kv_core::condition::{Condition, ConditionType};
 
 use super::attendant::Heard;
-use super::{Verdict, moment, percent};
+use super::{moment, percent};
 use crate::crd::{KvClusterStatus, RESTORABLE, Stream};
-use crate::engine::turns::Turn;
+use crate::engine::transitions::Transition;
 
 /// Reason used when `kv-backup` is not running or not responding.
 pub(crate) const BACKUP_NOT_RUNNING: &str = "BackupNotRunning";
@@ -30,7 +31,7 @@ pub(crate) fn hindrance(report: &Report) -> Option<&Problem> {
 /// The most recently reported state.
 #[derive(Debug, Default)]
 pub(super) struct Restorable {
-    verdict: Option<Verdict>,
+    condition: Option<Condition>,
     /// The last report that listed the store's contents.
     report: Option<Box<Report>>,
 }
@@ -40,62 +41,83 @@ impl Restorable {
     pub fn of(before: Option<&KvClusterStatus>) -> Self {
         let found =
             before.into_iter().flat_map(|status| &status.conditions).find(|one| one.type_ == RESTORABLE);
-        let verdict = found.map(|one| Verdict::new(one.status == "True", &one.reason, one.message.clone()));
-        Self { verdict, report: None }
+        let condition = found.map(|one| {
+            Condition::new(ConditionType::Restorable, one.status == "True", &one.reason, one.message.clone())
+        });
+        Self { condition, report: None }
     }
 
     /// The condition while a restore is under way.
-    pub fn awaiting_restore() -> Verdict {
-        Verdict::new(false, NO_BACKUP, "the first backup starts when the restore has finished".to_owned())
+    pub fn awaiting_restore() -> Condition {
+        Condition::new(
+            ConditionType::Restorable,
+            false,
+            NO_BACKUP,
+            "the first backup starts when the restore has finished".to_owned(),
+        )
     }
 
     /// Processes the latest result from `kv-backup`. Returns the condition and any events.
-    pub fn look(&mut self, heard: &Heard, stream: Stream) -> (Verdict, Vec<Turn>) {
+    pub fn look(&mut self, heard: &Heard, stream: Stream) -> (Condition, Vec<Transition>) {
         let (found, mut events) = match heard {
             Heard::Nothing => (None, Vec::new()),
-            Heard::Fault(why) => (Some(Verdict::new(false, BACKUP_NOT_RUNNING, why.clone())), Vec::new()),
+            Heard::Fault(why) => (
+                Some(Condition::new(ConditionType::Restorable, false, BACKUP_NOT_RUNNING, why.clone())),
+                Vec::new(),
+            ),
             Heard::Report(report) => (judge(report, stream), self.news(report)),
         };
-        let starting = || Verdict::new(false, NO_BACKUP, "the first backup is about to begin".to_owned());
-        let now = found.or_else(|| self.verdict.clone()).unwrap_or_else(starting);
-        let fault = |verdict: &Verdict| {
-            Some(verdict.reason.clone()).filter(|reason| !verdict.holds && reason != NO_BACKUP)
+        let starting = || {
+            Condition::new(
+                ConditionType::Restorable,
+                false,
+                NO_BACKUP,
+                "the first backup is about to begin".to_owned(),
+            )
         };
-        match (self.verdict.replace(now.clone()).as_ref().and_then(fault), fault(&now)) {
+        let now = found.or_else(|| self.condition.clone()).unwrap_or_else(starting);
+        let fault = |condition: &Condition| {
+            Some(condition.reason.clone()).filter(|reason| !condition.status && reason != NO_BACKUP)
+        };
+        match (self.condition.replace(now.clone()).as_ref().and_then(fault), fault(&now)) {
             (before, Some(reason)) if before.as_ref() != Some(&reason) => {
-                events.push(turn(true, &reason, now.message.clone()))
+                events.push(transition(true, &reason, now.message.clone()))
             }
-            (Some(_), None) if now.holds => events.push(turn(false, RESTORABLE, now.message.clone())),
+            (Some(_), None) if now.status => events.push(transition(false, RESTORABLE, now.message.clone())),
             _ => {}
         }
         (now, events)
     }
 
     /// The events for what has happened since the last report.
-    fn news(&mut self, report: &Report) -> Vec<Turn> {
+    fn news(&mut self, report: &Report) -> Vec<Transition> {
         let Some(contents) = &report.archive else { return Vec::new() };
         let Some(before) = self.report.replace(Box::new(report.clone())) else { return Vec::new() };
         let made = contents.backups.last().filter(|_| before.archive != report.archive).map(|backup| {
             let (name, keys, time) = (&backup.name, backup.keys, moment(backup.time_ms));
-            turn(false, "BackupCompleted", format!("backup {name} is complete: {keys} keys, as of {time}"))
+            transition(
+                false,
+                "BackupCompleted",
+                format!("backup {name} is complete: {keys} keys, as of {time}"),
+            )
         });
         let drill =
             report.drill.as_ref().filter(|drill| drill.problem.is_none() && before.drill != report.drill);
         let passed = drill.map(|drill| {
-            turn(false, "DrillPassed", format!("a drill restored and verified {} keys", drill.keys))
+            transition(false, "DrillPassed", format!("a drill restored and verified {} keys", drill.keys))
         });
         let kept = report.problems.get(RETENTION).filter(|_| !before.problems.contains_key(RETENTION));
-        let kept = kept.map(|problem| turn(true, "RetentionFailed", problem.message.clone()));
+        let kept = kept.map(|problem| transition(true, "RetentionFailed", problem.message.clone()));
         made.into_iter().chain(passed).chain(kept).collect()
     }
 }
 
-fn turn(warning: bool, reason: &str, message: String) -> Turn {
-    Turn { warning, reason: reason.to_owned(), message }
+fn transition(warning: bool, reason: &str, message: String) -> Transition {
+    Transition { warning, reason: reason.to_owned(), message }
 }
 
 /// The condition for a report; `None` while the store is being read.
-fn judge(report: &Report, stream: Stream) -> Option<Verdict> {
+fn judge(report: &Report, stream: Stream) -> Option<Condition> {
     let newest = report.archive.as_ref().map(|contents| contents.backups.last());
     let passed = report.drill.as_ref().and_then(|drill| drill.passed_ms);
     let failed =
@@ -129,5 +151,10 @@ fn judge(report: &Report, stream: Stream) -> Option<Verdict> {
             .get(RETENTION)
             .map(|problem| format!("cannot delete old backups: {}", problem.message)),
     ];
-    Some(Verdict::new(holds, reason, parts.into_iter().flatten().collect::<Vec<_>>().join("; ")))
+    Some(Condition::new(
+        ConditionType::Restorable,
+        holds,
+        reason,
+        parts.into_iter().flatten().collect::<Vec<_>>().join("; "),
+    ))
 }

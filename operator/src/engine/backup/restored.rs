@@ -1,15 +1,16 @@
-//! Computes the Restored condition, the restore events and their effect on other conditions, without I/O.
+//! Computes the Restored condition and the restore events, without I/O.
 
+use kv_core::condition::{Condition, ConditionType};
 use kv_core::control::LinkState;
-use kv_core::plan::{ClusterStatus, ConditionKind, Observed, Plan, Problem};
+use kv_core::plan::{Observed, Plan, Problem};
 
 use super::attendant::Heard;
 use super::restorable::BACKUP_NOT_RUNNING;
 use super::restore::{Phase, Restoring, reports, without_advice};
-use super::{PROGRAM, Verdict, moment, percent};
+use super::{PROGRAM, moment, percent};
 use crate::crd::HAS_DATA;
 use crate::engine::sight::SILENT_MS;
-use crate::engine::turns::Turn;
+use crate::engine::transitions::Transition;
 use crate::restore::{Record, Stage};
 
 /// Reason of the Degraded condition while a restore is failing.
@@ -21,18 +22,18 @@ const REFUSAL: &str = "spec.restore was not applied because the nodes already ha
 
 /// The reported state of a restore.
 #[derive(Clone, Debug)]
-pub(super) struct Restored {
-    pub verdict: Verdict,
+pub(in crate::engine) struct Restored {
+    pub condition: Condition,
     /// The failure that makes the cluster Degraded.
     pub problem: Option<Problem>,
     /// Whether to append the planner's explanation of why shards are not bootstrapped yet.
-    awaits_nodes: bool,
+    pub awaits_nodes: bool,
 }
 
 impl Restored {
     /// Returns `None` if no restore is specified or in progress. `is_overdue` is true once the masters have
     /// had time to connect.
-    pub fn of(
+    pub(super) fn of(
         restoring: &Restoring,
         heard: &Heard,
         is_overdue: bool,
@@ -74,7 +75,8 @@ impl Restored {
             message
                 .push_str("; the restored key groups remain in effect and should be added to spec.keyGroups");
         }
-        let mut verdict = Verdict::new(restoring.phase == Phase::Finished, reason, message);
+        let mut condition =
+            Condition::new(ConditionType::Restored, restoring.phase == Phase::Finished, reason, message);
         let fault = match heard {
             _ if restoring.under_way().is_none() => None,
             Heard::Fault(why) => Some((BACKUP_NOT_RUNNING.to_owned(), why.clone())),
@@ -86,34 +88,14 @@ impl Restored {
         let mut problem = (restoring.phase == Phase::Refused)
             .then(|| Problem { reason: HAS_DATA.to_owned(), message: REFUSAL.to_owned() });
         if let Some((reason, why)) = fault {
-            verdict.message = format!("the restore failed and is being retried: {why}");
-            verdict.reason = reason;
-            problem = Some(Problem { reason: RESTORE_FAILS.to_owned(), message: verdict.message.clone() });
+            condition.message = format!("the restore failed and is being retried: {why}");
+            condition.reason = reason;
+            problem = Some(Problem { reason: RESTORE_FAILS.to_owned(), message: condition.message.clone() });
         }
         let is_unfounded = plan.shards.iter().any(|shard| shard.config.is_none());
         let awaits_nodes =
-            is_unfounded && ["ReadingBackup", "LoadingData"].contains(&verdict.reason.as_str());
-        Some(Self { verdict, problem, awaits_nodes })
-    }
-
-    /// Keeps Ready false until the restore has finished, and replaces the planner's messages about a source
-    /// with the restore's.
-    pub fn explain(&self, status: &mut ClusterStatus) {
-        let Verdict { holds: false, reason, message } = &self.verdict else { return };
-        status.conditions.retain(|one| one.kind != ConditionKind::Adopting);
-        for condition in &mut status.conditions {
-            condition.status = match condition.kind {
-                ConditionKind::Ready => false,
-                ConditionKind::Progressing if reason != HAS_DATA => true,
-                _ => continue,
-            };
-            reason.clone_into(&mut condition.reason);
-            condition.message =
-                if self.awaits_nodes { format!("{message}; {}", condition.message) } else { message.clone() };
-        }
-        for source in status.shards.iter_mut().filter_map(|shard| shard.source.as_mut()) {
-            (source.address, source.lag_bytes, source.problem) = (PROGRAM.to_owned(), None, None);
-        }
+            is_unfounded && ["ReadingBackup", "LoadingData"].contains(&condition.reason.as_str());
+        Some(Self { condition, problem, awaits_nodes })
     }
 }
 
@@ -137,7 +119,7 @@ fn describe(record: &Record) -> String {
 }
 
 /// The event for the transition from `before` to `record`, if any.
-pub(super) fn event(before: Option<&Record>, record: &Record) -> Option<Turn> {
+pub(super) fn event(before: Option<&Record>, record: &Record) -> Option<Transition> {
     let (reason, message) = match record.stage {
         Stage::Loading if before.is_none_or(|before| before.origin != record.origin) => {
             ("Restoring", format!("restoring {}", describe(record)))
@@ -147,5 +129,5 @@ pub(super) fn event(before: Option<&Record>, record: &Record) -> Option<Turn> {
         }
         _ => return None,
     };
-    Some(Turn { warning: false, reason: reason.to_owned(), message })
+    Some(Transition { warning: false, reason: reason.to_owned(), message })
 }

@@ -1,13 +1,14 @@
 //! Computes the SitesInSync condition and the cross-site replication events, without I/O.
 
+use kv_core::condition::{Condition, ConditionType};
 use kv_core::sites::{
     Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, Mode, PeerReport, SiteReport, SiteRole, Stage,
 };
 
 use super::attendant::Heard;
-use super::{Verdict, moment};
+use super::moment;
 use crate::crd::{KvClusterStatus, SITES_IN_SYNC, Sites};
-use crate::engine::turns::Turn;
+use crate::engine::transitions::Transition;
 
 const CONNECTING: &str = "Connecting";
 const COPYING: &str = "Copying";
@@ -41,7 +42,7 @@ pub(super) fn gist(report: &SiteReport) -> SiteReport {
 /// The most recently reported state.
 #[derive(Debug, Default)]
 pub(super) struct InSync {
-    verdict: Option<Verdict>,
+    condition: Option<Condition>,
     /// The stage of the last report; `None` before the first.
     stage: Option<Option<Stage>>,
 }
@@ -52,26 +53,40 @@ impl InSync {
         let found =
             before.into_iter().flat_map(|status| &status.conditions).find(|one| one.type_ == SITES_IN_SYNC);
         Self {
-            verdict: found.map(|one| Verdict::new(one.status == "True", &one.reason, one.message.clone())),
+            condition: found.map(|one| {
+                Condition::new(
+                    ConditionType::SitesInSync,
+                    one.status == "True",
+                    &one.reason,
+                    one.message.clone(),
+                )
+            }),
             stage: None,
         }
     }
 
     /// Processes the latest result from `kv-backup`. Returns the condition and any events.
-    pub fn look(&mut self, heard: &Heard, sites: &Sites) -> (Verdict, Vec<Turn>) {
+    pub fn look(&mut self, heard: &Heard, sites: &Sites) -> (Condition, Vec<Transition>) {
         let report = if let Heard::Report(report) = heard { report.sites.as_ref() } else { None };
         let now = match (report, heard) {
             (Some(report), _) if sites.mode == Mode::ActiveActive => judge_active(report, sites),
             (Some(report), _) => judge(report, sites),
-            (None, Heard::Fault(why)) => Verdict::new(false, "LinkNotRunning", why.clone()),
-            (None, _) => self.verdict.clone().unwrap_or_else(|| {
-                Verdict::new(false, CONNECTING, "the cross-site replicator is starting".to_owned())
+            (None, Heard::Fault(why)) => {
+                Condition::new(ConditionType::SitesInSync, false, "LinkNotRunning", why.clone())
+            }
+            (None, _) => self.condition.clone().unwrap_or_else(|| {
+                Condition::new(
+                    ConditionType::SitesInSync,
+                    false,
+                    CONNECTING,
+                    "the cross-site replicator is starting".to_owned(),
+                )
             }),
         };
-        let before = self.verdict.replace(now.clone());
+        let before = self.condition.replace(now.clone());
         let mut events = Vec::new();
         let mut tell = |warning, reason: &str, message| {
-            events.push(Turn { warning, reason: reason.to_owned(), message })
+            events.push(Transition { warning, reason: reason.to_owned(), message })
         };
         if let Some(report) = report {
             let was = self.stage.replace(report.stage.clone());
@@ -86,8 +101,8 @@ impl InSync {
                 }
             }
         }
-        let is_fault = !now.holds && ![CONNECTING, COPYING, SWITCHING_OVER].contains(&now.reason.as_str());
-        if before.is_none_or(|before| before.reason != now.reason) && (is_fault || now.holds) {
+        let is_fault = !now.status && ![CONNECTING, COPYING, SWITCHING_OVER].contains(&now.reason.as_str());
+        if before.is_none_or(|before| before.reason != now.reason) && (is_fault || now.status) {
             tell(is_fault, if is_fault { &now.reason } else { SITES_IN_SYNC }, now.message.clone());
         }
         (now, events)
@@ -139,7 +154,7 @@ fn lag(lag_ms: u64) -> String {
     }
 }
 
-fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
+fn judge(report: &SiteReport, sites: &Sites) -> Condition {
     let peer = sites.peers.first().map_or("", |peer| &peer.name);
     let stage = report.stage.as_ref();
     let is = |role| stage.is_some_and(|stage| stage.role == role);
@@ -201,12 +216,12 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
     let lag = report.lag_ms.map(|lag_ms| format!("the standby lags {}", lag(lag_ms)));
     let parts = [cause, stage.map(|stage| role(stage, sites)), lag, force];
     let parts: Vec<_> = parts.into_iter().flatten().chain(receipts(report).map(|(_, text)| text)).collect();
-    Verdict::new(holds, reason, parts.join("; "))
+    Condition::new(ConditionType::SitesInSync, holds, reason, parts.join("; "))
 }
 
 /// The condition for an active-active site. It covers incoming replication only; the peers report the other
 /// direction.
-fn judge_active(report: &SiteReport, sites: &Sites) -> Verdict {
+fn judge_active(report: &SiteReport, sites: &Sites) -> Condition {
     let unknown = PeerReport::default();
     let peers =
         || sites.peers.iter().map(|peer| (&peer.name, report.peers.get(&peer.name).unwrap_or(&unknown)));
@@ -234,7 +249,7 @@ fn judge_active(report: &SiteReport, sites: &Sites) -> Verdict {
         }
     }));
     parts.extend(sites.peers.is_empty().then(|| "it has no peers".to_owned()));
-    Verdict::new(problems.is_empty() && far.is_none(), reason, parts.join("; "))
+    Condition::new(ConditionType::SitesInSync, problems.is_empty() && far.is_none(), reason, parts.join("; "))
 }
 
 #[cfg(test)]
@@ -264,15 +279,15 @@ mod tests {
     #[test]
     fn the_condition_has_role_lag_and_remedy() {
         assert_eq!(standby(100), standby(1900));
-        let verdict = judge(&standby(300), &sites("eu"));
+        let condition = judge(&standby(300), &sites("eu"));
         assert_eq!(
-            verdict.message,
+            condition.message,
             "this site (us) is the standby in site epoch 1; the standby lags by less than 2 s"
         );
         let reasons =
             [(standby(4999), "eu"), (standby(5000), "eu"), (standby(0), "us")].map(|(report, primary)| {
-                let verdict = judge(&report, &sites(primary));
-                (verdict.holds, verdict.reason)
+                let condition = judge(&report, &sites(primary));
+                (condition.status, condition.reason)
             });
         assert_eq!(
             reasons,
@@ -305,9 +320,9 @@ mod tests {
             (None, 5, None, "Copying", "up to 1024 slots of ap left to merge"),
             (Some(45_000), 0, problem, "PeerUnreachable", "behind ap by more than 30 s"),
         ] {
-            let verdict = judged(PeerReport { lag_ms, slots_to_copy, problem });
-            assert_eq!((verdict.holds, verdict.reason.as_str()), (reason == "InSync", reason));
-            assert!(verdict.message.ends_with(end), "{}", verdict.message);
+            let condition = judged(PeerReport { lag_ms, slots_to_copy, problem });
+            assert_eq!((condition.status, condition.reason.as_str()), (reason == "InSync", reason));
+            assert!(condition.message.ends_with(end), "{}", condition.message);
         }
     }
 
@@ -317,10 +332,10 @@ mod tests {
         sites.force_epoch = Some(2);
         let problem = Some(Problem { reason: "PeerUnreachable".into(), message: "gone".into() });
         for (problem, reason) in [(None, "ForceWaits"), (problem, "PeerUnreachable")] {
-            let verdict = judge(&SiteReport { problem, ..standby(0) }, &sites);
-            assert_eq!(verdict.reason, reason);
+            let condition = judge(&SiteReport { problem, ..standby(0) }, &sites);
+            assert_eq!(condition.reason, reason);
             assert!(
-                verdict.message.ends_with("forceEpoch takes effect once eu has been unreachable for 20 s")
+                condition.message.ends_with("forceEpoch takes effect once eu has been unreachable for 20 s")
             );
         }
     }

@@ -5,7 +5,7 @@ use kv_core::backup::orders::{self, Contents, Drill, Origin, Report, RestoreRepo
 use kv_core::control::{DataState, Link, NodeReport};
 use kv_core::id::Epoch;
 use kv_core::key_groups::{KeyGroups, protocol};
-use kv_core::plan::{Action, GroupsPlan, Memory, Step, plan, status};
+use kv_core::plan::{Action, Diagnostics, GroupsPlan, Memory, Step, assess, plan};
 use kv_core::source::Following;
 use kv_core::spec::ClusterSpec;
 use serde_json::json;
@@ -13,6 +13,7 @@ use serde_json::json;
 use super::attendant::{gist, orders};
 use super::*;
 use crate::crd::{Restore, Stream};
+use crate::engine::conditions::Inputs;
 use crate::engine::next_pass::tests::shard;
 use crate::testing::cluster;
 
@@ -92,10 +93,10 @@ fn restorable_tells_of_each_fault_once() {
         (heard(drilled(None, Some(2))), true, "DrillPassed", &["DrillPassed", "Restorable"]),
         (Heard::Fault("gone".into()), false, "BackupNotRunning", &["BackupNotRunning"]),
     ] {
-        let (verdict, told) = restorable.look(&heard, Stream::Continuous);
+        let (condition, told) = restorable.look(&heard, Stream::Continuous);
         let told: Vec<_> = told.iter().map(|turn| turn.reason.as_str()).collect();
         assert_eq!(
-            (verdict.holds, verdict.reason.as_str(), told.as_slice()),
+            (condition.status, condition.reason.as_str(), told.as_slice()),
             (holds, reason, events),
             "{heard:?}"
         );
@@ -198,9 +199,10 @@ fn a_restore_takes_each_step_only_after_it_is_recorded() {
     assert_eq!(scene.stage(), Some(Stage::Loaded));
 
     let heard = Heard::Report(Box::new(Report { restore: Some(scene.report.clone()), ..Report::default() }));
-    let mut status = status(&spec, &scene.observed, &plan, &Memory::default(), &[]);
-    Restored::of(&restoring, &heard, false, &scene.observed, &plan).unwrap().explain(&mut status);
-    assert!(!status.conditions[0].status && !format!("{status:?}").contains("spec.source"), "{status:?}");
+    let nodes = assess(&spec, &scene.observed, &plan, &Memory::default(), &Diagnostics::default());
+    let restored = Restored::of(&restoring, &heard, false, &scene.observed, &plan);
+    let conditions = Inputs { restore: restored.as_ref(), ..Inputs::of(&nodes) }.while_running();
+    assert!(!conditions[0].status && !format!("{conditions:?}").contains("spec.source"), "{conditions:?}");
 
     scene.asked = asked("backup: late");
     let (restoring, spec, _) = scene.pass();

@@ -43,7 +43,7 @@ pub type Saves = BTreeMap<String, Save>;
 
 /// The progress of hibernation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(in crate::engine) enum Progress {
     /// Steps or slot migrations are still in progress.
     Settling,
     /// Writes are paused. The string describes what is pending.

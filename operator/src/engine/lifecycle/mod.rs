@@ -20,10 +20,9 @@ use kv_core::plan::{Observed, Plan, Step, Template};
 use kv_core::spec::ClusterSpec;
 use tokio::time::Instant;
 
-pub(super) use self::conditions::{Explainer, condition_type};
 use self::conditions::{Facts, Pause};
-use self::hibernation::Progress;
-pub(super) use self::hibernation::{Hibernation, Save, Saves};
+pub(super) use self::conditions::{LifecycleStatus, NODES_START, WAKING};
+pub(super) use self::hibernation::{Hibernation, Progress, Save, Saves};
 use super::Engine;
 use super::client::{ClientError, Request};
 use super::jobs::{Done, Job};

@@ -1,9 +1,9 @@
 //! Tests of deferred work, hibernation and the resulting conditions.
 
+use kv_core::condition::ConditionType;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::plan::{
-    Action, ClusterStatus, Condition, ConditionKind, Memory, NodeObserved, Presence, Problem, Reason,
-    ShardObserved, Site, plan, status,
+    Action, Diagnostics, Memory, NodeObserved, Presence, Problem, Reason, ShardObserved, Site, assess, plan,
 };
 use kv_core::shard::{Member, ShardConfig};
 use kv_core::slot::SlotSet;
@@ -12,7 +12,8 @@ use serde_json::json;
 use super::conditions::WAKING_TIME;
 use super::hibernation::PATIENCE;
 use super::*;
-use crate::engine::{StatusUpdate, resource_status};
+use crate::engine::conditions::Inputs;
+use crate::engine::{StatusReport, build_status};
 use crate::testing::cluster;
 
 /// A Monday, and a window on Saturdays.
@@ -229,16 +230,25 @@ fn nodes_without_an_append_only_file_give_up_old_snapshots_only_when_none_is_abo
     assert!(!hibernation.may_keep_snapshot(&spec, &observed, latest));
 }
 
-/// Runs the explainer. Returns the status column, the true conditions and the events, in that order.
-fn explained(explainer: &mut Explainer, observed: &Observed, problems: &[Problem], now: Instant) -> String {
+/// Advances the lifecycle. Returns the status column, the true conditions and the events, in that order.
+fn explained(
+    lifecycle: &mut LifecycleStatus,
+    observed: &Observed,
+    problems: &[Problem],
+    now: Instant,
+) -> String {
     let memory = Memory { founded: [0].into(), ..Memory::default() };
     let spec = spec("");
-    let mut status: ClusterStatus = status(&spec, observed, &plan(&spec, observed), &memory, problems);
-    let (events, conditions) = explainer.explain(&mut status, problems, now);
-    status.conditions.retain(|one| one.kind != ConditionKind::UpToDate);
-    status.conditions.extend(conditions);
-    let update = StatusUpdate { status, ..StatusUpdate::default() };
-    let status = resource_status(&cluster(""), None, &update, Timestamp::UNIX_EPOCH);
+    let diagnostics = Diagnostics { problems: problems.to_vec(), ..Diagnostics::default() };
+    let nodes = assess(&spec, observed, &plan(&spec, observed), &memory, &diagnostics);
+    let inputs = Inputs { problems, ..Inputs::of(&nodes) };
+    let events = lifecycle.advance(inputs.is_healthy(), now);
+    let mut conditions = inputs.conditions(lifecycle);
+    conditions.retain(|one| one.kind != ConditionType::UpToDate);
+    let mut overview = nodes.overview;
+    lifecycle.hide_stopped_nodes(&mut overview);
+    let update = StatusReport { conditions, overview, ..StatusReport::default() };
+    let status = build_status(&cluster(""), None, &update, Timestamp::UNIX_EPOCH);
     let shown = status.phase().map_or_else(|| format!("{:?}", status.state.unwrap()), str::to_owned);
     let holding: Vec<_> =
         status.conditions.into_iter().filter(|one| one.status == "True").map(|one| one.type_).collect();
@@ -251,7 +261,7 @@ fn a_sleep_is_neither_ready_nor_a_fault_unless_something_is_wrong() {
     let (awake, mut asleep, start) = (shard(), shard(), Instant::now());
     asleep.shards[0].nodes.clear();
     let wrong = [Problem { reason: "TlsRefused".into(), message: "expired".into() }];
-    let mut explainer = Explainer::of(None, start);
+    let mut lifecycle = LifecycleStatus::of(None, start);
     let late = start + WAKING_TIME;
     for (progress, observed, problems, now, expected) in [
         (Some(Progress::Settling), &awake, &[][..], start, "Progressing 2/2; Progressing; Hibernating"),
@@ -263,8 +273,8 @@ fn a_sleep_is_neither_ready_nor_a_fault_unless_something_is_wrong() {
         (None, &asleep, &[], late, "Degraded 0/2; Progressing Degraded; "),
         (None, &awake, &[], late, "Ready 2/2; Ready; "),
     ] {
-        explainer.facts.hibernation = progress;
-        assert_eq!(explained(&mut explainer, observed, problems, now), expected);
+        lifecycle.facts.hibernation = progress;
+        assert_eq!(explained(&mut lifecycle, observed, problems, now), expected);
     }
 }
 
@@ -273,26 +283,24 @@ fn slots_that_wait_for_the_end_of_a_hibernation_are_said_to() {
     let (mut spec, observed, now) = (spec("state: Hibernated"), shard(), Instant::now());
     hold_moves(&mut spec);
     for progress in [Progress::Settling, Progress::Saving(String::new())] {
-        let mut status = status(&spec, &observed, &plan(&spec, &observed), &Memory::default(), &[]);
-        let (kind, held) = (ConditionKind::Rebalancing, Reason::RebalancingPaused);
-        status.conditions.push(Condition {
-            kind,
-            status: false,
-            reason: held.code().into(),
-            message: held.to_string(),
-        });
-        let mut explainer = Explainer::of(None, now);
-        explainer.facts.hibernation = Some(progress);
-        explainer.explain(&mut status, &[], now);
-        let told = status.conditions.iter().find(|one| one.kind == kind).unwrap();
-        assert_eq!(told.message, "slot migration is paused until spec.state is Running");
+        let mut lifecycle = LifecycleStatus::of(None, now);
+        lifecycle.facts.hibernation = Some(progress);
+        let mut plan = plan(&spec, &observed);
+        plan.moves = vec![kv_core::rebalance::Move { from: 0, to: 1, slots: SlotSet::all() }];
+        plan.hindrance = Some(Reason::RebalancingPaused);
+        let diagnostics =
+            Diagnostics { migration_pause: lifecycle.facts.migration_pause(), ..Diagnostics::default() };
+        let nodes = assess(&spec, &observed, &plan, &Memory::default(), &diagnostics);
+        let conditions = Inputs::of(&nodes).conditions(&lifecycle);
+        let told = conditions.iter().find(|one| one.kind == ConditionType::Rebalancing).unwrap();
+        assert!(told.message.ends_with("slot migration is paused until spec.state is Running"), "{told:?}");
     }
 }
 
 #[test]
 fn a_paused_cluster_is_ready_only_while_nothing_waits() {
     let now = Instant::now();
-    let mut explainer = Explainer::of(None, now);
+    let mut lifecycle = LifecycleStatus::of(None, now);
     let waits = |waits: &[&str]| {
         Some(Pause { waits: waits.iter().map(ToString::to_string).collect(), is_busy: false })
     };
@@ -301,8 +309,8 @@ fn a_paused_cluster_is_ready_only_while_nothing_waits() {
         (waits(&["the change to spec.image"]), "Paused 2/2; Paused; "),
         (None, "Ready 2/2; Ready; Resumed"),
     ] {
-        explainer.facts.pause = pause;
-        assert_eq!(explained(&mut explainer, &shard(), &[], now), expected);
+        lifecycle.facts.pause = pause;
+        assert_eq!(explained(&mut lifecycle, &shard(), &[], now), expected);
     }
 }
 

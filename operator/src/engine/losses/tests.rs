@@ -2,10 +2,12 @@
 
 use kv_core::control::NodeState;
 use kv_core::id::ClusterUid;
-use kv_core::plan::{ClusterStatus, Memory, NodeObserved, Site, Template, plan, status};
+use kv_core::plan::{Diagnostics, Memory, NodeObserved, Site, Template, assess, plan};
 use kv_core::shard::Member;
 
 use super::*;
+use crate::engine::StatusReport;
+use crate::engine::conditions::Inputs;
 
 /// A cluster of shards with one node each, and the annotations of its KvCluster.
 struct Scene {
@@ -81,7 +83,7 @@ impl Scene {
     }
 
     /// Runs a pass. Returns the bootstrap configurations that it would send, and the status.
-    fn pass(&mut self) -> (Vec<ShardConfig>, ClusterStatus) {
+    fn pass(&mut self) -> (Vec<ShardConfig>, StatusReport) {
         let mut observed = self.observed.clone();
         self.losses.look(&self.spec, &self.annotations, &mut observed);
         let mut plan = plan(&self.spec, &observed);
@@ -90,8 +92,12 @@ impl Scene {
         let record = self.losses.due_record(&self.annotations, &plan, &observed.uid.0);
         self.annotations.extend(record.map(|text| (founded::ANNOTATION.to_owned(), text)));
         let problems = self.losses.problems(|shard, _| format!("consent {shard}"));
-        let mut status = status(&self.spec, &observed, &plan, &Memory::default(), &problems);
-        self.losses.explain(&mut status, &problems);
+        let diagnostics =
+            Diagnostics { problems, lost_shards: self.losses.reported_shards(), ..Diagnostics::default() };
+        let nodes = assess(&self.spec, &observed, &plan, &Memory::default(), &diagnostics);
+        let conditions = Inputs { problems: &diagnostics.problems, ..Inputs::of(&nodes) }.while_running();
+        let mut status = StatusReport { conditions, overview: nodes.overview, ..StatusReport::default() };
+        self.losses.mark_nodes(&mut status.overview);
         let reason = |shard: &ShardPlan| match &shard.step {
             Step::Do(_, reason) => Some(reason.code().to_owned()),
             _ => None,
@@ -117,9 +123,9 @@ impl Scene {
     }
 
     /// Simulates a new operator that starts from the annotations and this status.
-    fn restart(&mut self, status: Option<ClusterStatus>) {
-        let status =
-            status.map(|status| KvClusterStatus { shards: status.shards, ..KvClusterStatus::default() });
+    fn restart(&mut self, status: Option<StatusReport>) {
+        let status = status
+            .map(|status| KvStatusReport { shards: status.overview.shards, ..KvStatusReport::default() });
         self.losses = Losses::of(status.as_ref(), &self.annotations);
     }
 }

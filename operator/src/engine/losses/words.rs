@@ -1,6 +1,8 @@
 //! User-facing messages about shards that have lost their data.
 
-use kv_core::plan::{ClusterStatus, ConditionKind, Problem, Reason};
+use std::collections::BTreeSet;
+
+use kv_core::plan::{Overview, Problem};
 use kv_core::shard::ShardConfig;
 use kv_core::slot::SlotSet;
 
@@ -56,24 +58,18 @@ impl Losses {
         if parts.is_empty() { String::new() } else { format!(" ({})", parts.join(", ")) }
     }
 
-    /// Marks the nodes of lost shards, and replaces the planner's messages with the matching `problems`. The
-    /// Degraded condition already includes them.
-    pub fn explain(&self, status: &mut ClusterStatus, problems: &[Problem]) {
-        for shard in &mut status.shards {
+    /// The shards that [`Self::problems`] reports.
+    pub fn reported_shards(&self) -> BTreeSet<u16> {
+        self.lost.iter().filter(|(_, lost)| lost.state != State::Starts).map(|(index, _)| *index).collect()
+    }
+
+    /// Marks the nodes that have lost their shard's data.
+    pub fn mark_nodes(&self, overview: &mut Overview) {
+        for shard in &mut overview.shards {
             let Some(lost) = self.lost.get(&shard.index) else { continue };
             for node in shard.nodes.iter_mut().filter(|node| lost.names.contains(&node.name)) {
                 node.problem = Some(NO_DATA.to_owned());
             }
-            let planned =
-                format!("; shard {}: {}", shard.index, Reason::WaitingForNodes { nodes: lost.names.clone() });
-            status.conditions.iter_mut().for_each(|one| one.message = one.message.replace(&planned, ""));
-        }
-        let own = problems.iter().filter(|problem| problem.reason == VOLUMES_LOST);
-        let messages: Vec<_> = own.map(|problem| problem.message.as_str()).collect();
-        let waits =
-            |kind| !messages.is_empty() && matches!(kind, ConditionKind::Ready | ConditionKind::Progressing);
-        for condition in status.conditions.iter_mut().filter(|one| waits(one.kind)) {
-            (condition.reason, condition.message) = (VOLUMES_LOST.to_owned(), messages.join("; "));
         }
     }
 }

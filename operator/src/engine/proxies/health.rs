@@ -1,4 +1,4 @@
-//! Reflects proxy health in the conditions of a cluster that depends on proxies. Performs no I/O; the caller
+//! Tracks proxy health for the conditions of a cluster that depends on proxies. Performs no I/O; the caller
 //! supplies the time.
 //!
 //! Kubernetes takes almost a minute to notice a failed Kubernetes node, and the Service keeps routing clients
@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_core::plan::{ClusterStatus, Condition, ConditionKind, Presence};
+use kv_core::plan::Presence;
 use tokio::time::Instant;
 
 use super::attendant::Heard;
@@ -139,68 +139,38 @@ impl Health {
         self.standings.values().filter_map(Standing::deadline).min()
     }
 
-    /// Reflects proxy health in the Ready, Progressing and Degraded conditions.
-    pub fn judge(&self, seen: &SightedProxies, status: &mut ClusterStatus) {
+    /// Summarizes proxy health for the conditions.
+    pub fn summary(&self, seen: &SightedProxies) -> ProxyHealth {
         let down = self.standings.iter().filter_map(|(name, one)| Some((name, one.down.as_ref()?)));
-        let down: Vec<_> = down.map(|(name, why)| format!("proxy {name}: {why}")).collect();
+        let down: Vec<_> = down.take(SHOWN).map(|(name, why)| (name.clone(), why.clone())).collect();
         let is_out = |one: &Standing| one.down.is_some() && one.missed_slots().is_none();
         let none_answers = (!down.is_empty() && self.standings.values().all(is_out))
             .then(|| format!("no proxy is available at {}", seen.address));
         let outage = seen.outage.clone().or(none_answers);
         let ready = self.standings.values().filter(|one| one.is_ready).count();
-        let short = (ready < usize::from(seen.wanted))
+        let shortage = (ready < usize::from(seen.wanted))
             .then(|| format!("{ready} of {} proxies are ready", seen.wanted));
-        // Proxies cannot serve while all shards are down, so keep the nodes' reason in that case.
-        let any_serves = !status.masters.starts_with("0/");
-        for condition in &mut status.conditions {
-            match (condition.kind, &outage, &short, &seen.rollout) {
-                (ConditionKind::Ready, Some(outage), ..) => put_first(condition, false, any_serves, outage),
-                (ConditionKind::Ready, _, Some(short), _) if condition.status => {
-                    add(condition, false, "ProxiesNotReady", short);
-                }
-                (ConditionKind::Progressing, _, _, Some(rollout)) if !condition.status => {
-                    add(condition, true, "UpdatingProxies", rollout);
-                }
-                (ConditionKind::Degraded, ..) => {
-                    for text in down.iter().take(SHOWN) {
-                        // The provider may already have reported a more specific cause for this proxy.
-                        if text.split_once(": ").is_some_and(|(proxy, _)| !condition.message.contains(proxy))
-                        {
-                            add(condition, true, "ProxyDown", text);
-                        }
-                    }
-                    if let Some(outage) = outage.as_ref().filter(|_| self.has_served) {
-                        put_first(condition, true, false, outage);
-                    }
-                }
-                _ => {}
-            }
-        }
+        ProxyHealth { outage, shortage, rollout: seen.rollout.clone(), down, has_served: self.has_served }
     }
+}
+
+/// Proxy health as it affects the conditions.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct ProxyHealth {
+    /// Why clients cannot reach any proxy.
+    pub outage: Option<String>,
+    /// Set if fewer proxies are ready than specified.
+    pub shortage: Option<String>,
+    /// The progress of a rolling update.
+    pub rollout: Option<String>,
+    /// The first few proxies that are down, each with the cause.
+    pub down: Vec<(String, String)>,
+    /// Whether a proxy has been available before. Until then, an outage is part of starting up.
+    pub has_served: bool,
 }
 
 /// Condition reason used while clients cannot reach any proxy.
-const NO_PROXY: &str = "NoProxyReady";
-
-/// Sets a condition's status. If the status is unchanged, keeps the existing reason and appends the message.
-pub(super) fn add(condition: &mut Condition, status: bool, reason: &str, message: &str) {
-    if std::mem::replace(&mut condition.status, status) == status {
-        condition.message = format!("{}; {message}", condition.message);
-    } else {
-        (condition.reason, condition.message) = (reason.to_owned(), message.to_owned());
-    }
-}
-
-/// Like [`add`] for an outage, whose message comes first.
-fn put_first(condition: &mut Condition, status: bool, replaces_reason: bool, outage: &str) {
-    if condition.status != status {
-        return add(condition, status, NO_PROXY, outage);
-    }
-    condition.message = format!("{outage}; {}", condition.message);
-    if replaces_reason {
-        NO_PROXY.clone_into(&mut condition.reason);
-    }
-}
+pub(in crate::engine) const NO_PROXY: &str = "NoProxyReady";
 
 #[cfg(test)]
 mod tests {
@@ -208,6 +178,8 @@ mod tests {
 
     use super::super::attendant::Info;
     use super::*;
+    use crate::engine::conditions::Inputs;
+    use crate::engine::conditions::tests::healthy;
 
     const SERVES: Option<&str> = Some("ready:1");
     const FAILS: Option<&str> = Some("ready:0\r\nnot_ready_reason:cut off");
@@ -235,12 +207,10 @@ mod tests {
             let heard =
                 |proxy: &SightedProxy| answers[usize::from(proxy.name == "b")].map(Info::read).map(Ok);
             self.health.note(&seen, heard, self.masters, self.start + Duration::from_secs(second));
-            let well =
-                |kind, status| Condition { kind, status, reason: "Well".into(), message: String::new() };
-            let conditions = vec![well(ConditionKind::Ready, true), well(ConditionKind::Degraded, false)];
-            let mut status = ClusterStatus { conditions, ..ClusterStatus::default() };
-            self.health.judge(&seen, &mut status);
-            let unwell = status.conditions.iter().filter(|one| one.reason != "Well");
+            let nodes = healthy();
+            let conditions =
+                Inputs { proxies: self.health.summary(&seen), ..Inputs::of(&nodes) }.while_running();
+            let unwell = conditions.iter().filter(|one| !nodes.conditions().contains(one));
             unwell.map(|one| format!("{}: {}", one.reason, one.message)).collect()
         }
     }

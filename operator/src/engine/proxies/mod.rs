@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::protocol::State;
-use kv_core::plan::{ClusterStatus, ConditionKind, Observed, Plan, Presence, ShardPlan};
+use kv_core::plan::{Observed, Plan, Presence, ShardPlan};
 use kv_core::shard::ClusterMap;
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use self::attendant::{Attendant, Heard, News};
 use self::health::{Health, Masters};
+pub(super) use self::health::{NO_PROXY, ProxyHealth};
 use super::dialer::Dialer;
 use super::sight::SILENT_MS;
 use crate::crd::{KvClusterStatus, ProxyInstance, ProxyStatus};
@@ -141,19 +142,13 @@ impl Proxies {
         self.health.as_ref()?.next_change()
     }
 
-    /// Reflects proxy health in the conditions. If the provider reported a Spread condition for the proxies,
-    /// merges it into the one for the nodes.
-    pub fn judge(&self, status: &mut ClusterStatus) {
-        let Some((seen, health)) = self.seen.as_ref().zip(self.health.as_ref()) else { return };
-        health.judge(seen, status);
-        let mut spreads =
-            status.conditions.iter_mut().enumerate().filter(|(_, one)| one.kind == ConditionKind::Spread);
-        if let (Some((_, of_nodes)), Some((at, of_proxies))) = (spreads.next(), spreads.next()) {
-            if !of_proxies.status {
-                health::add(of_nodes, false, &of_proxies.reason, &of_proxies.message);
-            }
-            status.conditions.remove(at);
-        }
+    /// Proxy health, which is unremarkable if the cluster does not depend on proxies.
+    pub fn health(&self) -> ProxyHealth {
+        self.seen
+            .as_ref()
+            .zip(self.health.as_ref())
+            .map(|(seen, health)| health.summary(seen))
+            .unwrap_or_default()
     }
 }
 

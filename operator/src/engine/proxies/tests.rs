@@ -1,4 +1,3 @@
-use kv_core::plan::Condition;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -92,35 +91,6 @@ async fn the_status_says_why_a_proxy_is_not_ready() {
 }
 
 #[test]
-fn ready_says_first_that_the_service_leads_to_no_proxy() {
-    let mut proxies = Proxies::new(Arc::default()).needed(true, None);
-    let (rollout, outage) = (Some("some".to_owned()), Some("none".to_owned()));
-    proxies.follow(
-        Some(SightedProxies { rollout, outage, ..SightedProxies::default() }),
-        None,
-        &Dialer::default(),
-    );
-    for (are_well, masters, expected) in [
-        (true, "2/2", ["false NoProxyReady: none", "true UpdatingProxies: some"]),
-        (false, "1/2", ["false NoProxyReady: none; nodes", "true Nodes: nodes"]),
-        (false, "0/2", ["false Nodes: none; nodes", "true Nodes: nodes"]),
-    ] {
-        let condition =
-            |kind, status| Condition { kind, status, reason: "Nodes".into(), message: "nodes".into() };
-        let mut status = ClusterStatus {
-            conditions: vec![
-                condition(ConditionKind::Ready, are_well),
-                condition(ConditionKind::Progressing, !are_well),
-            ],
-            masters: masters.into(),
-            ..ClusterStatus::default()
-        };
-        proxies.judge(&mut status);
-        assert_eq!(shown(&status), expected);
-    }
-}
-
-#[test]
 fn no_proxy_is_blamed_for_a_master_that_is_silent_or_busy() {
     for (silent_ms, busy, all_answer) in
         [(0, "a-0-1", true), (SILENT_MS, "a-0-1", false), (0, "a-0-0", false)]
@@ -130,32 +100,5 @@ fn no_proxy_is_blamed_for_a_master_that_is_silent_or_busy() {
         let plan = kv_core::plan::plan(&spec, &observed);
         let found = masters(&observed, &plan, &[(busy.to_owned(), String::new())].into());
         assert_eq!((found.any_serves, found.all_answer), (true, all_answer), "{silent_ms} {busy}");
-    }
-}
-
-fn shown(status: &ClusterStatus) -> Vec<String> {
-    status.conditions.iter().map(|one| format!("{} {}: {}", one.status, one.reason, one.message)).collect()
-}
-
-#[test]
-fn spread_is_one_condition_for_nodes_and_proxies() {
-    let mut proxies = Proxies::new(Arc::default()).needed(true, None);
-    follow(&mut proxies, Vec::new());
-    let spread = |status, of: &str| Condition {
-        kind: ConditionKind::Spread,
-        status,
-        reason: of.into(),
-        message: of.into(),
-    };
-    for (of_nodes, expected) in [
-        (None, "false proxies: proxies"),
-        (Some(true), "false proxies: proxies"),
-        (Some(false), "false nodes: nodes; proxies"),
-    ] {
-        let conditions =
-            of_nodes.map(|status| spread(status, "nodes")).into_iter().chain([spread(false, "proxies")]);
-        let mut status = ClusterStatus { conditions: conditions.collect(), ..ClusterStatus::default() };
-        proxies.judge(&mut status);
-        assert_eq!(shown(&status), [expected]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::plan::{Condition, ConditionKind};
+use kv_core::condition::{Condition, ConditionType};
 use kv_tls::Mode;
 
 use super::nodes::{Handshakes, Node, Shown};
@@ -46,7 +46,7 @@ impl Seen<'_> {
             ),
         };
         let is_moving = [NO_CERTIFICATE, ENABLING, DISABLING].contains(&reason);
-        (Condition { kind: ConditionKind::Secure, status, reason: reason.to_owned(), message }, is_moving)
+        (Condition { kind: ConditionType::Secure, status, reason: reason.to_owned(), message }, is_moving)
     }
 
     fn judge(&self, state: &State) -> (bool, &'static str, String) {

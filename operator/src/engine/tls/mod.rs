@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_core::condition::Condition;
 use kv_core::control::NodeReport;
-use kv_core::plan::{Condition, Observed, Presence, Problem};
+use kv_core::plan::{Observed, Presence, Problem};
 use tokio::time::Instant;
 
 use self::nodes::{Handshakes, Node};

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 pub use delay::GroupsDelay;
 
-use super::{Action, ClusterStatus, ConditionKind, Observed, Plan, Problem, Reason, Step, plan};
+use super::{Action, Observed, Plan, Problem, Reason, Step, plan};
 use crate::id::NodeId;
 use crate::key_groups::KeyGroups;
 use crate::key_groups::protocol::{Order, Report, Stage, State};
@@ -120,30 +120,6 @@ impl GroupsPlan {
                 (delay.code(), "slot migration is waiting for spec.keyGroups to take effect".to_owned())
             }
             _ => (reason.code(), reason.to_string()),
-        }
-    }
-
-    /// Updates the conditions to reflect a key group change. The status must already include
-    /// [`GroupsPlan::problem`].
-    pub fn explain(&self, status: &mut ClusterStatus) {
-        let Some(delay) = &self.delay else { return };
-        let paused = Reason::RebalancingPaused;
-        let (code, text) = self.word(&paused);
-        for condition in &mut status.conditions {
-            condition.message = condition.message.replace(&paused.to_string(), &text);
-            if condition.reason == paused.code() {
-                code.clone_into(&mut condition.reason);
-            }
-            match (condition.kind, condition.status) {
-                (ConditionKind::Progressing, true) => {
-                    condition.message = format!("{delay}; {}", condition.message)
-                }
-                (ConditionKind::Progressing, false) if !delay.is_refusal() => {
-                    condition.status = true;
-                    (condition.reason, condition.message) = (delay.code().to_owned(), delay.to_string());
-                }
-                _ => {}
-            }
         }
     }
 }

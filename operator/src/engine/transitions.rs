@@ -1,8 +1,8 @@
-//! Detects condition transitions ("turns") between reconciliation passes and builds the corresponding events.
+//! Detects condition transitions between reconciliation passes and builds the corresponding events.
 
 use std::collections::BTreeMap;
 
-use kv_core::plan::{Condition, ConditionKind};
+use kv_core::condition::{Condition, ConditionType};
 
 use crate::crd::RESTARTING;
 
@@ -11,43 +11,47 @@ const OUTDATED_NODES: &str = "OutdatedNodes";
 
 /// The status of each condition in the last pass.
 #[derive(Debug, Default)]
-pub(super) struct Turns(BTreeMap<ConditionKind, bool>);
+pub(super) struct Transitions(BTreeMap<ConditionType, bool>);
 
 /// The event for a condition that changed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Turn {
+pub(super) struct Transition {
     pub warning: bool,
     pub reason: String,
     pub message: String,
 }
 
-impl Turns {
+impl Transitions {
     /// Returns events for the conditions that changed since the last pass. `serves` is true if all shards are
     /// serving with all of their nodes. Otherwise a cluster that is no longer Degraded is not reported as
     /// recovered, because its pods may be crash-looping.
-    pub fn look(&mut self, conditions: &[Condition], serves: bool) -> Vec<Turn> {
-        let mut turns = Vec::new();
-        for condition in conditions.iter().filter(|condition| condition.kind != ConditionKind::Progressing) {
+    pub fn look(&mut self, conditions: &[Condition], serves: bool) -> Vec<Transition> {
+        let mut transitions = Vec::new();
+        for condition in conditions {
             let (kind, status) = (condition.kind, condition.status);
             let before = self.0.get(&kind).copied();
-            if kind == ConditionKind::Degraded && !status && !serves && before == Some(true) {
+            if kind == ConditionType::Degraded && !status && !serves && before == Some(true) {
                 continue;
             }
             self.0.insert(kind, status);
             if before.is_some_and(|before| before != status)
-                && let Some((warning, reason)) = words(condition)
+                && let Some((warning, reason)) = event(condition)
             {
-                turns.push(Turn { warning, reason: reason.to_owned(), message: condition.message.clone() });
+                transitions.push(Transition {
+                    warning,
+                    reason: reason.to_owned(),
+                    message: condition.message.clone(),
+                });
             }
         }
         let is_told = |kind| conditions.iter().any(|condition| condition.kind == kind);
-        if !is_told(ConditionKind::Rebalancing)
-            && self.0.insert(ConditionKind::Rebalancing, false) == Some(true)
+        if !is_told(ConditionType::Rebalancing)
+            && self.0.insert(ConditionType::Rebalancing, false) == Some(true)
         {
             let message = "all slots are on their target shards".to_owned();
-            turns.push(Turn { warning: false, reason: "Rebalanced".to_owned(), message });
+            transitions.push(Transition { warning: false, reason: "Rebalanced".to_owned(), message });
         }
-        turns
+        transitions
     }
 }
 
@@ -58,36 +62,36 @@ pub(super) fn settled(conditions: &[Condition], is_weakened: bool) -> Vec<Condit
     let is = |kind, status| conditions.iter().any(|one| (one.kind, one.status) == (kind, status));
     // An update can be deferred for days by a maintenance window or a pause.
     let is_updated = conditions.iter().any(|one| {
-        one.kind == ConditionKind::UpToDate && [OUTDATED_NODES, RESTARTING].contains(&one.reason.as_str())
+        one.kind == ConditionType::UpToDate && [OUTDATED_NODES, RESTARTING].contains(&one.reason.as_str())
     });
     let passes = |condition: &&Condition| match (condition.kind, condition.status) {
-        (ConditionKind::Ready, true) => is_updated || is(ConditionKind::Rebalancing, true),
-        (ConditionKind::Durable, false) => !is_weakened && !is(ConditionKind::Degraded, true),
+        (ConditionType::Ready, true) => is_updated || is(ConditionType::Rebalancing, true),
+        (ConditionType::Durable, false) => !is_weakened && !is(ConditionType::Degraded, true),
         _ => false,
     };
     conditions.iter().filter(|condition| !passes(condition)).cloned().collect()
 }
 
 /// Whether the event is a warning, and its reason; `None` for a change without an event.
-fn words(condition: &Condition) -> Option<(bool, &str)> {
+fn event(condition: &Condition) -> Option<(bool, &str)> {
     Some(match (condition.kind, condition.status) {
-        (ConditionKind::Degraded, true) => (true, "Degraded"),
-        (ConditionKind::Degraded, false) => (false, "Recovered"),
-        (ConditionKind::UpToDate, true) => (false, "UpToDate"),
-        (ConditionKind::UpToDate, false) => (false, OUTDATED_NODES),
-        (ConditionKind::Adopting, _) => return None,
-        (ConditionKind::Spread, true) => (false, "OnSeveralMachines"),
-        (ConditionKind::Spread, false) => (true, "SharedMachine"),
-        (ConditionKind::Exposed, true) => (false, "Exposed"),
-        (ConditionKind::Exposed, false) => (false, condition.reason.as_str()),
-        (ConditionKind::Durable, true) => (false, "Durable"),
-        (ConditionKind::Durable, false) => (true, "NotDurable"),
-        (ConditionKind::Rebalancing, true) => (false, "Rebalancing"),
-        (ConditionKind::Rebalancing, false) => (false, condition.reason.as_str()),
-        (ConditionKind::Secure, true) => (false, "Secure"),
-        (ConditionKind::Secure, false) => (true, condition.reason.as_str()),
-        (_, true) => (false, "Ready"),
-        (_, false) => (false, "NotReady"),
+        (ConditionType::Degraded, true) => (true, "Degraded"),
+        (ConditionType::Degraded, false) => (false, "Recovered"),
+        (ConditionType::UpToDate, true) => (false, "UpToDate"),
+        (ConditionType::UpToDate, false) => (false, OUTDATED_NODES),
+        (ConditionType::Spread, true) => (false, "OnSeveralMachines"),
+        (ConditionType::Spread, false) => (true, "SharedMachine"),
+        (ConditionType::Exposed, true) => (false, "Exposed"),
+        (ConditionType::Exposed, false) => (false, condition.reason.as_str()),
+        (ConditionType::Durable, true) => (false, "Durable"),
+        (ConditionType::Durable, false) => (true, "NotDurable"),
+        (ConditionType::Rebalancing, true) => (false, "Rebalancing"),
+        (ConditionType::Rebalancing, false) => (false, condition.reason.as_str()),
+        (ConditionType::Secure, true) => (false, "Secure"),
+        (ConditionType::Secure, false) => (true, condition.reason.as_str()),
+        (ConditionType::Ready, true) => (false, "Ready"),
+        (ConditionType::Ready, false) => (false, "NotReady"),
+        _ => return None,
     })
 }
 
@@ -97,11 +101,11 @@ mod tests {
 
     #[test]
     fn nothing_recovers_that_never_worked() {
-        let mut turns = Turns::default();
+        let mut transitions = Transitions::default();
         let mut look = |degraded: bool, serves: bool| -> Vec<String> {
-            let kind = ConditionKind::Degraded;
+            let kind = ConditionType::Degraded;
             let condition = Condition { kind, status: degraded, reason: "r".into(), message: "m".into() };
-            turns.look(&[condition], serves).into_iter().map(|turn| turn.reason).collect()
+            transitions.look(&[condition], serves).into_iter().map(|transition| transition.reason).collect()
         };
         assert_eq!(look(false, false), [""; 0], "it starts");
         assert_eq!(look(true, false), ["Degraded"]);
@@ -114,8 +118,8 @@ mod tests {
 
     #[test]
     fn an_update_is_told_by_its_beginning_and_its_end() {
-        use ConditionKind::{Degraded, Durable, Ready, UpToDate};
-        let mut turns = Turns::default();
+        use ConditionType::{Degraded, Durable, Ready, UpToDate};
+        let mut transitions = Transitions::default();
         let mut look = |statuses: [bool; 4], is_weakened: bool| -> Vec<String> {
             let condition = |(kind, status): (_, bool)| {
                 let reason = if status { "r" } else { OUTDATED_NODES };
@@ -123,7 +127,11 @@ mod tests {
             };
             let conditions: Vec<_> =
                 [Ready, Degraded, UpToDate, Durable].into_iter().zip(statuses).map(condition).collect();
-            turns.look(&settled(&conditions, is_weakened), true).into_iter().map(|turn| turn.reason).collect()
+            transitions
+                .look(&settled(&conditions, is_weakened), true)
+                .into_iter()
+                .map(|transition| transition.reason)
+                .collect()
         };
         assert_eq!(look([true, false, true, true], false), [""; 0]);
         assert_eq!(look([false, false, false, true], false), ["NotReady", "OutdatedNodes"]);
@@ -135,17 +143,21 @@ mod tests {
 
     #[test]
     fn ready_is_told_while_an_update_waits_for_its_window() {
-        let mut turns = Turns::default();
+        let mut transitions = Transitions::default();
         let mut look = |is_ready: bool| -> Vec<String> {
             let conditions =
-                [(ConditionKind::Ready, is_ready, "r"), (ConditionKind::UpToDate, false, "WaitingForWindow")]
+                [(ConditionType::Ready, is_ready, "r"), (ConditionType::UpToDate, false, "WaitingForWindow")]
                     .map(|(kind, status, reason)| Condition {
                         kind,
                         status,
                         reason: reason.into(),
                         message: "m".into(),
                     });
-            turns.look(&settled(&conditions, false), true).into_iter().map(|turn| turn.reason).collect()
+            transitions
+                .look(&settled(&conditions, false), true)
+                .into_iter()
+                .map(|transition| transition.reason)
+                .collect()
         };
         assert_eq!(look(true), [""; 0]);
         assert_eq!(look(false), ["NotReady"]);
@@ -155,14 +167,14 @@ mod tests {
     #[test]
     fn the_end_of_a_rebalance_is_told_once() {
         let moves = |status| Condition {
-            kind: ConditionKind::Rebalancing,
+            kind: ConditionType::Rebalancing,
             status,
             reason: "Paused".into(),
             message: "m".into(),
         };
-        let mut turns = Turns::default();
+        let mut transitions = Transitions::default();
         let mut look = |conditions: &[Condition]| -> Vec<String> {
-            turns.look(conditions, true).into_iter().map(|turn| turn.reason).collect()
+            transitions.look(conditions, true).into_iter().map(|transition| transition.reason).collect()
         };
         assert_eq!(look(&[]), [""; 0]);
         assert_eq!(look(&[moves(true)]), ["Rebalancing"]);

@@ -1,0 +1,145 @@
+//! The released interface for publishing a status.
+
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use kv_core::plan::{ClusterStatus, Overview};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::crd::{KvCluster, KvClusterStatus, MoveStatus, ProxyStatus, Receipt};
+use crate::engine::{Engine, Event, Identity, StatusReport, StatusSink, build_status};
+use crate::provider::Provider;
+
+/// The planner's status, plus the additional data shown in a KvCluster's status.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StatusUpdate {
+    /// Generation of the spec that is rolled out.
+    pub generation: i64,
+    /// The status.
+    pub status: ClusterStatus,
+    /// The target number of shards.
+    pub shards: u16,
+    /// Receipts of recent failovers and switchovers, most recent first.
+    pub failovers: Vec<Receipt>,
+    /// Slot migration progress, such as `1024/6553`, or `None` if there is nothing to migrate.
+    pub moved: Option<String>,
+    /// Recently finished slot migrations, most recent first.
+    pub moves: Vec<MoveStatus>,
+    /// The proxies, if the cluster has any.
+    pub proxy: Option<ProxyStatus>,
+}
+
+impl From<StatusReport> for StatusUpdate {
+    fn from(report: StatusReport) -> Self {
+        let StatusReport { generation, conditions, overview, shards, failovers, moved, moves, proxy } =
+            report;
+        let status = ClusterStatus {
+            conditions: conditions.into_iter().map(Into::into).collect(),
+            ready_nodes: overview.ready_nodes,
+            total_nodes: overview.total_nodes,
+            masters: overview.masters,
+            shards: overview.shards,
+            moves: overview.moves,
+        };
+        Self { generation, status, shards, failovers, moved, moves, proxy }
+    }
+}
+
+impl From<&StatusUpdate> for StatusReport {
+    fn from(update: &StatusUpdate) -> Self {
+        let StatusUpdate { generation, status, shards, failovers, moved, moves, proxy } = update.clone();
+        let conditions = status.conditions.into_iter().map(Into::into).collect();
+        let overview = Overview {
+            ready_nodes: status.ready_nodes,
+            total_nodes: status.total_nodes,
+            masters: status.masters,
+            shards: status.shards,
+            moves: status.moves,
+        };
+        Self { generation, conditions, overview, shards, failovers, moved, moves, proxy }
+    }
+}
+
+/// A sink for status updates and events. The engine calls it in every pass, so publishing an unchanged status
+/// must be cheap.
+pub trait Publisher: Send + Sync + 'static {
+    /// Why a status could not be published.
+    type Error: std::error::Error + Send + Sync + 'static;
+
+    /// Publishes the status.
+    ///
+    /// # Errors
+    /// If publishing fails. The caller then retries with the latest status.
+    fn status(&self, update: &StatusUpdate) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// When to call [`Publisher::status`] again, if the last call deferred the write.
+    fn due(&self) -> Option<Instant> {
+        None
+    }
+
+    /// Publishes an event. An event that cannot be published is lost.
+    fn event(&self, event: Event) -> impl Future<Output = ()> + Send;
+}
+
+/// Lets the engine write to a [`Publisher`].
+pub(super) struct PublisherSink<P>(pub P);
+
+impl<P: Publisher> StatusSink for PublisherSink<P> {
+    type Error = P::Error;
+
+    async fn status(&self, report: &StatusReport) -> Result<(), P::Error> {
+        self.0.status(&report.clone().into()).await
+    }
+
+    fn due(&self) -> Option<Instant> {
+        self.0.due()
+    }
+
+    async fn event(&self, event: Event) {
+        self.0.event(event).await;
+    }
+}
+
+#[cfg(feature = "kubernetes")]
+impl Publisher for crate::controller::publish::KubernetesPublisher {
+    type Error = kube::Error;
+
+    async fn status(&self, update: &StatusUpdate) -> Result<(), kube::Error> {
+        StatusSink::status(self, &update.into()).await
+    }
+
+    fn due(&self) -> Option<Instant> {
+        StatusSink::due(self)
+    }
+
+    async fn event(&self, event: Event) {
+        StatusSink::event(self, event).await;
+    }
+}
+
+/// Builds the status of a KvCluster. Unchanged conditions keep their last transition time from `before`, the
+/// previous status.
+#[must_use]
+pub fn resource_status(
+    cluster: &KvCluster,
+    before: Option<&KvClusterStatus>,
+    update: &StatusUpdate,
+    now: Timestamp,
+) -> KvClusterStatus {
+    build_status(cluster, before, &update.into(), now)
+}
+
+impl<P: Provider + 'static> Engine<P> {
+    /// Creates an engine. The provider notifies `wake` on changes, which triggers an immediate pass. `before`
+    /// is the status left by the cluster's previous engine, if any.
+    pub fn new(
+        identity: Identity,
+        provider: Arc<P>,
+        publisher: impl Publisher,
+        wake: Arc<Notify>,
+        before: Option<&KvClusterStatus>,
+    ) -> Self {
+        Self::with_sink(identity, provider, PublisherSink(publisher), wake, before)
+    }
+}
