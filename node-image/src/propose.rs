@@ -1,22 +1,22 @@
 //! Elects a new master when no operator does. A node that has not heard from its master for too long polls
-//! the other nodes, runs the same planner as the operator ([`kv_core::plan::succeed`]), and executes the
+//! the other nodes, runs the same planner as the operator ([`kv_core::plan::plan_failover`]), and executes the
 //! plan. Epochs resolve conflicts between concurrent proposers.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use kv_core::control::NodeReport;
 use kv_core::election::{Candidate, Cause, Election};
 use kv_core::id::NodeId;
 use kv_core::plan::{
-    Action, Loss, NodeObserved, Observed, Presence, Reason, ShardObserved, Site, Step, Template, succeed,
+    Action, Loss, NodeObserved, Observed, Presence, Reason, ShardObserved, Site, Step, Template,
+    plan_failover,
 };
 use kv_core::rebalance::Rebalance;
 use kv_core::shard::{Member, ShardConfig};
 use kv_core::source::Sources;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
 use crate::outside::{Address, Connection, OutsideError, connect};
 use crate::server::Clock;
@@ -99,7 +99,7 @@ fn elect(proposal: &Proposal, files: bool, record: &mut Record) -> Proposed {
         report_all(&mut nodes);
         config = newest(config, &nodes);
         record.look(&config, &nodes);
-        match succeed(&spec(&config), &observed(&config, proposal, &nodes), config.shard) {
+        match plan_failover(&spec(&config), &observed(&config, proposal, &nodes), config.shard) {
             None | Some(Step::Nothing) => return last,
             Some(Step::Wait(reason)) if reason.is_pressing() => thread::sleep(MOMENT),
             Some(Step::Wait(reason)) => return Proposed::Waits(reason.to_string()),
@@ -203,9 +203,9 @@ impl Record {
 }
 
 /// Reconstructs the parts of the spec that an election needs from the shard configuration.
-fn spec(config: &ShardConfig) -> ClusterSpec {
+fn spec(config: &ShardConfig) -> PlannerSpec {
     let last = config.voters().filter_map(ordinal).max().unwrap_or(0);
-    ClusterSpec {
+    PlannerSpec {
         shards: config.shard.saturating_add(1),
         replicas_per_shard: last,
         topology: config.topology,
@@ -216,6 +216,7 @@ fn spec(config: &ShardConfig) -> ClusterSpec {
         source: config.source.clone().map(|source| Sources::one(config.shard, source)),
         rebalance: Rebalance::default(),
         durable: true,
+        key_groups: Default::default(),
         config: BTreeMap::new(),
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use kv_core::control::digest;
 use kv_core::id::{Epoch, NodeId};
 
-use crate::crd::ShardStatus;
+use crate::api::ShardStatus;
 
 /// Prefix of the annotation name, followed by the shard index.
 pub(crate) const PREFIX: &str = "kvcluster.io/start-empty-";

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::object::ObjectMeta;
 use kv_core::id::Epoch;
 
-use crate::crd::{KvCluster, OnQuorumLoss};
+use crate::api::{KvCluster, OnQuorumLoss};
 
 /// The annotation that records for which shards a permission was used.
 pub const ANNOTATION: &str = "kvcluster.io/forced";
@@ -29,7 +29,7 @@ pub enum Force {
 impl Force {
     /// Reads the permission state from a KvCluster.
     #[must_use]
-    pub fn of(object: &KvCluster) -> Self {
+    pub(crate) fn requested_by(object: &KvCluster) -> Self {
         let kept = kept(&object.metadata);
         match (object.spec.failover.on_quorum_loss, kept) {
             (OnQuorumLoss::Abort, None) => Self::Denied,
@@ -85,7 +85,7 @@ fn read(text: &str) -> BTreeMap<u16, Epoch> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crd;
+    use crate::api;
 
     fn force(policy: &str, annotation: Option<&str>) -> Force {
         let annotations = annotation.map(|text| format!(", annotations: {{{ANNOTATION}: \"{text}\"}}"));
@@ -94,7 +94,7 @@ mod tests {
              spec: {{shards: 1, failover: {{onQuorumLoss: {policy}}}}}}}",
             annotations.unwrap_or_default()
         );
-        Force::of(&crd::read(&text).unwrap())
+        Force::requested_by(&api::read(&text).unwrap())
     }
 
     #[test]

@@ -1,17 +1,18 @@
 //! The operator, which turns a KvCluster spec into a running cluster.
 //!
-//! - `crd` defines the custom resource types.
+//! - `api` defines the custom resource types.
 //! - `engine` is the per-cluster reconciliation loop: observe, plan, act and report.
 //! - `provider` runs the nodes as pods or as local processes.
 //! - `controller` runs one engine per cluster on Kubernetes.
 //! - `cli` implements the subcommands.
+//! - `compat` keeps the released Rust API working, including the [`crd`] module.
 
+mod api;
 pub mod cli;
 mod compat;
 mod consent;
 #[cfg(feature = "kubernetes")]
 pub mod controller;
-pub mod crd;
 pub mod engine;
 pub mod force;
 mod founded;
@@ -29,3 +30,5 @@ mod status_reference;
 mod testing;
 pub mod tls;
 pub mod wish;
+
+pub use compat::crd;

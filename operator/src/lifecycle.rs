@@ -9,13 +9,11 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::crd::{KvCluster, KvClusterSpec, Updates, WantedState};
+use crate::api::{KvCluster, KvClusterSpec, Updates, WantedState};
 use crate::object::ObjectMeta;
-use crate::provider::local::launch::RESTARTED;
 
-/// Key in the planner's `config` that carries a [`Lifecycle`] to the engine and provider. Adding a field to
-/// their public types would be a breaking change.
-const ENTRY: &str = "spec.state";
+/// Annotation on a KvCluster: when a user last asked for a restart of all nodes.
+pub const RESTARTED: &str = "kvcluster.io/restarted";
 
 /// Annotation that lists the fields with deferred changes. It exists only on the in-memory copy made by
 /// [`KvCluster::paused_at`].
@@ -32,22 +30,13 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Builds the cluster's `config` entry. Returns `None` if changes are always allowed and no restart was
-    /// requested.
-    pub(crate) fn entry(cluster: &KvCluster) -> Option<(String, String)> {
-        let lifecycle = Self {
-            state: cluster.spec.state(),
-            updates: cluster.spec.added().unwrap_or_default(),
+    pub(crate) fn of(cluster: &KvCluster) -> Self {
+        Self {
+            state: cluster.spec.state,
+            updates: cluster.spec.updates.clone(),
             restarts: Restarts::of(&cluster.metadata),
             waiting: cluster.metadata.annotations.as_ref().and_then(|all| all.get(WAITING)).cloned(),
-        };
-        let text = serde_json::to_string(&lifecycle).ok().filter(|_| lifecycle != Self::default())?;
-        Some((ENTRY.to_owned(), text))
-    }
-
-    /// Reads the lifecycle from its `config` entry.
-    pub(crate) fn of(config: &BTreeMap<String, String>) -> Self {
-        config.get(ENTRY).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+        }
     }
 }
 
@@ -55,7 +44,7 @@ impl KvCluster {
     /// Returns a paused copy of the cluster with the spec that was previously in effect.
     pub(crate) fn paused_at(&self, in_force: KvClusterSpec) -> Self {
         let mut kept = self.clone();
-        kept.spec = in_force.paused();
+        kept.spec = KvClusterSpec { state: WantedState::Paused, ..in_force };
         let waiting = self.spec.differences(&kept.spec);
         if !waiting.is_empty() {
             kept.metadata.annotations.get_or_insert_default().insert(WAITING.to_owned(), waiting.join(", "));
@@ -124,13 +113,14 @@ mod tests {
     fn a_paused_cluster_keeps_the_spec_before_and_names_what_waits() {
         let before = cluster("config: {maxmemory: 1gb}");
         let paused = cluster("state: Paused, replicasPerShard: 2, config: {maxmemory: 2gb}");
-        let spec = paused.paused_at(before.spec.clone()).to_core().unwrap();
+        let paused = paused.paused_at(before.spec.clone());
+        let spec = paused.validate().unwrap();
         assert_eq!((spec.replicas_per_shard, spec.config["maxmemory"].as_str()), (1, "1gb"));
-        let lifecycle = Lifecycle::of(&spec.config);
+        let lifecycle = Lifecycle::of(&paused);
         assert_eq!(lifecycle.state, WantedState::Paused);
         assert_eq!(lifecycle.waiting.as_deref(), Some("spec.config, spec.replicasPerShard"));
         let unchanged = cluster("state: Paused, config: {maxmemory: 1gb}").paused_at(before.spec);
-        assert_eq!(Lifecycle::of(&unchanged.to_core().unwrap().config).waiting, None);
+        assert_eq!(Lifecycle::of(&unchanged).waiting, None);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use kv_core::quorum::Acknowledge;
 
-use crate::crd::{NodeHealth, NodeStatus, ShardStatus};
+use crate::api::{NodeHealth, NodeStatus, ShardStatus};
 
 /// Prefix of the annotation name, followed by the shard index.
 pub(crate) const PREFIX: &str = "kvcluster.io/rebuild-";

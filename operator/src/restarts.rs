@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use kv_core::terms::Checkpoint;
 use serde::{Deserialize, Serialize};
 
-use crate::crd::Lost;
+use crate::api::Lost;
 use crate::provider::Annotations;
 
 pub(crate) const ANNOTATION: &str = "kvcluster.io/restarts";

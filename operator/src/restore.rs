@@ -5,7 +5,7 @@ use kv_core::backup::orders::Origin;
 use kv_core::key_groups::KeyGroups;
 use serde::{Deserialize, Serialize};
 
-use crate::crd::{KvCluster, Restore};
+use crate::api::{KvCluster, Restore};
 
 /// The name of the annotation.
 pub(crate) const ANNOTATION: &str = "kvcluster.io/restore";

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::object::ObjectMeta;
 
-use crate::crd::{KvClusterStatus, NodeHealth, ShardStatus};
+use crate::api::{KvClusterStatus, NodeHealth, ShardStatus};
 use kv_core::shard::Role;
 
 /// Prefix of the annotation name, followed by the shard index.

@@ -12,10 +12,10 @@ use std::time::Instant;
 
 use kv_core::control::NodeReport;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::plan::{NodeObserved, Observed, Presence, ShardObserved, Site, Template, plan};
+use kv_core::plan::{NodeObserved, Observed, Presence, ShardObserved, Site, Template, plan_cluster};
 use kv_core::shard::{Member, ShardConfig};
 use kv_core::slot::even_share;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use serde_json::json;
 
 const PASSES: usize = 21;
@@ -75,7 +75,7 @@ fn main() {
     for (from, to) in [(1000, 1000), (999, 1000), (500, 1000), (1000, 500)] {
         let shards = (0..from.max(to)).map(|index| shard(index, from)).collect();
         let observed = Observed { uid: ClusterUid("u".into()), name: "a".into(), shards };
-        let spec = ClusterSpec {
+        let spec = PlannerSpec {
             shards: to,
             replicas_per_shard: 1,
             topology: Default::default(),
@@ -85,11 +85,12 @@ fn main() {
             source: None,
             rebalance: Default::default(),
             durable: true,
+            key_groups: Default::default(),
             config: BTreeMap::new(),
         };
         let mut times: Vec<_> = std::iter::repeat_with(|| {
             let start = Instant::now();
-            let moves = plan(&spec, &observed).moves.len();
+            let moves = plan_cluster(&spec, &observed).moves.len();
             (start.elapsed(), moves)
         })
         .take(PASSES)

@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 
+pub use crate::compat::spec::ClusterSpec;
+use crate::key_groups::KeyGroups;
 use crate::lease::Failover;
 use crate::quorum::Acknowledge;
 use crate::rebalance::Rebalance;
 use crate::source::{Source, Sources};
 use crate::topology::Topology;
 
-/// The validated desired state of a cluster.
+/// The validated desired state of a cluster. Shared by the operator and nodes; not part of the public API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterSpec {
+#[doc(hidden)]
+pub struct PlannerSpec {
     /// Number of shards, 1 to 1024.
     pub shards: u16,
     /// Number of replicas per shard, 0 to 8.
@@ -30,8 +33,9 @@ pub struct ClusterSpec {
     pub rebalance: Rebalance,
     /// Whether nodes have a volume. Without one, a restarted node has no data.
     pub durable: bool,
-    /// Directives for every node, validated against [`crate::directive`]. The key groups are here, too, see
-    /// [`KeyGroups::of`](crate::key_groups::KeyGroups::of).
+    /// Keys that share a slot because of their prefix.
+    pub key_groups: KeyGroups,
+    /// Directives for every node, validated against [`crate::directive`].
     pub config: BTreeMap<String, String>,
 }
 
@@ -54,7 +58,7 @@ pub enum Home {
     Ordinal(u16),
 }
 
-impl ClusterSpec {
+impl PlannerSpec {
     /// The server that a shard should follow.
     #[must_use]
     pub fn source_of(&self, shard: u16) -> Option<&Source> {

@@ -1,7 +1,7 @@
 //! Checks that no acknowledged write is lost in an election. Each seeded simulation (a *world*) randomly
 //! partitions, restarts and elects the nodes of a Quorum shard. Replication and resync decisions use the
 //! node's real code ([`History`] and its backlog). Acknowledgements and elections use kv-core
-//! ([`ShardConfig::durable`], `plan::succeed`).
+//! ([`ShardConfig::durable`], `plan::plan_failover`).
 //!
 //! A restarted node loses its unsaved data. Fewer than `copies` nodes do so at a time, because that is the
 //! limit of the durability guarantee. Leases and clocks are covered by the kv-core simulation
@@ -14,12 +14,14 @@ use std::collections::BTreeMap;
 
 use kv_core::control::{Consent, DataState, NodeReport, NodeState};
 use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::plan::{Action, NodeObserved, Observed, Presence, ShardObserved, Site, Step, Template, succeed};
+use kv_core::plan::{
+    Action, NodeObserved, Observed, Presence, ShardObserved, Site, Step, Template, plan_failover,
+};
 use kv_core::quorum::Acknowledge;
 use kv_core::rebalance::Rebalance;
 use kv_core::shard::{Member, Role, ShardConfig};
 use kv_core::slot::SlotSet;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use kv_core::topology::Topology;
 use kv_node::replication::{History, ResyncVerdict};
 
@@ -388,7 +390,7 @@ impl World {
     fn plan(&self, reached: &[bool]) -> Option<Step> {
         let known = self.nodes.iter().zip(reached).filter(|(_, reached)| **reached);
         let config = known.map(|(node, _)| &node.config).max_by_key(|config| config.epoch)?;
-        let spec = ClusterSpec {
+        let spec = PlannerSpec {
             shards: 1,
             replicas_per_shard: self.nodes.len() as u16 - 1,
             topology: config.topology,
@@ -398,6 +400,7 @@ impl World {
             source: None,
             rebalance: Rebalance::default(),
             durable: true,
+            key_groups: Default::default(),
             config: BTreeMap::new(),
         };
         let nodes = (0..).zip(&self.nodes).zip(reached).map(|((ordinal, node), reached)| NodeObserved {
@@ -422,7 +425,7 @@ impl World {
             is_new: false,
             is_settling: false,
         };
-        succeed(&spec, &Observed { uid: config.uid.clone(), name: "a".into(), shards: vec![shard] }, 0)
+        plan_failover(&spec, &Observed { uid: config.uid.clone(), name: "a".into(), shards: vec![shard] }, 0)
     }
 
     fn place(&self, id: NodeId) -> usize {

@@ -2,7 +2,7 @@
 //! annotations.
 
 use super::Failure;
-use crate::crd::{KvCluster, ShardStatus};
+use crate::api::{KvCluster, ShardStatus};
 
 pub(super) trait Annotated {
     /// Reads the KvCluster with its status.

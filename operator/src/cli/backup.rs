@@ -59,8 +59,8 @@ fn name(text: &str) -> Result<String, &'static str> {
 }
 
 /// Returns an error unless `kv-backup` is archiving the cluster.
-pub(super) fn check_archived(cluster: &crate::crd::KvCluster) -> Result<(), Failure> {
-    if cluster.spec.added::<crate::crd::Backup>().is_none() {
+pub(super) fn check_archived(cluster: &crate::api::KvCluster) -> Result<(), Failure> {
+    if cluster.spec.backup.is_none() {
         return Err("backups are not configured for this cluster: set spec.backup.store".into());
     }
     match crate::provider::backup::BackupWork::of(cluster) {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Parser, ValueEnum};
 
 use super::Failure;
-use crate::crd;
+use crate::api;
 
 /// Print the CustomResourceDefinition as YAML.
 #[derive(Debug, Parser)]
@@ -36,14 +36,14 @@ enum Resource {
 /// Fails if the definition cannot be serialized as YAML.
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     let definition = match args.resource {
-        Resource::Kvclusters => crd::definition(),
-        Resource::Kvbackups => crd::backup_definition(),
+        Resource::Kvclusters => api::definition(),
+        Resource::Kvbackups => api::backup_definition(),
     };
     let text = match args {
         Args { status_reference: true, .. } => crate::status_reference::render(),
-        Args { reference: true, .. } => crd::reference(&definition),
-        Args { template: true, .. } => crd::template_of(definition)?,
-        Args { .. } => crd::yaml_of(&definition)?,
+        Args { reference: true, .. } => api::reference(&definition),
+        Args { template: true, .. } => api::template_of(definition)?,
+        Args { .. } => api::yaml_of(&definition)?,
     };
     super::print(text.trim_end())?;
     Ok(ExitCode::SUCCESS)

@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::Failure;
 use super::receipts::Form;
-use crate::gameday::{Fault, Ground, Options, Outcome, hold};
+use crate::gameday::{ClusterAccess, Fault, Options, Outcome, inject_faults};
 
 /// The arguments of `gameday`.
 #[derive(Debug, Parser)]
@@ -33,7 +33,7 @@ pub struct GameDay {
 impl GameDay {
     /// Runs the game day and prints the outcome of each fault. The exit code indicates whether all tests
     /// passed. Fails if the game day cannot start or is interrupted.
-    pub(crate) async fn run(self, ground: impl Ground) -> Result<ExitCode, Failure> {
+    pub(crate) async fn run(self, access: impl ClusterAccess) -> Result<ExitCode, Failure> {
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let stop = async move {
@@ -50,7 +50,7 @@ impl GameDay {
                 let _ = super::print(&text(outcome));
             }
         };
-        let outcomes = hold(&Arc::new(ground), &options, std::pin::pin!(stop), show).await?;
+        let outcomes = inject_faults(&Arc::new(access), &options, std::pin::pin!(stop), show).await?;
         let passed = outcomes.iter().all(|outcome| outcome.passed);
         match self.output {
             Form::Json => super::print(&serde_json::to_string_pretty(&outcomes)?)?,

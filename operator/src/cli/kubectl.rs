@@ -12,7 +12,6 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use serde_json::json;
 
-use super::Failure;
 use super::annotated::Annotated;
 use super::backup::{Backup, Backups};
 use super::caveats::is_ready;
@@ -24,16 +23,15 @@ use super::rebuild::Rebuild;
 use super::receipts::{self, Form};
 use super::report::Report;
 use super::restart::Restart;
-use super::restart_pods;
-use super::slots;
 use super::start_empty::StartEmpty;
 use super::status::Status;
 use super::switchover::{Place, Switchover};
+use super::{Failure, restart_pods, slots};
+use crate::api::{KvCluster, KvClusterStatus};
 use crate::controller::size;
-use crate::crd::{KvCluster, KvClusterStatus};
 use crate::engine::dialer::Dialer;
-use crate::gameday::{Blind, Ground, Stream, secured};
-use crate::provider::kubernetes::build::Cluster;
+use crate::gameday::{Blind, ClusterAccess, Stream, secured};
+use crate::provider::kubernetes::build::DesiredCluster;
 use crate::provider::kubernetes::{explain, names, tls};
 use crate::wish;
 
@@ -355,8 +353,8 @@ impl Pods {
     async fn of(client: &Client, cluster: Named, namespace: &str) -> Result<Self, Failure> {
         let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
         let object = cluster.get().await?;
-        let dialer = match Cluster::of(&object, "").filter(|_| object.spec.tls.is_some()) {
-            Some(with_tls) => Dialer::of(tls::state(client, &with_tls).await?.as_ref()),
+        let dialer = match DesiredCluster::of(&object, "").filter(|_| object.spec.tls.is_some()) {
+            Some(with_tls) => Dialer::of(tls::load_state(client, &with_tls).await?.as_ref()),
             None => Dialer::default(),
         };
         let spec = object.spec;
@@ -368,7 +366,7 @@ impl Pods {
     }
 }
 
-impl Ground for Pods {
+impl ClusterAccess for Pods {
     async fn cluster(&self) -> Result<KvCluster, Blind> {
         Ok(self.cluster.api.get(&self.cluster.name).await?)
     }

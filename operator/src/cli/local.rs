@@ -5,9 +5,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
-use super::Failure;
 use super::backup::{Backup, Backups};
 use super::client::{Client, Conflicts};
 use super::dashboard::Dashboard;
@@ -18,15 +17,15 @@ use super::receipts::Form;
 use super::report::Report;
 use super::restart::Restart;
 use super::show::Format;
-use super::slots;
 use super::start_empty::StartEmpty;
 use super::switchover::Switchover;
-use crate::crd::KvCluster;
+use super::{Failure, slots};
+use crate::api::KvCluster;
 use crate::provider::local::admit;
 use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::process::DEFAULT_FOLDER;
 use crate::quote::quoted_path;
-use crate::tls::WantedTls;
+use crate::tls::DesiredTls;
 use asked::Fields;
 use backup::LocalArchive;
 use reach::Folder;
@@ -60,7 +59,7 @@ pub struct Args {
 }
 
 /// An admitted KvCluster and its spec in the planner's format.
-type Admitted = (KvCluster, ClusterSpec);
+type Admitted = (KvCluster, PlannerSpec);
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -255,7 +254,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Command::Up(up) => up::up(layout, &up).await,
         Command::Apply { file } => change(&layout, false, || asked::admit_file(&layout, &file)),
         Command::Scale(fields) => {
-            if admit::load(&layout)?.is_none() {
+            if admit::load_cluster(&layout)?.is_none() {
                 return Err(LayoutError::NoCluster(layout.dir().to_owned()).into());
             }
             if fields.shards.or(fields.replicas).is_none() {
@@ -305,7 +304,7 @@ fn needs_up(layout: &Layout) -> Result<(), Failure> {
 }
 
 fn receipts(layout: &Layout, form: Form) -> Result<ExitCode, Failure> {
-    if admit::load(layout)?.is_none() {
+    if admit::load_cluster(layout)?.is_none() {
         return Err(LayoutError::NoCluster(layout.dir().to_owned()).into());
     }
     super::receipts::print(&layout.load_failovers()?, form)
@@ -318,10 +317,10 @@ fn change(
     other: bool,
     admit: impl FnOnce() -> Result<Admitted, Failure>,
 ) -> Result<ExitCode, Failure> {
-    let before =
-        admit::load(layout)?.map(|(cluster, _)| (cluster.metadata.generation, WantedTls::of(&cluster)));
+    let before = admit::load_cluster(layout)?
+        .map(|(cluster, _)| (cluster.metadata.generation, DesiredTls::of(&cluster)));
     let (cluster, _) = admit()?;
-    let after = (cluster.metadata.generation, WantedTls::of(&cluster));
+    let after = (cluster.metadata.generation, DesiredTls::of(&cluster));
     let name = cluster.metadata.name.unwrap_or_default();
     let how = match before {
         None => "created",

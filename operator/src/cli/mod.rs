@@ -106,7 +106,7 @@ fn read_manifest(file: &std::path::Path) -> io::Result<String> {
         bytes = std::fs::read(file)?;
     }
     let text = kv_tls::text(&bytes)?;
-    crate::crd::keys_without_value(&text).iter().for_each(|warning| note(&format!("Warning: {warning}")));
+    crate::api::keys_without_value(&text).iter().for_each(|warning| note(&format!("Warning: {warning}")));
     Ok(text)
 }
 

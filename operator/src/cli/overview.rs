@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use kv_core::shard::Role;
 
 use super::show::{age, columns, size, words};
-use crate::crd::{
+use crate::api::{
     HIBERNATED, KvCluster, KvClusterStatus, MoveState, NodeHealth, NodeStatus, PAUSED, ProxyStatus,
     RESTORABLE, RESTORED, Receipt, SITES_IN_SYNC, ShardStatus, State, UNUSED_VOLUMES,
 };

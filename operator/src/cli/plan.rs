@@ -17,20 +17,19 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::Failure;
-use crate::crd::{self, KvCluster, WantedState};
+use crate::api::{self, KvCluster, WantedState};
 use crate::engine::dialer::Dialer;
 use crate::engine::{self, Identity, Provided};
 use crate::lifecycle::Restarts;
 use crate::provider::backup::BackupWork;
 use crate::provider::kubernetes::apply::{Admitted, changes_for};
-use crate::provider::kubernetes::build::Cluster;
-use crate::provider::kubernetes::external::Exposure;
+use crate::provider::kubernetes::build::DesiredCluster;
+use crate::provider::kubernetes::external::ExternalAccess;
 use crate::provider::kubernetes::hidden::Hidden;
 use crate::provider::kubernetes::lifecycle::{self, ProxyRollout};
 use crate::provider::kubernetes::orphans::Inheritance;
 use crate::provider::kubernetes::stores::{Stores, Wakers};
-use crate::provider::kubernetes::tls;
-use crate::provider::kubernetes::{explain, is_limited, names, secrets, view};
+use crate::provider::kubernetes::{explain, is_limited, names, secrets, tls, view};
 
 /// Show what would be done.
 #[derive(Debug, Parser)]
@@ -95,7 +94,7 @@ struct ShardPreview {
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     let written =
         super::read_manifest(&args.file).map_err(|error| format!("{}: {error}", args.file.display()))?;
-    let mut object = crd::read(&written)?;
+    let mut object = api::read(&written)?;
     let client =
         Client::try_default().await.map_err(|error| format!("cannot connect to Kubernetes: {error}"))?;
     let namespace = object
@@ -103,7 +102,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         .or_else(|| args.namespace.clone())
         .unwrap_or_else(|| client.default_namespace().to_owned());
     object.metadata.namespace = Some(namespace.clone());
-    object.to_core().map_err(|fields| crd::describe(&fields))?;
+    object.validate().map_err(|fields| api::describe(&fields))?;
     let (exists, object) = dry_run(&client, &namespace, &object).await?;
     let preview = preview(&client, object, exists, &args.node_image).await?;
     match args.output {
@@ -139,18 +138,18 @@ async fn preview(
     image: &str,
 ) -> Result<Preview, Failure> {
     let of = |object: &KvCluster| {
-        Cluster::of(object, image).ok_or("the API server returned a KvCluster without a UID")
+        DesiredCluster::of(object, image).ok_or("the API server returned a KvCluster without a UID")
     };
     let asked = of(&object)?;
     let is_limited = is_limited(client, &asked.namespace).await.map_err(|error| explain(&error))?;
     let mut watches = JoinSet::new();
     let stores = Stores::start(client, Some(&asked.namespace), &Wakers::default(), &mut watches);
     stores.ready().await?;
-    let is_paused = object.spec.state() == WantedState::Paused;
+    let is_paused = object.spec.state == WantedState::Paused;
     if let Some(spec) = lifecycle::applied_spec(&asked, &stores).filter(|_| is_paused) {
         object = object.paused_at(spec);
     }
-    let cluster = Cluster { has_tls: object.spec.tls.is_some(), ..of(&object)?.limited(is_limited) };
+    let cluster = DesiredCluster { has_tls: object.spec.tls.is_some(), ..of(&object)?.limited(is_limited) };
     let inheritance = Inheritance::of(&object, &cluster, &stores);
     let of_nodes = inheritance.of_nodes(&cluster);
     let hidden = Hidden::default().find(client, &of_nodes, &stores).await;
@@ -190,15 +189,15 @@ async fn preview(
 
 async fn observe(
     client: &Client,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     nodes_uid: &str,
     stores: &Stores,
     hidden: &[Arc<Pod>],
     object: &KvCluster,
 ) -> Result<engine::Preview, Failure> {
-    let spec = object.to_core().map_err(|fields| crd::describe(&fields))?;
+    let spec = object.validate().map_err(|fields| api::describe(&fields))?;
     let mut sighting = view::sighting(stores, &cluster.namespace, &cluster.name, hidden);
-    if let Some(exposure) = Exposure::of(cluster, stores) {
+    if let Some(exposure) = ExternalAccess::of(cluster, stores) {
         exposure.add_to(&mut sighting, hidden);
         let settling = exposure.settling(hidden);
         sighting.nodes.iter_mut().for_each(|node| node.renewed |= settling.contains(&node.name));
@@ -206,9 +205,9 @@ async fn observe(
     let identity = Identity {
         uid: ClusterUid(nodes_uid.to_owned()),
         name: cluster.name.clone(),
-        control_password: secrets::control_password(client, cluster).await?.unwrap_or_default(),
+        control_password: secrets::read_control_password(client, cluster).await?.unwrap_or_default(),
     };
-    let dialer = Dialer::of(tls::state(client, cluster).await?.as_ref());
+    let dialer = Dialer::of(tls::load_state(client, cluster).await?.as_ref());
     let restarts = Restarts::of(&object.metadata);
     let nodes = sighting.nodes.iter().map(|node| node.name.clone());
     let provided = Provided {

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::Failure;
-use crate::crd::KvCluster;
+use crate::api::KvCluster;
 use crate::gameday::Stream;
 use crate::provider::SecretValues;
 

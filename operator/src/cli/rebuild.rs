@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::annotated::{Annotated, shards, value, why};
 use super::switchover::{Place, Switchover};
 use super::{Failure, print};
-use crate::crd::{self, KvCluster, NodeHealth, NodeStatus, ShardStatus};
+use crate::api::{self, KvCluster, NodeHealth, NodeStatus, ShardStatus};
 use crate::rebuild::{self, REFUSED, Refusal};
 
 /// The arguments of `rebuild`.
@@ -66,11 +66,11 @@ impl Rebuild {
 
     /// Checks the request against the status. The operator repeats this check with the nodes' reports.
     fn check<'a>(&self, cluster: &'a KvCluster) -> Result<(&'a ShardStatus, &'a NodeStatus), Failure> {
-        if cluster.status.as_ref().is_some_and(crd::KvClusterStatus::is_hibernated) {
+        if cluster.status.as_ref().is_some_and(api::KvClusterStatus::is_hibernated) {
             return Err(self.refused(&super::IS_HIBERNATED));
         }
         let (shard, node) = self.find(cluster).ok_or_else(|| self.refused(&Refusal::NoNode))?;
-        let spec = cluster.to_core().map_err(|fields| self.refused(&crd::describe(&fields)))?;
+        let spec = cluster.validate().map_err(|fields| self.refused(&api::describe(&fields)))?;
         rebuild::check(shard, spec.acknowledge, &self.node).map_err(|refusal| self.refused(&refusal))?;
         Ok((shard, node))
     }

@@ -8,7 +8,7 @@ use clap::ValueEnum;
 
 use super::Failure;
 use super::show::columns;
-use crate::crd::{Proposer, Receipt, ReceiptKind};
+use crate::api::{Proposer, Receipt, ReceiptKind};
 
 /// Output format.
 #[derive(Clone, Copy, Debug, ValueEnum)]

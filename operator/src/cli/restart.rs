@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 
 use super::{Failure, note, print};
-use crate::crd::{KvCluster, KvClusterStatus, NodeHealth, RESTARTING, Updates, WantedState};
+use crate::api::{KvCluster, KvClusterStatus, NodeHealth, RESTARTING, Updates, WantedState};
 use crate::lifecycle::Restarts;
 
 /// Status polling interval.
@@ -76,7 +76,7 @@ impl Restart {
         if cluster.spec.replicas_per_shard == 0 && cluster.volume().is_some() {
             note("note: a shard without replicas is unavailable while its node restarts");
         }
-        if cluster.spec.added::<Updates>().is_some_and(|updates| updates.at(Timestamp::now()).is_closed()) {
+        if cluster.spec.updates.at(Timestamp::now()).is_closed() {
             note(
                 "note: this does not wait for spec.updates.windows, and restarting also applies any \
                  pending update",
@@ -135,7 +135,7 @@ impl Restart {
 
 fn check_state(cluster: &KvCluster) -> Result<(), String> {
     let name = cluster.metadata.name.as_deref().unwrap_or_default();
-    match cluster.spec.state() {
+    match cluster.spec.state {
         WantedState::Running => Ok(()),
         state => Err(format!("{name} is {state:?}, so it cannot be restarted; set spec.state to Running")),
     }

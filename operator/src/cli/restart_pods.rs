@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::Failure;
 use super::restart::{Instance, Place};
-use crate::crd::KvCluster;
+use crate::api::KvCluster;
 use crate::provider::kubernetes::{explain, names};
 
 /// A handle to a KvCluster and its pods on the API server.

@@ -22,8 +22,8 @@ use tower::timeout::TimeoutLayer;
 use tracing_subscriber::EnvFilter;
 
 use super::Failure;
+use crate::api::KvCluster;
 use crate::controller::{Operator, unattended};
-use crate::crd::KvCluster;
 use crate::engine::Hook;
 use crate::provider::kubernetes::health::{self, Metrics};
 use crate::provider::kubernetes::lease::{Elector, Held};

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::Failure;
 use super::overview::{before_growth, shardable};
 use super::show::{columns, size, words};
-use crate::crd::{
+use crate::api::{
     HIBERNATED, KvCluster, KvClusterStatus, NodeHealth, ShardStatus, ShardUsage, WantedState, quantity,
 };
 
@@ -181,7 +181,7 @@ pub(super) fn preview(cluster: &KvCluster, shards: u16) -> Result<Preview, Failu
 /// Returns notes about slot migration in a cluster that currently has `shards` shards.
 fn notes(cluster: &KvCluster, shards: usize) -> Vec<String> {
     let mut notes = Vec::new();
-    match cluster.spec.state() {
+    match cluster.spec.state {
         WantedState::Running if !cluster.spec.rebalance.paused => {}
         WantedState::Running => notes.push(Reason::RebalancingPaused.to_string()),
         state => notes.push(format!("slots do not move while spec.state is {state:?}")),

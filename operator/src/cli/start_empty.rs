@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 
 use super::Failure;
 use super::annotated::{Annotated, shards, why};
+use crate::api::{NodeHealth, ShardStatus};
 use crate::consent::{self, EmptyNodes};
-use crate::crd::{NodeHealth, ShardStatus};
 
 /// The arguments of `start-empty`, with which a user confirms the data loss.
 #[derive(Debug, Parser)]

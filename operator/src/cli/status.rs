@@ -19,7 +19,7 @@ use super::overview::{NodeColumns, Watched, overview, remarks, since, summary};
 use super::screen::Screen;
 use super::show::Format;
 use super::{Failure, note, print};
-use crate::crd::KvCluster;
+use crate::api::KvCluster;
 use crate::provider::kubernetes::machines::ZONE;
 use crate::provider::kubernetes::{explain, names};
 
@@ -208,7 +208,7 @@ impl Status {
         let known: Vec<_> =
             clusters.iter().zip(&caveats).map(|(one, all)| as_far_as_known(one, all)).collect();
         let unwell = clusters.iter().filter(|cluster| {
-            cluster.status.as_ref().and_then(|status| status.state) != Some(crate::crd::State::Ready)
+            cluster.status.as_ref().and_then(|status| status.state) != Some(crate::api::State::Ready)
         });
         let told = unwell.filter_map(|cluster| {
             Some(format!(

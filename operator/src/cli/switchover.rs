@@ -9,7 +9,7 @@ use clap::Parser;
 use tokio::time::{Instant, sleep};
 
 use super::{Failure, IS_HIBERNATED};
-use crate::crd::KvClusterStatus;
+use crate::api::KvClusterStatus;
 use crate::wish;
 
 /// The arguments of `switchover`.

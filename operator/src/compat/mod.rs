@@ -1,4 +1,19 @@
 //! Released types and functions that cannot be extended without breaking their users. Each one converts to the
 //! current types and delegates. They are re-exported at their released paths, and no other code may use them.
 
+pub mod admit;
+mod convert;
+pub mod crd;
+pub mod engine;
+mod entries;
+pub mod gameday;
+#[cfg(feature = "kubernetes")]
+pub mod kubernetes;
+pub mod launch;
+pub mod local_tls;
+mod resource;
+mod spec;
 pub mod status;
+#[cfg(test)]
+mod tests;
+pub mod tls;

@@ -1,15 +1,12 @@
 //! The released interface for publishing a status.
 
-use std::sync::Arc;
-
 use jiff::Timestamp;
 use kv_core::plan::{ClusterStatus, Overview};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::crd::{KvCluster, KvClusterStatus, MoveStatus, ProxyStatus, Receipt};
-use crate::engine::{Engine, Event, Identity, StatusReport, StatusSink, build_status};
-use crate::provider::Provider;
+use super::resource::KvCluster;
+use crate::api::{KvClusterStatus, MoveStatus, ProxyStatus, Receipt};
+use crate::engine::{Event, StatusReport, StatusSink, build_status};
 
 /// The planner's status, plus the additional data shown in a KvCluster's status.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -127,19 +124,5 @@ pub fn resource_status(
     update: &StatusUpdate,
     now: Timestamp,
 ) -> KvClusterStatus {
-    build_status(cluster, before, &update.into(), now)
-}
-
-impl<P: Provider + 'static> Engine<P> {
-    /// Creates an engine. The provider notifies `wake` on changes, which triggers an immediate pass. `before`
-    /// is the status left by the cluster's previous engine, if any.
-    pub fn new(
-        identity: Identity,
-        provider: Arc<P>,
-        publisher: impl Publisher,
-        wake: Arc<Notify>,
-        before: Option<&KvClusterStatus>,
-    ) -> Self {
-        Self::with_sink(identity, provider, PublisherSink(publisher), wake, before)
-    }
+    build_status(&cluster.clone().into(), before, &update.into(), now)
 }

@@ -13,7 +13,7 @@ use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Client, Resource, ResourceExt};
 use serde_json::json;
 
-use crate::crd::KvCluster;
+use crate::api::KvCluster;
 use crate::provider::kubernetes::{lease, lock, names};
 
 /// How long the state of a Lease is cached. Many KvClusters may refer to the same Lease.

@@ -12,7 +12,7 @@ use kv_core::plan::Problem;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::crd::{ADDED_FIELDS, KvCluster, KvClusterSpec, WantedState};
+use crate::api::{KvCluster, KvClusterSpec, NEWER_FIELDS, WantedState};
 use crate::engine::FIELDS_LOST;
 use crate::provider::kubernetes::names;
 
@@ -64,7 +64,7 @@ impl Record {
         self.lost.contains(field)
             || object.metadata.generation == Some(self.generation)
             || had_first_operator
-            || (had_older_operator && ADDED_FIELDS.contains(&field))
+            || (had_older_operator && NEWER_FIELDS.contains(&field))
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) fn problem(object: &KvCluster) -> Option<Problem> {
 }
 
 fn paths() -> impl Iterator<Item = &'static str> {
-    ADDED_FIELDS.iter().copied().chain(SINCE_FIRST_RELEASE)
+    NEWER_FIELDS.iter().copied().chain(SINCE_FIRST_RELEASE)
 }
 
 fn pointer(field: &str) -> String {
@@ -158,7 +158,7 @@ fn copies(whole: &Value) -> BTreeMap<String, Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crd::KvClusterStatus;
+    use crate::api::KvClusterStatus;
     use crate::testing::cluster;
 
     const ALL: &str = "tls: {}, keyGroups: [{prefix: 'rq:'}], proxy: {transactionsAcrossShards: Split}, auth: {gracePeriod: 5m}";
@@ -228,7 +228,7 @@ mod tests {
         for (state, expected) in [("Paused", WantedState::Paused), ("Hibernated", WantedState::Running)] {
             let before = changed(&cluster(""), &format!("tls: {{}}, state: {state}"), 3, 3);
             let dropped = changed(&restored(&before).unwrap(), "tls: {}", 3, 3);
-            assert_eq!(restored(&dropped).unwrap_or(dropped).spec.state(), expected);
+            assert_eq!(restored(&dropped).unwrap_or(dropped).spec.state, expected);
         }
     }
 

@@ -2,7 +2,7 @@
 //! success as soon as Ready is true, even while proxies are being replaced or the API server rejects one of
 //! the cluster's objects.
 
-use crate::crd::KvClusterStatus;
+use crate::api::KvClusterStatus;
 use crate::engine::STALLED;
 use crate::object::Condition;
 

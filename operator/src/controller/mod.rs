@@ -24,18 +24,20 @@ use kube::runtime::reflector::{ObjectRef, Store};
 use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Client, Resource, ResourceExt};
 use kv_core::plan::Problem;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tracing::{Instrument, Span};
 
-use crate::crd::{self, InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, NodeHealth, State};
-use crate::engine::{Engine, Hook, INVALID_SPEC, STALLED, Wanted};
+use crate::api::{self, InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, NodeHealth, State};
+use crate::engine::{DesiredState, Engine, Hook, INVALID_SPEC, STALLED};
 use crate::force::{self, Force};
+use crate::lifecycle::Lifecycle;
 use crate::provider::Provider;
-use crate::provider::kubernetes::build::Cluster;
+use crate::provider::backup::Archiving;
+use crate::provider::kubernetes::build::DesiredCluster;
 use crate::provider::kubernetes::health::Metrics;
 use crate::provider::kubernetes::lease::Held;
 use crate::provider::kubernetes::secrets::Passwords;
@@ -43,7 +45,7 @@ use crate::provider::kubernetes::stores::{
     Key, Objects, SecretWatch, Stores, Wakers, watch_backup_pods, watch_config, watch_secrets,
 };
 use crate::provider::kubernetes::{Error, KubernetesProvider, explain, is_limited, lock, names};
-use crate::tls::WantedTls;
+use crate::tls::DesiredTls;
 use crate::wish::wishes;
 
 mod backups;
@@ -59,7 +61,7 @@ pub(crate) mod unattended;
 pub(crate) mod unknown;
 
 use charge::Charges;
-use publish::{KubernetesPublisher, write_status};
+use publish::{KubernetesPublisher, patch_status};
 
 /// How often to check for deleted KvClusters.
 const GONE_PERIOD: Duration = Duration::from_millis(500);
@@ -131,7 +133,7 @@ struct Running {
     uid: String,
     provider: Arc<KubernetesProvider>,
     object: Arc<Mutex<Arc<KvCluster>>>,
-    wanted: watch::Sender<Wanted>,
+    wanted: watch::Sender<DesiredState>,
     task: AbortHandle,
     /// Background API writes, which are cancelled together with the engine.
     writes: JoinSet<()>,
@@ -204,7 +206,8 @@ impl Operator {
             None => Api::all_with(self.client.clone(), &resource),
         };
         let (clusters, writer) = reflector::store();
-        self.metrics.show(&clusters);
+        let cache = clusters.clone();
+        self.metrics.export(move || cache.state());
         let changed = watcher(api, watch_config())
             // The list of field managers takes more memory than the rest of a KvCluster.
             .modify(|object| object.meta_mut().managed_fields = None)
@@ -333,11 +336,11 @@ impl Operator {
                     let generation = valid_generation(&object);
                     let problems = vec![not_applied(&object, &fields)];
                     let wanted =
-                        Wanted { generation, problems, force: Force::Denied, ..wanted(&valid, spec) };
+                        DesiredState { generation, problems, force: Force::Denied, ..wanted(&valid, spec) };
                     (Arc::new(valid), wanted)
                 }
                 None => {
-                    tracing::warn!(cluster = %object.name_any(), "{}", crd::describe(&fields));
+                    tracing::warn!(cluster = %object.name_any(), "{}", api::describe(&fields));
                     self.report(&object, generation, &invalid(&object, &fields)).await?;
                     return Ok(Action::await_change());
                 }
@@ -358,7 +361,7 @@ impl Operator {
 
     /// Validates a spec, including against this operator's `externalIPs` policy. A cluster's last valid spec
     /// is exempt from the policy, so that the addresses its clients use keep working.
-    fn check(&self, object: &KvCluster) -> Result<ClusterSpec, Vec<InvalidField>> {
+    fn check(&self, object: &KvCluster) -> Result<PlannerSpec, Vec<InvalidField>> {
         let refused = if self.allows_external_ips { Vec::new() } else { object.spec.external_ips() };
         match unknown::checked(object) {
             Ok(spec) if refused.is_empty() => Ok(spec),
@@ -372,7 +375,7 @@ impl Operator {
         key: &Key,
         object: &Arc<KvCluster>,
         generation: i64,
-        checked: &Result<ClusterSpec, Vec<InvalidField>>,
+        checked: &Result<PlannerSpec, Vec<InvalidField>>,
     ) -> bool {
         let mut engines = lock(&self.engines);
         let Some(running) = engines.get_mut(key) else { return false };
@@ -385,14 +388,14 @@ impl Operator {
         let wishes = wishes(&object.metadata);
         let next = match checked {
             Ok(spec) => {
-                if let Some(cluster) = Cluster::of(object, &self.node_image) {
+                if let Some(cluster) = DesiredCluster::of(object, &self.node_image) {
                     // A new LimitRange must not restart running pods.
-                    let is_limited = running.provider.cluster().is_limited;
+                    let is_limited = running.provider.desired().is_limited;
                     running.provider.follow(object, cluster.limited(is_limited));
                 }
                 *lock(&running.object) = Arc::clone(object);
                 let before = running.wanted.borrow().force.clone();
-                let force = match (Force::of(object), before) {
+                let force = match (Force::requested_by(object), before) {
                     // Losing the annotation, for instance through `kubectl replace`, does not grant the
                     // permission again.
                     (Force::Granted, Force::Used(shards)) => {
@@ -405,7 +408,7 @@ impl Operator {
                     }
                     (now, _) => now,
                 };
-                Wanted { generation, force, ..wanted(object, spec.clone()) }
+                DesiredState { generation, force, ..wanted(object, spec.clone()) }
             }
             Err(fields) => {
                 // The Stalled condition reports the latest generation, even though its spec is invalid.
@@ -415,7 +418,12 @@ impl Operator {
                 let last = running.wanted.borrow().clone();
                 // `Wanted` keeps the generation of the last valid spec. Otherwise tools would consider the
                 // latest generation rolled out.
-                Wanted { problems: vec![not_applied(object, fields)], wishes, force: Force::Denied, ..last }
+                DesiredState {
+                    problems: vec![not_applied(object, fields)],
+                    wishes,
+                    force: Force::Denied,
+                    ..last
+                }
             }
         };
         running.wanted.send_if_modified(|wanted| {
@@ -429,12 +437,17 @@ impl Operator {
     }
 
     /// Starts the engine for a KvCluster. Returns false if the caller should retry shortly.
-    async fn start(&self, key: Key, object: &Arc<KvCluster>, wanted: Wanted) -> Result<bool, ReconcileError> {
-        let cluster = Cluster::of(object, &self.node_image).ok_or(ReconcileError::Nameless)?;
+    async fn start(
+        &self,
+        key: Key,
+        object: &Arc<KvCluster>,
+        wanted: DesiredState,
+    ) -> Result<bool, ReconcileError> {
+        let cluster = DesiredCluster::of(object, &self.node_image).ok_or(ReconcileError::Nameless)?;
         let is_limited = is_limited(&self.client, &key.0).await.map_err(failed("list LimitRanges"))?;
         let cluster = cluster.limited(is_limited);
         let uid = cluster.uid.clone();
-        let provider = KubernetesProvider::new(
+        let provider = KubernetesProvider::for_cluster(
             self.client.clone(),
             self.stores.clone(),
             Arc::clone(&self.metrics),
@@ -449,10 +462,11 @@ impl Operator {
         let provider = provider.watching_backups(self.backup_pods.clone());
         let provider = Arc::new(provider.elected(self.lease.clone()).evicting(self.evictor.clone()));
         let object = Arc::new(Mutex::new(Arc::clone(object)));
-        let publisher = KubernetesPublisher::new(
+        let latest = Arc::clone(&object);
+        let publisher = KubernetesPublisher::for_object(
             self.client.clone(),
             Arc::clone(&provider),
-            Arc::clone(&object),
+            move || Arc::clone(&lock(&latest)),
             self.instance.clone(),
             self.hook.clone(),
         );
@@ -465,7 +479,7 @@ impl Operator {
         let engine = span.in_scope(|| {
             Engine::with_sink(identity, Arc::clone(&provider), publisher, wake, before.as_ref())
         });
-        let task = tokio::spawn(engine.run(wanted_rx).instrument(span.clone()));
+        let task = tokio::spawn(engine.reconcile(wanted_rx).instrument(span.clone()));
         let running =
             Running { uid, provider, object, wanted, task: task.abort_handle(), writes: JoinSet::new() };
         tokio::spawn(end_with(task).instrument(span));
@@ -479,7 +493,7 @@ impl Operator {
     async fn last_valid(
         &self,
         object: &KvCluster,
-    ) -> Result<Option<(KvCluster, ClusterSpec)>, ReconcileError> {
+    ) -> Result<Option<(KvCluster, PlannerSpec)>, ReconcileError> {
         let namespace = object.namespace().unwrap_or_default();
         let api: Api<ConfigMap> = Api::namespaced(self.client.clone(), &namespace);
         let found =
@@ -493,7 +507,7 @@ impl Operator {
             });
         Ok(spec.and_then(|spec| {
             let valid = KvCluster { spec, ..object.clone() };
-            let core = valid.to_core().ok()?;
+            let core = valid.validate().ok()?;
             Some((valid, core))
         }))
     }
@@ -518,7 +532,7 @@ impl Operator {
             return Ok(());
         }
         self.metrics.wrote("KvCluster");
-        write_status(&self.client, object, &status).await.map_err(failed("write the status"))
+        patch_status(&self.client, object, &status).await.map_err(failed("write the status"))
     }
 }
 
@@ -576,7 +590,7 @@ fn key(object: &KvCluster) -> Result<Key, ReconcileError> {
 }
 
 /// Builds the engine's desired state from a valid KvCluster.
-fn wanted(object: &KvCluster, mut spec: ClusterSpec) -> Wanted {
+fn wanted(object: &KvCluster, mut spec: PlannerSpec) -> DesiredState {
     if object.spec.tls.is_some() {
         // Pod IPs change, so a certificate cannot list them.
         spec.config
@@ -584,8 +598,8 @@ fn wanted(object: &KvCluster, mut spec: ClusterSpec) -> Wanted {
             .or_insert_with(|| "hostname".to_owned());
     }
     let is_balanced =
-        |template: &crd::ServiceTemplate| template.spec.get("type") == Some(&json!("LoadBalancer"));
-    let mut services = object.spec.service.iter().flat_map(crd::Service::templates);
+        |template: &api::ServiceTemplate| template.spec.get("type") == Some(&json!("LoadBalancer"));
+    let mut services = object.spec.service.iter().flat_map(api::Service::templates);
     if object.spec.external().is_some() || services.any(|(_, template)| is_balanced(template)) {
         // Load balancers drop idle connections. Azure's does so after 4 minutes.
         spec.config.entry("tcp-keepalive".to_owned()).or_insert_with(|| "60".to_owned());
@@ -594,14 +608,16 @@ fn wanted(object: &KvCluster, mut spec: ClusterSpec) -> Wanted {
     if object.spec.proxy.is_some() {
         access.admit_proxies(names::proxy(&object.name_any()));
     }
-    Wanted {
+    DesiredState {
         spec,
+        lifecycle: Lifecycle::of(object),
+        archiving: Archiving::of(object),
         access,
-        tls: WantedTls::of(object),
+        tls: DesiredTls::of(object),
         generation: object.metadata.generation.unwrap_or_default(),
         problems: kept::problem(object).into_iter().chain(unknown::problem(object)).collect(),
         wishes: wishes(&object.metadata),
-        force: Force::of(object),
+        force: Force::requested_by(object),
     }
 }
 
@@ -619,7 +635,7 @@ fn valid_generation(object: &KvCluster) -> i64 {
 /// The message names the generation, so that the status changes with each invalid spec.
 fn invalid(object: &KvCluster, fields: &[InvalidField]) -> Problem {
     let generation = object.metadata.generation.unwrap_or_default();
-    let message = format!("generation {generation} of the spec is not valid: {}", crd::describe(fields));
+    let message = format!("generation {generation} of the spec is not valid: {}", api::describe(fields));
     Problem { reason: INVALID_SPEC.into(), message }
 }
 

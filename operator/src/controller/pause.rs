@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kube::ResourceExt;
 
 use super::{Operator, ReconcileError};
-use crate::crd::{KvCluster, WantedState};
+use crate::api::{KvCluster, WantedState};
 use crate::provider::kubernetes::lock;
 use crate::provider::kubernetes::stores::Key;
 
@@ -17,10 +17,10 @@ impl Operator {
         key: &Key,
         object: Arc<KvCluster>,
     ) -> Result<Arc<KvCluster>, ReconcileError> {
-        if object.spec.state() != WantedState::Paused {
+        if object.spec.state != WantedState::Paused {
             return Ok(object);
         }
-        let running = lock(&self.engines).get(key).map(|running| running.provider.cluster());
+        let running = lock(&self.engines).get(key).map(|running| running.provider.desired());
         let before = match running.filter(|cluster| Some(&cluster.uid) == object.uid().as_ref()) {
             Some(cluster) => Some(cluster.spec.clone()),
             None => self.last_valid(&object).await?.map(|(valid, _)| valid.spec),

@@ -15,9 +15,10 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::{kstatus, size};
-use crate::crd::{KvCluster, KvClusterStatus, NodeStatus, UNUSED_VOLUMES};
+use crate::api::{KvCluster, KvClusterStatus, NodeStatus, UNUSED_VOLUMES};
+pub use crate::compat::kubernetes::publish::write_status;
 use crate::engine::{Event, FAILED_OVER, HANDED_OVER, Hook, StatusReport, StatusSink, build_status};
-use crate::provider::kubernetes::external::Exposure;
+use crate::provider::kubernetes::external::ExternalAccess;
 use crate::provider::kubernetes::{KubernetesProvider, claims, lock, names, volumes};
 
 /// Minimum interval between status updates that only change messages.
@@ -67,7 +68,7 @@ struct Published {
 pub struct KubernetesPublisher {
     client: Client,
     provider: Arc<KubernetesProvider>,
-    object: Arc<Mutex<Arc<KvCluster>>>,
+    object: Box<dyn Fn() -> Arc<KvCluster> + Send + Sync>,
     published: Mutex<Option<Published>>,
     due: Mutex<Option<Instant>>,
     /// Event recorders by text, and when each was last used.
@@ -77,23 +78,24 @@ pub struct KubernetesPublisher {
 }
 
 impl KubernetesPublisher {
-    /// A publisher for a KvCluster. `object` always holds its newest version.
+    /// A publisher for a KvCluster. `object` returns its newest version.
     #[must_use]
-    pub fn new(
+    pub(crate) fn for_object(
         client: Client,
         provider: Arc<KubernetesProvider>,
-        object: Arc<Mutex<Arc<KvCluster>>>,
+        object: impl Fn() -> Arc<KvCluster> + Send + Sync + 'static,
         instance: String,
         hook: Option<Hook>,
     ) -> Self {
-        let status = lock(&object).status.clone();
+        let object = Box::new(object);
+        let status = object().status.clone();
         let published = status.map(|status| Published { status, at: Instant::now(), pause: Duration::ZERO });
         let (published, due) = (Mutex::new(published), Mutex::default());
         Self { client, provider, object, published, due, recorders: Mutex::default(), instance, hook }
     }
 
     async fn label_roles(&self, status: &KvClusterStatus) -> Result<(), kube::Error> {
-        let cluster = self.provider.cluster();
+        let cluster = self.provider.desired();
         let key = (cluster.namespace.clone(), cluster.name.clone());
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &cluster.namespace);
         let pods = self.provider.stores.pods_of(&key);
@@ -137,19 +139,19 @@ impl StatusSink for KubernetesPublisher {
 
     async fn status(&self, update: &StatusReport) -> Result<(), kube::Error> {
         lock(&self.recorders).retain(|_, (_, used)| used.elapsed() < REPEATED);
-        let object = Arc::clone(&lock(&self.object));
+        let object = (self.object)();
         let published = lock(&self.published).clone();
         let before = published.as_ref().map(|published| &published.status);
         let mut status = build_status(&object, before, update, Timestamp::now());
         kstatus::add_reconciling(&mut status, before);
-        let cluster = self.provider.cluster();
+        let cluster = self.provider.desired();
         status.image.clone_from(&cluster.image);
         status.selector = Some(names::masters(&cluster.name));
         let claims = self.provider.stores.claims_of(&(cluster.namespace.clone(), cluster.name.clone()));
-        status.volume_size = volumes::smallest(&cluster, &claims);
+        status.volume_size = volumes::smallest_size(&cluster, &claims);
         let unused = claims::note_unused(&mut status, before, &cluster, &self.provider.stores);
         status.external =
-            Exposure::of(&cluster, &self.provider.stores).and_then(|exposure| exposure.status());
+            ExternalAccess::of(&cluster, &self.provider.stores).and_then(|exposure| exposure.status());
         // Services select pods by these labels, which is how non-cluster-aware clients find the new master.
         // The labels are written even if the status is not.
         let labelled = self.label_roles(&status).await;
@@ -181,14 +183,14 @@ impl StatusSink for KubernetesPublisher {
     }
 
     async fn event(&self, event: Event) {
-        let cluster = self.provider.cluster();
+        let cluster = self.provider.desired();
         self.hook.iter().for_each(|hook| hook.tell(&cluster.namespace, &cluster.name, &event));
         let changed =
             event.receipt.as_ref().filter(|_| [FAILED_OVER, HANDED_OVER].contains(&event.reason.as_str()));
         if let Some((receipt, ms)) = changed.and_then(|receipt| Some((receipt, receipt.interruption_ms()?))) {
             self.provider.metrics.changed_master(receipt.kind, ms);
         }
-        let object = Arc::clone(&lock(&self.object));
+        let object = (self.object)();
         let text = match event.shard {
             Some(shard) => format!("shard {shard}: {}", event.message),
             None => event.message,
@@ -209,7 +211,7 @@ impl StatusSink for KubernetesPublisher {
 
 impl KubernetesPublisher {
     async fn tell(&self, object: &KvCluster, status: KvClusterStatus) -> Result<(), kube::Error> {
-        write_status(&self.client, object, &status).await?;
+        patch_status(&self.client, object, &status).await?;
         self.provider.metrics.wrote("KvCluster");
         let bytes = serde_json::to_vec(&status).map_or(0, |json| json.len());
         let pause = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND);
@@ -229,7 +231,7 @@ fn cut(text: &str, most: usize) -> String {
 ///
 /// # Errors
 /// If the API server refuses it.
-pub async fn write_status(
+pub(crate) async fn patch_status(
     client: &Client,
     object: &KvCluster,
     status: &KvClusterStatus,

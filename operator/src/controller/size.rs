@@ -3,7 +3,7 @@
 
 use kv_core::shard::Role;
 
-use crate::crd::{KvClusterStatus, NodeHealth, NodeStatus};
+use crate::api::{KvClusterStatus, NodeHealth, NodeStatus};
 
 /// Up to this number of nodes, the status shows all of them.
 const MANY: usize = 1000;
@@ -66,7 +66,7 @@ pub(crate) fn fill<'a>(status: &mut KvClusterStatus, running: impl Iterator<Item
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crd::{ShardStatus, ShardUsage};
+    use crate::api::{ShardStatus, ShardUsage};
 
     fn status(shards: u16, nodes: u16, state: NodeHealth) -> KvClusterStatus {
         let name = "a-cluster-with-a-name-of-forty-letters-in";

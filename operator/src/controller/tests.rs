@@ -118,7 +118,7 @@ async fn lost_and_unknown_fields_stall_the_cluster_with_a_warning() {
     look(&json!({}), json!({ "shards": 1, "networkPolicy": {} })).await;
     let annotations = server.body(&Method::PATCH, "kvclusters/shop")["metadata"]["annotations"].clone();
     look(&annotations, json!({ "shards": 1, "later": true })).await;
-    let is_in_force = |running: &Running| running.provider.cluster().spec.network_policy.is_some();
+    let is_in_force = |running: &Running| running.provider.desired().spec.network_policy.is_some();
     assert!(lock(&operator.engines).values().any(is_in_force));
     let warns = |reason: &str| {
         lock(&server.requests)
@@ -161,8 +161,9 @@ async fn pods_are_labelled_though_the_status_is_refused() {
     let provider = Arc::new(provider(&server, &[], &pods));
     let text = "{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: shop, namespace: market}, \
                 spec: {shards: 1, replicasPerShard: 1}}";
-    let object = Arc::new(Mutex::new(Arc::new(crd::read(text).unwrap())));
-    let publisher = KubernetesPublisher::new(server.client.clone(), provider, object, "one".into(), None);
+    let object = move || Arc::new(api::read(text).unwrap());
+    let publisher =
+        KubernetesPublisher::for_object(server.client.clone(), provider, object, "one".into(), None);
     let node = |name: &str, role: Role| json!({ "name": name, "role": role, "state": "Ready" });
     let shard =
         json!({ "index": 0, "nodes": [node("shop-0-0", Role::Replica), node("shop-0-1", Role::Master)] });
@@ -193,7 +194,7 @@ async fn charge(named: Option<&str>, lease: (u16, Value)) -> (Option<String>, us
     })
     .await;
     let text = "{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: shop, namespace: market}, spec: {shards: 1}}";
-    let mut object = crd::read(text).unwrap();
+    let mut object = api::read(text).unwrap();
     if let Some(named) = named {
         object.annotations_mut().insert(names::OPERATOR.into(), named.into());
     }

@@ -14,8 +14,8 @@ use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt};
 use tokio::time::timeout;
 
-use super::publish::write_status;
-use crate::crd::{KvCluster, KvClusterStatus};
+use super::publish::patch_status;
+use crate::api::{KvCluster, KvClusterStatus};
 use crate::provider::kubernetes::{explain, names};
 
 /// Reason of the Ready condition while no operator is running.
@@ -68,7 +68,7 @@ async fn mark(
     let now = Timestamp::now();
     let writes = stream::iter(clusters).map(|cluster| async move {
         match cluster.status.clone().and_then(|status| unattended(status, now)) {
-            Some(status) => write_status(client, &cluster, &status).await,
+            Some(status) => patch_status(client, &cluster, &status).await,
             None => Ok(()),
         }
     });

@@ -9,11 +9,11 @@ use kube::api::DynamicObject;
 use kube::runtime::watcher::Event;
 use kv_core::VERSION;
 use kv_core::plan::Problem;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::crd::{InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, fields};
+use crate::api::{InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, fields};
 use crate::engine::UNKNOWN_FIELDS;
 
 /// Annotation listing the paths of fields unknown to this release.
@@ -79,11 +79,11 @@ pub(crate) fn is_read(object: &KvCluster) -> bool {
     !object.annotations().contains_key(VALUE)
 }
 
-/// Like [`KvCluster::to_core`], but also rejects a value that could not be parsed, because there is no safe
+/// Like [`KvCluster::validate`], but also rejects a value that could not be parsed, because there is no safe
 /// substitute for it.
-pub(super) fn checked(object: &KvCluster) -> Result<ClusterSpec, Vec<InvalidField>> {
+pub(super) fn checked(object: &KvCluster) -> Result<PlannerSpec, Vec<InvalidField>> {
     let Some((field, why)) = object.annotations().get(VALUE).and_then(|text| text.split_once('\n')) else {
-        return object.to_core();
+        return object.validate();
     };
     let reason = format!("operator {VERSION} cannot read it ({why}); change it, or upgrade the operator");
     Err(vec![InvalidField { field: field.to_owned(), reason }])

@@ -10,15 +10,15 @@ use kv_core::heartbeat::BUSY_AFTER;
 use kv_core::id::NodeId;
 use kv_core::plan::{Action, Observed, Plan, Reason, ShardPlan, Step, Vote, WishEnd};
 use kv_core::source::{Source, Sources};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
 use super::client::{ClientError, Request};
 use super::jobs::{Done, Finished, Job, JobError};
 use super::prober::NodeHandle;
 use super::sight::SILENT_MS;
-use super::{Engine, MAP_BYTES, PASSWORD, Wanted, config, execute, lost, site_directives, tiering};
-use crate::crd::TIERING;
+use super::{DesiredState, Engine, MAP_BYTES, PASSWORD, config, execute, lost, site_directives, tiering};
+use crate::api::TIERING;
 use crate::force::{self, Force};
 use crate::provider::{Login, Provider};
 
@@ -36,7 +36,7 @@ const HASTY: Duration = Duration::from_millis(100);
 
 impl<P: Provider + 'static> Engine<P> {
     /// Starts all work in the plan that is not already in progress.
-    pub(super) fn act(&mut self, wanted: &Wanted, observed: &Observed, plan: &Plan) {
+    pub(super) fn act(&mut self, wanted: &DesiredState, observed: &Observed, plan: &Plan) {
         self.grant_leases(plan);
         let knows_tls = self.start_tls(wanted, observed);
         if !self.tls.holds_workloads(wanted, observed) {
@@ -152,7 +152,7 @@ impl<P: Provider + 'static> Engine<P> {
 
     /// Sends the runtime directives to the nodes. Returns whether every responsive node has either applied or
     /// rejected them. Rejections are reported as failures.
-    fn start_configs(&mut self, spec: &ClusterSpec, plan: &Plan, observed: &Observed) -> bool {
+    fn start_configs(&mut self, spec: &PlannerSpec, plan: &Plan, observed: &Observed) -> bool {
         self.tiering.awaited.clear();
         if !self.start_login(spec, plan) {
             return true;
@@ -226,7 +226,7 @@ impl<P: Provider + 'static> Engine<P> {
 
     /// Periodically reads the source's Secrets while the cluster replicates from a source or is about to.
     /// Returns false if they are needed but have not been read yet.
-    fn start_login(&mut self, spec: &ClusterSpec, plan: &Plan) -> bool {
+    fn start_login(&mut self, spec: &PlannerSpec, plan: &Plan) -> bool {
         let followed = plan.shards.iter().filter_map(|shard| shard.config.as_ref()?.source.as_ref());
         let sources = spec.source.iter().flat_map(Sources::iter);
         let to_be = sources.filter(|_| plan.shards.iter().any(|shard| shard.config.is_none()));
@@ -249,7 +249,7 @@ impl<P: Provider + 'static> Engine<P> {
     }
 
     /// Removes finished switchover requests and reports their outcome.
-    fn end_wishes(&mut self, wanted: &Wanted, plan: &Plan) {
+    fn end_wishes(&mut self, wanted: &DesiredState, plan: &Plan) {
         // If a request is gone, its removal succeeded even if the response was lost.
         let ends = |index: u16| plan.shards.iter().any(|shard| shard.index == index && shard.wish.is_some());
         self.reporter.failures.retain(|job, _| !matches!(job, Job::Wish(index) if !ends(*index)));
@@ -278,7 +278,7 @@ impl<P: Provider + 'static> Engine<P> {
 
     /// Consumes the one-time permission to force a failover for the shards that have lacked a quorum for long
     /// enough. Clears the record of its use when the user withdraws the permission.
-    fn use_force(&mut self, wanted: &Wanted, plan: &Plan) {
+    fn use_force(&mut self, wanted: &DesiredState, plan: &Plan) {
         let decision = match (self.lost.look(&wanted.force, plan, Instant::now()), &wanted.force) {
             (Some(shards), _) => Some(shards),
             (None, Force::Withdrawn) => None,

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kv_core::id::NodeId;
 use kv_core::key_groups::protocol::{Order, Report, Stage, State};
-use kv_core::plan::{GroupsAnswers, GroupsPlan, Observed, Plan, plan_with_groups};
-use kv_core::spec::ClusterSpec;
+use kv_core::plan::{GroupsAnswers, GroupsPlan, Observed, Plan, plan_with_key_groups};
+use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
 use super::Engine;
@@ -40,13 +40,13 @@ struct Sent {
 
 impl Groups {
     /// Computes the plan for a reconciliation pass.
-    pub fn plan(&mut self, spec: &ClusterSpec, observed: &Observed) -> Plan {
+    pub fn plan(&mut self, spec: &PlannerSpec, observed: &Observed) -> Plan {
         let runs = runs(observed);
         // A restarted node may run a different release.
         self.sent.retain(|id, sent| runs.get(id) == Some(&sent.run_id.as_str()));
         self.answers.retain(|id, _| self.sent.contains_key(id));
         let plan;
-        (plan, self.plan) = plan_with_groups(spec, observed, &self.answers);
+        (plan, self.plan) = plan_with_key_groups(spec, observed, &self.answers);
         plan
     }
 
@@ -124,14 +124,14 @@ impl<P: Provider + 'static> Engine<P> {
 /// is modified.
 #[cfg(feature = "kubernetes")]
 pub(super) async fn preview(
-    spec: &ClusterSpec,
+    spec: &PlannerSpec,
     observed: &Observed,
     prober: &super::Prober,
 ) -> (Plan, GroupsPlan) {
     const LONGEST: Duration = Duration::from_secs(30);
     let (began, mut answers) = (Instant::now(), GroupsAnswers::new());
     for round in 0_u32.. {
-        let (_, groups) = plan_with_groups(spec, observed, &answers);
+        let (_, groups) = plan_with_key_groups(spec, observed, &answers);
         if round > 0
             && (groups.delay != Some(kv_core::plan::GroupsDelay::Counting) || began.elapsed() > LONGEST)
         {
@@ -143,5 +143,5 @@ pub(super) async fn preview(
         answers.extend(futures::future::join_all(asked).await.into_iter().flatten());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    plan_with_groups(spec, observed, &answers)
+    plan_with_key_groups(spec, observed, &answers)
 }

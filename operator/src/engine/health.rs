@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_core::plan::{Departure, Memory, NodeHealth, Plan, Reason, ShardPlan, ShardStatus, Step};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
-use crate::crd::KvClusterStatus;
+use crate::api::KvClusterStatus;
 
 /// How long a shard may be unhealthy before it is considered degraded. Serious problems count immediately.
 const PASSING: Duration = Duration::from_secs(2);
@@ -61,7 +61,7 @@ impl Health {
     }
 
     /// Records a plan returned by [`Self::strict`], and returns the history needed to compute the conditions.
-    pub fn note(&mut self, spec: &ClusterSpec, plan: &Plan, now: Instant) -> &Memory {
+    pub fn note(&mut self, spec: &PlannerSpec, plan: &Plan, now: Instant) -> &Memory {
         // A shard that is removed and added again is treated as new.
         let there: BTreeSet<u16> = plan.shards.iter().map(|shard| shard.index).collect();
         self.memory.founded.retain(|index| there.contains(index));
@@ -80,7 +80,7 @@ impl Health {
             if has_slots == Some(false) && starts(spec, shard) {
                 self.memory.in_passing.insert(shard.index);
                 self.lacking.remove(&shard.index);
-            } else if shard.lacks(spec) {
+            } else if shard.is_degraded(spec) {
                 let since = self.lacking.entry(shard.index).or_insert(Some(now));
                 if shard.is_alarming() || since.is_some_and(|since| now - since >= PASSING) {
                     *since = None;
@@ -101,7 +101,7 @@ impl Health {
 
 /// Whether a shard is unhealthy only because its nodes are stopping or starting, for example when a removed
 /// shard is added again.
-fn starts(spec: &ClusterSpec, shard: &ShardPlan) -> bool {
+fn starts(spec: &PlannerSpec, shard: &ShardPlan) -> bool {
     let are_new = shard.ready_nodes + shard.new_nodes >= spec.nodes_per_shard();
     let stops =
         matches!(shard.step, Step::Wait(Reason::NoSuccessor { departure: Departure::Stopping { .. } }));
@@ -112,16 +112,17 @@ fn starts(spec: &ClusterSpec, shard: &ShardPlan) -> bool {
 mod tests {
     use super::*;
     use kv_core::id::{ClusterUid, Epoch, NodeId};
-    use kv_core::plan::{Action, Loss, Observed, Template, plan};
+    use kv_core::plan::plan_cluster;
+    use kv_core::plan::{Action, Loss, Observed, Template};
     use kv_core::plan::{Diagnostics, assess};
     use kv_core::shard::ShardConfig;
     use kv_core::slot::SlotSet;
     use serde_json::json;
 
-    fn shard_plan(serving: bool, step: Step) -> (ClusterSpec, Plan) {
-        let spec = ClusterSpec { replicas_per_shard: 1, ..crate::testing::spec() };
+    fn shard_plan(serving: bool, step: Step) -> (PlannerSpec, Plan) {
+        let spec = PlannerSpec { replicas_per_shard: 1, ..crate::testing::spec() };
         let observed = Observed { uid: ClusterUid("u".into()), name: "a".into(), shards: Vec::new() };
-        let mut plan = plan(&spec, &observed);
+        let mut plan = plan_cluster(&spec, &observed);
         plan.shards[0].serving = serving;
         plan.shards[0].step = step;
         plan.shards[0].ready_nodes = if serving { spec.nodes_per_shard() } else { 0 };

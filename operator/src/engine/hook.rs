@@ -13,7 +13,7 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::{sleep, timeout};
 
 use super::Event;
-use crate::crd::Receipt;
+use crate::api::Receipt;
 
 /// The size of the queue.
 const WAITING: usize = 256;

@@ -16,15 +16,18 @@ use kv_core::control::digest;
 use kv_core::id::{ClusterUid, NodeId};
 use kv_core::plan::{Action, Observed, Plan, Problem};
 use kv_core::source::Source;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::crd::{Access, KvClusterStatus};
+use crate::api::{Access, KvClusterStatus};
+pub use crate::compat::engine::Wanted;
 use crate::force::Force;
+use crate::lifecycle::Lifecycle;
+use crate::provider::backup::Archiving;
 use crate::provider::{Login, MemoryLimits, Provider};
 use crate::restarts;
-use crate::tls::WantedTls;
+use crate::tls::DesiredTls;
 
 mod act;
 mod advice;
@@ -126,13 +129,17 @@ pub struct Identity {
 
 /// The cluster's current desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub(crate) struct DesiredState {
     /// The last valid spec.
-    pub spec: ClusterSpec,
+    pub spec: PlannerSpec,
+    /// Whether and when the cluster may be changed.
+    pub lifecycle: Lifecycle,
+    /// Backup, restore and site settings.
+    pub archiving: Archiving,
     /// The cluster's users and passwords.
     pub access: Access,
     /// TLS settings, or `None` if TLS is disabled.
-    pub tls: Option<Box<WantedTls>>,
+    pub tls: Option<Box<DesiredTls>>,
     /// The generation of `spec`.
     pub generation: i64,
     /// Problems with the KvCluster object, such as an invalid latest spec.
@@ -143,7 +150,7 @@ pub struct Wanted {
     pub force: Force,
 }
 
-/// Reconciles one cluster. Dropping the engine or the [`Engine::run`] future stops it immediately and safely.
+/// Reconciles one cluster. Dropping the engine or the [`Engine::reconcile`] future stops it immediately and safely.
 pub struct Engine<P: Provider + 'static> {
     identity: Identity,
     provider: Arc<P>,
@@ -246,7 +253,7 @@ impl<P: Provider + 'static> Engine<P> {
     }
 
     /// Runs until the sender of `wanted` or this future is dropped.
-    pub async fn run(mut self, mut wanted: watch::Receiver<Wanted>) {
+    pub(crate) async fn reconcile(mut self, mut wanted: watch::Receiver<DesiredState>) {
         loop {
             let mut now = wanted.borrow_and_update().clone();
             // Send a newly generated password to the nodes immediately, instead of when the Secrets are next
@@ -257,7 +264,7 @@ impl<P: Provider + 'static> Engine<P> {
             let asked = now.spec.shards;
             let window = Duration::from_millis(now.spec.rebalance.stabilization_ms);
             now.spec.shards = self.steady.look(asked, window, Instant::now());
-            lifecycle::hold_moves(&mut now.spec);
+            lifecycle::hold_moves(&mut now.spec, now.lifecycle.state);
             let next = Box::pin(self.pass(&now, asked)).await;
             let mut look = false;
             while !look {
@@ -281,7 +288,7 @@ impl<P: Provider + 'static> Engine<P> {
 
     /// Runs one reconciliation pass and returns the deadline for the next. `asked` is `spec.shards`; `wanted`
     /// may temporarily have more shards.
-    async fn pass(&mut self, wanted: &Wanted, asked: u16) -> Instant {
+    async fn pass(&mut self, wanted: &DesiredState, asked: u16) -> Instant {
         if let Err(error) = self.load_tls().await {
             tracing::warn!(cluster = %self.identity.name, %error, "cannot load the cluster's TLS state; retrying");
             return Instant::now() + BLIND;
@@ -305,7 +312,7 @@ impl<P: Provider + 'static> Engine<P> {
         let asked = if self.is_restoring() { wanted.spec.shards } else { asked };
         settling::hold_back(&mut observed, &self.provider.settling_nodes(), &wanted.spec);
         let refusals = self.fit_data(&wanted.spec, &observed);
-        let mut plan = self.plan_in_state(&wanted.spec, &sighting, &mut observed);
+        let mut plan = self.plan_in_state(&wanted.spec, &wanted.lifecycle, &sighting, &mut observed);
         self.tend_backups(wanted, &observed, &mut plan);
         for shard in &plan.shards {
             tracing::debug!(shard = shard.index, step = ?shard.step, "planned");
@@ -343,7 +350,7 @@ impl<P: Provider + 'static> Engine<P> {
     }
 
     /// Chooses the nodes' memory limits and tiering. Returns the reasons for any deviation from the spec.
-    fn fit_data(&mut self, spec: &ClusterSpec, observed: &Observed) -> Vec<Problem> {
+    fn fit_data(&mut self, spec: &PlannerSpec, observed: &Observed) -> Vec<Problem> {
         let (bytes, keys) = self.usage.largest(spec.shards, observed);
         self.limits = self.provider.limit_memory(self.tiering.needed_memory(spec, observed, bytes, keys));
         let refusals = self.reporter.failures.iter().filter(|(job, _)| matches!(job, Job::Config(_)));
@@ -355,7 +362,7 @@ impl<P: Provider + 'static> Engine<P> {
     }
 
     /// Computes the plan for a pass, ensuring that no shard that had data starts empty without confirmation.
-    fn plan(&mut self, spec: &ClusterSpec, observed: &mut Observed) -> Plan {
+    fn plan(&mut self, spec: &PlannerSpec, observed: &mut Observed) -> Plan {
         let Some(annotations) = self.provider.annotations() else { return self.groups.plan(spec, observed) };
         self.losses.look(spec, &annotations, observed);
         let mut plan = self.groups.plan(spec, observed);

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use kv_core::id::NodeId;
 use kv_core::plan::{self, MoveState, Observed, Plan};
 use kv_core::progress::Moved;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
-use crate::crd::{KvClusterStatus, MoveStatus};
+use crate::api::{KvClusterStatus, MoveStatus};
 
 /// Number of finished migrations to keep.
 const KEPT: usize = 5;
@@ -44,7 +44,7 @@ impl Moves {
 
     /// Updates the state after a pass. Returns the progress in slots, such as `1024/6553`, or `None` if there
     /// is nothing to migrate.
-    pub fn look(&mut self, spec: &ClusterSpec, observed: &Observed, plan: &Plan) -> Option<String> {
+    pub fn look(&mut self, spec: &PlannerSpec, observed: &Observed, plan: &Plan) -> Option<String> {
         for node in observed.shards.iter().flat_map(|shard| &shard.nodes) {
             let Some(report) = &node.report else { continue };
             let before = self.reported.insert(report.id, report.moved.clone());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kv_core::id::NodeId;
 use kv_core::plan::{Observed, Plan, ShardPlan};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
 use super::sight::SILENT_MS;
@@ -22,7 +22,7 @@ impl<P: Provider + 'static> Engine<P> {
     /// Returns the deadline for the next pass. It is no later than the time at which an unresponsive node is
     /// considered down, a shard becomes degraded, or a lease expires and lets the operator vote for another
     /// master.
-    pub(super) fn next_pass(&self, spec: &ClusterSpec, observed: &Observed, plan: &Plan) -> Instant {
+    pub(super) fn next_pass(&self, spec: &PlannerSpec, observed: &Observed, plan: &Plan) -> Instant {
         let now = Instant::now();
         let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
         let until_down = nodes
@@ -62,16 +62,17 @@ fn needs_grants(shard: &ShardPlan, observed: &Observed) -> bool {
 #[cfg(test)]
 pub(super) mod tests {
     use kv_core::id::{ClusterUid, Epoch};
-    use kv_core::plan::{NodeObserved, Presence, ShardObserved, Site, Template, plan};
+    use kv_core::plan::plan_cluster;
+    use kv_core::plan::{NodeObserved, Presence, ShardObserved, Site, Template};
     use kv_core::shard::{Member, ShardConfig};
     use kv_core::slot::SlotSet;
     use serde_json::json;
 
     use super::*;
-    use crate::crd;
+    use crate::api;
 
     /// A shard with this many nodes. The last one has been unresponsive for `silent_ms`.
-    pub(crate) fn shard(nodes: u8, silent_ms: u64) -> (ClusterSpec, Observed) {
+    pub(crate) fn shard(nodes: u8, silent_ms: u64) -> (PlannerSpec, Observed) {
         let text = format!(
             "{{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {{name: a}}, \
              spec: {{shards: 1, replicasPerShard: {}}}}}",
@@ -108,7 +109,7 @@ pub(super) mod tests {
             bound_ms: Some(0),
             ..ShardObserved::default()
         };
-        let spec = crd::read(&text).unwrap().to_core().unwrap();
+        let spec = api::read(&text).unwrap().validate().unwrap();
         (spec, Observed { uid, name: "a".into(), shards: vec![shard] })
     }
 
@@ -116,7 +117,7 @@ pub(super) mod tests {
     fn a_master_that_the_operator_alone_keeps_gets_its_grants_without_a_break() {
         for (nodes, silent_ms, needs) in [(2, 0, false), (2, 5000, true), (3, 5000, false)] {
             let (spec, observed) = shard(nodes, silent_ms);
-            let plan = plan(&spec, &observed);
+            let plan = plan_cluster(&spec, &observed);
             assert!(plan.shards[0].serving);
             assert_eq!(needs_grants(&plan.shards[0], &observed), needs, "{nodes} nodes");
         }

@@ -4,7 +4,7 @@
 use kv_core::plan::Observed;
 
 use super::prober::NodeHandle;
-use crate::crd::Access;
+use crate::api::Access;
 use crate::provider::Provider;
 
 /// Remembers a node that is too old for TLS.

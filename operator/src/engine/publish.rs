@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::Instrument;
 
-use crate::crd::{MoveStatus, ProxyStatus, Receipt};
+use crate::api::{MoveStatus, ProxyStatus, Receipt};
 
 /// How long to wait before another attempt to publish the status.
 const RETRY: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use kv_core::plan::{Diagnostics, Memory, NodeHealth, Observed, Plan, ShardPlan, ShardStatus, Step, assess};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
 use super::Engine;
 use super::jobs::{Done, Job, JobError};
@@ -14,7 +14,7 @@ use crate::rebuild::{self, REFUSED, Refusal};
 /// Whether a node's volume may be wiped now. Returns `None` while the shard's master or membership is
 /// changing.
 fn verdict(
-    spec: &ClusterSpec,
+    spec: &PlannerSpec,
     plan: &ShardPlan,
     shard: &ShardStatus,
     name: &str,
@@ -34,7 +34,7 @@ fn verdict(
 }
 
 impl<P: Provider + 'static> Engine<P> {
-    pub(super) fn start_rebuilds(&mut self, spec: &ClusterSpec, observed: &Observed, plan: &Plan) {
+    pub(super) fn start_rebuilds(&mut self, spec: &PlannerSpec, observed: &Observed, plan: &Plan) {
         let annotations = self.provider.annotations().unwrap_or_default();
         let mut requests = of_shards(&annotations, rebuild::PREFIX);
         requests.retain(|_, value| !value.starts_with(REFUSED));

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use kv_core::condition::Condition;
-use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::advice::Combination;
 use kv_core::plan::{Diagnostics, GroupsPlan, Observed, Overview, Plan, Problem, Reason, Step, assess};
 use kv_core::quorum::Acknowledge;
@@ -24,8 +23,8 @@ use super::proxies::Proxies;
 use super::publish::{Event, Outbox, StatusReport, StatusSink};
 use super::receipts::{News, Receipts};
 use super::transitions::{self, Transitions};
-use super::{FAILED_OVER, HANDED_OVER, MASTER_RETURNED, Wanted, backup, steady};
-use crate::crd::{KvClusterStatus, Lost, Receipt, ReceiptKind};
+use super::{DesiredState, FAILED_OVER, HANDED_OVER, MASTER_RETURNED, backup, steady};
+use crate::api::{KvClusterStatus, Lost, Receipt, ReceiptKind};
 use crate::provider::backup::PROGRAM;
 use crate::restarts::Record;
 
@@ -215,7 +214,7 @@ impl Reporter {
     /// lists the causes of delays.
     pub fn status(
         &mut self,
-        wanted: &Wanted,
+        wanted: &DesiredState,
         (generation, asked): (i64, u16),
         observed: &Observed,
         plan: &Plan,
@@ -242,7 +241,7 @@ impl Reporter {
         let mut conditions = inputs.conditions(&self.lifecycle);
         conditions.extend(self.backups.conditions());
         if !self.combinations.is_empty() {
-            conditions.extend(super::shardable::condition(&KeyGroups::of(&wanted.spec), &self.combinations));
+            conditions.extend(super::shardable::condition(&wanted.spec.key_groups, &self.combinations));
         }
         let overview = self.annotate(nodes.overview, losses);
         let serves = plan.shards.iter().all(|shard| shard.serving || shard.follows);

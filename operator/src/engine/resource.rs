@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use kv_core::plan::{ShardStatus, ShardUsage};
 
 use super::StatusReport;
-use crate::crd::{HIBERNATED, KvCluster, KvClusterStatus, State, TopologyType};
+use crate::api::{HIBERNATED, KvCluster, KvClusterStatus, State, TopologyType};
 
 /// Maximum number of active slot migrations shown in the status.
 const SHOWN_MOVES: usize = 10;
@@ -135,12 +135,12 @@ mod tests {
     use kv_core::condition::ConditionType;
 
     use super::*;
-    use crate::crd;
+    use crate::api;
 
     #[test]
     fn a_spec_that_cannot_be_carried_out_is_stalled_at_its_own_generation() {
         let text = "{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: shop, generation: 7}, spec: {shards: 1}}";
-        let cluster = crd::read(text).unwrap();
+        let cluster = api::read(text).unwrap();
         let told = |reason: &str| {
             let condition = |kind, status| kv_core::condition::Condition {
                 kind,

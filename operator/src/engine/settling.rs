@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 use kv_core::control::{LinkState, NodeState};
 use kv_core::plan::{NodeObserved, Observed};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
 /// Makes the planner treat these nodes as newly started, so that they receive no slots and are promoted only
 /// if the master must be replaced immediately. Unhealthy nodes are skipped, because the status would hide
 /// their failure as part of startup. They are not eligible for slots or promotion anyway.
-pub(super) fn hold_back(observed: &mut Observed, settling: &BTreeSet<String>, spec: &ClusterSpec) {
+pub(super) fn hold_back(observed: &mut Observed, settling: &BTreeSet<String>, spec: &PlannerSpec) {
     let nodes = observed.shards.iter_mut().flat_map(|shard| &mut shard.nodes);
     for node in nodes.filter(|node| settling.contains(&node.name)) {
         node.site.renewed |= works(node, spec);
     }
 }
 
-fn works(node: &NodeObserved, spec: &ClusterSpec) -> bool {
+fn works(node: &NodeObserved, spec: &PlannerSpec) -> bool {
     let Some(report) = &node.report else { return false };
     let streams = report.link.as_ref().is_some_and(|link| link.state == LinkState::Streaming);
     let has_role = report.state == NodeState::Master || (report.state == NodeState::Replica && streams);
@@ -25,7 +25,8 @@ fn works(node: &NodeObserved, spec: &ClusterSpec) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::plan::{Presence, Reason, Step, Template, plan};
+    use kv_core::plan::plan_cluster;
+    use kv_core::plan::{Presence, Reason, Step, Template};
     use kv_core::shard::{ExternalAddress, NodeAddress};
 
     use super::*;
@@ -42,7 +43,7 @@ mod tests {
         }
         change(&mut observed.shards[0].nodes);
         hold_back(&mut observed, &["a-0-1".to_owned()].into(), &spec);
-        plan(&spec, &observed).shards.remove(0)
+        plan_cluster(&spec, &observed).shards.remove(0)
     }
 
     #[test]

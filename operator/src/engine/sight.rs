@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::dialer::Dialer;
 use super::prober::{NodeHandle, Prober};
-use super::{Identity, Wanted, client, execute};
+use super::{DesiredState, Identity, client, execute};
 use crate::provider::Sighting;
 
 /// After this long without a reply, a node is considered unresponsive, although not yet down.
@@ -34,7 +34,12 @@ impl Sight {
     }
 
     /// Combines what the provider sees with the last reports of the nodes, and with what users ask for.
-    pub async fn observe(&mut self, identity: &Identity, sighting: &Sighting, wanted: &Wanted) -> Observed {
+    pub async fn observe(
+        &mut self,
+        identity: &Identity,
+        sighting: &Sighting,
+        wanted: &DesiredState,
+    ) -> Observed {
         self.prober.follow(&sighting.nodes);
         if self.inherited.is_none() {
             self.inherited = Some(sighting.shards());

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kv_core::condition::{Condition, ConditionType};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
 /// Computes the target shard count, taking the stabilization window into account.
@@ -36,7 +36,7 @@ impl Steady {
 }
 
 /// The condition that reports a delayed scale-in.
-pub(super) fn waiting(asked: u16, spec: &ClusterSpec) -> Condition {
+pub(super) fn waiting(asked: u16, spec: &PlannerSpec) -> Condition {
     let seconds = spec.rebalance.stabilization_ms / 1000;
     Condition {
         kind: ConditionType::Rebalancing,

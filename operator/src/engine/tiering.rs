@@ -10,10 +10,10 @@ use kv_core::control::{NodeReport, NodeState};
 use kv_core::directive::parse_memory;
 use kv_core::id::NodeId;
 use kv_core::plan::{Action, Observed, Problem};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
 use super::act::MAXMEMORY;
-use crate::crd::TIERING;
+use crate::api::TIERING;
 use crate::provider::MemoryLimits;
 
 const VOLUME_SIZE: &str = "kv-tiering-volume-size";
@@ -61,7 +61,7 @@ impl Tiering {
 
     /// Records the observed nodes and returns the memory that a node needs. `bytes` and `keys` are the
     /// maximums over all shards.
-    pub fn needed_memory(&mut self, spec: &ClusterSpec, observed: &Observed, bytes: u64, keys: u64) -> u64 {
+    pub fn needed_memory(&mut self, spec: &PlannerSpec, observed: &Observed, bytes: u64, keys: u64) -> u64 {
         if !spec.config.contains_key(TIERING) {
             (self.old, self.relieves_memory) = (None, false);
             return bytes;
@@ -83,7 +83,7 @@ impl Tiering {
     /// directives.
     pub fn decide<'a>(
         &mut self,
-        spec: &ClusterSpec,
+        spec: &PlannerSpec,
         limits: &MemoryLimits,
         bytes: u64,
         mut refusals: impl Iterator<Item = &'a String>,
@@ -147,16 +147,16 @@ mod tests {
     use crate::engine::next_pass::tests::shard;
     use crate::testing::cluster;
 
-    fn spec(tiering: &str) -> ClusterSpec {
+    fn spec(tiering: &str) -> PlannerSpec {
         let fields = format!("storage: {{volume: {{size: 1Gi}}, {tiering}}}, config: {{maxmemory: 100mb}}");
-        cluster(&fields).to_core().unwrap()
+        cluster(&fields).validate().unwrap()
     }
 
     fn report(observed: &mut Observed, node: usize) -> &mut NodeReport {
         observed.shards[0].nodes[node].report.as_mut().unwrap()
     }
 
-    fn decide(tiering: &mut Tiering, spec: &ClusterSpec, megabytes: u64, refusals: &[String]) -> String {
+    fn decide(tiering: &mut Tiering, spec: &PlannerSpec, megabytes: u64, refusals: &[String]) -> String {
         let problem = tiering.decide(spec, &MemoryLimits::default(), megabytes * MI, refusals.iter());
         problem.map(|problem| problem.message).unwrap_or_default()
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kv_core::condition::{Condition, ConditionType};
 
-use crate::crd::RESTARTING;
+use crate::api::RESTARTING;
 
 /// Reason of UpToDate during a rolling update, and of the event that announces one.
 const OUTDATED_NODES: &str = "OutdatedNodes";

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kv_core::control::NodeState;
 use kv_core::plan::Observed;
 
-use crate::crd::KvClusterStatus;
+use crate::api::KvClusterStatus;
 
 /// Used bytes and key count, by shard.
 #[derive(Debug, Default)]

@@ -18,8 +18,8 @@ use super::client::{ClientError, Request};
 use super::jobs::{Done, Job};
 use super::prober::NodeHandle;
 use super::sight::SILENT_MS;
-use super::{Engine, Wanted, old_nodes};
-use crate::crd::{Access, PROXY_USER, PasswordPlace};
+use super::{DesiredState, Engine, old_nodes};
+use crate::api::{Access, PROXY_USER, PasswordPlace};
 use crate::provider::{Provider, SecretValues};
 
 /// How often the Secrets are read. User-provided Secrets are not watched, because they have no label to
@@ -66,7 +66,7 @@ pub struct Exchanged {
 impl<P: Provider + 'static> Engine<P> {
     /// Synchronizes the users with the nodes if needed. Returns whether every responsive node has the spec's
     /// users.
-    pub(super) fn start_users(&mut self, wanted: &Wanted, observed: &Observed) -> bool {
+    pub(super) fn start_users(&mut self, wanted: &DesiredState, observed: &Observed) -> bool {
         let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
         // The process at a node's address may belong to another cluster.
         let is_ours =

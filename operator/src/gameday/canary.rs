@@ -10,7 +10,7 @@ use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisResult};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Ground;
+use super::ClusterAccess;
 use super::judge::Ack;
 use crate::engine::lock;
 
@@ -56,11 +56,11 @@ pub(crate) fn tag(slots: &SlotSet) -> Option<String> {
 ///
 /// # Errors
 /// Fails if the node times out or rejects the connection.
-pub async fn connect(ground: &impl Ground, node: &str) -> RedisResult<MultiplexedConnection> {
+pub async fn connect(access: &impl ClusterAccess, node: &str) -> RedisResult<MultiplexedConnection> {
     let connecting = async {
-        let stream = ground.dial(node).await?;
+        let stream = access.dial(node).await?;
         let mut login = RedisConnectionInfo::default().set_skip_set_lib_name();
-        if let Some(password) = ground.password() {
+        if let Some(password) = access.password() {
             login = login.set_password(password);
         }
         let config = AsyncConnectionConfig::new()
@@ -79,8 +79,8 @@ pub async fn connect(ground: &impl Ground, node: &str) -> RedisResult<Multiplexe
 
 impl Canaries {
     /// Starts writing to `nodes`, using keys with the hash tag `tag`. `run` is unique to each game day.
-    pub fn start<G: Ground>(
-        ground: &Arc<G>,
+    pub fn start<G: ClusterAccess>(
+        access: &Arc<G>,
         nodes: Vec<String>,
         tag: &str,
         run: &str,
@@ -89,9 +89,9 @@ impl Canaries {
         let prefix = format!("kv-gameday:{{{tag}}}:{run}");
         let log = Arc::new(Mutex::new(Log { acks: Vec::new(), sent: vec![0; nodes.len()] }));
         let writer = |(node, name): (usize, &String)| {
-            let (ground, name, log) = (Arc::clone(ground), name.clone(), Arc::clone(&log));
+            let (access, name, log) = (Arc::clone(access), name.clone(), Arc::clone(&log));
             let prefix = format!("{prefix}:{node}");
-            tokio::spawn(async move { write(&*ground, node, &name, &prefix, &log, began).await })
+            tokio::spawn(async move { write(&*access, node, &name, &prefix, &log, began).await })
         };
         let writers = nodes.iter().enumerate().map(writer).collect();
         Self { nodes, prefix, log, writers }
@@ -150,7 +150,7 @@ impl Drop for Canaries {
 }
 
 async fn write(
-    ground: &impl Ground,
+    access: &impl ClusterAccess,
     node: usize,
     name: &str,
     prefix: &str,
@@ -160,7 +160,7 @@ async fn write(
     let mut connection = None;
     loop {
         let Some(open) = &mut connection else {
-            connection = connect(ground, name).await.ok();
+            connection = connect(access, name).await.ok();
             sleep(PACE).await;
             continue;
         };

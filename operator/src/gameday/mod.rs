@@ -4,12 +4,11 @@
 //! The nodes inject the faults themselves (`KVFAULT`) if `spec.failover.gameDays` allows it. Every fault ends
 //! automatically.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use kv_core::slot::SlotSet;
 use redis::aio::MultiplexedConnection;
@@ -17,7 +16,8 @@ use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::crd::{AcknowledgeMode, GameDays, KvCluster, KvClusterStatus, ShardStatus};
+use crate::api::{AcknowledgeMode, GameDays, KvCluster, KvClusterStatus, ShardStatus};
+pub use crate::compat::gameday::{Ground, hold};
 use crate::engine::dialer::{Dialer, handshake};
 use crate::engine::millis;
 
@@ -49,7 +49,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 pub type Blind = Box<dyn std::error::Error + Send + Sync>;
 
 /// The cluster against which a game day runs.
-pub trait Ground: Send + Sync + 'static {
+pub(crate) trait ClusterAccess: Send + Sync + 'static {
     /// Returns the cluster with its current status.
     fn cluster(&self) -> impl Future<Output = Result<KvCluster, Blind>> + Send;
 
@@ -195,13 +195,13 @@ const REFUSE_WITHIN: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// Fails if game days are not allowed, or if the game day cannot continue.
-pub async fn hold<G: Ground>(
-    ground: &Arc<G>,
+pub(crate) async fn inject_faults<G: ClusterAccess>(
+    access: &Arc<G>,
     options: &Options,
     mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
     mut tell: impl FnMut(&Outcome),
 ) -> Result<Vec<Outcome>, GameDayError> {
-    let cluster = ground.cluster().await?;
+    let cluster = access.cluster().await?;
     if cluster.spec.failover.game_days != GameDays::Allowed {
         return Err(GameDayError::Forbidden(name(&cluster)));
     }
@@ -218,7 +218,7 @@ pub async fn hold<G: Ground>(
             if cluster.spec.replicas_per_shard == 0 && *fault != Fault::Kill {
                 continue;
             }
-            let outcome = inflict(ground, *shard, *fault, options.within, stop.as_mut()).await?;
+            let outcome = inflict(access, *shard, *fault, options.within, stop.as_mut()).await?;
             tell(&outcome);
             outcomes.push(outcome);
         }
@@ -232,7 +232,7 @@ fn name(cluster: &KvCluster) -> String {
 
 /// A single fault test on one shard.
 struct Struck<'a, G> {
-    ground: &'a Arc<G>,
+    access: &'a Arc<G>,
     cluster: KvCluster,
     shard: u16,
     fault: Fault,
@@ -241,14 +241,14 @@ struct Struck<'a, G> {
     canaries: Vec<(u16, Canaries)>,
 }
 
-async fn inflict<G: Ground>(
-    ground: &Arc<G>,
+async fn inflict<G: ClusterAccess>(
+    access: &Arc<G>,
     shard: u16,
     fault: Fault,
     within: Option<Duration>,
     stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
 ) -> Result<Outcome, GameDayError> {
-    let cluster = settled(&**ground, |_| true).await?;
+    let cluster = settled(&**access, |_| true).await?;
     let began = Instant::now();
     let run = format!("{:08x}", getrandom::u32().unwrap_or_default());
     let status = cluster.status.clone().unwrap_or_default();
@@ -257,10 +257,10 @@ async fn inflict<G: Ground>(
         // The status of a large cluster does not show healthy nodes.
         let mut nodes: Vec<_> = shard.nodes.iter().map(|node| node.name.clone()).collect();
         nodes.extend(shard.master.clone().filter(|master| !nodes.contains(master)));
-        Some((shard.index, Canaries::start(ground, nodes, &canary::tag(&slots)?, &run, began)))
+        Some((shard.index, Canaries::start(access, nodes, &canary::tag(&slots)?, &run, began)))
     };
     let canaries = status.shards.iter().filter_map(of_shard).collect();
-    let struck = Struck { ground, cluster, shard, fault, began, canaries };
+    let struck = Struck { access, cluster, shard, fault, began, canaries };
     let outcome = tokio::select! {
         outcome = struck.watch(within) => outcome,
         () = stop => Err(GameDayError::Interrupted(Left::default())),
@@ -279,12 +279,12 @@ async fn inflict<G: Ground>(
 
 /// Waits until the cluster is ready, and `wanted` accepts its status.
 async fn settled(
-    ground: &impl Ground,
+    access: &impl ClusterAccess,
     wanted: impl Fn(&KvClusterStatus) -> bool,
 ) -> Result<KvCluster, GameDayError> {
     let deadline = Instant::now() + SETTLE_WITHIN;
     loop {
-        let cluster = ground.cluster().await?;
+        let cluster = access.cluster().await?;
         let status = cluster.status.clone().unwrap_or_default();
         let ready = status.conditions.iter().find(|condition| condition.type_ == "Ready");
         if ready.is_some_and(|ready| ready.status == "True") && wanted(&status) {
@@ -302,14 +302,14 @@ fn of_shard(status: Option<&KvClusterStatus>, shard: u16) -> Option<&ShardStatus
     status?.shards.iter().find(|one| one.index == shard)
 }
 
-impl<G: Ground> Struck<'_, G> {
+impl<G: ClusterAccess> Struck<'_, G> {
     /// Injects the fault, waits for it to end, and evaluates the impact.
     async fn watch(&self, within: Option<Duration>) -> Result<Outcome, GameDayError> {
         let before =
             of_shard(self.cluster.status.as_ref(), self.shard).ok_or(GameDayError::NoShard(self.shard))?;
         let node = before.master.clone().ok_or(GameDayError::NoShard(self.shard))?;
         self.writes_are_taken(Duration::ZERO, BEGIN_WITHIN).await?;
-        let down_after = crate::crd::duration(&self.cluster.spec.failover.down_after).unwrap_or_default();
+        let down_after = crate::api::duration(&self.cluster.spec.failover.down_after).unwrap_or_default();
         let lasts = if self.fault == Fault::Kill { Duration::ZERO } else { down_after + BEYOND };
         let struck = self.began.elapsed();
         self.strike(&node, lasts).await?;
@@ -317,7 +317,7 @@ impl<G: Ground> Struck<'_, G> {
         let another = |status: &KvClusterStatus| {
             of_shard(Some(status), self.shard).is_some_and(|shard| shard.epoch > before.epoch)
         };
-        let after = settled(&**self.ground, another).await;
+        let after = settled(&**self.access, another).await;
         let settled = self.began.elapsed().saturating_sub(struck);
         let mut outcome = Outcome {
             shard: self.shard,
@@ -336,7 +336,7 @@ impl<G: Ground> Struck<'_, G> {
             Ok(cluster) => cluster.status,
             Err(error @ GameDayError::NotReady { .. }) => {
                 outcome.problems.push(error.to_string());
-                self.ground.cluster().await?.status
+                self.access.cluster().await?.status
             }
             Err(error) => return Err(error),
         };
@@ -399,7 +399,7 @@ impl<G: Ground> Struck<'_, G> {
     async fn strike(&self, node: &str, lasts: Duration) -> Result<(), GameDayError> {
         let refused = |why: String| GameDayError::Refused { node: node.to_owned(), why };
         let mut connection =
-            connect(&**self.ground, node).await.map_err(|error| refused(error.to_string()))?;
+            connect(&**self.access, node).await.map_err(|error| refused(error.to_string()))?;
         let mut command = redis::cmd("KVFAULT");
         match self.fault {
             Fault::Kill => command.arg("KILL"),
@@ -421,10 +421,10 @@ impl<G: Ground> Struck<'_, G> {
 
     /// Connects to a shard's current master.
     async fn master(&self, shard: u16, canaries: &Canaries) -> Result<MultiplexedConnection, Blind> {
-        let cluster = self.ground.cluster().await?;
+        let cluster = self.access.cluster().await?;
         let named = of_shard(cluster.status.as_ref(), shard).and_then(|shard| shard.master.clone());
         let name = named.or_else(|| canaries.nodes.first().cloned()).ok_or("the shard has no master")?;
-        Ok(connect(&**self.ground, &name).await?)
+        Ok(connect(&**self.access, &name).await?)
     }
 
     /// Deletes the canary keys. Returns the shards where this timed out, whose keys are left to expire.

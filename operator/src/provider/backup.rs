@@ -1,7 +1,6 @@
 //! `kv-backup` logic shared by both providers: whether it should run, its configuration, and its observed
 //! state.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use kv_core::backup::orders::{BackupSettings, RestoreSettings, Settings, StoreSettings};
@@ -9,18 +8,16 @@ use kv_core::id::ClusterUid;
 use kv_core::sites::{LinkSettings, Mode, PeerSettings};
 use serde::{Deserialize, Serialize};
 
-use crate::crd::{Backup, Encryption, KvCluster, Restore, SitePeer, Sites, Store, Stream, WantedState};
+use crate::api::{
+    Backup, Encryption, KvCluster, KvClusterSpec, Restore, SitePeer, Sites, Store, Stream, WantedState,
+};
 use crate::restore::{self, Record};
 
 /// Name of the binary.
 pub(crate) const PROGRAM: &str = "kv-backup";
 
-/// Key in the planner's `config` that carries [`Archiving`] to the engine and provider, whose public types
-/// cannot gain new fields.
-const ENTRY: &str = "spec.backup";
-
 /// A KvCluster's backup, restore and site settings.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Archiving {
     /// UID of the KvCluster. Nodes that reuse a previous KvCluster's volumes keep that cluster's UID instead.
     pub uid: String,
@@ -32,29 +29,19 @@ pub(crate) struct Archiving {
 }
 
 impl Archiving {
-    /// Builds the cluster's `config` entry. Returns `None` if it has no backups or sites and was never
-    /// restored.
-    pub(crate) fn entry(cluster: &KvCluster) -> Option<(String, String)> {
-        let (backup, restore) = (cluster.spec.added::<Backup>(), cluster.spec.added::<Restore>());
-        let sites = cluster.spec.added::<Sites>();
+    /// Returns the default if the cluster has no backups or sites and was never restored.
+    pub(crate) fn of(cluster: &KvCluster) -> Self {
+        let KvClusterSpec { backup, restore, sites, .. } = &cluster.spec;
         if backup.is_none() && restore.is_none() && sites.is_none() && Record::of(cluster).is_none() {
-            return None;
+            return Self::default();
         }
-        let uid = cluster.metadata.uid.clone().unwrap_or_default();
-        let text = serde_json::to_string(&Self {
-            uid,
-            backup,
-            restore,
-            sites,
+        Self {
+            uid: cluster.metadata.uid.clone().unwrap_or_default(),
+            backup: backup.clone(),
+            restore: restore.clone(),
+            sites: sites.clone(),
             work: BackupWork::until_nodes_stop(cluster),
-        })
-        .ok()?;
-        Some((ENTRY.to_owned(), text))
-    }
-
-    /// Reads the settings from their entry in `config`.
-    pub(crate) fn of(config: &BTreeMap<String, String>) -> Self {
-        config.get(ENTRY).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+        }
     }
 }
 
@@ -93,16 +80,16 @@ impl BackupWork {
     /// Returns the work for a valid KvCluster, or `None` if `kv-backup` should not run. The result also
     /// depends on an annotation that the engine writes.
     pub(crate) fn of(cluster: &KvCluster) -> Option<Self> {
-        Self::until_nodes_stop(cluster).filter(|_| cluster.spec.state() != WantedState::Hibernated)
+        Self::until_nodes_stop(cluster).filter(|_| cluster.spec.state != WantedState::Hibernated)
     }
 
     /// Like [`Self::of`], but includes a cluster that is entering hibernation, which may accept writes until
     /// its nodes stop.
     pub(crate) fn until_nodes_stop(cluster: &KvCluster) -> Option<Self> {
-        let (asked, record) = (cluster.spec.added(), Record::of(cluster));
-        let restore = restore::under_way(asked.as_ref(), record.as_ref()).cloned();
-        let backup = cluster.spec.added::<Backup>().filter(|_| restore.is_none());
-        let link = cluster.spec.added::<Sites>().map(|sites| (sites.mode, sites.peers));
+        let record = Record::of(cluster);
+        let restore = restore::under_way(cluster.spec.restore.as_ref(), record.as_ref()).cloned();
+        let backup = cluster.spec.backup.clone().filter(|_| restore.is_none());
+        let link = cluster.spec.sites.clone().map(|sites| (sites.mode, sites.peers));
         let work = Self { cluster: cluster.metadata.name.clone().unwrap_or_default(), backup, restore, link };
         (work.backup.is_some() || work.restore.is_some() || work.link.is_some()).then_some(work)
     }
@@ -115,7 +102,7 @@ impl BackupWork {
 
     /// Returns the container resources that the spec sets for `kv-backup`.
     #[cfg(feature = "kubernetes")]
-    pub(crate) fn resources(&self) -> Option<&crate::crd::BackupResources> {
+    pub(crate) fn resources(&self) -> Option<&crate::api::BackupResources> {
         let of_restore = self.restore.as_ref().and_then(|restore| restore.resources.as_ref());
         of_restore.or(self.backup.as_ref().and_then(|backup| backup.resources.as_ref()))
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_core::plan::Presence;
 use serde_json::{Value, json};
 
-use crate::crd::{KvClusterSpec, PROXY_USER, Proxy, Reads, duration};
+use crate::api::{KvClusterSpec, PROXY_USER, Proxy, Reads, duration};
 
 /// How long a request waits for a master beyond `spec.failover.downAfter`, to allow for an election on loaded
 /// hosts.
@@ -44,7 +44,7 @@ pub struct ProxyPlace<'a> {
 impl ProxySettings {
     /// Derives the settings from a validated spec.
     #[must_use]
-    pub fn of(spec: &KvClusterSpec, proxy: &Proxy) -> Self {
+    pub(crate) fn from_spec(spec: &KvClusterSpec, proxy: &Proxy) -> Self {
         let protected = spec.config.iter().find(|(name, _)| name.eq_ignore_ascii_case("protected-mode"));
         Self {
             reads: proxy.reads.clone(),
@@ -119,7 +119,7 @@ pub struct SightedProxy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crd::read;
+    use crate::api::read;
 
     #[test]
     fn requests_wait_for_longer_than_a_failover_takes() {
@@ -135,7 +135,7 @@ mod tests {
             linger: Duration::ZERO,
             drain: Duration::ZERO,
         };
-        let config = ProxySettings::of(&spec, spec.proxy.as_ref().unwrap()).config(&place);
+        let config = ProxySettings::from_spec(&spec, spec.proxy.as_ref().unwrap()).config(&place);
         let config: Value = serde_json::from_str(&config).unwrap();
         assert_eq!((&config["maxWait"], &config["protectedMode"]), (&json!("68000ms"), &json!(false)));
         assert_eq!(

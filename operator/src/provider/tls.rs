@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::future::Future;
 
 use super::SecretValues;
-use crate::crd::IssuerRef;
+use crate::api::IssuerRef;
 use crate::tls::Order;
 
 /// Stores a cluster's certificates and distributes them to its nodes.

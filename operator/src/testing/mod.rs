@@ -6,10 +6,10 @@ use kv_core::lease::Failover;
 use kv_core::plan::{Presence, Template};
 use kv_core::quorum::Acknowledge;
 use kv_core::rebalance::Rebalance;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use kv_core::topology::Topology;
 
-use crate::crd::{self, KvCluster};
+use crate::api::{self, KvCluster};
 use crate::provider::SightedNode;
 
 /// The cluster `shop` with this spec.
@@ -17,7 +17,7 @@ pub(crate) fn with_spec(spec: &str) -> KvCluster {
     let text = format!(
         "{{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {{name: shop}}, spec: {spec}}}"
     );
-    crd::read(&text).unwrap()
+    api::read(&text).unwrap()
 }
 
 /// The cluster `shop` with one shard and these additional spec fields.
@@ -26,8 +26,8 @@ pub(crate) fn cluster(fields: &str) -> KvCluster {
 }
 
 /// A planner spec for one shard of three nodes with volumes.
-pub(crate) fn spec() -> ClusterSpec {
-    ClusterSpec {
+pub(crate) fn spec() -> PlannerSpec {
+    PlannerSpec {
         shards: 1,
         replicas_per_shard: 2,
         topology: Topology::Star,
@@ -37,6 +37,7 @@ pub(crate) fn spec() -> ClusterSpec {
         source: None,
         rebalance: Rebalance::default(),
         durable: true,
+        key_groups: Default::default(),
         config: BTreeMap::new(),
     }
 }

@@ -13,7 +13,8 @@ pub use authority::{Order, OwnCa};
 pub use issued::{BadSecret, CA, Issued, authorities};
 pub use state::{BUNDLE, DamagedState, Goal, State, Uptake};
 
-use crate::crd::{KvCluster, Tls, duration};
+use crate::api::{KvCluster, Tls, duration};
+pub use crate::compat::tls::WantedTls;
 
 /// KvCluster annotation. Changing its value makes the operator's CA issue a new certificate.
 pub const RENEW_CERTIFICATE: &str = "kvcluster.io/renew-certificate";
@@ -41,14 +42,14 @@ pub fn issued_secret(cluster: &str) -> String {
 
 /// The desired TLS settings of a KvCluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WantedTls {
+pub(crate) struct DesiredTls {
     /// `spec.tls`.
     pub spec: Tls,
-    renew_certificate: Option<String>,
-    renew_ca: Option<String>,
+    pub renew_certificate: Option<String>,
+    pub renew_ca: Option<String>,
 }
 
-impl WantedTls {
+impl DesiredTls {
     /// Reads spec and annotations; `None` without `spec.tls`.
     #[must_use]
     pub fn of(cluster: &KvCluster) -> Option<Box<Self>> {

@@ -127,7 +127,7 @@ pub fn status(
     problems: &[Problem],
 ) -> ClusterStatus {
     let diagnostics = Diagnostics { problems: problems.to_vec(), ..Diagnostics::default() };
-    let assessment = assess(spec, observed, plan, memory, &diagnostics);
+    let assessment = assess(&spec.clone().into(), observed, plan, memory, &diagnostics);
     let conditions = assessment.conditions().into_iter().map(Into::into).collect();
     let Overview { ready_nodes, total_nodes, masters, shards, moves } = assessment.overview;
     ClusterStatus { conditions, ready_nodes, total_nodes, masters, shards, moves }

@@ -13,10 +13,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::slot::{Slot, SlotSet, hash_tag, key_slot};
-use crate::spec::ClusterSpec;
 
-/// The field's path, also used as the key under which [`ClusterSpec::config`] stores the groups as JSON. It
-/// cannot collide with a directive name.
+/// The field's path in a KvCluster.
 pub const FIELD: &str = "spec.keyGroups";
 
 /// Maximum number of groups per cluster.
@@ -96,12 +94,6 @@ impl Table {
 }
 
 impl KeyGroups {
-    /// The groups that a spec asks for.
-    #[must_use]
-    pub fn of(spec: &ClusterSpec) -> Self {
-        spec.config.get(FIELD).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
-    }
-
     /// Whether there are no groups.
     #[inline]
     #[must_use]

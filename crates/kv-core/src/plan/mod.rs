@@ -5,7 +5,7 @@
 //! switchover takes several passes (request promises, then send the configuration). Any pass can be repeated
 //! or taken over by another operator.
 //!
-//! Modules that derive facts about a shard never import modules that make decisions. [`plan`] calls the two
+//! Modules that derive facts about a shard never import modules that make decisions. [`plan_cluster`] calls the two
 //! groups in that order.
 
 // Inputs and outputs.
@@ -53,8 +53,11 @@ mod progress;
 mod shard_status;
 mod status;
 
+pub use crate::compat::plan::{plan, plan_with_groups, succeed};
 pub use crate::compat::status::{ClusterStatus, Condition, ConditionKind, status};
-pub use groups::{GroupsAnswers, GroupsDelay, GroupsPlan, plan_with_groups};
+#[doc(hidden)]
+pub use groups::plan_with_key_groups;
+pub use groups::{GroupsAnswers, GroupsDelay, GroupsPlan};
 pub use observed::{NodeObserved, Observed, Presence, ShardObserved, Site, Template, Vote};
 pub use progress::{MoveState, MoveStatus};
 pub use reason::{Change, Departure, DiskError, Loss, Reason};
@@ -68,7 +71,7 @@ pub use step::{Action, Plan, ShardPlan, Step, WishEnd, Workload};
 #[deprecated(note = "use `NodeHealth`")]
 pub type NodeCondition = NodeHealth;
 
-use crate::spec::ClusterSpec;
+use crate::spec::PlannerSpec;
 use free::Free;
 use next::Candidates;
 use schedule::Stage;
@@ -77,14 +80,16 @@ use survey::survey;
 /// A shard's next step as planned by its own nodes in the operator's absence. Nodes only replace a lost or
 /// departing master and distribute the configuration. Returns `None` if neither is needed.
 #[must_use]
-pub fn succeed(spec: &ClusterSpec, observed: &Observed, shard: u16) -> Option<Step> {
+#[doc(hidden)]
+pub fn plan_failover(spec: &PlannerSpec, observed: &Observed, shard: u16) -> Option<Step> {
     let views = survey(spec, observed);
     views.iter().find(|view| view.index == shard).and_then(next::succeed)
 }
 
 /// Computes the desired workloads and every shard's next step.
 #[must_use]
-pub fn plan(spec: &ClusterSpec, observed: &Observed) -> Plan {
+#[doc(hidden)]
+pub fn plan_cluster(spec: &PlannerSpec, observed: &Observed) -> Plan {
     // Gather facts about the shards.
     let mut shards = survey(spec, observed);
     claims::find(&mut shards);

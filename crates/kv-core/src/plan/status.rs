@@ -13,7 +13,7 @@ use crate::plan::survey::survey;
 use crate::plan::view::View;
 use crate::plan::{adoption, spread};
 use crate::quorum::Acknowledge;
-use crate::spec::ClusterSpec;
+use crate::spec::PlannerSpec;
 
 /// The state of a cluster's nodes and slots. Each condition covers only those; the operator also takes proxies,
 /// TLS, restores and `spec.state` into account.
@@ -121,7 +121,7 @@ pub struct Memory {
 #[doc(hidden)]
 #[must_use]
 pub fn assess(
-    spec: &ClusterSpec,
+    spec: &PlannerSpec,
     observed: &Observed,
     plan: &Plan,
     memory: &Memory,
@@ -172,7 +172,7 @@ pub fn assess(
 }
 
 struct Facts<'a> {
-    spec: &'a ClusterSpec,
+    spec: &'a PlannerSpec,
     plan: &'a Plan,
     memory: &'a Memory,
     diagnostics: &'a Diagnostics,
@@ -263,7 +263,8 @@ impl Facts<'_> {
         let founded = |shard: &&ShardPlan| {
             missed(shard) && (shard.config.is_some() || memory.founded.contains(&shard.index))
         };
-        let lacks = |shard: &ShardPlan| shard.lacks(self.spec) && !memory.in_passing.contains(&shard.index);
+        let lacks =
+            |shard: &ShardPlan| shard.is_degraded(self.spec) && !memory.in_passing.contains(&shard.index);
         let lacking = self.plan.shards.iter().filter(founded).any(lacks);
         let healthy = || ("AllWell".to_owned(), self.summary());
         let troubled = self.troubled();
@@ -366,7 +367,7 @@ fn clients_paused(observed: &Observed, plan: &Plan) -> Option<String> {
 }
 
 /// Returns a problem if a source is specified for a cluster that already has data.
-fn refused_source(spec: &ClusterSpec, plan: &Plan) -> Option<Problem> {
+fn refused_source(spec: &PlannerSpec, plan: &Plan) -> Option<Problem> {
     let configs = plan.shards.iter().filter_map(|shard| shard.config.as_ref());
     let refused = adoption::is_refused(spec.source.as_ref(), configs);
     let source = spec.source.as_ref().filter(|_| refused)?;
@@ -397,7 +398,7 @@ fn no_room(plan: &Plan) -> Option<Problem> {
     Some(Problem { reason: reason.code().to_owned(), message: reason.to_string() })
 }
 
-fn up_to_date(spec: &ClusterSpec, observed: &Observed) -> Condition {
+fn up_to_date(spec: &PlannerSpec, observed: &Observed) -> Condition {
     const SHOWN: usize = 3;
     let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
     let outdated: Vec<_> =

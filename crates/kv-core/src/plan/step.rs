@@ -9,7 +9,7 @@ use crate::plan::reason::Reason;
 use crate::rebalance::Move;
 use crate::shard::{ClusterMap, ShardConfig};
 use crate::slot::SlotSet;
-use crate::spec::ClusterSpec;
+use crate::spec::PlannerSpec;
 
 /// The desired workloads, and the next steps towards the desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,7 +79,8 @@ impl ShardPlan {
     /// Whether the shard is unhealthy: it neither accepts writes nor replicates from a source, or a node is
     /// unexpectedly not ready.
     #[must_use]
-    pub fn lacks(&self, spec: &ClusterSpec) -> bool {
+    #[doc(hidden)]
+    pub fn is_degraded(&self, spec: &PlannerSpec) -> bool {
         let works = self.takes_writes() || self.follows;
         !works || self.ready_nodes + self.new_nodes < spec.nodes_per_shard()
     }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use crate::plan::observed::Observed;
 use crate::plan::view::View;
 use crate::plan::{master, spare};
-use crate::spec::ClusterSpec;
+use crate::spec::PlannerSpec;
 
 /// Returns a view, ordered by index, of every shard that is in the spec, exists, or has been handed slots.
-pub(super) fn survey<'a>(spec: &'a ClusterSpec, observed: &'a Observed) -> Vec<View<'a>> {
+pub(super) fn survey<'a>(spec: &'a PlannerSpec, observed: &'a Observed) -> Vec<View<'a>> {
     let view = |index| View::new(spec, observed, index);
     let existing = observed.shards.iter().map(|shard| shard.index);
     let mut views: Vec<_> =

@@ -6,11 +6,11 @@ use crate::plan::observed::{NodeObserved, Observed, Presence, Vote};
 use crate::plan::reason::{DiskError, Loss};
 use crate::shard::{Member, ShardConfig};
 use crate::slot::SlotSet;
-use crate::spec::{ClusterSpec, Home};
+use crate::spec::{Home, PlannerSpec};
 
 /// A shard, with its newest config.
 pub(super) struct View<'a> {
-    pub spec: &'a ClusterSpec,
+    pub spec: &'a PlannerSpec,
     pub observed: &'a Observed,
     pub index: u16,
     pub workload_nodes: Option<u16>,
@@ -94,7 +94,7 @@ impl Claims {
 
 impl<'a> View<'a> {
     /// Builds a view from the nodes' reports. The facts computed by other modules are not filled in yet.
-    pub fn new(spec: &'a ClusterSpec, observed: &'a Observed, index: u16) -> Self {
+    pub fn new(spec: &'a PlannerSpec, observed: &'a Observed, index: u16) -> Self {
         let shard = observed.shards.iter().find(|shard| shard.index == index);
         let nodes = shard.map(|shard| shard.nodes.as_slice()).unwrap_or_default();
         let nodes: Vec<_> = nodes.iter().map(|node| Seen::new(spec, observed, index, node)).collect();
@@ -250,7 +250,7 @@ impl<'a> View<'a> {
 }
 
 impl<'a> Seen<'a> {
-    fn new(spec: &ClusterSpec, observed: &Observed, index: u16, node: &'a NodeObserved) -> Self {
+    fn new(spec: &PlannerSpec, observed: &Observed, index: u16, node: &'a NodeObserved) -> Self {
         let expected = |report: &&NodeReport| {
             report.uid == observed.uid && report.shard == index && report.name == node.name
         };

@@ -6,12 +6,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use kv_core::control::{Consent, DataState, Link, LinkState, NodeReport, NodeState};
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::lease::{self, Failover};
-use kv_core::plan::{Action, NodeObserved, Observed, Presence, ShardObserved, Site, Step, Template, succeed};
+use kv_core::plan::{
+    Action, NodeObserved, Observed, Presence, ShardObserved, Site, Step, Template, plan_failover,
+};
 use kv_core::quorum::Acknowledge;
 use kv_core::rebalance::Rebalance;
 use kv_core::shard::{Member, Role, ShardConfig};
 use kv_core::slot::SlotSet;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use kv_core::standing::Standing;
 use kv_core::topology::Topology;
 
@@ -79,7 +81,7 @@ type Sight = (Vec<(bool, bool, Option<Node>)>, bool);
 
 pub struct Model {
     bounds: Bounds,
-    spec: ClusterSpec,
+    spec: PlannerSpec,
     configs: Vec<ShardConfig>,
     /// Caches the planner's step for each view.
     plans: HashMap<Sight, Option<Step>>,
@@ -162,7 +164,7 @@ impl Model {
                 SlotSet::all(),
             )
         };
-        let spec = ClusterSpec {
+        let spec = PlannerSpec {
             shards: 1,
             replicas_per_shard: NODES as u16 - 1,
             topology: Topology::Star,
@@ -172,6 +174,7 @@ impl Model {
             source: None,
             rebalance: Rebalance::default(),
             durable: true,
+            key_groups: Default::default(),
             config: BTreeMap::new(),
         };
         Self { bounds, spec, configs: vec![first], plans: HashMap::new() }
@@ -444,7 +447,7 @@ impl Model {
             bound_to: None,
         };
         let observed = Observed { uid: ClusterUid("model".into()), name: "a".into(), shards: vec![shard] };
-        succeed(&self.spec, &observed, 0)
+        plan_failover(&self.spec, &observed, 0)
     }
 
     /// Sends a step's messages and returns whether any is new. Only the first node is sent a configuration;

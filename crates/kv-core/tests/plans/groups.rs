@@ -16,9 +16,9 @@ use std::fmt::Write as _;
 use kv_core::control::NodeReport;
 use kv_core::id::NodeId;
 use kv_core::key_groups::protocol::{Count, Order, Report, Stage, State};
-use kv_core::key_groups::{FIELD, KeyGroup, KeyGroups};
-use kv_core::plan::{GroupsAnswers, Observed, Step, plan_with_groups};
-use kv_core::spec::ClusterSpec;
+use kv_core::key_groups::{KeyGroup, KeyGroups};
+use kv_core::plan::{GroupsAnswers, Observed, Step, plan_with_key_groups};
+use kv_core::spec::PlannerSpec;
 
 use crate::scene::Scene;
 
@@ -32,10 +32,10 @@ pub struct Groups {
     pub is_shown: bool,
 }
 
-fn want(spec: &mut ClusterSpec, prefixes: &str) {
+fn want(spec: &mut PlannerSpec, prefixes: &str) {
     let list = prefixes.split(',').filter(|it| *it != "none").map(|prefix| KeyGroup::new(prefix, None));
     let groups = KeyGroups::try_from(list.collect::<Vec<_>>()).expect("groups");
-    spec.config.insert(FIELD.to_owned(), groups.to_string());
+    spec.key_groups = groups;
 }
 
 fn reports(observed: &Observed) -> impl Iterator<Item = &NodeReport> {
@@ -56,7 +56,7 @@ fn state(state: &State) -> String {
 }
 
 impl Groups {
-    pub fn set(&mut self, words: &[&str], spec: &mut ClusterSpec, observed: &Observed) {
+    pub fn set(&mut self, words: &[&str], spec: &mut PlannerSpec, observed: &Observed) {
         self.is_shown = true;
         let name = words[1].to_owned();
         match words[0] {
@@ -68,7 +68,7 @@ impl Groups {
             "done" => _ = self.slow.remove(&name),
             "round" => {
                 for _ in 0..name.parse().expect("a number") {
-                    for (id, order) in plan_with_groups(spec, observed, &self.answers).1.orders {
+                    for (id, order) in plan_with_key_groups(spec, observed, &self.answers).1.orders {
                         let answer = self.obey(observed, id, order);
                         self.answers.insert(id, answer);
                     }
@@ -97,8 +97,8 @@ impl Groups {
         Some(report)
     }
 
-    pub fn show(&self, spec: &ClusterSpec, observed: &Observed) -> String {
-        let (plan, groups) = plan_with_groups(spec, observed, &self.answers);
+    pub fn show(&self, spec: &PlannerSpec, observed: &Observed) -> String {
+        let (plan, groups) = plan_with_key_groups(spec, observed, &self.answers);
         let mut text = format!("groups: {}\n", groups.state.as_ref().map_or("unknown".to_owned(), state));
         if let Some(delay) = &groups.delay {
             writeln!(text, "  {}: {delay}", delay.code()).expect("a text");
@@ -152,7 +152,7 @@ fn nodes_that_serve_all_keys_have_the_same_groups_whatever_two_operators_do() {
                 5..10 => observed.clone_from(&scene.observed),
                 10 => answers.clear(),
                 11..35 => sent.extend(
-                    plan_with_groups(spec, observed, answers).1.orders.into_iter().map(|it| (who, it)),
+                    plan_with_key_groups(spec, observed, answers).1.orders.into_iter().map(|it| (who, it)),
                 ),
                 _ if sent.is_empty() => {}
                 _ => {
@@ -172,7 +172,7 @@ fn nodes_that_serve_all_keys_have_the_same_groups_whatever_two_operators_do() {
         let mut spec = scene.spec.clone();
         want(&mut spec, "c");
         nodes.set(&["round", "20"], &mut spec, &scene.observed);
-        let end = (&KeyGroups::of(&spec), &Stage::Open);
+        let end = (&spec.key_groups, &Stage::Open);
         assert!(nodes.states.values().all(|state| (&state.groups, &state.stage) == end), "seed {seed}");
     }
     assert!(changes > 10, "only {changes} changes were tried");

@@ -35,10 +35,10 @@ use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::lease::Failover;
 use kv_core::load::SlotLoads;
 use kv_core::opinion::{Opinion, Trouble};
-use kv_core::plan::check::check;
+use kv_core::plan::check::check_plan;
 use kv_core::plan::{
     Action, Diagnostics, Memory, NodeObserved, Observed, Plan, Presence, ShardObserved, Site, Step, Template,
-    Vote, assess, plan,
+    Vote, assess, plan_cluster,
 };
 use kv_core::progress::Progress;
 use kv_core::quorum::{Acknowledge, Electorate};
@@ -46,7 +46,7 @@ use kv_core::rebalance::{Rebalance, SingleServerClients, Strategy};
 use kv_core::shard::{ExternalAddress, Member, NodeAddress, ShardConfig};
 use kv_core::slot::{SlotSet, even_share};
 use kv_core::source::{Following, Source, Sources, Writers};
-use kv_core::spec::{ClusterSpec, Home, Preferred};
+use kv_core::spec::{Home, PlannerSpec, Preferred};
 use kv_core::topology::Topology;
 
 use crate::groups::Groups;
@@ -54,7 +54,7 @@ use crate::show;
 
 #[derive(Clone)]
 pub struct Scene {
-    pub spec: ClusterSpec,
+    pub spec: PlannerSpec,
     pub observed: Observed,
     groups: Groups,
     shard: usize,
@@ -67,7 +67,7 @@ pub struct Scene {
 
 impl Default for Scene {
     fn default() -> Self {
-        let spec = ClusterSpec {
+        let spec = PlannerSpec {
             shards: 1,
             replicas_per_shard: 1,
             topology: Topology::Star,
@@ -77,6 +77,7 @@ impl Default for Scene {
             source: None,
             rebalance: Rebalance::default(),
             durable: true,
+            key_groups: Default::default(),
             config: BTreeMap::new(),
         };
         let shard = ShardObserved {
@@ -199,8 +200,8 @@ impl Scene {
         if std::mem::take(&mut self.groups.is_shown) {
             return self.groups.show(&self.spec, &self.observed);
         }
-        let plan = plan(&self.spec, &self.observed);
-        let violations = check(&self.spec, &self.observed, &plan);
+        let plan = plan_cluster(&self.spec, &self.observed);
+        let violations = check_plan(&self.spec, &self.observed, &plan);
         assert!(violations.is_empty(), "{input}\n{violations:#?}\n{plan:#?}");
         let founded = plan.shards.iter().filter(|shard| shard.config.is_some()).map(|shard| shard.index);
         self.memory.founded.extend(founded);
@@ -219,8 +220,8 @@ impl Scene {
         if !agreed.agree() {
             return String::new();
         }
-        let plan = plan(&agreed.spec, &agreed.observed);
-        let violations = check(&agreed.spec, &agreed.observed, &plan);
+        let plan = plan_cluster(&agreed.spec, &agreed.observed);
+        let violations = check_plan(&agreed.spec, &agreed.observed, &plan);
         assert!(violations.is_empty(), "{violations:#?}\n{plan:#?}");
         plan.shards.iter().filter_map(show::accept).map(|text| format!("  then {text}\n")).collect()
     }
@@ -439,7 +440,7 @@ impl Scene {
 
     fn apply(&mut self) {
         if self.agree() {
-            self.plan = Some(plan(&self.spec, &self.observed));
+            self.plan = Some(plan_cluster(&self.spec, &self.observed));
         }
         let steps: Vec<_> = self.plan.iter().flat_map(|plan| &plan.shards).map(|s| s.step.clone()).collect();
         steps.into_iter().for_each(|step| self.take(step));

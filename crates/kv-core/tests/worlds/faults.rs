@@ -6,7 +6,7 @@ use kv_core::control::{DataState, NodeState};
 use kv_core::lease::Failover;
 use kv_core::quorum::Acknowledge;
 use kv_core::rebalance::{Rebalance, Strategy};
-use kv_core::spec::{ClusterSpec, Home, Preferred};
+use kv_core::spec::{Home, PlannerSpec, Preferred};
 use kv_core::topology::Topology;
 
 use crate::node::{Node, Place};
@@ -61,7 +61,7 @@ impl Climate {
         }
     }
 
-    pub fn first_spec(&self, rng: &mut fastrand::Rng) -> ClusterSpec {
+    pub fn first_spec(&self, rng: &mut fastrand::Rng) -> PlannerSpec {
         let replicas = self.replicas(rng);
         let home = Home::Ordinal(rng.u16(0..=replicas));
         // Use a separate generator, so that the seed's other random choices are unaffected.
@@ -70,7 +70,7 @@ impl Climate {
             1 => Strategy::Commands,
             _ => Strategy::Slots,
         };
-        ClusterSpec {
+        PlannerSpec {
             shards: rng.u16(1..=self.shards),
             replicas_per_shard: replicas,
             topology: Topology::Star,
@@ -85,6 +85,7 @@ impl Climate {
                 ..Rebalance::default()
             },
             durable: true,
+            key_groups: Default::default(),
             config: BTreeMap::new(),
         }
     }

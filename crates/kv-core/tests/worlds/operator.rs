@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::control::{Consent, NodeReport};
 use kv_core::id::NodeId;
-use kv_core::plan::check::check;
+use kv_core::plan::check::check_plan;
 use kv_core::plan::{
-    Action, NodeObserved, Observed, Presence, ShardObserved, ShardPlan, Site, Step, Template, Vote, plan,
+    Action, NodeObserved, Observed, Presence, ShardObserved, ShardPlan, Site, Step, Template, Vote,
+    plan_cluster,
 };
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::terms::{RestartMonitor, TermHistory};
@@ -133,8 +134,8 @@ impl World {
     fn pass(&mut self, operator: &mut Operator) -> bool {
         self.listen(operator);
         let observed = self.observed(operator);
-        let plan = plan(&self.spec, &observed);
-        let violations = check(&self.spec, &observed, &plan);
+        let plan = plan_cluster(&self.spec, &observed);
+        let violations = check_plan(&self.spec, &observed, &plan);
         assert!(violations.is_empty(), "{violations:#?}\n{:#?}\n{}", plan.shards, self.history());
         self.report_restarts(&mut operator.monitors, (&observed, &plan), |config| {
             let mut history = TermHistory::default();

@@ -1,9 +1,9 @@
 //! Simulates nodes that run the planner themselves after losing contact with their master.
 
 use kv_core::control::NodeState;
-use kv_core::plan::{NodeObserved, Observed, Presence, ShardObserved, Site, Step, Template, succeed};
+use kv_core::plan::{NodeObserved, Observed, Presence, ShardObserved, Site, Step, Template, plan_failover};
 use kv_core::shard::ShardConfig;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
 use crate::world::{World, say};
 
@@ -65,7 +65,7 @@ impl World {
                 site: Site::default(),
             });
         }
-        let spec = ClusterSpec {
+        let spec = PlannerSpec {
             shards: config.shard + 1,
             replicas_per_shard: nodes.iter().map(|node| node.ordinal).max().unwrap_or(0),
             acknowledge: config.acknowledge,
@@ -84,6 +84,6 @@ impl World {
             is_settling: false,
         };
         let observed = Observed { uid: self.uid.clone(), name: "a".into(), shards: vec![shard] };
-        succeed(&spec, &observed, config.shard)
+        plan_failover(&spec, &observed, config.shard)
     }
 }

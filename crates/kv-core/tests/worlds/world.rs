@@ -7,7 +7,7 @@ use kv_core::control::NodeState;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::plan::{ShardPlan, Vote};
 use kv_core::shard::ShardConfig;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
 use crate::faults::Climate;
 use crate::ledger::Ledger;
@@ -29,7 +29,7 @@ macro_rules! say {
 pub(crate) use say;
 
 pub struct World {
-    pub spec: ClusterSpec,
+    pub spec: PlannerSpec,
     pub nodes: Vec<Node>,
     pub ledger: Ledger,
     pub losses: BTreeMap<u16, LossOracle>,

@@ -19,9 +19,9 @@ use serde::Serialize;
 pub(super) use self::attendance::Attendance;
 use super::note;
 use super::show::age;
+use crate::api::{KvCluster, KvClusterStatus, NodeHealth};
 use crate::controller::CANNOT_START;
 use crate::controller::unattended::NO_OPERATOR;
-use crate::crd::{KvCluster, KvClusterStatus, NodeHealth};
 use crate::provider::kubernetes::names;
 
 /// Maximum number of pods listed in a message.

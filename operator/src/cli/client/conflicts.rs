@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use super::Who;
 use super::pool::Pool;
 use super::scope::Join;
+use crate::api::Sites;
 use crate::cli::reach::Reach;
 use crate::cli::show::{Format, columns, words};
 use crate::cli::{Failure, print};
-use crate::crd::Sites;
 use crate::engine::moment;
 
 /// The arguments of `conflicts`.
@@ -31,7 +31,7 @@ impl Conflicts {
     /// Prints the conflicts from all shards, newest first. Fails unless all masters reply.
     pub(in crate::cli) async fn run(self, reach: &impl Reach) -> Result<ExitCode, Failure> {
         let (cluster, nodes) = futures::try_join!(reach.cluster(), reach.nodes())?;
-        if cluster.spec.added::<Sites>().is_none_or(|sites| sites.mode != Mode::ActiveActive) {
+        if cluster.spec.sites.as_ref().is_none_or(|sites| sites.mode != Mode::ActiveActive) {
             return Err("the cluster has no conflicts: spec.sites.mode is not ActiveActive".into());
         }
         let mut pool = Pool::new(reach, self.who.login(reach, &cluster).await?, nodes, Vec::new());

@@ -12,9 +12,9 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 
+use crate::api::KvCluster;
 use crate::cli::Failure;
 use crate::cli::reach::Reach;
-use crate::crd::KvCluster;
 use crate::engine::dialer::Dialer;
 use crate::tls::{CA, State, ca_secret, state_secret};
 

@@ -15,8 +15,8 @@ use super::link::{ANSWER_WITHIN, Error, Link, Request};
 use super::login::Login;
 use super::reply::Reply;
 use super::scope::{Words, word};
+use crate::api::KvClusterStatus;
 use crate::cli::reach::{Node, Reach};
-use crate::crd::KvClusterStatus;
 
 /// How long a command waits for a master, for example during a failover.
 const PATIENCE: Duration = Duration::from_secs(15);

@@ -6,8 +6,8 @@ use super::link::{Error, Request};
 use super::pool::{Deadline, Master, Pool};
 use super::reply::{Reply, number};
 use super::scope::{Join, Split, Words};
+use crate::api::{KvClusterStatus, NodeHealth};
 use crate::cli::reach::Reach;
-use crate::crd::{KvClusterStatus, NodeHealth};
 
 /// Replies from several nodes, each paired with the node's name.
 pub(super) type Replies = Vec<(String, Reply)>;

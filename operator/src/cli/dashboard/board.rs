@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
+use crate::api::{Backup, KvCluster, KvClusterStatus};
 use crate::cli::reach::Node;
-use crate::crd::{Backup, KvCluster, KvClusterStatus};
 use crate::wish;
 
 /// The current state of all clusters.
@@ -72,7 +72,7 @@ impl Seen {
         let (meta, spec, none) = (&self.cluster.metadata, &self.cluster.spec, KvClusterStatus::default());
         let status = self.cluster.status.as_ref().unwrap_or(&none);
         let usages = || status.shards.iter().filter_map(|shard| shard.usage.as_ref());
-        let sum = |of: fn(&crate::crd::ShardUsage) -> u64| usages().map(of).fold(0, u64::saturating_add);
+        let sum = |of: fn(&crate::api::ShardUsage) -> u64| usages().map(of).fold(0, u64::saturating_add);
         json!({
             "id": id, "name": self.name(), "place": self.place,
             "shardCount": spec.shards, "replicas": spec.replicas_per_shard,
@@ -96,7 +96,7 @@ impl Seen {
         let more = json!({
             "topology": status.topology, "acknowledge": spec.replication.acknowledge.mode,
             "readsFrom": spec.proxy.as_ref().map(|proxy| proxy.reads.from).unwrap_or_default(),
-            "areMovesPaused": spec.rebalance.paused, "hasBackups": spec.added::<Backup>().is_some(),
+            "areMovesPaused": spec.rebalance.paused, "hasBackups": spec.backup.is_some(),
             "wishes": wish::wishes(&self.cluster.metadata), "advice": advice.collect::<Vec<_>>(), "hidden": self.hidden,
             "targetShards": status.target_shards, "shards": status.shards, "moved": status.moved, "moves": status.moves, "failovers": status.failovers,
             "proxy": status.proxy, "processes": processes,

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{App, Backend, Seen};
+use crate::api::{self, KvCluster};
 use crate::cli::backup::{Archive, unused_name};
 use crate::cli::{Failure, IS_HIBERNATED, slots};
-use crate::crd::{self, KvCluster};
 use crate::object::ObjectMeta;
 use crate::wish;
 
@@ -77,7 +77,7 @@ impl Change {
                 let replicas = replicas.filter(|replicas| *replicas != cluster.spec.replicas_per_shard);
                 shards.or(replicas).ok_or("the spec already has these values")?;
                 let change = Self::Scale { shards, replicas };
-                change.applied_to(cluster.clone()).to_core().map_err(|fields| crd::describe(&fields))?;
+                change.applied_to(cluster.clone()).validate().map_err(|fields| api::describe(&fields))?;
                 Ok(change)
             }
             Self::Switchover { shard, to } => {

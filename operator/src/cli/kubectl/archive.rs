@@ -10,12 +10,12 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::reach::{InNamespace, answer};
+use crate::api::RESTORABLE;
+use crate::api::kv_backup::{KvBackup, KvBackupSpec};
 use crate::cli::Failure;
 use crate::cli::backup::{Archive, check_archived};
 use crate::cli::client::{ANSWER_WITHIN, Link, Login, Reply};
 use crate::cli::reach::{Node, Reach};
-use crate::crd::RESTORABLE;
-use crate::crd::kv_backup::{KvBackup, KvBackupSpec};
 use crate::provider::kubernetes::{deployed, names, secrets, view};
 
 /// A port-forwarded connection to a KvCluster's `kv-backup`.

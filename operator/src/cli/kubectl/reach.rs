@@ -13,11 +13,11 @@ use kube::{Client, ResourceExt};
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
+use crate::api::KvCluster;
+use crate::api::template::NODE;
 use crate::cli::Failure;
 use crate::cli::caveats::Evidence;
 use crate::cli::reach::{Line, Lines, Log, Mark, Node, Reach, Subject, Window};
-use crate::crd::KvCluster;
-use crate::crd::template::NODE;
 use crate::gameday::Stream;
 use crate::provider::SecretValues;
 use crate::provider::kubernetes::{explain, names};

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use clap::Parser;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use serde_json::{Value, json};
 
 use super::Failure;
 use super::follow::password_file;
-use crate::crd::{self, KvCluster, SecretRef};
+use crate::api::{self, KvCluster, SecretRef};
 use crate::provider::local::admit;
 use crate::provider::local::layout::{LOGIN, Layout};
 
@@ -43,7 +43,7 @@ impl Asked {
     /// Replaces the manifest's KvCluster and applies `fields` and `password`. Other objects in the manifest
     /// are kept.
     fn with(self, cluster: KvCluster, fields: &Fields, password: Option<&str>) -> Result<Self, Failure> {
-        let beside = crd::objects(&self.text)?.into_iter().filter(|object| !crd::is_cluster(object));
+        let beside = api::objects(&self.text)?.into_iter().filter(|object| !api::is_cluster(object));
         Ok(Self { text: with_fields(cluster, beside.collect(), fields, password)?, ..self })
     }
 }
@@ -55,19 +55,19 @@ pub(crate) fn admit_asked(
     file: Option<&Path>,
     fields: &Fields,
     password: Option<&str>,
-) -> Result<(KvCluster, ClusterSpec), Failure> {
+) -> Result<(KvCluster, PlannerSpec), Failure> {
     let asked = file.map(|file| keep_login(layout, read(file)?)).transpose()?;
-    let known = if asked.is_some() { None } else { admit::load(layout)? };
+    let known = if asked.is_some() { None } else { admit::load_cluster(layout)? };
     let as_it_is = fields.shards.or(fields.replicas).is_none() && password.is_none();
     match (asked, known) {
         (Some(asked), _) if as_it_is => take(layout, &asked),
         (None, Some(known)) if as_it_is => Ok(known),
         (Some(asked), _) => {
-            let (cluster, _) = admit::parse(&asked.text, &asked.place)?;
+            let (cluster, _) = admit::parse_manifest(&asked.text, &asked.place)?;
             take(layout, &asked.with(cluster, fields, password)?)
         }
         (None, known) => {
-            let cluster = known.map_or_else(|| crd::read(NEW), |(known, _)| Ok(known))?;
+            let cluster = known.map_or_else(|| api::read(NEW), |(known, _)| Ok(known))?;
             take(layout, &Asked::changed(cluster, fields, password)?)
         }
     }
@@ -75,7 +75,7 @@ pub(crate) fn admit_asked(
 
 /// Admits the KvCluster and any Secrets in `file`. Fails if the KvCluster is invalid or the directory is not
 /// writable.
-pub(crate) fn admit_file(layout: &Layout, file: &Path) -> Result<(KvCluster, ClusterSpec), Failure> {
+pub(crate) fn admit_file(layout: &Layout, file: &Path) -> Result<(KvCluster, PlannerSpec), Failure> {
     take(layout, &keep_login(layout, read(file)?)?)
 }
 
@@ -87,8 +87,8 @@ pub(super) fn admit_changed(layout: &Layout, cluster: KvCluster) -> Result<(), F
 /// Keeps a password that was given on the command line, unless the file names another one. Otherwise applying a file
 /// could leave the cluster without a password.
 fn keep_login(layout: &Layout, asked: Asked) -> Result<Asked, Failure> {
-    let (mut cluster, _) = admit::parse(&asked.text, &asked.place)?;
-    let known = admit::load(layout)?.and_then(|(known, _)| known.spec.auth);
+    let (mut cluster, _) = admit::parse_manifest(&asked.text, &asked.place)?;
+    let known = admit::load_cluster(layout)?.and_then(|(known, _)| known.spec.auth);
     let known = known.and_then(|auth| auth.secret_ref).filter(|secret| secret.name == LOGIN);
     if known.is_none() || cluster.spec.password_secret().is_some() {
         return Ok(asked);
@@ -111,18 +111,18 @@ pub(crate) fn check_open(bind: Option<IpAddr>, cluster: &KvCluster) -> Result<()
 fn take(
     layout: &Layout,
     Asked { text, place, generation }: &Asked,
-) -> Result<(KvCluster, ClusterSpec), Failure> {
-    let (cluster, _) = admit::parse(text, place)?;
+) -> Result<(KvCluster, PlannerSpec), Failure> {
+    let (cluster, _) = admit::parse_manifest(text, place)?;
     if layout.lock_holder().is_some_and(|pid| pid.unsigned_abs() != std::process::id()) {
         // A running cluster keeps its bind address, so check the stored one.
         check_open(layout.load_settings()?.and_then(|settings| settings.bind), &cluster)?;
     }
-    let secrets = crd::secrets(text).map_err(|error| format!("{place}: {error}"))?;
+    let secrets = api::secrets(text).map_err(|error| format!("{place}: {error}"))?;
     let login = cluster.spec.password_secret();
     if !login.is_some_and(|name| secrets.get(name).is_some_and(|keys| keys.contains_key("password"))) {
         password_file(layout, &cluster)?;
     }
-    Ok(admit::admit_over(layout, text, place, *generation)?)
+    Ok(admit::admit_manifest(layout, text, place, *generation)?)
 }
 
 fn read(file: &Path) -> Result<Asked, Failure> {

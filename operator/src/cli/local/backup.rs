@@ -7,8 +7,8 @@ use kv_core::backup::orders::Report;
 use tokio::time::{sleep, timeout};
 
 use super::Failure;
+use crate::api::{Backup, Stream};
 use crate::cli::backup::{Archive, check_archived};
-use crate::crd::{Backup, Stream};
 use crate::engine::client::NodeClient;
 use crate::engine::dialer::Dialer;
 use crate::engine::{backup_client, hindrance, moment};
@@ -30,10 +30,14 @@ impl LocalArchive {
     /// Fails if backups are not enabled, or if neither `up` nor `kv-backup` is running.
     pub(super) fn of(layout: &Layout) -> Result<Self, Failure> {
         let (cluster, _) =
-            admit::load(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
+            admit::load_cluster(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
         check_archived(&cluster)?;
-        let (url, stream) =
-            cluster.spec.added().map(|Backup { store, stream, .. }| (store.url, stream)).unwrap_or_default();
+        let (url, stream) = cluster
+            .spec
+            .backup
+            .clone()
+            .map(|Backup { store, stream, .. }| (store.url, stream))
+            .unwrap_or_default();
         if layout.lock_holder().is_none() && backup::running(layout).is_none() {
             let (dir, url) = (quoted_path(layout.dir()), quoted(&url));
             let remedy = format!(
@@ -43,8 +47,9 @@ impl LocalArchive {
         }
         let address = backup::address(layout.load_settings()?.unwrap_or_default().base_port);
         let password = layout.load_control_password()?.unwrap_or_default();
-        let dialer =
-            Dialer::of(tls::state(layout, cluster.metadata.name.as_deref().unwrap_or_default())?.as_ref());
+        let dialer = Dialer::of(
+            tls::load_state(layout, cluster.metadata.name.as_deref().unwrap_or_default())?.as_ref(),
+        );
         Ok(Self { layout: layout.clone(), client: backup_client(address, password, dialer), stream })
     }
 

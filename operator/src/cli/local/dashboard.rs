@@ -47,7 +47,7 @@ fn id(layout: &Layout) -> String {
 impl Machine {
     /// Creates the backend. Also returns the ID of the cluster in `layout`, if there is one.
     pub(super) fn of(layout: Layout) -> Result<(Self, Option<String>), Failure> {
-        let own = admit::load(&layout)?.map(|_| id(&layout));
+        let own = admit::load_cluster(&layout)?.map(|_| id(&layout));
         let folders = own.iter().map(|id| (id.clone(), layout.clone())).collect();
         Ok((Self { folders: RefCell::new(folders) }, own))
     }
@@ -217,7 +217,7 @@ impl Backend for Machine {
         self.check(seen, change).await?;
         let layout = self.layout(seen);
         let (cluster, _) =
-            admit::load(&layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
+            admit::load_cluster(&layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
         change.check_same(&seen.cluster.metadata, &cluster.metadata)?;
         match change {
             Change::Switchover { shard, to } => Ok(admit::wish(&layout, *shard, to.as_deref())?),

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 use super::super::{note, print};
 use super::output::{all_processes, how_to_connect};
 use super::{Failure, UpArgs};
+use crate::api::{HAS_DATA, KvCluster, KvClusterStatus, NodeHealth, RESTORED, ShardStatus, State};
 use crate::consent::VOLUMES_LOST;
-use crate::crd::{HAS_DATA, KvCluster, KvClusterStatus, NodeHealth, RESTORED, ShardStatus, State};
 use crate::engine::RESTORE_FAILS;
 use crate::provider::backup::PROGRAM;
 use crate::provider::local::files::create_dir;
@@ -76,7 +76,7 @@ async fn wait_for(
         lives()?;
         // Ignores the status of another `up` that was started at the same time.
         let status = layout.load_status()?.filter(|file| Some(file.pid) == pid).map(|file| file.status);
-        let cluster = admit::load(layout)?.map(|(cluster, _)| cluster);
+        let cluster = admit::load_cluster(layout)?.map(|(cluster, _)| cluster);
         let goal = cluster.as_ref().zip(status.as_ref());
         if let Some(text) = goal.and_then(|(cluster, status)| at_rest(cluster, status)) {
             print(&format!("{text}\nStop it with: {}", how_to_stop(layout)))?;

@@ -31,7 +31,7 @@ pub async fn down(layout: &Layout, purge: bool) -> Result<ExitCode, Failure> {
     }
     // Processes are recorded separately, so a cluster can be stopped even if its manifest is corrupt or
     // missing.
-    let cluster = admit::load(layout).ok().flatten().map(|(cluster, _)| cluster);
+    let cluster = admit::load_cluster(layout).ok().flatten().map(|(cluster, _)| cluster);
     let runs = layout.lock_holder().is_some();
     end(|| layout.lock_holder()).await?;
     let lock = layout.lock()?;

@@ -6,20 +6,22 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use kv_core::plan::Problem;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use tokio::sync::watch;
 use tokio::time::interval;
 
 use super::Failure;
 use super::output::LocalPublisher;
-use crate::crd::{self, Access, KvCluster, KvClusterSpec, Retention};
-use crate::engine::{Event, PASSWORD, StatusSink, Wanted};
+use crate::api::{self, Access, KvCluster, KvClusterSpec, Retention};
+use crate::engine::{DesiredState, Event, PASSWORD, StatusSink};
 use crate::force::Force;
-use crate::provider::local::launch::{Launch, RESTARTED};
+use crate::lifecycle::Lifecycle;
+use crate::provider::backup::Archiving;
+use crate::provider::local::launch::{LaunchConfig, RESTARTED};
 use crate::provider::local::layout::Layout;
 use crate::provider::local::{LocalProvider, admit, lifecycle, proxy};
 use crate::provider::proxy::ProxySettings;
-use crate::tls::WantedTls;
+use crate::tls::DesiredTls;
 use crate::wish::wishes;
 
 /// How often to check the KvCluster for changes.
@@ -32,7 +34,7 @@ pub struct Follower<'a> {
     /// Receives the KvCluster.
     pub applied: &'a watch::Sender<KvCluster>,
     /// Receives the spec for the engine.
-    pub wanted: &'a watch::Sender<Wanted>,
+    pub wanted: &'a watch::Sender<DesiredState>,
     /// The provider, which starts nodes.
     pub provider: &'a LocalProvider,
     /// Reports problems to the user.
@@ -88,9 +90,9 @@ impl Follower<'_> {
     }
 
     async fn take(&self) -> Result<(), Failure> {
-        let Some((cluster, _)) = admit::load(self.layout)? else {
+        let Some((cluster, _)) = admit::load_cluster(self.layout)? else {
             let applied = self.applied.borrow().clone();
-            if admit::restore(self.layout, &applied)? {
+            if admit::restore_manifest(self.layout, &applied)? {
                 let path = self.layout.cluster().display().to_string();
                 let message = format!(
                     "{path} was removed and has been restored; use `kv-operator local down` to stop \
@@ -100,10 +102,10 @@ impl Follower<'_> {
             }
             return Ok(());
         };
-        let before = self.provider.launch();
+        let before = self.provider.launch_config();
         let (kept, spec) = in_force(self.layout, &cluster, &self.applied.borrow().spec)?;
         let launch = launch(self.layout, &kept, &spec, before.program.clone())?;
-        let launch = Launch { tls_file: before.tls_file.clone(), ..launch };
+        let launch = LaunchConfig { tls_file: before.tls_file.clone(), ..launch };
         let wanted = wanted(self.layout, &kept, &spec, &launch)?;
         self.provider.see(&kept);
         if cluster == *self.applied.borrow() && wanted == *self.wanted.borrow() {
@@ -129,7 +131,7 @@ impl Follower<'_> {
             let message = format!("nodes will be restarted {why}, one at a time in each shard");
             self.tell(false, "Restarting", message).await;
         }
-        self.provider.change(launch, retains(&kept));
+        self.provider.reconfigure(launch, retains(&kept));
         self.applied.send_replace(cluster.clone());
         self.wanted.send_replace(wanted);
         Ok(())
@@ -150,7 +152,7 @@ pub(super) fn in_force(
     before: &KvClusterSpec,
 ) -> Result<super::Admitted, Failure> {
     let kept = lifecycle::in_force(layout, cluster, before)?;
-    let spec = kept.to_core().map_err(|fields| crd::describe(&fields))?;
+    let spec = kept.validate().map_err(|fields| api::describe(&fields))?;
     Ok((kept, spec))
 }
 
@@ -161,20 +163,22 @@ pub(super) fn in_force(
 pub fn launch(
     layout: &Layout,
     cluster: &KvCluster,
-    spec: &ClusterSpec,
+    spec: &PlannerSpec,
     program: PathBuf,
-) -> Result<Launch, Failure> {
-    Ok(Launch {
+) -> Result<LaunchConfig, Failure> {
+    Ok(LaunchConfig {
         program,
         uid: cluster.metadata.uid.clone().unwrap_or_default(),
         durable: spec.durable,
         config: spec.config.clone(),
+        lifecycle: Lifecycle::of(cluster),
+        archiving: Archiving::of(cluster),
         password_file: password_file(layout, cluster)?,
         awaits_users: cluster.spec.restricts_default(),
         tls_file: None,
         bind: layout.load_settings()?.and_then(|settings| settings.bind),
         restarted: cluster.metadata.annotations.as_ref().and_then(|all| all.get(RESTARTED)).cloned(),
-        proxy: cluster.spec.local_proxy().map(|proxy| ProxySettings::of(&cluster.spec, &proxy)),
+        proxy: cluster.spec.local_proxy().map(|proxy| ProxySettings::from_spec(&cluster.spec, &proxy)),
     })
 }
 
@@ -195,7 +199,7 @@ pub(crate) fn password_file(layout: &Layout, cluster: &KvCluster) -> Result<Opti
 }
 
 /// The password of the default user; empty if there is none.
-fn password(launch: &Launch) -> Result<String, Failure> {
+fn password(launch: &LaunchConfig) -> Result<String, Failure> {
     let Some(path) = &launch.password_file else { return Ok(String::new()) };
     let shown = path.display();
     let password = std::fs::read(path).and_then(|file| kv_tls::password(&file));
@@ -225,9 +229,9 @@ fn secrets(layout: &Layout, access: &Access) -> String {
 pub(crate) fn wanted(
     layout: &Layout,
     cluster: &KvCluster,
-    spec: &ClusterSpec,
-    launch: &Launch,
-) -> Result<Wanted, Failure> {
+    spec: &PlannerSpec,
+    launch: &LaunchConfig,
+) -> Result<DesiredState, Failure> {
     let mut spec = spec.clone();
     spec.config.insert(PASSWORD.to_owned(), password(launch)?);
     let mut access = cluster.access(None);
@@ -235,13 +239,15 @@ pub(crate) fn wanted(
         access.admit_proxies(proxy::SECRET.to_owned());
     }
     access.secrets = secrets(layout, &access);
-    Ok(Wanted {
+    Ok(DesiredState {
         spec,
+        lifecycle: Lifecycle::of(cluster),
+        archiving: Archiving::of(cluster),
         access,
-        tls: WantedTls::of(cluster),
+        tls: DesiredTls::of(cluster),
         generation: cluster.metadata.generation.unwrap_or_default(),
         problems: Vec::new(),
         wishes: wishes(&cluster.metadata),
-        force: Force::of(cluster),
+        force: Force::requested_by(cluster),
     })
 }

@@ -5,11 +5,11 @@ use std::process::ExitCode;
 
 use tokio::net::TcpStream;
 
+use crate::api::KvCluster;
 use crate::cli::Failure;
 use crate::cli::gameday::GameDay;
-use crate::crd::KvCluster;
 use crate::engine::dialer::Dialer;
-use crate::gameday::{Blind, Ground, Stream, secured};
+use crate::gameday::{Blind, ClusterAccess, Stream, secured};
 use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::ports::{DEFAULT_BASE, Ports};
 use crate::provider::local::{admit, tls};
@@ -20,7 +20,7 @@ use crate::provider::local::{admit, tls};
 /// Fails if `up` is not running or the game day cannot be run.
 pub async fn gameday(layout: Layout, day: GameDay) -> Result<ExitCode, Failure> {
     let (cluster, _) =
-        admit::load(&layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
+        admit::load_cluster(&layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
     super::needs_up(&layout)?;
     let settings = layout.load_settings()?.unwrap_or_default();
     let base_port = if settings.base_port == 0 { DEFAULT_BASE } else { settings.base_port };
@@ -35,7 +35,7 @@ pub async fn gameday(layout: Layout, day: GameDay) -> Result<ExitCode, Failure> 
         }
     };
     let dialer =
-        Dialer::of(tls::state(&layout, cluster.metadata.name.as_deref().unwrap_or_default())?.as_ref());
+        Dialer::of(tls::load_state(&layout, cluster.metadata.name.as_deref().unwrap_or_default())?.as_ref());
     day.run(Processes { layout, dialer, base_port, password }).await
 }
 
@@ -47,10 +47,10 @@ struct Processes {
     password: Option<String>,
 }
 
-impl Ground for Processes {
+impl ClusterAccess for Processes {
     async fn cluster(&self) -> Result<KvCluster, Blind> {
-        let (mut cluster, _) =
-            admit::load(&self.layout)?.ok_or_else(|| LayoutError::NoCluster(self.layout.dir().to_owned()))?;
+        let (mut cluster, _) = admit::load_cluster(&self.layout)?
+            .ok_or_else(|| LayoutError::NoCluster(self.layout.dir().to_owned()))?;
         cluster.status = self.layout.load_status()?.map(|file| file.status);
         Ok(cluster)
     }

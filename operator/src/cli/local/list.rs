@@ -23,7 +23,7 @@ pub(crate) fn list() -> Result<ExitCode, Failure> {
     for (folder, nodes) in clusters {
         let layout = Layout::new(&folder);
         // The directory may have been deleted, or may belong to another user.
-        let name = admit::load(&layout).ok().flatten().and_then(|(cluster, _)| cluster.metadata.name);
+        let name = admit::load_cluster(&layout).ok().flatten().and_then(|(cluster, _)| cluster.metadata.name);
         let port = layout.load_settings().ok().flatten().map(|settings| settings.base_port.to_string());
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         rows.push(vec![or_dash(name), nodes.to_string(), or_dash(port), folder.display().to_string()]);

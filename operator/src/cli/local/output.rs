@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::super::overview::{Watched, overview};
 use super::super::screen::Screen;
 use super::processes::{ProcessRow, node_columns, processes};
-use crate::crd::{KvCluster, KvClusterStatus, ProxyStatus, State};
+use crate::api::{KvCluster, KvClusterStatus, ProxyStatus, State};
 use crate::engine::{Event, Hook, StatusReport, StatusSink, build_status};
 use crate::provider::local::admit::now;
 use crate::provider::local::layout::{Layout, LayoutError, Settings, StatusFile};

@@ -16,10 +16,10 @@ use tokio::net::TcpStream;
 use super::backup::LocalArchive;
 use super::processes::{ProcessRow, processes};
 use super::status::look_at;
+use crate::api::KvCluster;
 use crate::cli::Failure;
 use crate::cli::backup::Archive;
 use crate::cli::reach::{Line, Lines, Log, Mark, Node, Reach, Subject, Window};
-use crate::crd::KvCluster;
 use crate::gameday::Stream;
 use crate::provider::SecretValues;
 use crate::provider::local::layout::{Layout, LayoutError};
@@ -40,7 +40,7 @@ impl Folder {
     /// Fails if the directory contains no cluster. If the KvCluster file is corrupt, the cluster name is
     /// derived from the node names.
     pub(super) fn of(layout: Layout) -> Result<Self, Failure> {
-        let (name, uid) = match admit::load(&layout) {
+        let (name, uid) = match admit::load_cluster(&layout) {
             Ok(Some((cluster, _))) => (cluster.metadata.name, cluster.metadata.uid),
             Ok(None) => return Err(LayoutError::NoCluster(layout.dir().to_owned()).into()),
             Err(error) => {
@@ -83,8 +83,8 @@ impl Reach for Folder {
     }
 
     async fn cluster(&self) -> Result<KvCluster, Failure> {
-        let (mut cluster, _) =
-            admit::load(&self.layout)?.ok_or_else(|| LayoutError::NoCluster(self.layout.dir().to_owned()))?;
+        let (mut cluster, _) = admit::load_cluster(&self.layout)?
+            .ok_or_else(|| LayoutError::NoCluster(self.layout.dir().to_owned()))?;
         cluster.status = self.layout.load_status().ok().flatten().map(|file| file.status);
         Ok(cluster)
     }
@@ -120,7 +120,7 @@ impl Reach for Folder {
     }
 
     async fn secret(&self, name: &str) -> Result<Option<SecretValues>, Failure> {
-        Ok(secrets::values(&self.layout, name)?)
+        Ok(secrets::read_values(&self.layout, name)?)
     }
 
     async fn own_passwords(&self) -> Vec<Vec<u8>> {

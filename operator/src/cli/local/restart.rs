@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 
 use super::output::all_processes;
+use crate::api::KvCluster;
 use crate::cli::Failure;
 use crate::cli::restart::{Instance, Place};
-use crate::crd::KvCluster;
 use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::lifecycle::started;
 use crate::provider::local::{admit, proxy};
@@ -16,7 +16,7 @@ impl Place for Layout {
     async fn look(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure> {
         super::needs_up(self)?;
         let (mut cluster, _) =
-            admit::load(self)?.ok_or_else(|| LayoutError::NoCluster(self.dir().to_owned()))?;
+            admit::load_cluster(self)?.ok_or_else(|| LayoutError::NoCluster(self.dir().to_owned()))?;
         cluster.status = self.load_status()?.map(|file| file.status);
         let base_port = self.load_settings()?.unwrap_or_default().base_port;
         let nodes = all_processes(self, &cluster, base_port).into_iter().filter(|row| row.pid.is_some());

@@ -13,7 +13,7 @@ use super::super::{note, print};
 use super::Failure;
 use super::output::all_processes;
 use super::processes::{node_columns, proxy_process};
-use crate::crd::{KvCluster, KvClusterStatus, RESTORED};
+use crate::api::{KvCluster, KvClusterStatus, RESTORED};
 use crate::engine::dialer::Dialer;
 use crate::engine::{Identity, StatusReport, build_status, look_at_proxies, look_by};
 use crate::provider::Sighting;
@@ -59,7 +59,7 @@ pub(crate) async fn look_at(layout: &Layout) -> Result<(KvCluster, u16), Failure
 /// Like [`look_at`], but does not print a note if `up` is not running.
 pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
     let (mut cluster, spec) =
-        admit::load(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
+        admit::load_cluster(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
     let settings = layout.load_settings()?.unwrap_or_default();
     let base_port = if settings.base_port == 0 { DEFAULT_BASE } else { settings.base_port };
     let holder = layout.lock_holder();
@@ -74,7 +74,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
             control_password: layout.load_control_password()?.unwrap_or_default(),
         };
         let sighting = sight_processes(layout, &identity.uid.0, &identity.name, &settings);
-        let dialer = Dialer::of(tls::state(layout, &identity.name)?.as_ref());
+        let dialer = Dialer::of(tls::load_state(layout, &identity.name)?.as_ref());
         let mut proxy = None;
         if cluster.spec.local_proxy().is_some() {
             // Other users can read the status but not the password.
@@ -91,7 +91,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
             written.iter().flat_map(|file| &file.status.shards).filter(|shard| shard.master.is_some());
         let founded = known.map(|shard| shard.index).filter(|_| holder.is_none()).collect();
         let memory = Memory { founded, ..Memory::default() };
-        let plan = kv_core::plan::plan(&spec, &observed);
+        let plan = kv_core::plan::plan_cluster(&spec, &observed);
         let problem = not_running(layout, &sighting);
         let mut diagnostics = Diagnostics { problems: problem.as_slice().to_vec(), ..Diagnostics::default() };
         if holder.is_some() && is_full(layout) {

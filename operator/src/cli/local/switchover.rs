@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use crate::object::ObjectMeta;
 
+use crate::api::KvClusterStatus;
 use crate::cli::Failure;
 use crate::cli::switchover::{Place, Switchover};
-use crate::crd::KvClusterStatus;
 use crate::provider::local::admit;
 use crate::provider::local::layout::Layout;
 
@@ -19,7 +19,7 @@ pub(crate) async fn switchover(layout: &Layout, change: &Switchover) -> Result<E
 
 impl Place for Layout {
     async fn look(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure> {
-        let metadata = admit::load(self)?.map(|(cluster, _)| cluster.metadata).unwrap_or_default();
+        let metadata = admit::load_cluster(self)?.map(|(cluster, _)| cluster.metadata).unwrap_or_default();
         Ok((metadata, self.load_status()?.map(|file| file.status).unwrap_or_default()))
     }
 

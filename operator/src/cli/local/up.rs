@@ -15,8 +15,8 @@ use super::backup::LocalArchive;
 use super::follow::{Follower, in_force, launch, retains, wanted};
 use super::output::{LocalPublisher, all_processes, loses_data};
 use super::{Failure, UpArgs};
-use crate::crd::{KvCluster, KvClusterStatus};
-use crate::engine::{Engine, Event, Hook, Identity, StatusSink, Wanted};
+use crate::api::{KvCluster, KvClusterStatus};
+use crate::engine::{DesiredState, Engine, Event, Hook, Identity, StatusSink};
 use crate::provider::local::launch::find_program;
 use crate::provider::local::layout::{Layout, Settings};
 use crate::provider::local::ports::{DEFAULT_BASE, Ports};
@@ -36,7 +36,7 @@ pub(crate) async fn up(layout: Layout, args: &UpArgs) -> Result<ExitCode, Failur
     check_original(&layout, cluster.metadata.uid.as_deref().unwrap_or_default())?;
     let settings = settings(&layout, args, &kept)?;
     let mut launch = launch(&layout, &kept, &spec, program)?;
-    launch.tls_file = tls::first_file(&layout, &kept)?;
+    launch.tls_file = tls::initial_bundle(&layout, &kept)?;
     let wanted = wanted(&layout, &kept, &spec, &launch)?;
     let before = before(&layout);
     layout.forget_status();
@@ -49,7 +49,7 @@ pub(crate) async fn up(layout: Layout, args: &UpArgs) -> Result<ExitCode, Failur
         control_password: control_password(&layout, &launch.uid)?,
     };
     let wake = Arc::new(Notify::new());
-    let provider = LocalProvider::open(
+    let provider = LocalProvider::new(
         identity.name.clone(),
         layout.clone(),
         settings.clone(),
@@ -100,7 +100,7 @@ impl Running {
     async fn work(
         &self,
         cluster: KvCluster,
-        wanted: Wanted,
+        wanted: DesiredState,
         identity: Identity,
         before: &KvClusterStatus,
         mut incidents: UnboundedReceiver<Incident>,
@@ -126,7 +126,7 @@ impl Running {
                 teller.event(event(incident)).await;
             }
         };
-        tokio::join!(engine.run(wanted.subscribe()), follower.run(), telling);
+        tokio::join!(engine.reconcile(wanted.subscribe()), follower.run(), telling);
     }
 
     /// Stops all nodes. The engine has already stopped, so it will not try to replace them.
@@ -135,7 +135,7 @@ impl Running {
         self.screen.table(Vec::new());
         self.screen.line("stopping all nodes");
         if let Some(text) =
-            admit::load(&self.layout).ok().flatten().and_then(|(cluster, _)| loses_data(&cluster))
+            admit::load_cluster(&self.layout).ok().flatten().and_then(|(cluster, _)| loses_data(&cluster))
         {
             self.screen.line(&text);
         }

@@ -20,7 +20,7 @@ use super::logs::{AT_ONCE, Backlog};
 use super::overview::{NodeColumns, Watched, overview};
 use super::reach::{Line, Log, Node, Reach, Subject, Window};
 use super::{Failure, note, print};
-use crate::crd::KvCluster;
+use crate::api::KvCluster;
 
 mod nodes;
 mod redact;

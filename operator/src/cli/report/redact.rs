@@ -10,7 +10,7 @@ use kv_core::directive::{Kind, lookup};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
-use crate::crd::NODE_CONTAINER;
+use crate::api::NODE_CONTAINER;
 use crate::engine::SHARDABLE;
 
 /// Placeholder for redacted text.

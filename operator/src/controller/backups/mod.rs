@@ -17,8 +17,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::Operator;
-use crate::crd::kv_backup::{KvBackup, KvBackupStatus, Phase};
-use crate::crd::{KvCluster, WantedState};
+use crate::api::kv_backup::{KvBackup, KvBackupStatus, Phase};
+use crate::api::{KvCluster, WantedState};
 use crate::provider::kubernetes::stores::{Key, watch_config};
 use crate::provider::kubernetes::{KubernetesProvider, explain, lock, names};
 
@@ -140,7 +140,7 @@ impl Operator {
         };
         Some(match provider.backup_state() {
             Some(state) => Target::Archived(Box::new(state)),
-            None if provider.cluster().spec.state() == WantedState::Hibernated => Target::Hibernated,
+            None if provider.desired().spec.state == WantedState::Hibernated => Target::Hibernated,
             None => match provider.backup_work() {
                 Some(work) if work.restore.is_some() => Target::Restoring,
                 // The cluster was paused while hibernated.

@@ -10,7 +10,7 @@ use kube::ResourceExt;
 use kv_core::backup::catalog::Manifest;
 use kv_core::backup::orders::Report;
 
-use crate::crd::kv_backup::{COMPLETE, FAILED, KvBackup, KvBackupStatus, Phase};
+use crate::api::kv_backup::{COMPLETE, FAILED, KvBackup, KvBackupStatus, Phase};
 use crate::engine::{hindrance, percent};
 use crate::provider::kubernetes::backup::BackupState;
 
@@ -161,13 +161,13 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::crd::kv_backup::KvBackupSpec;
+    use crate::api::kv_backup::KvBackupSpec;
     use crate::testing;
 
     fn reporting(cluster: &str, report: Value) -> Target {
         Target::Archived(Box::new(BackupState {
             cluster: cluster.into(),
-            spec: testing::cluster("backup: {store: {url: 'file:///b'}}").spec.added().unwrap(),
+            spec: testing::cluster("backup: {store: {url: 'file:///b'}}").spec.backup.unwrap(),
             report: Some((Arc::new(serde_json::from_value(report).unwrap()), Instant::now())),
             silence: None,
         }))

@@ -21,7 +21,7 @@ async fn external_ips_are_refused_in_every_service_unless_the_operator_allows_th
     ] {
         let with =
             |ips: &str| with_fields(&fields.replace("IPS", &format!("{{spec: {{externalIPs: [{ips}]}}}}")));
-        let told = crd::describe(&closed.check(&with("192.0.2.1")).unwrap_err());
+        let told = api::describe(&closed.check(&with("192.0.2.1")).unwrap_err());
         assert!(told.starts_with(&format!("spec.{path}.spec.externalIPs: ")), "{told}");
         assert!(open.check(&with("192.0.2.1")).is_ok() && closed.check(&with("")).is_ok());
     }
@@ -65,7 +65,7 @@ fn idle_clients_behind_a_load_balancer_get_keep_alives_in_time() {
         ("service: {external: {type: LoadBalancer}}, config: {tcp-keepalive: 0}", Some("0")),
     ] {
         let object = with_fields(fields);
-        let config = wanted(&object, object.to_core().unwrap()).spec.config;
+        let config = wanted(&object, object.validate().unwrap()).spec.config;
         assert_eq!(config.get("tcp-keepalive").map(String::as_str), expected, "{fields}");
     }
 }

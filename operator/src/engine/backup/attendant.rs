@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::percent;
 use super::restorable::{BACKUP_NOT_RUNNING, MOST_LAG_MS};
-use crate::crd::{Backup, Stream};
+use crate::api::{Backup, Stream};
 use crate::engine::client::NodeClient;
 use crate::engine::dialer::Dialer;
 use crate::provider::Provider;

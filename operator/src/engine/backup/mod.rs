@@ -33,8 +33,8 @@ pub(super) use self::restored::Restored;
 use self::sites::InSync;
 use super::jobs::Job;
 use super::transitions::Transition;
-use super::{Engine, Wanted};
-use crate::crd::{KvClusterStatus, WantedState};
+use super::{DesiredState, Engine};
+use crate::api::{KvClusterStatus, WantedState};
 use crate::lifecycle::Lifecycle;
 use crate::provider::backup::{Archiving, PROGRAM};
 use crate::provider::{Annotations, Login, Provider};
@@ -119,13 +119,13 @@ fn record(asked: &Archiving, annotations: &Annotations, known: Option<&Record>) 
 /// adjustments to the plan.
 #[cfg(feature = "kubernetes")]
 pub(super) fn preview(
-    spec: &mut kv_core::spec::ClusterSpec,
+    spec: &mut kv_core::spec::PlannerSpec,
+    asked: &Archiving,
     annotations: &Annotations,
     observed: &Observed,
 ) -> impl Fn(&mut Plan) + use<> {
-    let asked = Archiving::of(&spec.config);
     let restoring =
-        Restoring::of(&asked.uid, asked.restore.as_ref(), record(&asked, annotations, None), spec, observed);
+        Restoring::of(&asked.uid, asked.restore.as_ref(), record(asked, annotations, None), spec, observed);
     restoring.iter().for_each(|restoring| restoring.shape(spec));
     move |plan: &mut Plan| restoring.iter().for_each(|restoring| restoring.steer(plan))
 }
@@ -133,8 +133,12 @@ pub(super) fn preview(
 impl<P: Provider + 'static> Engine<P> {
     /// Updates the restore state and returns the desired state adjusted for it. Returns `None` if the cluster
     /// has no restore.
-    pub(super) fn look_at_restore(&mut self, wanted: &Wanted, observed: &Observed) -> Option<Wanted> {
-        self.backups.asked = Archiving::of(&wanted.spec.config);
+    pub(super) fn look_at_restore(
+        &mut self,
+        wanted: &DesiredState,
+        observed: &Observed,
+    ) -> Option<DesiredState> {
+        self.backups.asked.clone_from(&wanted.archiving);
         let (asked, before) = (&self.backups.asked, self.backups.restoring.take());
         if asked.uid.is_empty() {
             return None;
@@ -175,7 +179,7 @@ impl<P: Provider + 'static> Engine<P> {
 
     /// Adjusts the plan for a restore, sends orders to `kv-backup`, persists the next restore step and builds
     /// the conditions.
-    pub(super) fn tend_backups(&mut self, wanted: &Wanted, observed: &Observed, plan: &mut Plan) {
+    pub(super) fn tend_backups(&mut self, wanted: &DesiredState, observed: &Observed, plan: &mut Plan) {
         let is_awake = !self.reporter.lifecycle.stops_nodes();
         let heard = self.order_backups(is_awake);
         let mut findings = Findings::default();
@@ -209,7 +213,7 @@ impl<P: Provider + 'static> Engine<P> {
             *since = fails.then_some(since.unwrap_or_else(Instant::now));
             let is_overdue = since.is_some_and(|since| since.elapsed() >= CONNECTING);
             findings.restored = Restored::of(restoring, &heard, is_overdue, observed, plan);
-            let state = Lifecycle::of(&wanted.spec.config).state;
+            let state = wanted.lifecycle.state;
             let waits = state != WantedState::Running && restoring.phase == Phase::Loading;
             if let Some(restored) = findings.restored.as_mut().filter(|_| waits) {
                 restored

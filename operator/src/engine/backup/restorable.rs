@@ -5,7 +5,7 @@ use kv_core::condition::{Condition, ConditionType};
 
 use super::attendant::Heard;
 use super::{moment, percent};
-use crate::crd::{KvClusterStatus, RESTORABLE, Stream};
+use crate::api::{KvClusterStatus, RESTORABLE, Stream};
 use crate::engine::transitions::Transition;
 
 /// Reason used when `kv-backup` is not running or not responding.

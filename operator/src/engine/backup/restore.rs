@@ -7,16 +7,16 @@
 use kv_core::backup::orders::{RESTORE_SECRET, RestoreOrder, RestoreReport, is_restore};
 use kv_core::control::{DataState, LinkState, NodeReport, digest};
 use kv_core::id::Epoch;
-use kv_core::key_groups::{self, KeyGroups};
+use kv_core::key_groups::KeyGroups;
 use kv_core::plan::{Action, Change, GroupsPlan, Observed, Plan, Reason, Step};
 use kv_core::shard::ShardConfig;
 use kv_core::slot::even_share;
 use kv_core::source::{Source, Sources, Tls, Writers};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use sha2::{Digest, Sha256};
 
 use super::PROGRAM;
-use crate::crd::Restore;
+use crate::api::Restore;
 use crate::restore::{Record, Stage, under_way};
 
 /// Stop waiting for a node after it has been unresponsive for this many milliseconds. A node that is loading
@@ -64,7 +64,7 @@ impl Restoring {
         uid: &str,
         asked: Option<&Restore>,
         record: Option<Record>,
-        spec: &ClusterSpec,
+        spec: &PlannerSpec,
         observed: &Observed,
     ) -> Option<Self> {
         let restore = asked.or(record.as_ref().map(|record| &record.restore))?;
@@ -84,7 +84,7 @@ impl Restoring {
             Some((Stage::Loading, begun)) if begun.id() == restore.id() => Phase::Loading,
             _ => Phase::Choosing,
         };
-        let own = KeyGroups::of(spec);
+        let own = spec.key_groups.clone();
         let has_own_groups = !own.is_empty();
         let groups = match (&record, phase) {
             (Some(record), Phase::Finishing) => record.groups.clone(),
@@ -161,9 +161,9 @@ impl Restoring {
     }
 
     /// Adjusts the spec before it is passed to the planner.
-    pub fn shape(&self, spec: &mut ClusterSpec) {
+    pub fn shape(&self, spec: &mut PlannerSpec) {
         if !self.groups.is_empty() || self.phase == Phase::Finishing {
-            spec.config.insert(key_groups::FIELD.to_owned(), self.groups.to_string());
+            spec.key_groups = self.groups.clone();
         }
         if self.under_way().is_some() {
             spec.shards = self.shards;

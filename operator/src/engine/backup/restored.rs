@@ -8,7 +8,7 @@ use super::attendant::Heard;
 use super::restorable::BACKUP_NOT_RUNNING;
 use super::restore::{Phase, Restoring, reports, without_advice};
 use super::{PROGRAM, moment, percent};
-use crate::crd::HAS_DATA;
+use crate::api::HAS_DATA;
 use crate::engine::sight::SILENT_MS;
 use crate::engine::transitions::Transition;
 use crate::restore::{Record, Stage};

@@ -7,7 +7,7 @@ use kv_core::sites::{
 
 use super::attendant::Heard;
 use super::moment;
-use crate::crd::{KvClusterStatus, SITES_IN_SYNC, Sites};
+use crate::api::{KvClusterStatus, SITES_IN_SYNC, Sites};
 use crate::engine::transitions::Transition;
 
 const CONNECTING: &str = "Connecting";
@@ -263,7 +263,7 @@ mod tests {
         let spec = format!(
             "sites: {{self: us, primary: {primary}, peers: [{{name: eu, address: 'eu:1', secretRef: {{name: s}}}}]}}"
         );
-        testing::cluster(&spec).spec.added().unwrap()
+        testing::cluster(&spec).spec.sites.unwrap()
     }
 
     fn standby(lag_ms: u64) -> SiteReport {

@@ -5,14 +5,14 @@ use kv_core::backup::orders::{self, Contents, Drill, Origin, Report, RestoreRepo
 use kv_core::control::{DataState, Link, NodeReport};
 use kv_core::id::Epoch;
 use kv_core::key_groups::{KeyGroups, protocol};
-use kv_core::plan::{Action, Diagnostics, GroupsPlan, Memory, Step, assess, plan};
+use kv_core::plan::{Action, Diagnostics, GroupsPlan, Memory, Step, assess, plan_cluster};
 use kv_core::source::Following;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use serde_json::json;
 
 use super::attendant::{gist, orders};
 use super::*;
-use crate::crd::{Restore, Stream};
+use crate::api::{Restore, Stream};
 use crate::engine::conditions::Inputs;
 use crate::engine::next_pass::tests::shard;
 use crate::testing::cluster;
@@ -36,7 +36,7 @@ fn failing(mut report: Report, part: &str) -> Report {
 #[test]
 fn schedules_go_on_from_the_last_backup_and_the_last_drill() {
     let spec = cluster("backup: {store: {url: 'file:///b'}, drill: {cron: '0 4 * * *'}}").spec;
-    let wish = Wish { backup: spec.added(), restore: None, control_password: String::new() };
+    let wish = Wish { backup: spec.backup, restore: None, control_password: String::new() };
     let due = |report: &Report| {
         let orders = orders(&wish, report, Vec::new());
         (orders.backup_due_ms.map(|due| due / HOUR), orders.drill_due_ms.map(|due| due / HOUR))
@@ -106,13 +106,13 @@ fn restorable_tells_of_each_fault_once() {
 fn asked(fields: &str) -> Restore {
     cluster(&format!("restore: {{store: {{url: 'file:///b'}}, cluster: old, {fields}}}"))
         .spec
-        .added()
+        .restore
         .unwrap()
 }
 
 /// A two-node shard being restored, and its persisted record.
 struct Scene {
-    spec: ClusterSpec,
+    spec: PlannerSpec,
     observed: Observed,
     asked: Restore,
     record: Option<Record>,
@@ -141,7 +141,7 @@ impl Scene {
     }
 
     /// Runs a pass as a new engine would, and stores the resulting record.
-    fn pass(&mut self) -> (Restoring, ClusterSpec, Plan) {
+    fn pass(&mut self) -> (Restoring, PlannerSpec, Plan) {
         let mut restoring =
             Restoring::of("u", Some(&self.asked), self.record.clone(), &self.spec, &self.observed).unwrap();
         restoring.served_at(("host".into(), 1), false);
@@ -150,7 +150,7 @@ impl Scene {
         restoring.keep_groups(&groups);
         let mut spec = self.spec.clone();
         restoring.shape(&mut spec);
-        let mut plan = plan(&spec, &self.observed);
+        let mut plan = plan_cluster(&spec, &self.observed);
         restoring.steer(&mut plan);
         let next = restoring.next_record(Some(&self.report), &self.observed, &plan, &groups);
         self.record = next.or(self.record.take());
@@ -255,7 +255,7 @@ fn a_cluster_that_has_lost_its_record_keeps_its_key_groups() {
     scene.groups = groups.clone();
     scene.pass();
     scene.groups = KeyGroups::default();
-    assert_eq!((KeyGroups::of(&scene.pass().1), scene.stage()), (groups, Some(Stage::Refused)));
+    assert_eq!((scene.pass().1.key_groups.clone(), scene.stage()), (groups, Some(Stage::Refused)));
 }
 
 #[test]
@@ -266,11 +266,11 @@ fn a_cluster_without_key_groups_of_its_own_keeps_those_of_the_origin() {
     scene.pass();
     let (restoring, spec, _) = scene.pass();
     assert_eq!(
-        (restoring.order("c").unwrap().1.groups, KeyGroups::of(&spec)),
+        (restoring.order("c").unwrap().1.groups, spec.key_groups.clone()),
         (groups.clone(), groups.clone())
     );
     scene.record.as_mut().unwrap().stage = Stage::Finished;
-    assert_eq!(KeyGroups::of(&scene.pass().1), groups);
-    scene.spec = cluster("keyGroups: [{prefix: own}]").to_core().unwrap();
-    assert_eq!(KeyGroups::of(&scene.pass().1), KeyGroups::of(&scene.spec));
+    assert_eq!(scene.pass().1.key_groups.clone(), groups);
+    scene.spec = cluster("keyGroups: [{prefix: own}]").validate().unwrap();
+    assert_eq!(scene.pass().1.key_groups.clone(), scene.spec.key_groups.clone());
 }

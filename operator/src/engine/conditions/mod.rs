@@ -13,8 +13,8 @@ use kv_core::plan::{Assessment, GroupsDelay, Problem};
 use super::backup::Restored;
 use super::lifecycle::{LifecycleStatus, NODES_START, Progress, WAKING};
 use super::proxies::{NO_PROXY, ProxyHealth};
+use crate::api::{HAS_DATA, PAUSED};
 use crate::consent::VOLUMES_LOST;
-use crate::crd::{HAS_DATA, PAUSED};
 
 /// The findings of one reconciliation pass.
 pub(super) struct Inputs<'a> {

@@ -1,6 +1,6 @@
 //! Tests of the precedence among causes.
 
-use kv_core::plan::{Action, Diagnostics, Loss, Memory, Reason, Step, Template, assess, plan};
+use kv_core::plan::{Action, Diagnostics, Loss, Memory, Reason, Step, Template, assess, plan_cluster};
 use tokio::time::Instant;
 
 use super::*;
@@ -141,7 +141,7 @@ fn spread_is_one_condition_for_nodes_and_proxies() {
 #[test]
 fn a_failed_promotion_is_not_announced() {
     let (spec, observed) = shard(3, 0);
-    let mut plan = plan(&spec, &observed);
+    let mut plan = plan_cluster(&spec, &observed);
     let reason = Reason::Promoting { loss: Loss::Exited { master: "a-0-1".into() }, master: "a-0-0".into() };
     plan.shards[0].step =
         Step::Do(Action::Replace { node: "a-0-0".into(), template: Template::Stuck }, reason);

@@ -8,7 +8,7 @@ use kv_core::plan::{Overview, Reason};
 use tokio::time::Instant;
 
 use super::hibernation::Progress;
-use crate::crd::{HIBERNATED, KvClusterStatus, PAUSED, RESTARTING, Windows};
+use crate::api::{HIBERNATED, KvClusterStatus, PAUSED, RESTARTING, Windows};
 use crate::engine::transitions::Transition;
 
 /// The reason of the Paused condition, followed by the reasons of Hibernated.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use kv_core::control::{NodeReport, NodeState};
 use kv_core::id::ClusterUid;
 use kv_core::plan::{NodeObserved, Observed, Plan, Presence, ShardObserved, Step};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
 /// How long to wait for steps in progress, and then again for replicas. The timeout allows an unhealthy
@@ -104,7 +104,7 @@ impl Hibernation {
     /// for a while, because a node that was allowed to stop may still be about to do so.
     pub(super) fn may_keep_snapshot(
         &mut self,
-        spec: &ClusterSpec,
+        spec: &PlannerSpec,
         observed: &Observed,
         now: Instant,
     ) -> bool {
@@ -117,7 +117,7 @@ impl Hibernation {
     /// provider to stop the nodes.
     pub(super) fn look(
         &mut self,
-        spec: &ClusterSpec,
+        spec: &PlannerSpec,
         has_stopped: bool,
         observed: &Observed,
         plan: &Plan,
@@ -163,7 +163,7 @@ impl Hibernation {
 }
 
 /// Whether the spec leaves the AOF enabled.
-fn has_aof(spec: &ClusterSpec) -> bool {
+fn has_aof(spec: &PlannerSpec) -> bool {
     !spec
         .config
         .iter()

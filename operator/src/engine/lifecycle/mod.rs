@@ -17,7 +17,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use kv_core::control::{NodeReport, NodeState};
 use kv_core::plan::{Observed, Plan, Step, Template};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
 use self::conditions::{Facts, Pause};
@@ -27,7 +27,7 @@ use super::Engine;
 use super::client::{ClientError, Request};
 use super::jobs::{Done, Job};
 use super::prober::NodeHandle;
-use crate::crd::WantedState;
+use crate::api::WantedState;
 use crate::lifecycle::Lifecycle;
 use crate::provider::{Provider, Sighting, VOLUME_BEING_DELETED};
 
@@ -41,8 +41,8 @@ const PROXIES: &str = "the proxies";
 const AFTER_FAILURE: Duration = Duration::from_secs(2);
 
 /// Prevents new slot migrations unless `spec.state` is Running. A migration in progress completes its batch.
-pub(super) fn hold_moves(spec: &mut ClusterSpec) {
-    spec.rebalance.paused |= Lifecycle::of(&spec.config).state != WantedState::Running;
+pub(super) fn hold_moves(spec: &mut PlannerSpec, state: WantedState) {
+    spec.rebalance.paused |= state != WantedState::Running;
 }
 
 /// Hides deferred work from the planner and returns the initial facts for this pass. `is_asked` tells whether
@@ -93,13 +93,13 @@ impl<P: Provider + 'static> Engine<P> {
     /// forbid.
     pub(super) fn plan_in_state(
         &mut self,
-        spec: &ClusterSpec,
+        spec: &PlannerSpec,
+        lifecycle: &Lifecycle,
         sighting: &Sighting,
         observed: &mut Observed,
     ) -> Plan {
-        let lifecycle = Lifecycle::of(&spec.config);
         let mut facts =
-            defer(&lifecycle, observed, |node| self.provider.is_restart_due(node), Timestamp::now());
+            defer(lifecycle, observed, |node| self.provider.is_restart_due(node), Timestamp::now());
         let has_stopped = self.provider.has_stopped_nodes();
         let sleeps = has_stopped || lifecycle.state == WantedState::Hibernated;
         self.losses.has_hibernated |= sleeps;
@@ -135,7 +135,7 @@ impl<P: Provider + 'static> Engine<P> {
             progress => progress,
         });
         facts.pause = (lifecycle.state == WantedState::Paused)
-            .then(|| pause(&lifecycle, observed, &plan, &facts.deferred));
+            .then(|| pause(lifecycle, observed, &plan, &facts.deferred));
         self.reporter.lifecycle.facts = facts;
         plan
     }
@@ -143,7 +143,7 @@ impl<P: Provider + 'static> Engine<P> {
     /// Takes the next step towards stopping the nodes.
     fn hibernate(
         &mut self,
-        spec: &ClusterSpec,
+        spec: &PlannerSpec,
         has_stopped: bool,
         observed: &Observed,
         plan: &mut Plan,
@@ -172,7 +172,7 @@ impl<P: Provider + 'static> Engine<P> {
     /// hibernation snapshots.
     fn cancel_hibernation(
         &mut self,
-        spec: &ClusterSpec,
+        spec: &PlannerSpec,
         has_stopped: bool,
         observed: &Observed,
         plan: &Plan,

@@ -3,15 +3,16 @@
 
 use jiff::Timestamp;
 use kv_core::plan::{GroupsPlan, Observed, Plan, Step, Template, Workload};
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
 use super::hibernation::Progress;
 use super::{PROXIES, defer, hold_moves, pause};
-use crate::crd::{KvCluster, WantedState};
+use crate::api::{KvCluster, WantedState};
 use crate::engine::dialer::Dialer;
 use crate::engine::losses::Losses;
 use crate::engine::{Identity, Prober, backup, groups, sight};
 use crate::lifecycle::Lifecycle;
+use crate::provider::backup::Archiving;
 use crate::provider::{Sighting, own_annotations};
 
 /// The information that an engine would get from its provider.
@@ -39,7 +40,7 @@ impl Preview {
         dialer: Dialer,
         identity: &Identity,
         sighting: &Sighting,
-        spec: ClusterSpec,
+        spec: PlannerSpec,
         provided: &Provided<'_>,
     ) -> Self {
         let prober = sight::probe_once(dialer, identity, sighting).await;
@@ -48,14 +49,14 @@ impl Preview {
     }
 
     pub(super) async fn planned(
-        mut spec: ClusterSpec,
+        mut spec: PlannerSpec,
         mut observed: Observed,
         workloads: &[Workload],
         prober: &Prober,
         provided: &Provided<'_>,
     ) -> Self {
-        hold_moves(&mut spec);
-        let (lifecycle, object) = (Lifecycle::of(&spec.config), provided.object);
+        let (lifecycle, object) = (Lifecycle::of(provided.object), provided.object);
+        hold_moves(&mut spec, lifecycle.state);
         let is_asked = |node: &str| provided.restarts.iter().any(|name| name == node);
         for node in observed.shards.iter_mut().flat_map(|shard| &mut shard.nodes) {
             if node.template == Template::Current && is_asked(&node.name) {
@@ -67,7 +68,7 @@ impl Preview {
             facts.deferred.push(PROXIES.to_owned());
         }
         let annotations = own_annotations(&object.metadata);
-        let steer = backup::preview(&mut spec, &annotations, &observed);
+        let steer = backup::preview(&mut spec, &Archiving::of(object), &annotations, &observed);
         let mut losses = Losses::of(object.status.as_ref(), &annotations);
         losses.has_hibernated |= provided.has_stopped_nodes;
         losses.look(&spec, &annotations, &mut observed);

@@ -3,7 +3,8 @@
 use kv_core::condition::ConditionType;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::plan::{
-    Action, Diagnostics, Memory, NodeObserved, Presence, Problem, Reason, ShardObserved, Site, assess, plan,
+    Action, Diagnostics, Memory, NodeObserved, Presence, Problem, Reason, ShardObserved, Site, assess,
+    plan_cluster,
 };
 use kv_core::shard::{Member, ShardConfig};
 use kv_core::slot::SlotSet;
@@ -20,8 +21,8 @@ use crate::testing::cluster;
 const MONDAY: &str = "2027-01-04T12:00:00Z";
 const WINDOW: &str = "updates: {windows: [{start: '0 3 * * 6', duration: 2h}]}";
 
-fn spec(fields: &str) -> ClusterSpec {
-    cluster(&format!("storage: {{volume: {{size: 1Gi}}}}, {fields}")).to_core().unwrap()
+fn spec(fields: &str) -> PlannerSpec {
+    cluster(&format!("storage: {{volume: {{size: 1Gi}}}}, {fields}")).validate().unwrap()
 }
 
 /// A master and its replica, which are in sync at the offset 100.
@@ -92,8 +93,8 @@ fn only_updates_wait_for_a_window_and_every_restart_for_the_end_of_a_pause() {
         let (spec, mut observed) = (spec(fields), shard());
         observed.shards[0].nodes.iter_mut().for_each(|node| node.template = Template::Outdated);
         change(&mut observed);
-        defer(&Lifecycle::of(&spec.config), &mut observed, |node| node == asked, now.parse().unwrap());
-        let step = match plan(&spec, &observed).shards.remove(0).step {
+        defer(&Lifecycle::of(&cluster(fields)), &mut observed, |node| node == asked, now.parse().unwrap());
+        let step = match plan_cluster(&spec, &observed).shards.remove(0).step {
             Step::Do(Action::Replace { node, .. }, _) => format!("restart {node}"),
             Step::Do(Action::Pause { .. }, _) => "switchover".to_owned(),
             Step::Do(Action::Prepare { .. }, _) => "election".to_owned(),
@@ -108,7 +109,7 @@ fn only_updates_wait_for_a_window_and_every_restart_for_the_end_of_a_pause() {
 fn slots_begin_to_move_only_while_the_cluster_runs() {
     for (state, is_held) in [("Running", false), ("Paused", true), ("Hibernated", true)] {
         let mut spec = spec(&format!("state: {state}"));
-        hold_moves(&mut spec);
+        hold_moves(&mut spec, WantedState::Hibernated);
         assert_eq!(spec.rebalance.paused, is_held, "{state}");
     }
 }
@@ -118,7 +119,7 @@ fn progress(fields: &str, observed: &Observed, saves: [Save; 2]) -> [String; 2] 
     let (spec, start) = (spec(fields), Instant::now());
     let mut hibernation = Hibernation::default();
     hibernation.saves = saves.into_iter().enumerate().map(|(n, save)| (format!("run {n}"), save)).collect();
-    let idle = plan(&spec, &shard());
+    let idle = plan_cluster(&spec, &shard());
     [start, start + PATIENCE].map(|now| format!("{:?}", hibernation.look(&spec, false, observed, &idle, now)))
 }
 
@@ -165,7 +166,7 @@ fn nodes_stop_when_all_have_saved_the_same_and_never_before_the_newest_data_is_s
 fn nodes_stop_when_the_store_has_the_last_writes_or_has_had_its_time() {
     let (spec, mut observed, start) = (spec(""), shard(), Instant::now());
     report(&mut observed, 0).paused = true;
-    let (idle, at) = (plan(&spec, &shard()), |seconds| start + Duration::from_secs(seconds));
+    let (idle, at) = (plan_cluster(&spec, &shard()), |seconds| start + Duration::from_secs(seconds));
     for (archived, now, stops) in [(0, 3, false), (2, 3, true), (0, 11, true)] {
         let mut hibernation = Hibernation::default();
         hibernation.saves = (0..2).map(|n| (format!("run {n}"), Save::At(100))).collect();
@@ -181,7 +182,7 @@ fn nodes_stop_when_the_store_has_the_last_writes_or_has_had_its_time() {
 fn a_step_under_way_is_waited_for_unless_an_earlier_operator_has_stopped_the_nodes() {
     let (spec, mut observed, start) = (spec(""), shard(), Instant::now());
     node(&mut observed, 0).presence = Presence::Exited;
-    let electing = plan(&spec, &observed);
+    let electing = plan_cluster(&spec, &observed);
     let mut hibernation = Hibernation::default();
     assert_eq!(hibernation.look(&spec, false, &observed, &electing, start), Progress::Settling);
     assert!(matches!(
@@ -195,7 +196,7 @@ fn a_step_under_way_is_waited_for_unless_an_earlier_operator_has_stopped_the_nod
 fn a_hibernation_is_cancelled_at_the_nodes_only_while_none_may_stop() {
     let (spec, mut observed, now) = (spec(""), shard(), Instant::now());
     report(&mut observed, 0).paused = true;
-    let idle = plan(&spec, &shard());
+    let idle = plan_cluster(&spec, &shard());
     for (save, has_stopped, expected) in
         [(Save::Pending, false, true), (Save::Pending, true, false), (Save::At(100), false, false)]
     {
@@ -214,7 +215,7 @@ fn a_hibernation_is_cancelled_at_the_nodes_only_while_none_may_stop() {
 #[test]
 fn nodes_without_an_append_only_file_give_up_old_snapshots_only_when_none_is_about_to_stop() {
     let (mut spec, observed, mut hibernation) = (spec(""), shard(), Hibernation::default());
-    let (idle, now) = (plan(&spec, &observed), Instant::now());
+    let (idle, now) = (plan_cluster(&spec, &observed), Instant::now());
     let [later, latest] = [1, 2].map(|times| now + times * PATIENCE);
     assert_eq!([now, later].map(|time| hibernation.may_keep_snapshot(&spec, &observed, time)), [false; 2]);
     spec.config.insert("appendonly".into(), "no".into());
@@ -240,7 +241,7 @@ fn explained(
     let memory = Memory { founded: [0].into(), ..Memory::default() };
     let spec = spec("");
     let diagnostics = Diagnostics { problems: problems.to_vec(), ..Diagnostics::default() };
-    let nodes = assess(&spec, observed, &plan(&spec, observed), &memory, &diagnostics);
+    let nodes = assess(&spec, observed, &plan_cluster(&spec, observed), &memory, &diagnostics);
     let inputs = Inputs { problems, ..Inputs::of(&nodes) };
     let events = lifecycle.advance(inputs.is_healthy(), now);
     let mut conditions = inputs.conditions(lifecycle);
@@ -281,11 +282,11 @@ fn a_sleep_is_neither_ready_nor_a_fault_unless_something_is_wrong() {
 #[test]
 fn slots_that_wait_for_the_end_of_a_hibernation_are_said_to() {
     let (mut spec, observed, now) = (spec("state: Hibernated"), shard(), Instant::now());
-    hold_moves(&mut spec);
+    hold_moves(&mut spec, WantedState::Hibernated);
     for progress in [Progress::Settling, Progress::Saving(String::new())] {
         let mut lifecycle = LifecycleStatus::of(None, now);
         lifecycle.facts.hibernation = Some(progress);
-        let mut plan = plan(&spec, &observed);
+        let mut plan = plan_cluster(&spec, &observed);
         plan.moves = vec![kv_core::rebalance::Move { from: 0, to: 1, slots: SlotSet::all() }];
         plan.hindrance = Some(Reason::RebalancingPaused);
         let diagnostics =
@@ -347,6 +348,7 @@ async fn a_preview_holds_back_what_the_engine_would_and_says_why() {
     ] {
         let mut observed = shard();
         change(&mut observed);
+        object.spec = cluster(fields).spec;
         let restarts = vec![asked.to_owned()];
         let provided =
             Provided { object: &object, restarts, has_stopped_nodes: false, has_outdated_proxies: false };

@@ -11,10 +11,10 @@ use kv_core::id::{Epoch, NodeId};
 use kv_core::plan::{Action, Loss, Observed, Plan, Presence, Reason, ShardObserved, ShardPlan, Step, Vote};
 use kv_core::shard::ShardConfig;
 use kv_core::slot::SlotSet;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
+use crate::api::{HIBERNATED, KvClusterStatus};
 use crate::consent::{self, EmptyNodes};
-use crate::crd::{HIBERNATED, KvClusterStatus};
 use crate::founded;
 use crate::provider::Annotations;
 
@@ -100,7 +100,7 @@ impl Losses {
     }
 
     /// Finds the shards that have lost all volumes, and prepares `observed` for the planner.
-    pub fn look(&mut self, spec: &ClusterSpec, annotations: &Annotations, observed: &mut Observed) {
+    pub fn look(&mut self, spec: &PlannerSpec, annotations: &Annotations, observed: &mut Observed) {
         if !std::mem::replace(&mut self.has_record, true) {
             let stored =
                 annotations.get(founded::ANNOTATION).and_then(|text| founded::read(text, &observed.uid.0));
@@ -146,7 +146,7 @@ impl Losses {
     /// just started empty.
     pub fn guard(
         &mut self,
-        spec: &ClusterSpec,
+        spec: &PlannerSpec,
         annotations: &Annotations,
         observed: &Observed,
         plan: &mut Plan,
@@ -341,22 +341,22 @@ fn wait(shard: &mut ShardPlan, nodes: Vec<String>) {
 }
 
 /// Looks up a directive in the spec, ignoring case.
-fn directive<'a>(spec: &'a ClusterSpec, name: &str) -> Option<&'a String> {
+fn directive<'a>(spec: &'a PlannerSpec, name: &str) -> Option<&'a String> {
     spec.config.iter().find(|(given, _)| given.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
-fn has_log(spec: &ClusterSpec) -> bool {
+fn has_log(spec: &PlannerSpec) -> bool {
     directive(spec, "appendonly").is_none_or(|value| !value.eq_ignore_ascii_case("no"))
 }
 
 /// Whether nodes write their data to volumes.
-fn has_files(spec: &ClusterSpec) -> bool {
+fn has_files(spec: &PlannerSpec) -> bool {
     let saves = directive(spec, "save").is_some_and(|rule| rule.contains(|char: char| char.is_ascii_digit()));
     spec.durable && (has_log(spec) || saves)
 }
 
 /// Reports from a shard's responsive nodes.
-fn answering<'a>(spec: &ClusterSpec, uid: &str, shard: &'a ShardObserved) -> Vec<&'a NodeReport> {
+fn answering<'a>(spec: &PlannerSpec, uid: &str, shard: &'a ShardObserved) -> Vec<&'a NodeReport> {
     let alive = shard.nodes.iter();
     let alive = alive
         .filter(|node| node.presence != Presence::Exited && node.silent_ms < spec.failover.down_after_ms);
@@ -369,7 +369,7 @@ fn answering<'a>(spec: &ClusterSpec, uid: &str, shard: &'a ShardObserved) -> Vec
 
 /// Whether an empty shard was already empty before: its master still has its files, and no lost node can have
 /// become master since.
-fn was_empty(spec: &ClusterSpec, config: &ShardConfig, vote: Option<Vote>, reports: &[&NodeReport]) -> bool {
+fn was_empty(spec: &PlannerSpec, config: &ShardConfig, vote: Option<Vote>, reports: &[&NodeReport]) -> bool {
     let report = |id: NodeId| reports.iter().find(|report| report.id == id);
     let gone = config.members.iter().filter(|member| report(member.id).is_none()).count();
     report(config.master).is_some_and(|master| master.write_epoch > Epoch(0) || !has_log(spec))

@@ -2,7 +2,7 @@
 
 use kv_core::control::NodeState;
 use kv_core::id::ClusterUid;
-use kv_core::plan::{Diagnostics, Memory, NodeObserved, Site, Template, assess, plan};
+use kv_core::plan::{Diagnostics, Memory, NodeObserved, Site, Template, assess, plan_cluster};
 use kv_core::shard::Member;
 
 use super::*;
@@ -11,7 +11,7 @@ use crate::engine::conditions::Inputs;
 
 /// A cluster of shards with one node each, and the annotations of its KvCluster.
 struct Scene {
-    spec: ClusterSpec,
+    spec: PlannerSpec,
     observed: Observed,
     annotations: Annotations,
     losses: Losses,
@@ -23,7 +23,7 @@ struct Scene {
 
 impl Scene {
     fn new(shards: &[std::ops::Range<u16>]) -> Self {
-        let mut spec = ClusterSpec { shards: 0, replicas_per_shard: 0, ..crate::testing::spec() };
+        let mut spec = PlannerSpec { shards: 0, replicas_per_shard: 0, ..crate::testing::spec() };
         spec.rebalance.paused = true;
         let observed = Observed { uid: ClusterUid("u".into()), name: "a".into(), shards: Vec::new() };
         let (annotations, losses) = Default::default();
@@ -86,7 +86,7 @@ impl Scene {
     fn pass(&mut self) -> (Vec<ShardConfig>, StatusReport) {
         let mut observed = self.observed.clone();
         self.losses.look(&self.spec, &self.annotations, &mut observed);
-        let mut plan = plan(&self.spec, &observed);
+        let mut plan = plan_cluster(&self.spec, &observed);
         let started = self.losses.guard(&self.spec, &self.annotations, &observed, &mut plan);
         self.started.extend(started.into_iter().map(|started| started.message));
         let record = self.losses.due_record(&self.annotations, &plan, &observed.uid.0);
@@ -290,7 +290,7 @@ fn a_new_cluster_goes_on_founding_though_its_first_shard_has_keys() {
 
 #[test]
 fn data_in_memory_is_not_waited_for() {
-    let changes: [fn(&mut ClusterSpec); 2] =
+    let changes: [fn(&mut PlannerSpec); 2] =
         [|spec| spec.durable = false, |spec| _ = spec.config.insert("AppendOnly".into(), "no".into())];
     for change in changes {
         let mut scene = two();

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use crate::crd::PROXY_USER;
+use crate::api::PROXY_USER;
 use crate::engine::client::{ClientError, NodeClient, Request};
 use crate::engine::dialer::Dialer;
 use crate::provider::SightedProxy;

@@ -11,7 +11,7 @@ use kv_core::plan::Presence;
 use tokio::time::Instant;
 
 use super::attendant::Heard;
-use crate::crd::KvClusterStatus;
+use crate::api::KvClusterStatus;
 use crate::provider::{SightedProxies, SightedProxy};
 
 /// How long a previously healthy proxy may fail before it is considered down.

@@ -24,7 +24,7 @@ use self::health::{Health, Masters};
 pub(super) use self::health::{NO_PROXY, ProxyHealth};
 use super::dialer::Dialer;
 use super::sight::SILENT_MS;
-use crate::crd::{KvClusterStatus, ProxyInstance, ProxyStatus};
+use crate::api::{KvClusterStatus, ProxyInstance, ProxyStatus};
 use crate::provider::{SightedNode, SightedProxies, SightedProxy};
 
 /// The cluster map as sent to proxies. It includes the key groups, so that a proxy never learns of a second

@@ -9,7 +9,7 @@ use kv_core::plan::{Action, Reason, ShardObserved};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
 
-use crate::crd::{Candidate, Lost, Proposer, Receipt, ReceiptKind};
+use crate::api::{Candidate, Lost, Proposer, Receipt, ReceiptKind};
 
 /// The reason and message for an election that left no record.
 pub(super) const ELECTED_BY_OTHERS: (&str, &str) =

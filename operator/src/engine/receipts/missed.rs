@@ -9,7 +9,7 @@ use kv_core::terms::{DataLoss, Term, TermHistory};
 use super::Receipts;
 use super::draft::{self, ELECTED_BY_OTHERS};
 use super::restarts::receipt_fields;
-use crate::crd::{Proposer, Receipt, ReceiptKind};
+use crate::api::{Proposer, Receipt, ReceiptKind};
 use crate::object::MicroTime;
 
 impl Receipts {

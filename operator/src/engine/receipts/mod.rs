@@ -14,7 +14,7 @@ use kv_core::plan::{Action, Observed, Plan, Reason, ShardObserved, ShardPlan, St
 use kv_core::shard::ShardConfig;
 use kv_core::terms::{RestartMonitor, TermHistory};
 
-use crate::crd::{KvClusterStatus, Lost, Proposer, Receipt};
+use crate::api::{KvClusterStatus, Lost, Proposer, Receipt};
 use crate::restarts::{Extent, LossCount, Record};
 use draft::Draft;
 

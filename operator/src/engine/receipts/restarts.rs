@@ -5,7 +5,7 @@ use kv_core::terms::{DataLoss, Restart, TermHistory};
 
 use super::missed::receipt_of_term;
 use super::{News, Receipts};
-use crate::crd::{Lost, Proposer, Receipt, ReceiptKind};
+use crate::api::{Lost, Proposer, Receipt, ReceiptKind};
 use crate::object::MicroTime;
 use crate::restarts::{Extent, Record};
 

@@ -6,7 +6,7 @@ use kv_core::terms::{DataLoss, TermHistory};
 
 use super::Receipts;
 use super::restarts::receipt_fields;
-use crate::crd::{Lost, Receipt};
+use crate::api::{Lost, Receipt};
 
 impl Receipts {
     /// Updates the shard's receipts for which there is new evidence, and returns them. A failover that is

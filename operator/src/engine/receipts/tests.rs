@@ -2,14 +2,14 @@
 
 use kv_core::control::{DataState, Discarded, NodeState};
 use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::plan::{NodeObserved, Presence, Site, Template, Vote, plan};
+use kv_core::plan::{NodeObserved, Presence, Site, Template, Vote, plan_cluster};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::Member;
 use kv_core::slot::SlotSet;
 use serde_json::json;
 
 use super::*;
-use crate::crd::{Candidate, ReceiptKind};
+use crate::api::{Candidate, ReceiptKind};
 use crate::testing::spec;
 
 fn id(ordinal: u8) -> NodeId {
@@ -83,7 +83,7 @@ fn look_with(
         ..ShardObserved::default()
     };
     let observed = Observed { uid: ClusterUid("u".into()), name: "a".into(), shards: vec![one] };
-    let plan = plan(&spec(), &observed);
+    let plan = plan_cluster(&spec(), &observed);
     receipts.look(
         &observed,
         &plan,

@@ -20,9 +20,9 @@ pub use self::round::Outcome;
 use self::round::Round;
 use super::jobs::{Done, Job};
 use super::old_nodes::WithoutTls;
-use super::{Engine, Wanted};
+use super::{DesiredState, Engine};
 use crate::provider::Provider;
-use crate::tls::{State, Uptake, WantedTls, ca_secret, state_secret};
+use crate::tls::{DesiredTls, State, Uptake, ca_secret, state_secret};
 
 /// How often the Secrets are read. User-provided Secrets are not watched, because they have no label to
 /// select them by.
@@ -34,7 +34,7 @@ const SOON: Duration = Duration::from_secs(1);
 /// The inputs to a round. Any change starts the next round immediately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Facts {
-    wanted: Option<Box<WantedTls>>,
+    wanted: Option<Box<DesiredTls>>,
     hosts: BTreeSet<String>,
     nodes: Vec<Node>,
     /// The digest that each proxy reports, by name; `None` for one without TLS.
@@ -102,12 +102,12 @@ impl Tls {
     }
 
     /// Whether workloads must wait for the first certificate, so that their nodes do not start without TLS.
-    pub fn holds_workloads(&self, wanted: &Wanted, observed: &Observed) -> bool {
+    pub fn holds_workloads(&self, wanted: &DesiredState, observed: &Observed) -> bool {
         wanted.tls.is_some() && self.state.is_none() && is_new(observed)
     }
 
     /// The warning to report while the nodes still use TLS after its removal from the spec.
-    pub fn removal(&self, wanted: &Wanted) -> Option<Problem> {
+    pub fn removal(&self, wanted: &DesiredState) -> Option<Problem> {
         (wanted.tls.is_none() && self.is_on()).then(|| Problem {
             reason: "TlsRemoved".to_owned(),
             message:
@@ -163,7 +163,7 @@ impl<P: Provider + 'static> Engine<P> {
     }
 
     /// Starts a round if one is due. Returns whether a round has processed the current spec.
-    pub(super) fn start_tls(&mut self, wanted: &Wanted, observed: &Observed) -> bool {
+    pub(super) fn start_tls(&mut self, wanted: &DesiredState, observed: &Observed) -> bool {
         if wanted.tls.is_none() && !self.tls.is_on() {
             self.reporter.failures.remove(&Job::Tls);
             self.tls.facts = None;
@@ -224,7 +224,7 @@ impl<P: Provider + 'static> Engine<P> {
 
     /// Returns the Secure condition, and whether the cluster is still transitioning to the spec's TLS mode.
     /// Returns `None` for a cluster without TLS.
-    pub(super) fn secure(&self, wanted: &Wanted, observed: &Observed) -> Option<(Condition, bool)> {
+    pub(super) fn secure(&self, wanted: &DesiredState, observed: &Observed) -> Option<(Condition, bool)> {
         (wanted.tls.is_some() || self.tls.is_on() || reports(observed).any(|report| report.tls.is_some()))
             .then(|| {
                 let seen = condition::Seen {

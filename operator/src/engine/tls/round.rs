@@ -9,9 +9,9 @@ use kv_tls::{ClientCertificates, Mode, UserFrom};
 
 use super::Facts;
 use super::nodes::{AT_A_TIME, Handshakes};
-use crate::crd::{self, Plaintext};
+use crate::api::{self, Plaintext};
 use crate::provider::{Provider, SecretValues};
-use crate::tls::{self, BadSecret, Goal, Issued, Order, OwnCa, State, WantedTls};
+use crate::tls::{self, BadSecret, DesiredTls, Goal, Issued, Order, OwnCa, State};
 
 /// A round that is about to run.
 pub(super) struct Round<P> {
@@ -44,7 +44,7 @@ impl fmt::Debug for Outcome {
 }
 
 /// The mode that a spec asks for.
-pub(super) fn mode(wanted: Option<&WantedTls>) -> Option<Mode> {
+pub(super) fn mode(wanted: Option<&DesiredTls>) -> Option<Mode> {
     wanted.map(|wanted| match wanted.spec.plaintext {
         Plaintext::Allow => Mode::Prefer,
         Plaintext::Refuse => Mode::Require,
@@ -147,7 +147,12 @@ impl<P: Provider> Round<P> {
     }
 
     /// The certificate that the spec requests, or `None` if it is currently unavailable.
-    async fn certificate(&mut self, wanted: &WantedTls, own: &mut Option<OwnCa>, now: i64) -> Option<Issued> {
+    async fn certificate(
+        &mut self,
+        wanted: &DesiredTls,
+        own: &mut Option<OwnCa>,
+        now: i64,
+    ) -> Option<Issued> {
         let order = wanted.order(&self.cluster, self.facts.hosts.clone());
         let running = self.state.clone().filter(|state| state.mode.is_some());
         let check = |values: &SecretValues| match (Issued::of_secret(values, now)?, &running) {
@@ -172,15 +177,15 @@ impl<P: Provider> Round<P> {
     }
 
     /// The client certificate settings from the spec, or `None` if their CAs are currently unavailable.
-    async fn clients(&mut self, spec: &crd::Tls) -> Option<Option<ClientCertificates>> {
+    async fn clients(&mut self, spec: &api::Tls) -> Option<Option<ClientCertificates>> {
         let Some(wanted) = &spec.client_certificates else { return Some(None) };
         let field = "spec.tls.clientCertificates.caSecretRef";
         Some(Some(ClientCertificates {
             authorities: self.read(field, &wanted.ca_secret_ref.name, tls::authorities).await?,
             required: spec.requires_certificates(),
             user_from: wanted.user_from.map(|from| match from {
-                crd::UserFrom::CommonName => UserFrom::CommonName,
-                crd::UserFrom::Uri => UserFrom::Uri,
+                api::UserFrom::CommonName => UserFrom::CommonName,
+                api::UserFrom::Uri => UserFrom::Uri,
             }),
         }))
     }

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 
 use super::*;
-use crate::crd::AccessUser;
+use crate::api::AccessUser;
 use crate::engine::execute::probe_all;
 use crate::engine::prober::Prober;
 use crate::engine::seen::tests::report;
@@ -187,7 +187,7 @@ async fn passwords_are_read_from_secrets_and_missing_ones_are_named() {
                 {name: a, passwordsFrom: [{secretRef: {name: app, key: new}}]}, \
                 {name: b, passwordsFrom: [{secretRef: {name: app}}, {secretRef: {name: app, key: old}}]}, \
                 {name: c, passwordsFrom: [{secretRef: {name: none}}]}]}}";
-    let access = crate::crd::read(text).unwrap().access(Some("shop-auth".into()));
+    let access = crate::api::read(text).unwrap().access(Some("shop-auth".into()));
     let found = passwords(&provider, &access).await;
     // The standard SHA-256 test vector for "abc".
     let abc = valid("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
@@ -205,6 +205,6 @@ async fn passwords_are_read_from_secrets_and_missing_ones_are_named() {
     assert_eq!(found, expected);
     assert_eq!(server.count(&Method::GET, "secrets/app"), 1, "each Secret is read once");
 
-    let lost = crate::crd::read(text).unwrap().access(Some("lost".into()));
+    let lost = crate::api::read(text).unwrap().access(Some("lost".into()));
     assert_eq!(passwords(&provider, &lost).await[0], Err(None), "the operator makes its own Secret again");
 }

@@ -13,15 +13,16 @@ use kv_core::control::digest;
 use kv_core::plan::Workload;
 use serde_json::{Value, json};
 
-use super::build::{Built, ClaimTemplate, Cluster, Kind};
+use super::build::{Built, ClaimTemplate, DesiredCluster, Kind};
 use super::differ::{difference, has_more, in_place_of, stamped};
-use super::hidden::lost_labels;
+use super::hidden::missing_labels;
 use super::lifecycle::{self, ProxyRollout};
 use super::orphans::Inheritance;
 use super::retries::Object;
 use super::stores::{Key, Stores};
 use super::{explain, lock, names, volumes};
-use crate::crd::ExternalType;
+use crate::api::ExternalType;
+pub use crate::compat::kubernetes::apply::{changes, write};
 use crate::provider::backup::BackupWork;
 
 /// Why an object could not be reconciled.
@@ -249,8 +250,8 @@ impl Admitted {
 /// Returns the changes needed to reach the desired state, plus an error for each object that the cluster does
 /// not own. `hidden` lists the cluster's pods that are missing from the watches.
 #[must_use]
-pub fn changes(
-    cluster: &Cluster,
+pub(crate) fn plan_changes(
+    cluster: &DesiredCluster,
     workloads: &[Workload],
     stores: &Stores,
     hidden: &[Arc<Pod>],
@@ -260,12 +261,12 @@ pub fn changes(
     changes_for(None, cluster, &Inheritance::default(), workloads, stores, hidden, (admitted, &rollout, None))
 }
 
-/// Like [`changes`], but NetworkPolicies only allow operators from `operator_namespace`, and the cluster may
+/// Like [`plan_changes`], but NetworkPolicies only allow operators from `operator_namespace`, and the cluster may
 /// have inherited nodes from a previous KvCluster. Orphaned objects produce neither changes nor errors.
 /// `rollout` restricts proxy updates to the update windows, and `backup` is the work for `kv-backup`.
 pub(crate) fn changes_for(
     operator_namespace: Option<&str>,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     inheritance: &Inheritance,
     workloads: &[Workload],
     stores: &Stores,
@@ -340,7 +341,12 @@ pub(crate) fn changes_for(
 }
 
 /// Returns a deletion if the object is owned by this cluster and its shard is no longer needed.
-fn surplus(cluster: &Cluster, workloads: &[Workload], kind: Kind, meta: &ObjectMeta) -> Option<Change> {
+fn surplus(
+    cluster: &DesiredCluster,
+    workloads: &[Workload],
+    kind: Kind,
+    meta: &ObjectMeta,
+) -> Option<Change> {
     let (name, uid) = (meta.name.clone()?, meta.uid.clone()?);
     // Identify the shard by name, because labels can be removed.
     let shard = names::shard_of_set(&cluster.name, &name)?;
@@ -350,7 +356,7 @@ fn surplus(cluster: &Cluster, workloads: &[Workload], kind: Kind, meta: &ObjectM
 
 /// Returns deletions for external Services that are no longer needed. A node being removed keeps its Service
 /// while it still redirects clients.
-fn surplus_external(cluster: &Cluster, wanted: &[Built], stores: &Stores, key: &Key) -> Vec<Change> {
+fn surplus_external(cluster: &DesiredCluster, wanted: &[Built], stores: &Stores, key: &Key) -> Vec<Change> {
     let wanted: BTreeSet<_> = wanted.iter().map(|built| &built.name).collect();
     let has_services =
         cluster.spec.external().is_some_and(|external| external.kind != ExternalType::HostPort);
@@ -369,7 +375,7 @@ fn surplus_external(cluster: &Cluster, wanted: &[Built], stores: &Stores, key: &
 
 /// Returns deletions for proxy and `kv-backup` objects that are no longer needed. The proxy Secret is kept,
 /// because its password is useless once the nodes have dropped the user.
-fn surplus_beside_nodes(cluster: &Cluster, wanted: &[Built], stores: &Stores) -> Vec<Change> {
+fn surplus_beside_nodes(cluster: &DesiredCluster, wanted: &[Built], stores: &Stores) -> Vec<Change> {
     let deletion = |(kind, name): (Kind, String)| {
         let live = stores.get(kind, &cluster.namespace, &name)?;
         let meta: ObjectMeta = serde_json::from_value(live.get("metadata")?.clone()).ok()?;
@@ -389,19 +395,19 @@ fn surplus_beside_nodes(cluster: &Cluster, wanted: &[Built], stores: &Stores) ->
         .collect()
 }
 
-fn is_alive_and_own(cluster: &Cluster, meta: &ObjectMeta) -> bool {
+fn is_alive_and_own(cluster: &DesiredCluster, meta: &ObjectMeta) -> bool {
     let is_own = meta.owner_references.iter().flatten().any(|owner| owner.uid == cluster.uid);
     is_own && meta.deletion_timestamp.is_none()
 }
 
 /// Whether the named Service is for non-cluster-aware clients.
-fn is_for_plain_clients(cluster: &Cluster, name: &str) -> bool {
+fn is_for_plain_clients(cluster: &DesiredCluster, name: &str) -> bool {
     [names::master(&cluster.name), names::readonly(&cluster.name)].iter().any(|service| service == name)
 }
 
-fn unlabelled<'a>(cluster: &'a Cluster, pods: &'a [Arc<Pod>]) -> impl Iterator<Item = Change> + 'a {
+fn unlabelled<'a>(cluster: &'a DesiredCluster, pods: &'a [Arc<Pod>]) -> impl Iterator<Item = Change> + 'a {
     pods.iter().filter_map(|pod| {
-        let labels = lost_labels(cluster, pod)?;
+        let labels = missing_labels(cluster, pod)?;
         Some(Change::Label { name: pod.name_any(), uid: pod.uid()?, labels })
     })
 }
@@ -416,7 +422,7 @@ fn claim_template(set: &StatefulSet) -> Option<ClaimTemplate> {
     })
 }
 
-fn owned(cluster: &Cluster, kind: &'static str, name: &str, live: &Value) -> Result<(), ApplyError> {
+fn owned(cluster: &DesiredCluster, kind: &'static str, name: &str, live: &Value) -> Result<(), ApplyError> {
     let owners = live.pointer("/metadata/ownerReferences").cloned().unwrap_or_default();
     let owners: Vec<OwnerReference> = serde_json::from_value(owners).unwrap_or_default();
     if owners.iter().any(|owner| owner.uid == cluster.uid) {
@@ -428,7 +434,7 @@ fn owned(cluster: &Cluster, kind: &'static str, name: &str, live: &Value) -> Res
 
 /// Builds the error for an object that the cluster does not own, based on its owner references.
 pub(super) fn foreign(
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     kind: &'static str,
     name: &str,
     owners: &[OwnerReference],
@@ -444,9 +450,9 @@ pub(super) fn foreign(
 ///
 /// # Errors
 /// Fails if the API server rejects the change, or the cluster does not own the object.
-pub async fn write(
+pub(crate) async fn write_change(
     client: &Client,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     change: &Change,
     admitted: &Admitted,
 ) -> Result<bool, ApplyError> {
@@ -521,7 +527,12 @@ pub async fn write(
     }
 }
 
-async fn resize(client: &Client, cluster: &Cluster, name: &str, size: &str) -> Result<(), kube::Error> {
+async fn resize(
+    client: &Client,
+    cluster: &DesiredCluster,
+    name: &str,
+    size: &str,
+) -> Result<(), kube::Error> {
     let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &cluster.namespace);
     let patch = json!({
         "metadata": { "annotations": { names::GROWS_TO: size } },
@@ -531,7 +542,7 @@ async fn resize(client: &Client, cluster: &Cluster, name: &str, size: &str) -> R
     api.patch(name, &params, &Patch::Merge(patch)).await.map(drop)
 }
 
-pub(super) fn api_of(client: &Client, cluster: &Cluster, kind: Kind) -> Api<DynamicObject> {
+pub(super) fn api_of(client: &Client, cluster: &DesiredCluster, kind: Kind) -> Api<DynamicObject> {
     let (group, version) = kind.api_version().split_once('/').unwrap_or(("", kind.api_version()));
     let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind.name()));
     Api::namespaced_with(client.clone(), &cluster.namespace, &resource)
@@ -540,7 +551,7 @@ pub(super) fn api_of(client: &Client, cluster: &Cluster, kind: Kind) -> Api<Dyna
 /// Returns the object as the API server stored it; `None` if nothing had to be written.
 async fn write_object(
     client: &Client,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     built: &Built,
     mut new: bool,
 ) -> Result<Option<Value>, ApplyError> {

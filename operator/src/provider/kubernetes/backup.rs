@@ -16,7 +16,7 @@ use super::deployed::{self, Program};
 use super::stores::Objects;
 use super::trouble::inquiry::{About, Answer, Question};
 use super::{KubernetesProvider, lock, names, view};
-use crate::crd::{Backup, KvCluster, WantedState};
+use crate::api::{Backup, KvCluster, WantedState};
 use crate::provider::SightedBackup;
 use crate::provider::backup::BackupWork;
 
@@ -93,7 +93,7 @@ impl KubernetesProvider {
 
     /// Recomputes the work for `kv-backup` from the last valid spec and the latest annotations.
     pub(super) fn renew_backup_work(&self) {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let metadata = ObjectMeta {
             name: Some(cluster.name.clone()),
             uid: Some(cluster.uid.clone()),
@@ -112,13 +112,13 @@ impl KubernetesProvider {
 
     /// Returns the work for `kv-backup`, or `None` if it should not run.
     pub(crate) fn backup_work(&self) -> Option<BackupWork> {
-        let is_awake = self.cluster().spec.state() != WantedState::Hibernated;
+        let is_awake = self.desired().spec.state != WantedState::Hibernated;
         lock(&self.backups).work.clone().filter(|_| is_awake)
     }
 
     /// Returns `None` if `spec.backup` is unset, or while the cluster is hibernated or being restored.
     pub(crate) fn backup_state(&self) -> Option<BackupState> {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let is_awake = !lock(&self.orders).stops_nodes;
         let backups = lock(&self.backups);
         let spec = backups.work.as_ref().filter(|_| is_awake)?.backup.clone()?;
@@ -146,7 +146,7 @@ impl KubernetesProvider {
     /// Returns the `kv-backup` pods that are not being deleted, newest first. Empty if `kv-backup` should not
     /// run.
     fn backup_pods(&self) -> Vec<Arc<Pod>> {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let backups = lock(&self.backups);
         let Some(watch) = backups.pods.as_ref().filter(|_| backups.work.is_some()) else { return Vec::new() };
         let mut pods = watch.of(&(cluster.namespace.clone(), cluster.name.clone()));
@@ -169,7 +169,7 @@ impl KubernetesProvider {
     }
 
     pub(super) fn look_at_backup(&self, now: Timestamp) -> SightedBackup {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let name = names::backup(&cluster.name);
         let source = Some((format!("{name}.{}.svc", cluster.namespace), names::CLIENT_PORT));
         let Some(pod) = self.backup_pod() else {

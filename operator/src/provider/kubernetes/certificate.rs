@@ -17,10 +17,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::apply::{ApplyError, failed, foreign};
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::tls::TlsError;
 use super::{names, secrets};
-use crate::crd::{IssuerRef, KeyAlgorithm, PrivateKey};
+use crate::api::{IssuerRef, KeyAlgorithm, PrivateKey};
 use crate::provider::SecretValues;
 use crate::tls::{Order, issued_secret};
 
@@ -40,7 +40,7 @@ const RENEWAL_PATIENCE: SignedDuration = SignedDuration::from_mins(10);
 /// A snapshot of a cluster's Certificate, which may not exist.
 pub(super) struct Certificate<'a> {
     client: &'a Client,
-    cluster: &'a Cluster,
+    cluster: &'a DesiredCluster,
     /// Name of both the Certificate and its Secret.
     name: String,
     live: Option<DynamicObject>,
@@ -48,7 +48,7 @@ pub(super) struct Certificate<'a> {
 
 impl<'a> Certificate<'a> {
     /// Reads the Certificate from the API server.
-    pub(super) async fn of(client: &'a Client, cluster: &'a Cluster) -> Result<Self, ApplyError> {
+    pub(super) async fn of(client: &'a Client, cluster: &'a DesiredCluster) -> Result<Self, ApplyError> {
         let mut this = Self { client, cluster, name: issued_secret(&cluster.name), live: None };
         match this.api("Certificate").get(&this.name).await {
             Ok(found) => this.live = Some(found),
@@ -68,7 +68,11 @@ impl<'a> Certificate<'a> {
             self.withdraw().await?;
             return Err(ApplyError::NotOwned { kind: "Secret", name: name.clone() }.into());
         }
-        let spec = spec(issuer, order, cluster.spec.added().unwrap_or_default());
+        let spec = spec(
+            issuer,
+            order,
+            cluster.spec.tls.as_ref().and_then(|tls| tls.private_key).unwrap_or_default(),
+        );
         let ordered = digest(spec.to_string().as_bytes());
         if let Some(live) = &self.live
             && live.annotations().get(ORDERED) == Some(&ordered)

@@ -8,10 +8,10 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_core::plan::Problem;
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::stores::Stores;
 use super::{names, view};
-use crate::crd::{KvClusterStatus, UNUSED_VOLUMES};
+use crate::api::{KvClusterStatus, UNUSED_VOLUMES};
 use crate::provider::VOLUME_BEING_DELETED;
 
 /// Maximum number of PVCs listed in a message.
@@ -24,7 +24,7 @@ pub(super) fn name(node: &str) -> String {
 
 /// Returns the cluster's PVCs, each with its node's shard and ordinal.
 fn of_nodes(
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     stores: &Stores,
 ) -> impl Iterator<Item = (Arc<PersistentVolumeClaim>, u16, u16)> {
     let claims = stores.claims_of(&(cluster.namespace.clone(), cluster.name.clone()));
@@ -34,7 +34,7 @@ fn of_nodes(
     })
 }
 
-fn node(cluster: &Cluster, shard: u16, ordinal: u16) -> String {
+fn node(cluster: &DesiredCluster, shard: u16, ordinal: u16) -> String {
     format!("{}-{ordinal}", names::shard(&cluster.name, shard))
 }
 
@@ -46,7 +46,7 @@ fn shown(mut names: Vec<String>) -> (Vec<String>, String) {
 }
 
 /// Whether a node's PVC will be deleted as soon as its pod stops.
-pub(super) fn is_deleted(cluster: &Cluster, stores: &Stores, node: &str) -> bool {
+pub(super) fn is_deleted(cluster: &DesiredCluster, stores: &Stores, node: &str) -> bool {
     stores
         .claims
         .get(&cluster.namespace, &name(node))
@@ -54,7 +54,7 @@ pub(super) fn is_deleted(cluster: &Cluster, stores: &Stores, node: &str) -> bool
 }
 
 /// Reports PVCs that are being deleted and are only kept alive by their running pods.
-pub(super) fn deleted_in_use(cluster: &Cluster, stores: &Stores) -> Option<Problem> {
+pub(super) fn deleted_in_use(cluster: &DesiredCluster, stores: &Stores) -> Option<Problem> {
     let doomed = of_nodes(cluster, stores).filter(|(claim, shard, ordinal)| {
         let pod = || stores.pods.get(&cluster.namespace, &node(cluster, *shard, *ordinal));
         claim.metadata.deletion_timestamp.is_some()
@@ -78,7 +78,7 @@ pub(super) fn deleted_in_use(cluster: &Cluster, stores: &Stores) -> Option<Probl
 
 /// Returns a message that lists the PVCs of nodes which are no longer in the spec or the StatefulSets. PVCs
 /// with an owner are skipped, because Kubernetes deletes them.
-fn unused(cluster: &Cluster, stores: &Stores) -> Option<String> {
+fn unused(cluster: &DesiredCluster, stores: &Stores) -> Option<String> {
     let unused = of_nodes(cluster, stores).filter(|(claim, shard, ordinal)| {
         let is_specified = *shard < cluster.spec.shards && *ordinal <= cluster.spec.replicas_per_shard;
         let is_held = || {
@@ -111,7 +111,7 @@ fn unused(cluster: &Cluster, stores: &Stores) -> Option<String> {
 pub(crate) fn note_unused(
     status: &mut KvClusterStatus,
     before: Option<&KvClusterStatus>,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     stores: &Stores,
 ) -> Option<String> {
     let message = unused(cluster, stores)?;

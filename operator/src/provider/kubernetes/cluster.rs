@@ -1,13 +1,13 @@
-//! Derives the desired [`Cluster`] from a KvCluster and its namespace.
+//! Derives the desired [`DesiredCluster`] from a KvCluster and its namespace.
 
 use k8s_openapi::api::core::v1::LimitRange;
 use kube::api::{Api, ListParams};
 use kube::{Client, Resource, ResourceExt};
 
-use super::build::Cluster;
-use crate::crd::KvCluster;
+use super::build::DesiredCluster;
+use crate::api::KvCluster;
 
-impl Cluster {
+impl DesiredCluster {
     /// Returns the desired cluster for a KvCluster, or `None` if the object did not come from an API server.
     #[must_use]
     pub fn of(object: &KvCluster, default_image: &str) -> Option<Self> {

@@ -8,7 +8,7 @@ use kv_core::users::DEFAULT;
 use kv_tls::Mode;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::names;
 use super::secrets::PASSWORD_KEY;
 use crate::engine::password_hash;
@@ -22,7 +22,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 
 /// The inputs for the Secret.
 pub(super) struct Connection<'a> {
-    pub cluster: &'a Cluster,
+    pub cluster: &'a DesiredCluster,
     /// The Secret's previous data.
     pub before: Option<&'a SecretValues>,
     /// The `default` user's password, as stored in its own Secret.
@@ -70,7 +70,7 @@ impl Connection<'_> {
     /// Returns the Service for non-cluster-aware clients if there is one, otherwise the Service for all
     /// nodes.
     fn host(&self) -> String {
-        let Cluster { name, namespace, spec, is_whole, .. } = self.cluster;
+        let DesiredCluster { name, namespace, spec, is_whole, .. } = self.cluster;
         let [proxy, master, all] = [names::proxy(name), names::master(name), name.clone()]
             .map(|service| format!("{service}.{namespace}.svc"));
         let had = |host: &str| {
@@ -96,11 +96,11 @@ mod tests {
     use crate::testing;
     use crate::tls::{Goal, Order, OwnCa};
 
-    fn cluster(spec: &str, is_whole: Option<bool>) -> Cluster {
-        Cluster { is_whole, ..shop(testing::with_spec(spec)) }
+    fn cluster(spec: &str, is_whole: Option<bool>) -> DesiredCluster {
+        DesiredCluster { is_whole, ..shop(testing::with_spec(spec)) }
     }
 
-    fn first(cluster: &Cluster) -> Connection<'_> {
+    fn first(cluster: &DesiredCluster) -> Connection<'_> {
         let password = Some(b"old".to_vec());
         Connection { cluster, before: None, password, accepted: None, tls: None, has_ready_proxy: false }
     }

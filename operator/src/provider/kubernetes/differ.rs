@@ -4,7 +4,7 @@ use kv_core::control::digest;
 use serde_json::{Value, json};
 
 use super::names;
-use crate::crd::quantity;
+use crate::api::quantity;
 
 /// Adds an annotation with a digest of the object, so that the removal of a field is noticed as well.
 #[must_use]

@@ -11,11 +11,12 @@ use kv_core::host::{is_host, with_port};
 use kv_core::plan::{Condition, ConditionKind, Problem};
 use kv_core::shard::ExternalAddress;
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::names::{self, CLIENT_PORT, EXTERNAL_PORTS, SENTINEL_PORT};
 use super::settling::settles_at;
 use super::stores::{Key, Stores, containers};
-use crate::crd::{External, ExternalStatus, ExternalType, MachineAddress};
+use crate::api::{External, ExternalStatus, ExternalType, MachineAddress};
+pub use crate::compat::kubernetes::external::Exposure;
 use crate::provider::Sighting;
 
 /// Maximum number of pending items listed in the condition.
@@ -61,17 +62,17 @@ impl Awaited {
 type Place = (String, [u16; 2]);
 
 /// The observed state of a cluster with `spec.service.external`.
-pub struct Exposure<'a> {
-    cluster: &'a Cluster,
+pub(crate) struct ExternalAccess<'a> {
+    cluster: &'a DesiredCluster,
     external: &'a External,
     stores: &'a Stores,
     key: Key,
 }
 
-impl<'a> Exposure<'a> {
+impl<'a> ExternalAccess<'a> {
     /// Returns `None` if external access is not enabled.
     #[must_use]
-    pub fn of(cluster: &'a Cluster, stores: &'a Stores) -> Option<Self> {
+    pub fn of(cluster: &'a DesiredCluster, stores: &'a Stores) -> Option<Self> {
         let external = cluster.spec.external()?;
         Some(Self { cluster, external, stores, key: (cluster.namespace.clone(), cluster.name.clone()) })
     }

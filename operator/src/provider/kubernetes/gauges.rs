@@ -12,7 +12,7 @@ use prometheus_client::registry::Registry;
 
 use super::backup::{BackupState, SiteState};
 use super::stores::Key;
-use crate::crd::{KvCluster, KvClusterStatus, ReceiptKind, Stream};
+use crate::api::{KvCluster, KvClusterStatus, ReceiptKind, Stream};
 use crate::restarts::{self, Extent};
 
 /// A gauge's name and help text.
@@ -257,7 +257,7 @@ mod tests {
             serde_json::from_value(json!({ "archive": { "backups": [backup] }, "lagMs": 1200 })).unwrap();
         let samples = BTreeMap::from_iter(backup_samples(&BackupState {
             cluster: "shop/1".into(),
-            spec: testing::cluster(spec).spec.added().unwrap(),
+            spec: testing::cluster(spec).spec.backup.unwrap(),
             report: Some((Arc::new(report), Instant::now() - Duration::from_secs(10))),
             silence: Some("no answer".into()),
         }));

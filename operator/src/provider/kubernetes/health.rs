@@ -5,7 +5,6 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kube::runtime::reflector::Store;
 use kv_wire::health::{self, verdict};
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::counter::Counter;
@@ -19,18 +18,27 @@ use tokio::net::TcpListener;
 use super::backup::{BackupState, SiteState};
 use super::stores::Key;
 use super::{gauges, lock};
-use crate::crd::{KvCluster, ReceiptKind};
+use crate::api::{KvCluster, ReceiptKind};
 
 /// The counters behind `/metrics`.
 #[derive(Debug)]
 pub struct Metrics {
     leads: Gauge,
     clusters: Gauge,
-    objects: Mutex<Option<Store<KvCluster>>>,
+    objects: Mutex<Option<Lister>>,
     backups: Mutex<Vec<(Key, BackupState)>>,
     sites: Mutex<Vec<(Key, SiteState)>>,
     writes: Family<Kind, Counter>,
     changes: Family<Kind, Histogram>,
+}
+
+/// Lists the cached KvClusters.
+struct Lister(Box<dyn Fn() -> Vec<Arc<KvCluster>> + Send>);
+
+impl std::fmt::Debug for Lister {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("..")
+    }
 }
 
 /// The label `kind`, and its value.
@@ -92,9 +100,9 @@ impl Metrics {
         self.clusters.set(i64::try_from(number).unwrap_or(i64::MAX));
     }
 
-    /// Starts exporting status metrics for these KvClusters.
-    pub fn show(&self, objects: &Store<KvCluster>) {
-        *lock(&self.objects) = Some(objects.clone());
+    /// Starts exporting status metrics for the KvClusters that `list` returns.
+    pub(crate) fn export(&self, list: impl Fn() -> Vec<Arc<KvCluster>> + Send + 'static) {
+        *lock(&self.objects) = Some(Lister(Box::new(list)));
     }
 
     /// Replaces the exported backup states.
@@ -138,7 +146,7 @@ impl Metrics {
              seen accepting them",
             self.changes.clone(),
         );
-        let objects = lock(&self.objects).as_ref().map(Store::state).unwrap_or_default();
+        let objects = lock(&self.objects).as_ref().map(|Lister(list)| list()).unwrap_or_default();
         gauges::register(
             &mut registry,
             objects.iter().map(AsRef::as_ref),

@@ -11,9 +11,10 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::stores::{Key, Stores, containers};
 use super::{lock, names};
+pub use crate::compat::kubernetes::hidden::{is_node_of, lost_labels};
 
 /// Maximum number of pods looked up per reconciliation pass.
 const MOST: usize = 16;
@@ -44,7 +45,12 @@ impl Found {
 impl Hidden {
     /// Returns the cluster's pods that are missing from the watches. A pod that does not exist is only looked
     /// up once, because a recreated pod has its labels and appears in the watches.
-    pub async fn find(&self, client: &Client, cluster: &Cluster, stores: &Stores) -> Vec<Arc<Pod>> {
+    pub(crate) async fn find_pods(
+        &self,
+        client: &Client,
+        cluster: &DesiredCluster,
+        stores: &Stores,
+    ) -> Vec<Arc<Pod>> {
         let missing = missing(cluster, stores);
         let unknown: Vec<String> = {
             let mut known = lock(&self.0);
@@ -59,7 +65,7 @@ impl Hidden {
             for name in unknown {
                 let answer = answers.next().and_then(Result::ok);
                 let sure = answer.is_some();
-                let pod = answer.flatten().filter(|pod| is_node_of(cluster, pod)).map(Arc::new);
+                let pod = answer.flatten().filter(|pod| is_node_pod(cluster, pod)).map(Arc::new);
                 known.insert(name, Found { at: Instant::now(), sure, pod });
             }
         }
@@ -68,7 +74,7 @@ impl Hidden {
 }
 
 /// The names of pods that should exist according to their StatefulSets, and that the watches do not show.
-fn missing(cluster: &Cluster, stores: &Stores) -> BTreeSet<String> {
+fn missing(cluster: &DesiredCluster, stores: &Stores) -> BTreeSet<String> {
     let key: Key = (cluster.namespace.clone(), cluster.name.clone());
     let sets = stores.sets_of(&key);
     let alive = sets.iter().filter(|set| set.metadata.deletion_timestamp.is_none());
@@ -87,7 +93,7 @@ pub const UID_FLAG: &str = "--kv-cluster-uid";
 
 /// Whether a pod runs a node of this cluster, whatever its labels are.
 #[must_use]
-pub fn is_node_of(cluster: &Cluster, pod: &Pod) -> bool {
+pub(crate) fn is_node_pod(cluster: &DesiredCluster, pod: &Pod) -> bool {
     let args: Vec<_> = containers(pod).into_iter().filter_map(|one| one.args).flatten().collect();
     let ours = |pair: &[String]| matches!(pair, [flag, uid] if flag == UID_FLAG && *uid == cluster.uid);
     names::node_of(&cluster.name, &pod.name_any()).is_some() && args.windows(2).any(ours)
@@ -95,13 +101,13 @@ pub fn is_node_of(cluster: &Cluster, pod: &Pod) -> bool {
 
 /// Returns the pod's selector labels if any of them are missing.
 #[must_use]
-pub fn lost_labels(cluster: &Cluster, pod: &Pod) -> Option<Value> {
+pub(crate) fn missing_labels(cluster: &DesiredCluster, pod: &Pod) -> Option<Value> {
     let (shard, _) = names::node_of(&cluster.name, pod.metadata.name.as_deref()?)?;
     let wanted = names::selector(&cluster.name, Some(shard));
     let has = |(name, value): (&String, &Value)| pod.labels().get(name).map(String::as_str) == value.as_str();
     let lacks = !wanted.as_object()?.iter().all(has);
     let alive = pod.metadata.deletion_timestamp.is_none();
-    (lacks && alive && is_node_of(cluster, pod)).then_some(wanted)
+    (lacks && alive && is_node_pod(cluster, pod)).then_some(wanted)
 }
 
 /// Looks up a pod in the watch cache.

@@ -17,11 +17,11 @@ use kv_core::plan::{Presence, Template};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::build::{Built, Cluster, Kind};
+use super::build::{Built, DesiredCluster, Kind};
 use super::retries::Object;
 use super::stores::{Key, Stores};
 use super::{Error, KubernetesProvider, apply, hidden, lock, names, proxies};
-use crate::crd::{KvClusterSpec, Updates, WantedState};
+use crate::api::{KvClusterSpec, Updates, WantedState};
 use crate::lifecycle::Restarts;
 use crate::provider::local::launch::RESTARTED;
 use crate::provider::{Applied, SightedNode, SightedProxy, Sighting};
@@ -49,7 +49,7 @@ pub(crate) struct ProxyRollout {
 
 impl ProxyRollout {
     /// Returns the Deployment's current rollout state.
-    pub(crate) fn present(cluster: &Cluster, stores: &Stores) -> Self {
+    pub(crate) fn present(cluster: &DesiredCluster, stores: &Stores) -> Self {
         let live = stores.deployments.get(&cluster.namespace, &names::proxy(&cluster.name));
         let Some(spec) = live.as_ref().and_then(|live| live.spec.as_ref()) else { return Self::default() };
         let annotations = spec.template.metadata.as_ref().and_then(|metadata| metadata.annotations.as_ref());
@@ -60,14 +60,19 @@ impl ProxyRollout {
     }
 
     /// Returns the desired rollout state at `now`.
-    pub(crate) fn wanted(cluster: &Cluster, stores: &Stores, restarts: &Restarts, now: Timestamp) -> Self {
+    pub(crate) fn wanted(
+        cluster: &DesiredCluster,
+        stores: &Stores,
+        restarts: &Restarts,
+        now: Timestamp,
+    ) -> Self {
         let pods = stores.proxies.of(&key(cluster));
         let is_alive = |pod: &&Arc<Pod>| {
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
             pod.metadata.deletion_timestamp.is_none() && !matches!(phase, Some("Failed" | "Succeeded"))
         };
         let oldest = pods.iter().filter(is_alive).filter_map(|pod| created(pod)).min();
-        let is_closed = cluster.spec.added::<Updates>().is_some_and(|updates| updates.at(now).is_closed());
+        let is_closed = cluster.spec.updates.at(now).is_closed();
         let asked = restarts.due(None, || oldest, now);
         Self {
             // A Deployment that is created paused never creates any pods.
@@ -83,7 +88,7 @@ impl ProxyRollout {
 
 /// Whether a proxy cannot start, or none is serving. A new template may fix that, unlike a failed Kubernetes
 /// node.
-fn are_proxies_broken(cluster: &Cluster, stores: &Stores, now: Timestamp) -> bool {
+fn are_proxies_broken(cluster: &DesiredCluster, stores: &Stores, now: Timestamp) -> bool {
     let mut sighting = Sighting::default();
     proxies::add_to(&mut sighting, cluster, stores, now);
     let cannot_start = |proxy: &SightedProxy| proxy.problem.is_some() && proxy.presence != Presence::Running;
@@ -101,8 +106,8 @@ pub(super) fn hibernated_nodes(set: &StatefulSet) -> Option<i32> {
 }
 
 /// Adjusts the desired objects for `spec.state` and the proxy rollout state.
-pub(super) fn adjust(cluster: &Cluster, rollout: &ProxyRollout, objects: &mut [Built]) {
-    let hibernates = cluster.spec.state() == WantedState::Hibernated;
+pub(super) fn adjust(cluster: &DesiredCluster, rollout: &ProxyRollout, objects: &mut [Built]) {
+    let hibernates = cluster.spec.state == WantedState::Hibernated;
     for Built { kind, name, object } in objects {
         let mut set = |path: &str, fields: Value| {
             if let Some(part) = object.pointer_mut(path) {
@@ -129,7 +134,7 @@ pub(super) fn adjust(cluster: &Cluster, rollout: &ProxyRollout, objects: &mut [B
     }
 }
 
-fn key(cluster: &Cluster) -> Key {
+fn key(cluster: &DesiredCluster) -> Key {
     (cluster.namespace.clone(), cluster.name.clone())
 }
 
@@ -138,7 +143,7 @@ fn created(pod: &Pod) -> Option<Timestamp> {
 }
 
 /// Whether all StatefulSets are hibernated.
-pub(crate) fn is_hibernated(cluster: &Cluster, stores: &Stores) -> bool {
+pub(crate) fn is_hibernated(cluster: &DesiredCluster, stores: &Stores) -> bool {
     let sets = stores.sets_of(&key(cluster));
     !sets.is_empty() && sets.iter().all(|set| hibernated_nodes(set).is_some())
 }
@@ -149,27 +154,27 @@ pub(crate) fn is_restart_due(restarts: &Restarts, stores: &Stores, namespace: &s
     restarts.due(Some(node), created, Timestamp::now()).is_some()
 }
 
-fn paused_proxies(cluster: &Cluster, stores: &Stores) -> Option<Arc<Deployment>> {
+fn paused_proxies(cluster: &DesiredCluster, stores: &Stores) -> Option<Arc<Deployment>> {
     let live = stores.deployments.get(&cluster.namespace, &names::proxy(&cluster.name));
     live.filter(|live| live.spec.as_ref().is_some_and(|spec| spec.paused == Some(true)))
 }
 
 /// Whether a proxy rollout is waiting for an update window.
-pub(crate) fn are_proxies_deferred(cluster: &Cluster, stores: &Stores) -> bool {
+pub(crate) fn are_proxies_deferred(cluster: &DesiredCluster, stores: &Stores) -> bool {
     let live = paused_proxies(cluster, stores);
     let status = live.as_ref().and_then(|live| live.status.as_ref());
     status.is_some_and(|status| status.updated_replicas.unwrap_or(0) < status.replicas.unwrap_or(0))
 }
 
 /// Returns the last applied spec, which stays in effect during a pause.
-pub(crate) fn applied_spec(cluster: &Cluster, stores: &Stores) -> Option<KvClusterSpec> {
+pub(crate) fn applied_spec(cluster: &DesiredCluster, stores: &Stores) -> Option<KvClusterSpec> {
     let config = stores.configs.get(&cluster.namespace, &names::config(&cluster.name))?;
     config.owner_references().iter().find(|owner| owner.uid == cluster.uid)?;
     serde_json::from_str(config.annotations().get(names::VALID_SPEC)?).ok()
 }
 
 /// Describes the changes that pausing the cluster makes.
-pub(crate) fn pause_changes(cluster: &Cluster, stores: &Stores) -> Vec<String> {
+pub(crate) fn pause_changes(cluster: &DesiredCluster, stores: &Stores) -> Vec<String> {
     let patches = pause_patches(cluster, stores).into_iter();
     patches.map(|((kind, name), _)| format!("update {kind} {name} for the pause")).collect()
 }
@@ -177,7 +182,7 @@ pub(crate) fn pause_changes(cluster: &Cluster, stores: &Stores) -> Vec<String> {
 /// Returns the patches for a pause. They store the spec, so that the next operator knows about the pause even
 /// if the spec is invalid by then, and they retain volumes in case someone scales down a StatefulSet for
 /// maintenance.
-fn pause_patches(cluster: &Cluster, stores: &Stores) -> Vec<(Object, Value)> {
+fn pause_patches(cluster: &DesiredCluster, stores: &Stores) -> Vec<(Object, Value)> {
     let is_own = |owners: &[OwnerReference]| owners.iter().any(|owner| owner.uid == cluster.uid);
     let spec = serde_json::to_string(&cluster.spec).unwrap_or_default();
     let config = stores.configs.get(&cluster.namespace, &names::config(&cluster.name));
@@ -217,7 +222,7 @@ impl KubernetesProvider {
 
     /// Marks the nodes in `sighting` that are due for a restart, and hides a proxy rollout that is
     /// deliberately paused.
-    pub(super) fn see_lifecycle(&self, cluster: &Cluster, sighting: &mut Sighting) {
+    pub(super) fn see_lifecycle(&self, cluster: &DesiredCluster, sighting: &mut Sighting) {
         sighting.nodes.iter_mut().for_each(|node| self.mark_restart(&cluster.namespace, node));
         let Some(proxies) = &mut sighting.proxies else { return };
         let ready =
@@ -228,7 +233,7 @@ impl KubernetesProvider {
     }
 
     /// Returns the desired proxy rollout state. A change forces all objects to be compared again.
-    pub(super) fn proxy_rollout(&self, cluster: &Cluster, now: Timestamp) -> ProxyRollout {
+    pub(super) fn proxy_rollout(&self, cluster: &DesiredCluster, now: Timestamp) -> ProxyRollout {
         let mut orders = lock(&self.orders);
         let rollout = ProxyRollout::wanted(cluster, &self.stores, &orders.restarts, now);
         let has_changed = std::mem::replace(&mut orders.rollout, rollout.clone()) != rollout;
@@ -241,8 +246,8 @@ impl KubernetesProvider {
 
     /// Whether objects must be left unchanged: during a pause, and until the nodes of a hibernating cluster
     /// are allowed to stop.
-    pub(super) fn leaves_objects(&self, cluster: &Cluster) -> bool {
-        match cluster.spec.state() {
+    pub(super) fn leaves_objects(&self, cluster: &DesiredCluster) -> bool {
+        match cluster.spec.state {
             WantedState::Running => false,
             WantedState::Paused => true,
             WantedState::Hibernated => !lock(&self.orders).stops_nodes,
@@ -251,9 +256,9 @@ impl KubernetesProvider {
 
     /// Applies only the changes that a pause requires. `secrets` is the retry key for the Secret check, which
     /// continues during a pause.
-    pub(super) async fn apply_pause(&self, cluster: &Cluster, secrets: &Object) -> Applied<Error> {
+    pub(super) async fn apply_pause(&self, cluster: &DesiredCluster, secrets: &Object) -> Applied<Error> {
         let mut applied = Applied::default();
-        let patches = if cluster.spec.state() == WantedState::Paused {
+        let patches = if cluster.spec.state == WantedState::Paused {
             pause_patches(cluster, &self.stores)
         } else {
             Vec::new()
@@ -278,7 +283,12 @@ impl KubernetesProvider {
         applied
     }
 
-    async fn merge<K>(&self, cluster: &Cluster, (kind, name): &Object, patch: &Value) -> Result<(), Error>
+    async fn merge<K>(
+        &self,
+        cluster: &DesiredCluster,
+        (kind, name): &Object,
+        patch: &Value,
+    ) -> Result<(), Error>
     where
         K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
         K: Clone + DeserializeOwned + std::fmt::Debug,

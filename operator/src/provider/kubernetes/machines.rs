@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::external::family;
 use super::stores::Wakers;
 use super::{explain, lock};
-use crate::crd::MachineAddress;
+use crate::api::MachineAddress;
 
 /// The zone label on Kubernetes nodes and pods.
 pub const ZONE: &str = "topology.kubernetes.io/zone";

@@ -8,11 +8,11 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use kube::ResourceExt;
 use kv_core::plan::{Problem, Template};
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::stores::{containers, unfolded};
 use super::{names, view};
-use crate::crd::template::NODE;
-use crate::crd::{Resources, memory};
+use crate::api::template::NODE;
+use crate::api::{Resources, memory};
 use crate::provider::MemoryLimits;
 
 /// A memory limit that was rejected because the data does not fit.
@@ -31,7 +31,7 @@ fn resources(containers: Vec<Container>) -> Option<Resources> {
 /// Rejects a lower limit if the largest shard's `used` bytes do not fit. An update in progress is rolled back
 /// if the data outgrows the new limit.
 pub(super) fn refused(
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     sets: &[Arc<StatefulSet>],
     pods: &[Arc<Pod>],
     used: u64,
@@ -63,7 +63,7 @@ pub(super) fn refused(
 
 /// Derives each pod's `maxmemory` from its own limit, unless the spec sets `maxmemory`. A limit that comes
 /// only from a LimitRange is ignored.
-pub(super) fn limits(cluster: &Cluster, pods: &[Arc<Pod>], refused: Option<Refused>) -> MemoryLimits {
+pub(super) fn limits(cluster: &DesiredCluster, pods: &[Arc<Pod>], refused: Option<Refused>) -> MemoryLimits {
     let has_limit = memory::maxmemory(cluster.spec.resources.as_ref()).is_some();
     let derives = memory::is_derived(&cluster.spec) && (has_limit || !cluster.is_limited);
     let of = |pod: &Arc<Pod>| (pod.name_any(), memory::maxmemory(resources(containers(pod)).as_ref()));

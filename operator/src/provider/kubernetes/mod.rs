@@ -46,8 +46,8 @@ use super::{
     Annotations, Applied, Login, MemoryLimits, Provider, SecretValues, SightedBackup, Sighting,
     own_annotations,
 };
+use crate::api::KvCluster;
 pub use crate::controller::{self, publish};
-use crate::crd::KvCluster;
 use crate::engine::Identity;
 pub(crate) use crate::engine::lock;
 use crate::wish::{annotation, wishes};
@@ -97,11 +97,11 @@ pub mod witness;
 
 use apply::{Admitted, ApplyError};
 use backup::Backups;
-use build::Cluster;
+use build::DesiredCluster;
 use certificate::Certificate;
 pub use cluster::is_limited;
 use evict::Evictions;
-use external::Exposure;
+use external::ExternalAccess;
 use health::Metrics;
 use hidden::Hidden;
 use lease::Held;
@@ -127,7 +127,7 @@ pub struct KubernetesProvider {
     client: Client,
     pub(crate) stores: Stores,
     pub(crate) metrics: Arc<Metrics>,
-    cluster: Mutex<Arc<Cluster>>,
+    cluster: Mutex<Arc<DesiredCluster>>,
     /// Warnings about keys without a value in the last applied manifest.
     keys_without_value: Mutex<Vec<String>>,
     annotations: Mutex<Annotations>,
@@ -169,11 +169,11 @@ struct Memory {
 impl KubernetesProvider {
     /// A provider for a cluster whose Secrets exist.
     #[must_use]
-    pub fn new(
+    pub(crate) fn for_cluster(
         client: Client,
         stores: Stores,
         metrics: Arc<Metrics>,
-        cluster: Cluster,
+        cluster: DesiredCluster,
         passwords: Passwords,
     ) -> Self {
         let memory = Memory {
@@ -228,12 +228,12 @@ impl KubernetesProvider {
         object: &KvCluster,
         watch: Option<SecretWatch>,
     ) -> Result<Option<(Self, Identity)>, Error> {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         if Inheritance::is_undecided(object, &cluster, &self.stores) {
             return Ok(None);
         }
         self.inheritance = Inheritance::of(object, &cluster, &self.stores);
-        self.follow(object, Cluster::clone(&cluster));
+        self.follow(object, DesiredCluster::clone(&cluster));
         lock(&self.secrets).watch = watch;
         let orphans = self.inheritance.orphans(&cluster, &self.stores);
         let adopted = self.adopt(&cluster, &orphans).await;
@@ -255,14 +255,14 @@ impl KubernetesProvider {
 
     /// Returns the current desired cluster.
     #[must_use]
-    pub fn cluster(&self) -> Arc<Cluster> {
+    pub(crate) fn desired(&self) -> Arc<DesiredCluster> {
         Arc::clone(&lock(&self.cluster))
     }
 
     /// Replaces the desired cluster, but keeps `has_tls`, which the engine controls.
-    pub fn set_cluster(&self, cluster: Cluster) {
+    pub(crate) fn set_desired(&self, cluster: DesiredCluster) {
         let mut current = lock(&self.cluster);
-        let cluster = Cluster { has_tls: current.has_tls, ..cluster };
+        let cluster = DesiredCluster { has_tls: current.has_tls, ..cluster };
         if **current != cluster {
             *current = Arc::new(cluster);
         }
@@ -278,7 +278,7 @@ impl KubernetesProvider {
         let manifest =
             annotations.and_then(|all| all.get("kubectl.kubernetes.io/last-applied-configuration"));
         *lock(&self.keys_without_value) =
-            manifest.map(|text| crate::crd::keys_without_value(text)).unwrap_or_default();
+            manifest.map(|text| crate::api::keys_without_value(text)).unwrap_or_default();
     }
 
     /// Records the annotations that the engine reads. Returns whether they have changed.
@@ -294,7 +294,7 @@ impl KubernetesProvider {
     /// Returns all DNS names and IP addresses that external clients may connect to.
     #[must_use]
     pub fn external_hosts(&self) -> BTreeSet<String> {
-        Exposure::of(&self.cluster(), &self.stores).map(|exposure| exposure.hosts()).unwrap_or_default()
+        ExternalAccess::of(&self.desired(), &self.stores).map(|exposure| exposure.hosts()).unwrap_or_default()
     }
 }
 
@@ -360,37 +360,39 @@ impl Provider for KubernetesProvider {
     }
 
     fn has_stopped_nodes(&self) -> bool {
-        lifecycle::is_hibernated(&self.cluster(), &self.stores)
+        lifecycle::is_hibernated(&self.desired(), &self.stores)
     }
 
     fn is_restart_due(&self, node: &str) -> bool {
-        self.is_asked_to_restart(&self.cluster().namespace, node)
+        self.is_asked_to_restart(&self.desired().namespace, node)
     }
 
     fn has_outdated_proxies(&self) -> bool {
-        lifecycle::are_proxies_deferred(&self.cluster(), &self.stores)
+        lifecycle::are_proxies_deferred(&self.desired(), &self.stores)
     }
 
     async fn vote(&self, shard: u16, vote: Vote) -> Result<(), Error> {
-        Ok(self.witness.vote(&self.client, &self.cluster(), shard, vote).await?)
+        Ok(self.witness.store_vote(&self.client, &self.desired(), shard, vote).await?)
     }
 
     async fn login(&self, source: &Source) -> Result<Login, Error> {
-        Ok(secrets::login(&self.client, &self.cluster(), source).await?)
+        Ok(secrets::read_credentials(&self.client, &self.desired(), source).await?)
     }
 
     async fn secret(&self, name: &str) -> Result<Option<SecretValues>, Error> {
-        Ok(secrets::values(&self.client, &self.cluster(), name).await?)
+        Ok(secrets::read_values(&self.client, &self.desired(), name).await?)
     }
 
     async fn issued(&self, _: &str) -> Result<Option<SecretValues>, Error> {
-        Ok(Certificate::of(&self.client, &self.cluster()).await?.issued().await?)
+        Ok(Certificate::of(&self.client, &self.desired()).await?.issued().await?)
     }
 
     fn settling_nodes(&self) -> BTreeSet<String> {
         let hidden = lock(&self.memory).hidden.clone();
-        let cluster = self.cluster();
-        Exposure::of(&cluster, &self.stores).map(|exposure| exposure.settling(&hidden)).unwrap_or_default()
+        let cluster = self.desired();
+        ExternalAccess::of(&cluster, &self.stores)
+            .map(|exposure| exposure.settling(&hidden))
+            .unwrap_or_default()
     }
 
     async fn end_wish(&self, shard: u16, node: &str) -> Result<(), Error> {
@@ -429,7 +431,7 @@ impl Provider for KubernetesProvider {
     }
 
     fn consent_command(&self, shard: u16, value: &str) -> String {
-        let Cluster { namespace, name, .. } = &*self.cluster();
+        let DesiredCluster { namespace, name, .. } = &*self.desired();
         format!(
             "kubectl annotate kvc -n {namespace} {name} --overwrite {}={value}",
             consent::annotation(shard)
@@ -442,14 +444,14 @@ impl Provider for KubernetesProvider {
 
     fn limit_memory(&self, used: u64) -> MemoryLimits {
         self.used.store(used, Ordering::Relaxed);
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let pods = self.stores.pods_of(&key);
         memory::limits(&cluster, &pods, memory::refused(&cluster, &self.stores.sets_of(&key), &pods, used))
     }
 
     fn volume_sizes(&self) -> BTreeMap<String, u64> {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let pods = self.stores.pods_of(&key);
         let nodes = pods.iter().filter_map(|pod| pod.metadata.name.clone());

@@ -8,9 +8,9 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 
 use super::apply::{self, ApplyError};
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::{Error, KubernetesProvider, names};
-use crate::crd::KvCluster;
+use crate::api::KvCluster;
 
 /// Maximum number of attempts to annotate the KvCluster when writes conflict.
 const ANNOTATE_TRIES: usize = 5;
@@ -18,7 +18,7 @@ const ANNOTATE_TRIES: usize = 5;
 impl KubernetesProvider {
     /// Whether the KvCluster still exists. Its objects may be deleted or orphaned before this operator sees
     /// its deletion, and re-adopting an orphan would then get it garbage collected.
-    pub(super) async fn stands(&self, cluster: &Cluster) -> Result<bool, ApplyError> {
+    pub(super) async fn stands(&self, cluster: &DesiredCluster) -> Result<bool, ApplyError> {
         let api: Api<KvCluster> = Api::namespaced(self.client.clone(), &cluster.namespace);
         match api.get_metadata(&cluster.name).await {
             Ok(object) => {
@@ -38,7 +38,7 @@ impl KubernetesProvider {
         value: Option<&str>,
         due: impl Fn(&ObjectMeta) -> bool,
     ) -> Result<(), Error> {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let api: Api<KvCluster> = Api::namespaced(self.client.clone(), &cluster.namespace);
         let failed = |verb, source| Err(apply::failed(verb, "KvCluster", &cluster.name, source).into());
         for tries_left in (0..ANNOTATE_TRIES).rev() {
@@ -66,7 +66,7 @@ impl KubernetesProvider {
     }
 
     /// Publishes a Normal event. Works without an engine.
-    pub(super) async fn tell(&self, cluster: &Cluster, reason: &str, note: String) {
+    pub(super) async fn tell(&self, cluster: &DesiredCluster, reason: &str, note: String) {
         tracing::info!(namespace = %cluster.namespace, cluster = %cluster.name, reason, "{note}");
         let regarding = ObjectReference {
             api_version: Some(KvCluster::api_version(&()).into()),

@@ -14,11 +14,11 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 
 use super::apply::{api_of, failed};
-use super::build::{Cluster, Kind};
+use super::build::{DesiredCluster, Kind};
 use super::hidden::UID_FLAG;
 use super::stores::{Key, Objects, Stores, containers, unfolded};
 use super::{Error, KubernetesProvider, names};
-use crate::crd::KvCluster;
+use crate::api::KvCluster;
 
 /// The flag that passes a node its DNS name, which includes the namespace.
 pub(super) const HOSTNAME_FLAG: &str = "--cluster-announce-hostname";
@@ -45,7 +45,7 @@ pub(crate) struct Orphan {
 
 impl Inheritance {
     /// Determines what this KvCluster inherits. A restore may recreate pods before their StatefulSet.
-    pub fn of(object: &KvCluster, cluster: &Cluster, stores: &Stores) -> Self {
+    pub fn of(object: &KvCluster, cluster: &DesiredCluster, stores: &Stores) -> Self {
         let this = Self::without_nodes(object);
         let key = key(cluster);
         let (sets, pods) = (stores.sets_of(&key), stores.pods_of(&key));
@@ -75,7 +75,7 @@ impl Inheritance {
 
     /// Whether a StatefulSet is still owned by a deleted KvCluster. Either it is about to be garbage
     /// collected, or the watch has not yet seen it being orphaned.
-    pub fn is_undecided(object: &KvCluster, cluster: &Cluster, stores: &Stores) -> bool {
+    pub fn is_undecided(object: &KvCluster, cluster: &DesiredCluster, stores: &Stores) -> bool {
         let this = Self::without_nodes(object);
         stores.sets_of(&key(cluster)).iter().any(|set| {
             set.metadata.deletion_timestamp.is_none()
@@ -85,16 +85,16 @@ impl Inheritance {
     }
 
     /// Returns the cluster with the UID that its nodes use.
-    pub fn of_nodes<'a>(&self, cluster: &'a Cluster) -> Cow<'a, Cluster> {
+    pub fn of_nodes<'a>(&self, cluster: &'a DesiredCluster) -> Cow<'a, DesiredCluster> {
         match self.nodes_uid.as_ref().filter(|uid| **uid != cluster.uid) {
-            Some(uid) => Cow::Owned(Cluster { uid: uid.clone(), ..cluster.clone() }),
+            Some(uid) => Cow::Owned(DesiredCluster { uid: uid.clone(), ..cluster.clone() }),
             None => Cow::Borrowed(cluster),
         }
     }
 
     /// Whether an object has the cluster's label but no existing owner. Excludes objects that are being
     /// garbage collected after a cascading deletion.
-    pub fn is_orphan(&self, cluster: &Cluster, meta: &ObjectMeta) -> bool {
+    pub fn is_orphan(&self, cluster: &DesiredCluster, meta: &ObjectMeta) -> bool {
         let label = |name: &str| meta.labels.as_ref().and_then(|labels| labels.get(name));
         // Timestamps only have one-second resolution.
         let is_newer = self.created.is_some() && meta.creation_timestamp > self.created;
@@ -107,7 +107,7 @@ impl Inheritance {
 
     /// Returns the orphaned objects that the operator created for a cluster with this name. User-made copies
     /// are excluded because their names differ.
-    pub fn orphans(&self, cluster: &Cluster, stores: &Stores) -> Vec<Orphan> {
+    pub fn orphans(&self, cluster: &DesiredCluster, stores: &Stores) -> Vec<Orphan> {
         let mut found = self.among(cluster, Kind::StatefulSet, &stores.sets);
         // Nodes with a different UID cannot be managed. Nodes configured for another namespace are copies of
         // a cluster that may still be running.
@@ -123,7 +123,7 @@ impl Inheritance {
         found
     }
 
-    fn among<K>(&self, cluster: &Cluster, kind: Kind, objects: &Objects<K>) -> Vec<Orphan>
+    fn among<K>(&self, cluster: &DesiredCluster, kind: Kind, objects: &Objects<K>) -> Vec<Orphan>
     where
         K: Resource<DynamicType = ()> + Clone + 'static,
     {
@@ -138,22 +138,22 @@ impl Inheritance {
     }
 }
 
-fn key(cluster: &Cluster) -> Key {
+fn key(cluster: &DesiredCluster) -> Key {
     (cluster.namespace.clone(), cluster.name.clone())
 }
 
 /// Whether this KvCluster owns the object.
-pub(super) fn is_owned(cluster: &Cluster, meta: &ObjectMeta) -> bool {
+pub(super) fn is_owned(cluster: &DesiredCluster, meta: &ObjectMeta) -> bool {
     meta.owner_references.iter().flatten().any(|owner| owner.uid == cluster.uid)
 }
 
 /// Whether `owner` is a previous KvCluster with the same name.
-pub(super) fn is_former(cluster: &Cluster, owner: &OwnerReference) -> bool {
+pub(super) fn is_former(cluster: &DesiredCluster, owner: &OwnerReference) -> bool {
     owner.kind == "KvCluster" && owner.name == cluster.name && owner.uid != cluster.uid
 }
 
 /// Whether the cluster could own an object with this kind and name under any spec.
-fn is_own_name(cluster: &Cluster, kind: Kind, name: &str) -> bool {
+fn is_own_name(cluster: &DesiredCluster, kind: Kind, name: &str) -> bool {
     let own = &cluster.name;
     let is_of_shard = names::shard_of_set(own, name).is_some();
     let is_of_proxies = name == names::proxy(own);
@@ -176,13 +176,13 @@ fn is_own_name(cluster: &Cluster, kind: Kind, name: &str) -> bool {
     is_known || cluster.objects(&[], |_| None).iter().any(|built| built.kind == kind && built.name == name)
 }
 
-fn uid_of_set(cluster: &Cluster, set: &StatefulSet) -> Option<String> {
+fn uid_of_set(cluster: &DesiredCluster, set: &StatefulSet) -> Option<String> {
     uid_in(cluster, &unfolded(set).spec?.template.spec?.containers)
 }
 
 /// Returns the cluster UID from the container arguments, if they were built for this cluster's name and
 /// namespace.
-fn uid_in(cluster: &Cluster, containers: &[Container]) -> Option<String> {
+fn uid_in(cluster: &DesiredCluster, containers: &[Container]) -> Option<String> {
     let value = |flag: &str| {
         let mut pairs = containers.iter().flat_map(|one| &one.args).flat_map(|args| args.windows(2));
         pairs.find(|pair| pair.first().is_some_and(|first| first == flag))?.get(1).cloned()
@@ -194,18 +194,18 @@ fn uid_in(cluster: &Cluster, containers: &[Container]) -> Option<String> {
 impl KubernetesProvider {
     /// Updates the desired cluster. The spec does not say how slots are distributed among adopted nodes, so
     /// the Services for non-cluster-aware clients are left unchanged until the status shows it.
-    pub(crate) fn follow(&self, object: &KvCluster, mut cluster: Cluster) {
+    pub(crate) fn follow(&self, object: &KvCluster, mut cluster: DesiredCluster) {
         let is_adopted = self.inheritance.of_nodes(&cluster).uid != cluster.uid;
         let mut shards = object.status.iter().flat_map(|status| &status.shards);
         if is_adopted && shards.all(|shard| shard.slots.is_empty()) {
             cluster.is_whole = None;
         }
-        self.set_cluster(cluster);
+        self.set_desired(cluster);
     }
 
     /// Makes the KvCluster the owner of `orphans`. Does nothing while it is being deleted, because its
     /// objects are then orphaned deliberately. A failure on one object does not block the others.
-    pub(super) async fn adopt(&self, cluster: &Cluster, orphans: &[Orphan]) -> Result<(), Error> {
+    pub(super) async fn adopt(&self, cluster: &DesiredCluster, orphans: &[Orphan]) -> Result<(), Error> {
         if orphans.is_empty() || !self.stands(cluster).await? {
             return Ok(());
         }

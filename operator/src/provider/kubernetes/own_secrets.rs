@@ -17,14 +17,14 @@ use kv_core::control::digest;
 use kv_core::plan::{Presence, Problem};
 
 use super::apply::{ApplyError, failed, foreign};
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::connection::Connection;
 use super::orphans::{is_former, is_owned};
 use super::retries::Object;
 use super::secrets::{self, CONTROL_KEY, PASSWORD_KEY, SecretError, values_of};
 use super::stores::{Key, SecretWatch};
 use super::{Error, KubernetesProvider, lock, names, recovery, view};
-use crate::crd::PROXY_PASSWORD_KEY;
+use crate::api::PROXY_PASSWORD_KEY;
 use crate::provider::SecretValues;
 use crate::tls::{State, ca_secret, state_secret};
 
@@ -54,7 +54,7 @@ pub(super) struct OwnSecrets {
 /// Inputs that trigger a new check of the Secrets when they change.
 #[derive(Debug, PartialEq)]
 struct Facts {
-    cluster: Arc<Cluster>,
+    cluster: Arc<DesiredCluster>,
     versions: Vec<(String, Option<String>)>,
     writes: u64,
     accepted: Option<String>,
@@ -117,13 +117,13 @@ impl Found {
 impl KubernetesProvider {
     /// Ensures that the Secrets required by the engine exist. Returns false if the KvCluster is being
     /// deleted.
-    pub(super) async fn prepare_secrets(&self, cluster: &Cluster) -> Result<bool, Error> {
+    pub(super) async fn prepare_secrets(&self, cluster: &DesiredCluster) -> Result<bool, Error> {
         lock(&self.secrets).checked = None;
         Ok(self.check_mounted(cluster).await?.is_some())
     }
 
     /// Reconciles all Secrets if a check is due.
-    pub(super) async fn keep_secrets(&self, cluster: &Arc<Cluster>, object: Object) {
+    pub(super) async fn keep_secrets(&self, cluster: &Arc<DesiredCluster>, object: Object) {
         let facts = self.facts(cluster);
         let known = lock(&self.memory).passwords.clone();
         // A Secret that was not needed before must exist before pods mount it.
@@ -145,7 +145,7 @@ impl KubernetesProvider {
         }
     }
 
-    fn facts(&self, cluster: &Arc<Cluster>) -> Facts {
+    fn facts(&self, cluster: &Arc<DesiredCluster>) -> Facts {
         let key = key(cluster);
         let deployment = self.stores.deployments.get(&cluster.namespace, &names::proxy(&cluster.name));
         let ready = deployment.and_then(|deployment| deployment.status.as_ref()?.ready_replicas);
@@ -194,7 +194,7 @@ impl KubernetesProvider {
     }
 
     /// Restores or generates the Secrets that pods mount. Returns `None` if the KvCluster is being deleted.
-    async fn check_mounted(&self, cluster: &Cluster) -> Result<Option<Checked>, Error> {
+    async fn check_mounted(&self, cluster: &DesiredCluster) -> Result<Option<Checked>, Error> {
         let (own, spec) = (&cluster.name, &cluster.spec);
         let recovery = self.find_generated(cluster, &names::recovery(own)).await?;
         let sets = self.stores.sets_of(&key(cluster));
@@ -259,7 +259,7 @@ impl KubernetesProvider {
     /// new one if none of `sets` mounts it. Returns `None` if the KvCluster is being deleted.
     async fn password(
         &self,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         name: String,
         key: &'static str,
         sets: &[Arc<StatefulSet>],
@@ -286,7 +286,7 @@ impl KubernetesProvider {
     /// restored in full. Otherwise only the CA is restored, and the certificate and mode come from the spec.
     async fn tls_state(
         &self,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         sets: &[Arc<StatefulSet>],
         recovery: &SecretValues,
     ) -> Result<Option<SecretValues>, Error> {
@@ -329,7 +329,7 @@ impl KubernetesProvider {
         }
         let password = match cluster.spec.password_secret() {
             Some(name) => {
-                let values = secrets::values(&self.client, cluster, name).await?;
+                let values = secrets::read_values(&self.client, cluster, name).await?;
                 values.and_then(|values| Some(kv_tls::binary_password(values.get(PASSWORD_KEY)?)))
             }
             None => lock(&self.memory).passwords.auth.clone().map(String::into_bytes),
@@ -348,7 +348,7 @@ impl KubernetesProvider {
     }
 
     /// Reads a Secret that pods mount, or `NAME-ca`. Keeps a copy of it, and adopts it if it is an orphan.
-    async fn find(&self, cluster: &Cluster, name: &str) -> Result<Found, Error> {
+    async fn find(&self, cluster: &DesiredCluster, name: &str) -> Result<Found, Error> {
         let Some(secret) = self.get(cluster, name).await? else { return Ok(Found::Nothing) };
         let values = values_of(secret.clone());
         if self.may_adopt(cluster, &secret.metadata) {
@@ -361,7 +361,7 @@ impl KubernetesProvider {
     }
 
     /// Reads a Secret that the operator derives entirely from other Secrets.
-    async fn find_generated(&self, cluster: &Cluster, name: &str) -> Result<Found, Error> {
+    async fn find_generated(&self, cluster: &DesiredCluster, name: &str) -> Result<Found, Error> {
         let Some(secret) = self.get(cluster, name).await? else { return Ok(Found::Nothing) };
         let is_own = is_owned(cluster, &secret.metadata)
             || self.may_adopt(cluster, &secret.metadata)
@@ -370,13 +370,13 @@ impl KubernetesProvider {
         Ok(if is_own { Found::Own(secret) } else { Found::Other(secret) })
     }
 
-    async fn get(&self, cluster: &Cluster, name: &str) -> Result<Option<Secret>, ApplyError> {
+    async fn get(&self, cluster: &DesiredCluster, name: &str) -> Result<Option<Secret>, ApplyError> {
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &cluster.namespace);
         api.get_opt(name).await.map_err(|source| failed("get", "Secret", name, source))
     }
 
     /// Whether a Secret can be adopted. Secrets that a user created or references in the spec never are.
-    fn may_adopt(&self, cluster: &Cluster, meta: &ObjectMeta) -> bool {
+    fn may_adopt(&self, cluster: &DesiredCluster, meta: &ObjectMeta) -> bool {
         is_generated(meta)
             && self.inheritance.is_orphan(cluster, meta)
             && meta.name.as_deref() != cluster.spec.password_secret()
@@ -390,7 +390,7 @@ impl KubernetesProvider {
     /// is left unchanged.
     async fn write_own(
         &self,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         name: &str,
         found: Found,
         values: SecretValues,
@@ -436,7 +436,7 @@ impl KubernetesProvider {
     /// conflicts.
     async fn put(
         &self,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         name: &str,
         live: Option<Secret>,
         values: &SecretValues,
@@ -473,7 +473,7 @@ impl KubernetesProvider {
         }
     }
 
-    async fn note_restored(&self, cluster: &Cluster, name: &str) {
+    async fn note_restored(&self, cluster: &DesiredCluster, name: &str) {
         if self.stores.sets_of(&key(cluster)).is_empty() {
             let text = format!("Secret {name} was inherited from the previous cluster with this name");
             self.tell(cluster, "SecretInherited", text).await;
@@ -484,7 +484,7 @@ impl KubernetesProvider {
     }
 }
 
-fn key(cluster: &Cluster) -> Key {
+fn key(cluster: &DesiredCluster) -> Key {
     (cluster.namespace.clone(), cluster.name.clone())
 }
 

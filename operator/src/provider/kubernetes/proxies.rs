@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_core::plan::{Condition, ConditionKind, Presence, Problem};
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::deployed::{self, Program, no_machine, refusal};
 use super::machines::{Machines, ZONE};
 use super::stores::Stores;
@@ -24,7 +24,7 @@ const PROGRAM: Program = Program {
 };
 
 /// Adds the proxies to `sighting`, along with the first problem that prevents one from running.
-pub fn add_to(sighting: &mut Sighting, cluster: &Cluster, stores: &Stores, now: Timestamp) {
+pub fn add_to(sighting: &mut Sighting, cluster: &DesiredCluster, stores: &Stores, now: Timestamp) {
     let Some(proxy) = &cluster.spec.proxy else { return };
     let name = names::proxy(&cluster.name);
     let mut pods = stores.proxies.of(&(cluster.namespace.clone(), cluster.name.clone()));

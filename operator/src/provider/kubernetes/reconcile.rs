@@ -11,14 +11,14 @@ use kube::ResourceExt;
 use kv_core::plan::Workload;
 
 use super::apply::{self, Change};
-use super::build::{Cluster, Kind};
+use super::build::{DesiredCluster, Kind};
 use super::retries::Object;
 use super::stores::Key;
 use super::{Error, KubernetesProvider, WRITERS, hidden, lock, memory, names, revisions, witness};
 use crate::provider::Applied;
 
 pub(super) type Fingerprint =
-    (Arc<Cluster>, Vec<Workload>, Vec<(Kind, String, String)>, Vec<String>, Vec<String>, usize);
+    (Arc<DesiredCluster>, Vec<Workload>, Vec<(Kind, String, String)>, Vec<String>, Vec<String>, usize);
 
 impl KubernetesProvider {
     /// Reconciles the objects with the spec and the `wanted` workloads.
@@ -84,7 +84,7 @@ impl KubernetesProvider {
                 // shard.
                 if let Change::Delete { name, .. } = change
                     && names::shard_of_set(&cluster.name, name)
-                        .is_some_and(|shard| shard < self.cluster().spec.shards)
+                        .is_some_and(|shard| shard < self.desired().spec.shards)
                 {
                     stays();
                     continue;
@@ -96,8 +96,8 @@ impl KubernetesProvider {
                     {
                         witness::hold(&self.client, &set).await?;
                     }
-                    let change = self.witness.endow(&cluster, change).await;
-                    Ok(apply::write(&self.client, &cluster, &change, &self.admitted).await?)
+                    let change = self.witness.with_vote(&cluster, change).await;
+                    Ok(apply::write_change(&self.client, &cluster, &change, &self.admitted).await?)
                 };
                 let what = change.digest();
                 let Some(done) = self.attempt(change.object(), what.clone(), write).await else {
@@ -145,8 +145,8 @@ impl KubernetesProvider {
 
     /// Returns the cluster to build objects from. While a lower memory limit is rejected, it keeps the pods'
     /// previous resources.
-    pub(super) fn applicable(&self) -> Arc<Cluster> {
-        let mut cluster = self.cluster();
+    pub(super) fn applicable(&self) -> Arc<DesiredCluster> {
+        let mut cluster = self.desired();
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let (sets, pods) = (self.stores.sets_of(&key), self.stores.pods_of(&key));
         if let Some(refused) = memory::refused(&cluster, &sets, &pods, self.used.load(Ordering::Relaxed)) {
@@ -155,20 +155,25 @@ impl KubernetesProvider {
         cluster
     }
 
-    fn fingerprint(&self, cluster: Arc<Cluster>, wanted: &[Workload], hidden: &[Arc<Pod>]) -> Fingerprint {
+    fn fingerprint(
+        &self,
+        cluster: Arc<DesiredCluster>,
+        wanted: &[Workload],
+        hidden: &[Arc<Pod>],
+    ) -> Fingerprint {
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let claims = self.stores.claims_of(&key);
         let claims = claims.iter().map(|claim| claim.resource_version().unwrap_or_default()).collect();
         let pods = self.stores.pods_of(&key);
         let of_nodes = self.inheritance.of_nodes(&cluster);
         let unlabelled =
-            pods.iter().chain(hidden).filter(|pod| hidden::lost_labels(&of_nodes, pod).is_some());
+            pods.iter().chain(hidden).filter(|pod| hidden::missing_labels(&of_nodes, pod).is_some());
         let unlabelled = unlabelled.map(|pod| pod.name_any()).collect();
         (cluster, wanted.to_vec(), self.stores.version_of(&key), claims, unlabelled, pods.len())
     }
 
     /// Whether the StatefulSet controller has yet to observe a change.
-    pub(super) fn is_pending(&self, cluster: &Cluster) -> bool {
+    pub(super) fn is_pending(&self, cluster: &DesiredCluster) -> bool {
         let sets = self.stores.sets_of(&(cluster.namespace.clone(), cluster.name.clone()));
         let observed = |set: &StatefulSet| set.status.as_ref().and_then(|status| status.observed_generation);
         sets.iter().any(|set| observed(set) < set.metadata.generation)

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::{Resource, ResourceExt};
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::names;
 use super::secrets::Passwords;
 use crate::provider::SecretValues;
@@ -41,7 +41,7 @@ pub(super) fn values(
 
 /// Selects the PVCs that should own the Secret: those that survive deletion of the KvCluster, starting with
 /// one per shard.
-pub(super) fn claims(cluster: &Cluster, claims: &[Arc<PersistentVolumeClaim>]) -> Vec<OwnerReference> {
+pub(super) fn claims(cluster: &DesiredCluster, claims: &[Arc<PersistentVolumeClaim>]) -> Vec<OwnerReference> {
     let mut staying: Vec<_> = claims
         .iter()
         .filter(|claim| stays(claim))

@@ -12,7 +12,7 @@ impl KubernetesProvider {
     /// Removes a pod, provided that it has not changed since it was observed. A pod that never worked is
     /// deleted regardless of disruption budgets, because nothing depends on it.
     pub(super) async fn replace_pod(&self, node: &str, seen: Template) -> Result<bool, Error> {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let sets = self.stores.sets_of(&(cluster.namespace.clone(), cluster.name.clone()));
         let Some(pod) = hidden::shown(&self.stores, &cluster.namespace, node) else { return Ok(true) };
         let mut now = view::node(&cluster.name, &cluster.namespace, &pod, &sets);
@@ -53,10 +53,10 @@ impl KubernetesProvider {
     /// Deletes a node's PVC and then its pod. Kubernetes keeps the PVC until the pod has stopped, after which
     /// the StatefulSet recreates both.
     pub(super) async fn wipe_node(&self, node: &str) -> Result<(), Error> {
-        let (namespace, name) = (self.cluster().namespace.clone(), claims::name(node));
+        let (namespace, name) = (self.desired().namespace.clone(), claims::name(node));
         if let Some(claim) = self.stores.claims.get(&namespace, &name) {
             self.delete::<PersistentVolumeClaim>("PersistentVolumeClaim", &claim).await?;
-        } else if self.cluster().volume().is_some() {
+        } else if self.desired().volume().is_some() {
             // The watch misses PVCs that a user created without the cluster label.
             let mut claim = PersistentVolumeClaim::default();
             claim.metadata.name = Some(name);
@@ -74,7 +74,7 @@ impl KubernetesProvider {
         K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
         K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
     {
-        let api: Api<K> = Api::namespaced(self.client.clone(), &self.cluster().namespace);
+        let api: Api<K> = Api::namespaced(self.client.clone(), &self.desired().namespace);
         let (name, only) = (object.name_any(), Preconditions { uid: object.uid(), resource_version: None });
         match api.delete(&name, &DeleteParams { preconditions: Some(only), ..DeleteParams::default() }).await
         {

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use kube::ResourceExt;
 use kv_core::plan::Presence;
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::lock;
 use super::stores::Stores;
 use crate::provider::SightedNode;
@@ -31,7 +31,7 @@ impl Retired {
 
     /// Marks the nodes of deleted StatefulSets as deliberately stopping, and forgets StatefulSets that are
     /// completely gone.
-    pub(super) fn mark(&self, cluster: &Cluster, stores: &Stores, nodes: &mut [SightedNode]) {
+    pub(super) fn mark(&self, cluster: &DesiredCluster, stores: &Stores, nodes: &mut [SightedNode]) {
         let mut retired = lock(&self.0);
         if retired.is_empty() {
             return;

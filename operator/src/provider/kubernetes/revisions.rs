@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
 use super::apply::{ApplyError, failed};
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::stores::{Key, Stores};
 use super::view::REVISION;
 use super::{lock, names};
@@ -57,10 +57,10 @@ pub struct Revisions {
 impl Revisions {
     /// Marks nodes as current if their pods only need new labels and annotations, and returns those changes.
     /// A pod stays outdated until its revisions have been compared.
-    pub async fn settle(
+    pub(crate) async fn plan_relabelling(
         &self,
         client: &Client,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         stores: &Stores,
         nodes: &mut [SightedNode],
     ) -> Vec<Relabelling> {
@@ -107,7 +107,7 @@ impl Revisions {
     async fn compare<'a>(
         &self,
         client: &Client,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         pairs: impl Iterator<Item = &'a Pair> + Clone,
     ) {
         let unknown: Vec<Pair> = {
@@ -172,7 +172,7 @@ fn relabelled(old: &Value, new: &Value) -> Option<Value> {
 /// if the pod has changed since it was observed.
 pub(super) async fn write(
     client: &Client,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     change: &Relabelling,
 ) -> Result<bool, ApplyError> {
     let api: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace);

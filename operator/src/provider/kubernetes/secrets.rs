@@ -10,10 +10,11 @@ use kv_core::source::Source;
 use serde_json::{Value, json};
 
 use super::apply::{ApplyError, foreign};
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::stores::unfolded;
 use super::{explain, names};
-use crate::crd::PROXY_PASSWORD_KEY;
+use crate::api::PROXY_PASSWORD_KEY;
+pub use crate::compat::kubernetes::secrets::{control_password, ensure, login, values};
 use crate::provider::{Login, SecretValues};
 
 /// Key of the control password in its Secret.
@@ -94,9 +95,9 @@ pub struct Passwords {
 /// # Errors
 /// Fails if a Secret cannot be read or created.
 #[deprecated(since = "0.2.0", note = "KubernetesProvider now manages its cluster's Secrets")]
-pub async fn ensure(
+pub(crate) async fn ensure_passwords(
     client: &Client,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     sets: &[Arc<StatefulSet>],
     known: Option<&Passwords>,
 ) -> Result<Passwords, SecretError> {
@@ -122,7 +123,10 @@ pub async fn ensure(
 ///
 /// # Errors
 /// Fails if the Secret cannot be read or does not belong to the cluster.
-pub async fn control_password(client: &Client, cluster: &Cluster) -> Result<Option<String>, SecretError> {
+pub(crate) async fn read_control_password(
+    client: &Client,
+    cluster: &DesiredCluster,
+) -> Result<Option<String>, SecretError> {
     find(client, cluster, &names::control(&cluster.name), CONTROL_KEY).await
 }
 
@@ -131,16 +135,20 @@ pub async fn control_password(client: &Client, cluster: &Cluster) -> Result<Opti
 ///
 /// # Errors
 /// Fails if a Secret cannot be read, does not exist, or is missing a key.
-pub async fn login(client: &Client, cluster: &Cluster, source: &Source) -> Result<Login, SecretError> {
+pub(crate) async fn read_credentials(
+    client: &Client,
+    cluster: &DesiredCluster,
+    source: &Source,
+) -> Result<Login, SecretError> {
     let mut login = Login::default();
     if let Some(name) = &source.secret {
-        let secret = values(client, cluster, name).await?.unwrap_or_default();
+        let secret = read_values(client, cluster, name).await?.unwrap_or_default();
         let word = |key: &str| kv_tls::password(secret.get(key)?).ok().filter(|word| !word.is_empty());
         login.password = Some(word(PASSWORD_KEY).ok_or_else(|| SecretError::NoLogin(name.clone()))?);
         login.username = word(USERNAME_KEY);
     }
     if let Some(name) = source.tls.as_ref().and_then(|tls| tls.secret.as_ref()) {
-        let secret = values(client, cluster, name).await?.unwrap_or_default();
+        let secret = read_values(client, cluster, name).await?.unwrap_or_default();
         login = login.with_secret(&secret).ok_or_else(|| SecretError::NoCertificates(name.clone()))?;
     }
     Ok(login)
@@ -150,9 +158,9 @@ pub async fn login(client: &Client, cluster: &Cluster, source: &Source) -> Resul
 ///
 /// # Errors
 /// Fails if the Secret cannot be read.
-pub async fn values(
+pub(crate) async fn read_values(
     client: &Client,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     name: &str,
 ) -> Result<Option<SecretValues>, SecretError> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace);
@@ -165,7 +173,7 @@ pub(super) fn values_of(secret: Secret) -> SecretValues {
 }
 
 /// Builds the metadata for an operator-generated Secret.
-pub(super) fn metadata(cluster: &Cluster, name: &str) -> Value {
+pub(super) fn metadata(cluster: &DesiredCluster, name: &str) -> Value {
     json!({
         "name": name,
         "namespace": cluster.namespace,
@@ -178,7 +186,7 @@ pub(super) fn metadata(cluster: &Cluster, name: &str) -> Value {
 /// if none of `sets` mounts it.
 pub(super) async fn ensure_one(
     client: &Client,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     name: String,
     key: &'static str,
     sets: &[Arc<StatefulSet>],
@@ -214,7 +222,7 @@ pub(super) async fn ensure_one(
 
 async fn find(
     client: &Client,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     name: &str,
     key: &'static str,
 ) -> Result<Option<String>, SecretError> {
@@ -236,7 +244,7 @@ pub(super) fn password_in(secret: &Secret, name: &str, key: &'static str) -> Res
 
 /// Whether the Secret belongs to this cluster. A Secret that a user recreated has no owner and is recognized
 /// by its label.
-pub(super) fn is_ours(secret: &Secret, cluster: &Cluster) -> bool {
+pub(super) fn is_ours(secret: &Secret, cluster: &DesiredCluster) -> bool {
     let owners = secret.owner_references();
     owners.iter().any(|owner| owner.uid == cluster.uid)
         || (owners.is_empty() && secret.labels().get(names::CLUSTER) == Some(&cluster.name))
@@ -270,7 +278,7 @@ mod tests {
     use crate::provider::kubernetes::tests::shop;
     use crate::testing;
 
-    fn cluster() -> Cluster {
+    fn cluster() -> DesiredCluster {
         shop(testing::with_spec("{shards: 1}"))
     }
 

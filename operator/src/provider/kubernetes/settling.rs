@@ -12,11 +12,11 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_core::plan::Workload;
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::external::{balancers, is_balanced};
 use super::stores::Stores;
 use super::{lock, names};
-use crate::crd::ExternalType;
+use crate::api::ExternalType;
 
 /// Cache-only annotation for the time when a Service got its address. The space prevents collisions with real
 /// Kubernetes keys.
@@ -40,7 +40,7 @@ pub(super) fn keep_address_time(service: &mut Service) {
 
 /// Returns when clients can be expected to reach `pod` through `service`, or `None` if that time has passed.
 pub(super) fn settles_at(
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     service: Option<&Service>,
     pod: Option<&Pod>,
     now: Timestamp,
@@ -74,7 +74,7 @@ impl NewPods {
     /// balancers has an address, or for nodes that already have a volume.
     pub(super) fn held(
         &self,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         workloads: &[Workload],
         stores: &Stores,
         now: Timestamp,

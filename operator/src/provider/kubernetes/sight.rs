@@ -5,8 +5,8 @@ use std::time::Instant;
 use k8s_openapi::jiff::Timestamp;
 use kv_core::plan::Problem;
 
-use super::build::Cluster;
-use super::external::Exposure;
+use super::build::DesiredCluster;
+use super::external::ExternalAccess;
 use super::stores::Key;
 use super::{Error, KubernetesProvider, claims, lock, proxies, trouble, view, volumes};
 use crate::provider::Sighting;
@@ -14,16 +14,17 @@ use crate::provider::Sighting;
 impl KubernetesProvider {
     /// Returns the cluster's current state.
     pub(super) async fn look(&self) -> Result<Sighting, Error> {
-        let cluster = self.cluster();
-        let hidden = self.hidden.find(&self.client, &self.inheritance.of_nodes(&cluster), &self.stores).await;
+        let cluster = self.desired();
+        let hidden =
+            self.hidden.find_pods(&self.client, &self.inheritance.of_nodes(&cluster), &self.stores).await;
         let mut sighting = view::sighting(&self.stores, &cluster.namespace, &cluster.name, &hidden);
         self.retired.mark(&cluster, &self.stores, &mut sighting.nodes);
         let relabellings =
-            self.revisions.settle(&self.client, &cluster, &self.stores, &mut sighting.nodes).await;
+            self.revisions.plan_relabelling(&self.client, &cluster, &self.stores, &mut sighting.nodes).await;
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
-        sighting.votes = self.witness.votes(&self.client, &cluster, &self.stores.sets_of(&key)).await?;
+        sighting.votes = self.witness.load_votes(&self.client, &cluster, &self.stores.sets_of(&key)).await?;
         let mut found =
-            trouble::look(&cluster, &self.stores, &hidden, &self.inquiry.answers(), Timestamp::now());
+            trouble::diagnose(&cluster, &self.stores, &hidden, &self.inquiry.answers(), Timestamp::now());
         found.questions.extend(self.backup_question(Timestamp::now()));
         self.inquiry.want(found.questions, Instant::now());
         (sighting.problems, sighting.waits) = (found.problems, found.waits);
@@ -32,7 +33,7 @@ impl KubernetesProvider {
         sighting.problems.extend(self.evictions.problems());
         let claims = self.stores.claims_of(&key);
         sighting.problems.extend(volumes::problems(&cluster, &claims, Timestamp::now()));
-        if let Some(exposure) = Exposure::of(&cluster, &self.stores) {
+        if let Some(exposure) = ExternalAccess::of(&cluster, &self.stores) {
             exposure.add_to(&mut sighting, &hidden);
         }
         proxies::add_to(&mut sighting, &cluster, &self.stores, Timestamp::now());
@@ -55,7 +56,7 @@ impl KubernetesProvider {
     }
 
     /// Reports a problem if the spec has a preferred zone but the zones of Kubernetes nodes are unknown.
-    fn zones_unknown(&self, cluster: &Cluster) -> Option<Problem> {
+    fn zones_unknown(&self, cluster: &DesiredCluster) -> Option<Problem> {
         cluster.spec.failover.preferred.as_ref()?.zone.as_ref()?;
         let error = self.stores.machines.error()?;
         let message = format!(

@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 
 use super::build::Kind;
 use super::*;
-use crate::{crd, testing};
+use crate::{api, testing};
 
 mod admission;
 mod backup;
@@ -129,9 +129,9 @@ where
     known
 }
 
-/// Builds the provider's [`Cluster`] for a KvCluster in the namespace `market`.
-pub(super) fn shop(cluster: crd::KvCluster) -> Cluster {
-    Cluster {
+/// Builds the provider's [`DesiredCluster`] for a KvCluster in the namespace `market`.
+pub(super) fn shop(cluster: api::KvCluster) -> DesiredCluster {
+    DesiredCluster {
         name: "shop".into(),
         namespace: "market".into(),
         uid: "u".into(),
@@ -144,7 +144,7 @@ pub(super) fn shop(cluster: crd::KvCluster) -> Cluster {
 }
 
 pub(crate) fn provider(server: &Server, sets: &[Value], pods: &[Value]) -> KubernetesProvider {
-    let cluster = Cluster { uid: UID.into(), ..shop(testing::cluster("replicasPerShard: 1")) };
+    let cluster = DesiredCluster { uid: UID.into(), ..shop(testing::cluster("replicasPerShard: 1")) };
     let stores = Stores {
         pods: store::<Pod>(pods),
         sets: store::<StatefulSet>(sets),
@@ -158,7 +158,7 @@ pub(crate) fn provider(server: &Server, sets: &[Value], pods: &[Value]) -> Kuber
         machines: machines::Machines::default(),
     };
     let passwords = Passwords { control: "c".into(), auth: Some("a".into()), proxy: None };
-    KubernetesProvider::new(server.client.clone(), stores, Arc::default(), cluster, passwords)
+    KubernetesProvider::for_cluster(server.client.clone(), stores, Arc::default(), cluster, passwords)
 }
 
 pub(crate) const WORKLOADS: [Workload; 1] = [Workload { shard: 0, nodes: 2 }];
@@ -230,9 +230,9 @@ async fn an_object_that_is_refused_holds_up_no_other_and_is_left_alone_for_a_whi
 
     // A changed spec is written immediately.
     refuses.store(0, Ordering::Relaxed);
-    let mut fixed = (*provider.cluster()).clone();
+    let mut fixed = (*provider.desired()).clone();
     fixed.uid = "another".into();
-    provider.set_cluster(fixed);
+    provider.set_desired(fixed);
     let fixed = provider.apply(&WORKLOADS).await;
     assert!(fixed.failures.is_empty(), "{:?}", fixed.failures);
     assert_eq!(server.count(&Method::PATCH, "services/shop"), tried + 1);
@@ -318,7 +318,7 @@ async fn a_change_is_rolled_out_no_sooner_than_the_stateful_sets_know_of_it() {
     behind["metadata"]["generation"] = json!(3);
     for (set, pending) in [(set(), false), (behind, true)] {
         let provider = provider(&server, &[set], &[]);
-        assert_eq!(provider.is_pending(&provider.cluster()), pending);
+        assert_eq!(provider.is_pending(&provider.desired()), pending);
     }
 }
 

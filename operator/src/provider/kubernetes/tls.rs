@@ -11,10 +11,11 @@ use kube::{Client, ResourceExt};
 use serde_json::json;
 
 use super::apply::{ApplyError, failed, foreign};
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::certificate::Certificate;
 use super::{KubernetesProvider, WRITERS, lock, names, secrets};
-use crate::crd::IssuerRef;
+use crate::api::IssuerRef;
+pub use crate::compat::kubernetes::tls::state;
 use crate::provider::{SecretValues, TlsProvider};
 use crate::tls::{DamagedState, Order, State, state_secret};
 
@@ -57,7 +58,7 @@ pub enum TlsError {
 ///
 /// # Errors
 /// Fails if the Secret cannot be read or is corrupt.
-pub async fn state(client: &Client, cluster: &Cluster) -> Result<Option<State>, TlsError> {
+pub(crate) async fn load_state(client: &Client, cluster: &DesiredCluster) -> Result<Option<State>, TlsError> {
     let name = state_secret(&cluster.name);
     State::of_secret(own_values(client, cluster, &name).await?.as_ref())
         .map_err(|why| TlsError::Damaged(name, why))
@@ -65,7 +66,7 @@ pub async fn state(client: &Client, cluster: &Cluster) -> Result<Option<State>, 
 
 async fn own_values(
     client: &Client,
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     name: &str,
 ) -> Result<Option<SecretValues>, ApplyError> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace);
@@ -84,7 +85,7 @@ impl TlsProvider for KubernetesProvider {
     type TlsError = TlsError;
 
     fn hosts(&self) -> BTreeSet<String> {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let (name, namespace, domain) = (&cluster.name, &cluster.namespace, &*DOMAIN);
         let mut hosts = self.external_hosts();
         let nodes = names::hostname(name, namespace, "*");
@@ -98,7 +99,7 @@ impl TlsProvider for KubernetesProvider {
     }
 
     fn has_tls(&self) -> bool {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let sets = self.stores.sets_of(&(cluster.namespace.clone(), cluster.name.clone()));
         sets.iter().any(|set| secrets::uses(set, &cluster.uid, &state_secret(&cluster.name)))
     }
@@ -111,7 +112,7 @@ impl TlsProvider for KubernetesProvider {
     }
 
     async fn own_secret(&self, name: &str) -> Result<Option<SecretValues>, TlsError> {
-        Ok(own_values(&self.client, &self.cluster(), name).await?)
+        Ok(own_values(&self.client, &self.desired(), name).await?)
     }
 
     async fn write_secret(
@@ -120,7 +121,7 @@ impl TlsProvider for KubernetesProvider {
         values: &SecretValues,
         before: Option<&SecretValues>,
     ) -> Result<bool, TlsError> {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &cluster.namespace);
         let params = PostParams { field_manager: Some(names::MANAGER.into()), ..PostParams::default() };
         let data = Some(values.iter().map(|(key, value)| (key.clone(), ByteString(value.clone()))).collect());
@@ -147,7 +148,7 @@ impl TlsProvider for KubernetesProvider {
     }
 
     async fn hurry(&self, node: &str) {
-        let api: Api<Pod> = Api::namespaced(self.client.clone(), &self.cluster().namespace);
+        let api: Api<Pod> = Api::namespaced(self.client.clone(), &self.desired().namespace);
         let patch = json!({ "metadata": { "annotations": { REFRESHED: Timestamp::now().to_string() } } });
         let _turn = WRITERS.acquire().await;
         match api.patch_metadata(node, &PatchParams::default(), &Patch::Merge(patch)).await {
@@ -159,7 +160,7 @@ impl TlsProvider for KubernetesProvider {
     }
 
     async fn order(&self, issuer: &IssuerRef, order: &Order) -> Result<(), TlsError> {
-        let cluster = self.cluster();
+        let cluster = self.desired();
         let certificate = Certificate::of(&self.client, &cluster).await?;
         if let Some(object) = certificate.due(issuer, order).await?
             && self.stands(&cluster).await?
@@ -171,6 +172,6 @@ impl TlsProvider for KubernetesProvider {
     }
 
     async fn withdraw_order(&self) -> Result<(), TlsError> {
-        Ok(Certificate::of(&self.client, &self.cluster()).await?.withdraw().await?)
+        Ok(Certificate::of(&self.client, &self.desired()).await?.withdraw().await?)
     }
 }

@@ -13,9 +13,10 @@ use kv_core::plan::{Problem, Workload};
 use serde_json::json;
 
 use super::apply::Change;
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::names;
-use crate::crd::{Metadata, Volume, bytes, quantity};
+use crate::api::{Metadata, Volume, bytes, quantity};
+pub use crate::compat::kubernetes::volumes::smallest;
 
 /// How long a file system resize may be pending before that is reported. Most are resized online within a
 /// minute.
@@ -43,7 +44,7 @@ fn capacity(claim: &PersistentVolumeClaim) -> Option<&str> {
 /// Returns the changes to a cluster's PVCs. Only the PVCs of desired nodes are resized, not those of removed
 /// nodes or those that users created.
 pub(super) fn changes<'a>(
-    cluster: &'a Cluster,
+    cluster: &'a DesiredCluster,
     workloads: &'a [Workload],
     claims: &'a [Arc<PersistentVolumeClaim>],
 ) -> impl Iterator<Item = Change> + 'a {
@@ -129,7 +130,7 @@ fn is_refused(claim: &PersistentVolumeClaim) -> bool {
 
 /// Reports volumes that cannot be provisioned or do not reach the size in the spec.
 pub(super) fn problems(
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     claims: &[Arc<PersistentVolumeClaim>],
     now: Timestamp,
 ) -> Vec<Problem> {
@@ -181,7 +182,10 @@ fn trouble(claim: &PersistentVolumeClaim, size: &str, now: Timestamp) -> Option<
 /// Returns the size of the smallest volume among the desired nodes, which is the minimum that the spec may
 /// request.
 #[must_use]
-pub fn smallest(cluster: &Cluster, claims: &[Arc<PersistentVolumeClaim>]) -> Option<String> {
+pub(crate) fn smallest_size(
+    cluster: &DesiredCluster,
+    claims: &[Arc<PersistentVolumeClaim>],
+) -> Option<String> {
     let is_wanted = |claim: &&Arc<PersistentVolumeClaim>| {
         let node = names::node_of_claim(&cluster.name, &claim.name_any());
         node.is_some_and(|(shard, ordinal)| {
@@ -196,7 +200,7 @@ pub fn smallest(cluster: &Cluster, claims: &[Arc<PersistentVolumeClaim>]) -> Opt
 /// Returns each node's volume size in bytes, keyed by node name. This is the spec's size, or less while
 /// expansion is pending.
 pub(super) fn sizes(
-    cluster: &Cluster,
+    cluster: &DesiredCluster,
     nodes: impl Iterator<Item = String>,
     claims: &[Arc<PersistentVolumeClaim>],
 ) -> BTreeMap<String, u64> {
@@ -222,7 +226,7 @@ mod tests {
 
     const WORKLOADS: [Workload; 1] = [Workload { shard: 0, nodes: 2 }];
 
-    fn cluster(size: &str) -> Cluster {
+    fn cluster(size: &str) -> DesiredCluster {
         shop(testing::cluster(&format!("storage: {{volume: {{size: {size}}}}}")))
     }
 
@@ -315,7 +319,7 @@ mod tests {
         let claims =
             [("data-shop-0-0", "20Gi"), ("data-shop-0-1", "3000Mi"), ("data-shop-0-2", "1Gi"), ("mine", "1")];
         let claims = claims.map(|(name, has)| claim(name, "20Gi", Some(has), None));
-        assert_eq!(smallest(&cluster("20Gi"), &claims).as_deref(), Some("3000Mi"));
-        assert_eq!(smallest(&cluster("20Gi"), &claims[3..]), None);
+        assert_eq!(smallest_size(&cluster("20Gi"), &claims).as_deref(), Some("3000Mi"));
+        assert_eq!(smallest_size(&cluster("20Gi"), &claims[3..]), None);
     }
 }

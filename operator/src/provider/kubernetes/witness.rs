@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::sync::Mutex;
 
 use super::apply::Change;
-use super::build::{Built, Cluster, Kind};
+use super::build::{Built, DesiredCluster, Kind};
 use super::lease::Held;
 use super::{apply, names};
 
@@ -80,10 +80,10 @@ impl Witness {
     ///
     /// # Errors
     /// Fails if the votes cannot be read.
-    pub async fn votes(
+    pub(crate) async fn load_votes(
         &self,
         client: &Client,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         sets: &[Arc<StatefulSet>],
     ) -> Result<BTreeMap<u16, Vote>, WitnessError> {
         let mut votes = self.votes.lock().await;
@@ -110,7 +110,7 @@ impl Witness {
 
     /// Adds the shard's vote to a change that creates a StatefulSet, in case the StatefulSet that stored it
     /// was deleted.
-    pub async fn endow(&self, cluster: &Cluster, change: &Change) -> Change {
+    pub(crate) async fn with_vote(&self, cluster: &DesiredCluster, change: &Change) -> Change {
         let mut change = change.clone();
         if let Change::Apply { built, field: None } = &mut change
             && let Some(shard) = shard_of(cluster, built)
@@ -127,10 +127,10 @@ impl Witness {
     /// # Errors
     /// Fails if the vote cannot be stored, or if another operator has voted in this or a later epoch or has
     /// become the leader.
-    pub async fn vote(
+    pub(crate) async fn store_vote(
         &self,
         client: &Client,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         shard: u16,
         vote: Vote,
     ) -> Result<(), WitnessError> {
@@ -144,7 +144,7 @@ impl Witness {
     async fn keep(
         &self,
         client: &Client,
-        cluster: &Cluster,
+        cluster: &DesiredCluster,
         shard: u16,
         vote: Vote,
     ) -> Result<(), WitnessError> {
@@ -181,7 +181,7 @@ impl Witness {
     }
 }
 
-fn shard_of(cluster: &Cluster, built: &Built) -> Option<u16> {
+fn shard_of(cluster: &DesiredCluster, built: &Built) -> Option<u16> {
     (built.kind == Kind::StatefulSet).then(|| names::shard_of_set(&cluster.name, &built.name))?
 }
 

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 
 use crate::object::{ObjectMeta, Time};
 use jiff::Timestamp;
-use kv_core::spec::ClusterSpec;
+use kv_core::spec::PlannerSpec;
 
 use super::files::{create_dir, random_hex, read, write};
 use super::layout::{Layout, LayoutError};
-use crate::crd::{self, InvalidField, KvCluster, ReadError, Restore};
+use crate::api::{self, InvalidField, KvCluster, ReadError, Restore};
+pub use crate::compat::admit::{admit, load, parse, restore};
 use crate::quote::quoted_path;
 use crate::restore::{Record, Stage, under_way};
 use crate::wish::annotation;
@@ -33,7 +34,7 @@ pub enum AdmitError {
         source: Box<ReadError>,
     },
     /// The spec is not valid.
-    #[error("{place}: {}", crd::describe(.fields))]
+    #[error("{place}: {}", api::describe(.fields))]
     Invalid {
         /// Name of the file.
         place: String,
@@ -63,45 +64,40 @@ pub enum AdmitError {
 ///
 /// # Errors
 /// Fails if the KvCluster is unreadable or invalid.
-pub fn load(layout: &Layout) -> Result<Option<(KvCluster, ClusterSpec)>, AdmitError> {
+pub(crate) fn load_cluster(layout: &Layout) -> Result<Option<(KvCluster, PlannerSpec)>, AdmitError> {
     let path = layout.cluster();
     let Some(text) = read(&path)? else { return Ok(None) };
-    parse(&text, &path.display().to_string()).map(Some)
+    parse_manifest(&text, &path.display().to_string()).map(Some)
 }
 
 /// Parses and validates a KvCluster.
 ///
 /// # Errors
 /// Fails if the KvCluster is malformed or invalid.
-pub fn parse(text: &str, place: &str) -> Result<(KvCluster, ClusterSpec), AdmitError> {
-    let cluster = crd::read(text)
+pub(crate) fn parse_manifest(text: &str, place: &str) -> Result<(KvCluster, PlannerSpec), AdmitError> {
+    let cluster = api::read(text)
         .map_err(|error| AdmitError::Unreadable { place: place.to_owned(), source: Box::new(error) })?;
-    let spec = cluster.to_core().map_err(|fields| AdmitError::Invalid { place: place.to_owned(), fields })?;
+    let spec =
+        cluster.validate().map_err(|fields| AdmitError::Invalid { place: place.to_owned(), fields })?;
     Ok((cluster, spec))
 }
 
 /// Stores a KvCluster and any Secrets in the same manifest. Like an API server, it adds a UID, a creation
 /// timestamp, and a generation that increases with each spec change.
 ///
-/// # Errors
-/// Fails if the KvCluster is invalid or the directory is not writable.
-pub fn admit(layout: &Layout, text: &str, place: &str) -> Result<(KvCluster, ClusterSpec), AdmitError> {
-    admit_over(layout, text, place, None)
-}
-
-/// Like [`admit`], but rejects the manifest if the stored KvCluster has changed since `generation`.
-pub(crate) fn admit_over(
+/// Rejects the manifest if the stored KvCluster has changed since `generation`.
+pub(crate) fn admit_manifest(
     layout: &Layout,
     text: &str,
     place: &str,
     generation: Option<i64>,
-) -> Result<(KvCluster, ClusterSpec), AdmitError> {
-    let (mut cluster, spec) = parse(text, place)?;
-    let secrets = crd::secrets(text)
+) -> Result<(KvCluster, PlannerSpec), AdmitError> {
+    let (mut cluster, spec) = parse_manifest(text, place)?;
+    let secrets = api::secrets(text)
         .map_err(|error| AdmitError::Unreadable { place: place.to_owned(), source: Box::new(error) })?;
     create_dir(layout.dir())?;
     let _alone = layout.edit()?;
-    let old = load(layout)?.map(|(old, _)| old);
+    let old = load_cluster(layout)?.map(|(old, _)| old);
     let invalid = |fields| AdmitError::Invalid { place: place.to_owned(), fields };
     let mut fields = old.as_ref().map(|old| forbidden_changes(old, &cluster)).unwrap_or_default();
     fields.extend(too_many(&spec));
@@ -161,7 +157,7 @@ fn keep_ours(old: &KvCluster, meta: &mut ObjectMeta) {
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn restore(layout: &Layout, cluster: &KvCluster) -> Result<bool, AdmitError> {
+pub(crate) fn restore_manifest(layout: &Layout, cluster: &KvCluster) -> Result<bool, AdmitError> {
     let _alone = layout.edit()?;
     let gone = !layout.cluster().exists();
     if gone {
@@ -194,7 +190,7 @@ pub fn annotate(
     change: impl FnOnce(&ObjectMeta) -> Option<Option<String>>,
 ) -> Result<(), AdmitError> {
     let _alone = layout.edit()?;
-    let Some((mut cluster, _)) = load(layout)? else { return Ok(()) };
+    let Some((mut cluster, _)) = load_cluster(layout)? else { return Ok(()) };
     let Some(value) = change(&cluster.metadata) else { return Ok(()) };
     let mut annotations = cluster.metadata.annotations.take().unwrap_or_default();
     match value {
@@ -212,7 +208,7 @@ pub fn now() -> Timestamp {
     Timestamp::from_second(now.as_second()).unwrap_or(now)
 }
 
-fn too_many(spec: &ClusterSpec) -> Option<InvalidField> {
+fn too_many(spec: &PlannerSpec) -> Option<InvalidField> {
     let nodes = u32::from(spec.shards) * u32::from(spec.nodes_per_shard());
     let reason = || {
         format!(
@@ -252,27 +248,27 @@ fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
             None => "cannot be added after creation; create a new cluster in another --dir".into(),
         },
     );
-    let size = |cluster: &KvCluster| cluster.volume().and_then(|volume| crd::quantity(&volume.size));
+    let size = |cluster: &KvCluster| cluster.volume().and_then(|volume| api::quantity(&volume.size));
     require(size(new) >= size(old), "spec.storage.volume.size", "may only grow".into());
     fields.extend(
         restore_refusal(old, new)
             .map(|why| InvalidField { field: "spec.restore".into(), reason: why.into() }),
     );
-    fields.extend(crd::active_active_refusals(&old.spec, &new.spec));
+    fields.extend(api::active_active_refusals(&old.spec, &new.spec));
     fields
 }
 
 /// Returns the reason if this change to `spec.restore` is not allowed.
 fn restore_refusal(old: &KvCluster, new: &KvCluster) -> Option<&'static str> {
-    let (was, record) = (old.spec.added::<Restore>(), Record::of(old));
+    let (was, record) = (&old.spec.restore, Record::of(old));
     let stage = record.as_ref().map(|record| record.stage);
-    match (&was, new.spec.added::<Restore>()) {
-        (None, Some(_)) => Some(crd::NOT_ADDED),
-        (Some(was), Some(is)) if stage == Some(Stage::Finished) && *was != is => Some(crd::NOT_CHANGED),
+    match (was, &new.spec.restore) {
+        (None, Some(_)) => Some(api::NOT_ADDED),
+        (Some(was), Some(is)) if stage == Some(Stage::Finished) && was != is => Some(api::NOT_CHANGED),
         (Some(was), Some(is)) if stage == Some(Stage::Loaded) && was.id() != is.id() => {
-            Some(crd::NOT_CHANGED)
+            Some(api::NOT_CHANGED)
         }
-        (Some(_), None) if under_way(was.as_ref(), record.as_ref()).is_some() => Some(crd::NOT_REMOVED),
+        (Some(_), None) if under_way(was.as_ref(), record.as_ref()).is_some() => Some(api::NOT_REMOVED),
         _ => None,
     }
 }
@@ -280,6 +276,10 @@ fn restore_refusal(old: &KvCluster, new: &KvCluster) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn apply(layout: &Layout, text: &str, place: &str) -> Result<(KvCluster, PlannerSpec), AdmitError> {
+        admit_manifest(layout, text, place, None)
+    }
 
     fn text(name: &str, spec: &str) -> String {
         format!(
@@ -291,34 +291,34 @@ mod tests {
     fn a_change_that_was_made_from_an_old_generation_undoes_no_later_one() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path());
-        admit(&layout, &text("a", "{shards: 2}"), "f").unwrap();
-        let (later, _) = admit_over(&layout, &text("a", "{shards: 3}"), "f", Some(1)).unwrap();
-        let error =
-            admit_over(&layout, &text("a", "{shards: 2, replicasPerShard: 2}"), "f", Some(1)).unwrap_err();
+        apply(&layout, &text("a", "{shards: 2}"), "f").unwrap();
+        let (later, _) = admit_manifest(&layout, &text("a", "{shards: 3}"), "f", Some(1)).unwrap();
+        let error = admit_manifest(&layout, &text("a", "{shards: 2, replicasPerShard: 2}"), "f", Some(1))
+            .unwrap_err();
         assert!(error.to_string().contains("modified in the meantime"), "{error}");
-        assert_eq!(load(&layout).unwrap().unwrap().0, later);
+        assert_eq!(load_cluster(&layout).unwrap().unwrap().0, later);
     }
 
     #[test]
     fn a_changed_spec_is_a_new_generation_of_the_same_object() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path());
-        assert!(load(&layout).unwrap().is_none());
-        let (first, _) = admit(&layout, &text("a", "{shards: 2}"), "f").unwrap();
+        assert!(load_cluster(&layout).unwrap().is_none());
+        let (first, _) = apply(&layout, &text("a", "{shards: 2}"), "f").unwrap();
         assert_eq!(first.metadata.generation, Some(1));
-        let (same, _) = admit(&layout, &text("a", "{shards: 2}"), "f").unwrap();
+        let (same, _) = apply(&layout, &text("a", "{shards: 2}"), "f").unwrap();
         assert_eq!(same, first);
-        let (second, _) = admit(&layout, &text("a", "{shards: 2, replicasPerShard: 2}"), "f").unwrap();
+        let (second, _) = apply(&layout, &text("a", "{shards: 2, replicasPerShard: 2}"), "f").unwrap();
         assert_eq!(second.metadata.generation, Some(2));
         assert_eq!(second.metadata.uid, first.metadata.uid);
-        assert_eq!(load(&layout).unwrap().unwrap().0, second);
+        assert_eq!(load_cluster(&layout).unwrap().unwrap().0, second);
     }
 
     #[test]
     fn what_is_refused_leaves_the_cluster_alone() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path());
-        let (first, _) = admit(&layout, &text("a", "{shards: 2}"), "f").unwrap();
+        let (first, _) = apply(&layout, &text("a", "{shards: 2}"), "f").unwrap();
         for (name, spec, field) in [
             ("b", "{shards: 2}", "metadata.name"),
             ("a", "{shards: 0}", "spec.shards"),
@@ -327,10 +327,10 @@ mod tests {
             ("a", "{shards: 2, config: {nonsense: 1}}", "spec.config.nonsense"),
             ("a", "{shards: 2, replica: 1}", "spec.replica"),
         ] {
-            let error = admit(&layout, &text(name, spec), "f").unwrap_err().to_string();
+            let error = apply(&layout, &text(name, spec), "f").unwrap_err().to_string();
             assert!(error.starts_with("f: ") && error.contains(field), "{error}");
         }
-        assert_eq!(load(&layout).unwrap().unwrap().0, first);
+        assert_eq!(load_cluster(&layout).unwrap().unwrap().0, first);
     }
 
     #[test]
@@ -338,7 +338,7 @@ mod tests {
         const ROUNDS: u16 = 50;
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path());
-        admit(&layout, &text("a", "{shards: 2}"), "f").unwrap();
+        apply(&layout, &text("a", "{shards: 2}"), "f").unwrap();
         std::thread::scope(|scope| {
             for shard in 0..2 {
                 let layout = &layout;
@@ -350,10 +350,10 @@ mod tests {
             }
             for round in 0..ROUNDS {
                 let spec = format!("{{shards: 2, replicasPerShard: {}}}", round % 3);
-                admit(&layout, &text("a", &spec), "f").unwrap();
+                apply(&layout, &text("a", &spec), "f").unwrap();
             }
         });
-        let (cluster, spec) = load(&layout).unwrap().unwrap();
+        let (cluster, spec) = load_cluster(&layout).unwrap().unwrap();
         let last = (ROUNDS - 1).to_string();
         assert_eq!(crate::wish::wishes(&cluster.metadata), [(0, last.clone()), (1, last)].into());
         assert_eq!(spec.replicas_per_shard, (ROUNDS - 1) % 3);
@@ -368,13 +368,13 @@ mod tests {
             let restore =
                 whose.map(|name| format!("restore: {{store: {{url: 'file:///b'}}, cluster: {name}}}"));
             let outcome =
-                admit(&layout, &text("a", &format!("{{shards: 1, {}}}", restore.unwrap_or_default())), "f");
+                apply(&layout, &text("a", &format!("{{shards: 1, {}}}", restore.unwrap_or_default())), "f");
             outcome.map(|(cluster, _)| cluster).map_err(|error| error.to_string())
         };
-        admit(Some("wrong")).unwrap();
-        assert!(admit(None).unwrap_err().ends_with(crd::NOT_REMOVED));
-        let cluster = admit(Some("right")).unwrap();
-        let (uid, restore) = (cluster.metadata.uid.unwrap(), cluster.spec.added().unwrap());
+        apply(Some("wrong")).unwrap();
+        assert!(apply(None).unwrap_err().ends_with(api::NOT_REMOVED));
+        let cluster = apply(Some("right")).unwrap();
+        let (uid, restore) = (cluster.metadata.uid.unwrap(), cluster.spec.restore.unwrap());
         let record = Record {
             uid,
             stage: Stage::Finished,
@@ -384,9 +384,9 @@ mod tests {
             groups: kv_core::key_groups::KeyGroups::default(),
         };
         annotate(&layout, crate::restore::ANNOTATION, |_| Some(Some(record.text()))).unwrap();
-        assert!(admit(Some("other")).unwrap_err().ends_with(crd::NOT_CHANGED));
-        admit(None).unwrap();
-        assert!(admit(Some("right")).unwrap_err().ends_with(crd::NOT_ADDED));
+        assert!(apply(Some("other")).unwrap_err().ends_with(api::NOT_CHANGED));
+        apply(None).unwrap();
+        assert!(apply(Some("right")).unwrap_err().ends_with(api::NOT_ADDED));
     }
 
     #[test]
@@ -394,11 +394,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path());
         let admit = |size: &str| {
-            admit(&layout, &text("a", &format!("{{shards: 2, storage: {{volume: {{size: {size}}}}}}}")), "f")
+            apply(&layout, &text("a", &format!("{{shards: 2, storage: {{volume: {{size: {size}}}}}}}")), "f")
         };
-        assert!(admit("1Gi").is_ok());
-        assert!(admit("1500Mi").is_ok());
-        let error = admit("1Gi").unwrap_err().to_string();
+        assert!(apply("1Gi").is_ok());
+        assert!(apply("1500Mi").is_ok());
+        let error = apply("1Gi").unwrap_err().to_string();
         assert!(error.contains("spec.storage.volume.size: may only grow"), "{error}");
     }
 }

@@ -10,7 +10,7 @@ use kv_core::plan::Presence;
 
 use super::files::{create_dir, remove};
 use super::keeper::{Files, Program, StartError, State, seeds};
-use super::launch::Launch;
+use super::launch::LaunchConfig;
 use super::layout::{Layout, LayoutError};
 use super::ports::{BACKUP_OFFSET, check_free};
 use super::process::Record;
@@ -100,7 +100,7 @@ pub(super) struct BackupProgram {
 }
 
 impl BackupProgram {
-    fn settings(&self, work: &BackupWork, launch: &Launch, nodes: Vec<String>) -> Settings {
+    fn settings(&self, work: &BackupWork, launch: &LaunchConfig, nodes: Vec<String>) -> Settings {
         let (ip, port) = address(self.base_port);
         work.settings(BackupPlace {
             uid: ClusterUid(launch.uid.clone()),
@@ -136,20 +136,20 @@ impl Program for BackupProgram {
 
     /// Returns a digest of the settings, followed by a space and the restore ID if there is one. The node
     /// list is excluded because `kv-backup` discovers nodes automatically.
-    fn template(&self, launch: &Launch) -> Option<String> {
-        let work = Archiving::of(&launch.config).work?;
-        let parts = (self.settings(&work, launch, Vec::new()), &launch.restarted);
+    fn template(&self, launch: &LaunchConfig) -> Option<String> {
+        let work = launch.archiving.work.as_ref()?;
+        let parts = (self.settings(work, launch, Vec::new()), &launch.restarted);
         let digest = digest(&serde_json::to_vec(&parts).unwrap_or_default());
         Some(work.restore_id().map_or_else(|| digest.clone(), |id| format!("{digest} {id}")))
     }
 
-    fn prepare(&self, launch: &Launch) -> Result<Option<String>, StartError> {
-        let Some(work) = Archiving::of(&launch.config).work else { return Ok(None) };
+    fn prepare(&self, launch: &LaunchConfig) -> Result<Option<String>, StartError> {
+        let Some(work) = launch.archiving.work.as_ref() else { return Ok(None) };
         if let Some(name) = work.secrets().find(|name| !self.layout.secret(name, "").is_dir()) {
             return Err(StartError::NoSecret { name: name.to_owned(), folder: self.layout.secret(name, "") });
         }
         check_free(&[self.port()])?;
-        let settings = self.settings(&work, launch, seeds(&self.layout, &self.cluster)?);
+        let settings = self.settings(work, launch, seeds(&self.layout, &self.cluster)?);
         create_dir(&settings.scratch)?;
         let text = serde_json::to_string_pretty(&settings);
         Ok(Some(
@@ -157,7 +157,7 @@ impl Program for BackupProgram {
         ))
     }
 
-    fn may_replace(&self, _: &Launch) -> bool {
+    fn may_replace(&self, _: &LaunchConfig) -> bool {
         true
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, interval, sleep};
 
 use super::backoff::Backoff;
 use super::files::{create_dir, read_json, write, write_json};
-use super::launch::Launch;
+use super::launch::LaunchConfig;
 use super::layout::{Layout, LayoutError};
 use super::ports::{PortError, Ports};
 use super::process::{Process, Record, turn_log};
@@ -58,13 +58,13 @@ pub(super) trait Program: Send + Sync + 'static {
     fn files(&self) -> Files;
 
     /// Returns a fingerprint of the desired startup settings, or `None` if the program should not run.
-    fn template(&self, launch: &Launch) -> Option<String>;
+    fn template(&self, launch: &LaunchConfig) -> Option<String>;
 
     /// Prepares for startup and returns the configuration, or `None` if the program should not run.
-    fn prepare(&self, launch: &Launch) -> Result<Option<String>, StartError>;
+    fn prepare(&self, launch: &LaunchConfig) -> Result<Option<String>, StartError>;
 
     /// Whether an outdated process may be stopped now.
-    fn may_replace(&self, launch: &Launch) -> bool;
+    fn may_replace(&self, launch: &LaunchConfig) -> bool;
 }
 
 /// The files of a program.
@@ -106,7 +106,7 @@ pub(super) fn seeds(layout: &Layout, cluster: &str) -> Result<Vec<String>, Layou
 }
 
 /// Looks for a binary next to the current executable, next to the node binary, and on PATH.
-fn find(file: &str, launch: &Launch) -> Option<PathBuf> {
+fn find(file: &str, launch: &LaunchConfig) -> Option<PathBuf> {
     let beside = std::env::current_exe().into_iter().chain([launch.program.clone()]);
     let folders = std::env::var_os("PATH").unwrap_or_default();
     let on_path = std::env::split_paths(&folders).map(|folder| folder.join(file));
@@ -133,7 +133,7 @@ impl Keeper {
     /// Starts the task. It notifies `wake` when the state of the process has changed.
     pub fn start(
         program: impl Program,
-        launch: watch::Receiver<Launch>,
+        launch: watch::Receiver<LaunchConfig>,
         wake: &Arc<Notify>,
         incidents: &UnboundedSender<Incident>,
     ) -> Self {
@@ -160,7 +160,7 @@ impl Keeper {
 
 struct Work<P> {
     program: P,
-    launch: watch::Receiver<Launch>,
+    launch: watch::Receiver<LaunchConfig>,
     order: watch::Receiver<Order>,
     state: watch::Sender<State>,
     wake: Arc<Notify>,
@@ -260,14 +260,14 @@ impl<P: Program> Work<P> {
 }
 
 /// Waits until the desired template differs from `from`.
-async fn outdated(program: &impl Program, launch: &mut watch::Receiver<Launch>, from: Option<&str>) {
+async fn outdated(program: &impl Program, launch: &mut watch::Receiver<LaunchConfig>, from: Option<&str>) {
     if launch.wait_for(|launch| program.template(launch).as_deref() != from).await.is_err() {
         std::future::pending().await
     }
 }
 
 /// Waits until the program is outdated, and may be stopped.
-async fn replaceable(program: &impl Program, launch: &mut watch::Receiver<Launch>, from: Option<&str>) {
+async fn replaceable(program: &impl Program, launch: &mut watch::Receiver<LaunchConfig>, from: Option<&str>) {
     const LOOK_AGAIN: Duration = Duration::from_secs(1);
     loop {
         outdated(program, launch, from).await;

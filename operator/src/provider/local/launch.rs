@@ -9,14 +9,15 @@ use kv_core::directive::is_fixed;
 
 use super::layout::Layout;
 use super::ports::Ports;
+pub use crate::compat::launch::Launch;
+use crate::lifecycle::Lifecycle;
+pub use crate::lifecycle::RESTARTED;
+use crate::provider::backup::Archiving;
 use crate::provider::proxy::ProxySettings;
-
-/// Annotation on a KvCluster: when a user last asked for a restart of all nodes.
-pub const RESTARTED: &str = "kvcluster.io/restarted";
 
 /// The settings that all nodes of a cluster are started with.
 #[derive(Clone, Debug)]
-pub struct Launch {
+pub(crate) struct LaunchConfig {
     /// Path to the node binary.
     pub program: PathBuf,
     /// The cluster's UID.
@@ -37,6 +38,10 @@ pub struct Launch {
     pub restarted: Option<String>,
     /// The proxy settings, or `None` if the cluster has no proxy.
     pub proxy: Option<ProxySettings>,
+    /// Whether and when the cluster may be changed.
+    pub lifecycle: Lifecycle,
+    /// Backup, restore and site settings.
+    pub archiving: Archiving,
 }
 
 /// The `kv-node` binary could not be found.
@@ -57,7 +62,7 @@ pub fn find_program(given: Option<&Path>) -> Result<PathBuf, NoNodeBinary> {
     found.map(|path| std::path::absolute(&path).unwrap_or(path)).ok_or(NoNodeBinary(path))
 }
 
-impl Launch {
+impl LaunchConfig {
     /// Builds a node's command-line arguments.
     #[must_use]
     pub fn arguments(&self, layout: &Layout, name: &str, shard: u16, ports: Ports) -> Vec<String> {

@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use super::files::{
     create_dir, is_temporary, random_hex, read, read_json, to_json, write, write_json, write_with,
 };
-use crate::crd::{KvClusterStatus, Receipt};
+use crate::api::{KvClusterStatus, Receipt};
 use crate::quote::quoted_path;
 
 /// Why a file in the cluster directory cannot be used.

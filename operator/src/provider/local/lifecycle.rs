@@ -6,11 +6,11 @@ use jiff::Timestamp;
 use kv_core::plan::Presence;
 
 use super::files::{read_json, remove, write, write_json};
-use super::launch::Launch;
+use super::launch::LaunchConfig;
 use super::layout::{Layout, LayoutError};
 use super::supervisor::Order;
 use super::{Inner, LocalError, LocalProvider};
-use crate::crd::{KvCluster, KvClusterSpec, WantedState};
+use crate::api::{KvCluster, KvClusterSpec, WantedState};
 use crate::lifecycle::Lifecycle;
 
 /// Returns the effective KvCluster. A paused cluster keeps its pre-pause spec, which is saved in the
@@ -22,7 +22,7 @@ pub(crate) fn in_force(
     before: &KvClusterSpec,
 ) -> Result<KvCluster, LayoutError> {
     let file = layout.spec_before_pause();
-    if cluster.spec.state() != WantedState::Paused {
+    if cluster.spec.state != WantedState::Paused {
         remove(&file)?;
         return Ok(cluster.clone());
     }
@@ -39,23 +39,23 @@ pub(crate) fn started(record: &Path) -> Option<Timestamp> {
 }
 
 /// Whether a user has requested a restart of this node.
-pub(super) fn is_restart_due(layout: &Layout, launch: &Launch, node: &str) -> bool {
-    let restarts = Lifecycle::of(&launch.config).restarts;
+pub(super) fn is_restart_due(layout: &Layout, launch: &LaunchConfig, node: &str) -> bool {
+    let restarts = &launch.lifecycle.restarts;
     restarts.due(Some(node), || started(&layout.process(node)), Timestamp::now()).is_some()
 }
 
 /// Whether an outdated proxy may be stopped now.
-pub(super) fn may_replace_proxy(layout: &Layout, launch: &Launch) -> bool {
-    let (Lifecycle { state, updates, restarts, .. }, now) = (Lifecycle::of(&launch.config), Timestamp::now());
+pub(super) fn may_replace_proxy(layout: &Layout, launch: &LaunchConfig) -> bool {
+    let (Lifecycle { state, updates, restarts, .. }, now) = (&launch.lifecycle, Timestamp::now());
     let is_asked = || restarts.due(None, || started(&layout.proxy_process()), now).is_some();
-    state == WantedState::Running && (launch.proxy.is_none() || !updates.at(now).is_closed() || is_asked())
+    *state == WantedState::Running && (launch.proxy.is_none() || !updates.at(now).is_closed() || is_asked())
 }
 
 impl LocalProvider {
     /// Stops a hibernating cluster's proxy and nodes once the engine allows it. Returns true if the processes
     /// should instead be reconciled with the workloads.
     pub(super) async fn follow_state(&self) -> Result<bool, LocalError> {
-        let state = Lifecycle::of(&self.launch.borrow().config).state;
+        let state = self.launch.borrow().lifecycle.state;
         if state == WantedState::Hibernated && self.inner().stops_nodes {
             self.stop_programs().await;
             if !self.layout.hibernated().exists() {

@@ -36,7 +36,7 @@ mod unsupervised;
 use super::{
     Annotations, Applied, Login, MemoryLimits, Provider, SecretValues, SightedBackup, SightedNode, Sighting,
 };
-use crate::crd::KvCluster;
+use crate::api::KvCluster;
 use crate::force;
 use crate::quote::quoted_path;
 use crate::wish::{annotation, wishes};
@@ -44,7 +44,7 @@ use backup::BackupProgram;
 pub use error::LocalError;
 use files::read_json;
 use keeper::Keeper;
-use launch::Launch;
+use launch::LaunchConfig;
 use layout::{Layout, LayoutError, Seat, Settings};
 use object::Object;
 use ports::{Ports, ProxyPorts};
@@ -96,7 +96,7 @@ struct Inner {
 pub struct LocalProvider {
     name: String,
     layout: Layout,
-    launch: watch::Sender<Launch>,
+    launch: watch::Sender<LaunchConfig>,
     /// Whether the directory of a removed node is retained.
     retain: watch::Sender<bool>,
     wake: Arc<Notify>,
@@ -109,11 +109,11 @@ impl LocalProvider {
     ///
     /// # Errors
     /// Fails if the directory cannot be used, or another process is using a node's port.
-    pub fn open(
+    pub(crate) fn new(
         name: String,
         layout: Layout,
         settings: Settings,
-        launch: Launch,
+        launch: LaunchConfig,
         retain: bool,
         wake: Arc<Notify>,
         incidents: UnboundedSender<Incident>,
@@ -163,7 +163,7 @@ impl LocalProvider {
     /// Reports the first port that another process is using.
     pub fn check_ports(&self, workloads: &[Workload]) -> Result<(), LocalError> {
         let base = self.inner().settings.base_port;
-        let uid = self.launch().uid;
+        let uid = self.launch_config().uid;
         for node in workloads.iter().flat_map(|workload| Self::seats(*workload)).map(|seat| self.name(seat)) {
             let index = self.layout.claim_index(&node)?;
             let runs = running(&self.layout, &uid, &node).is_some();
@@ -175,7 +175,7 @@ impl LocalProvider {
     }
 
     /// Updates the node startup settings, and whether the directories of removed nodes are retained.
-    pub fn change(&self, launch: Launch, retain: bool) {
+    pub(crate) fn reconfigure(&self, launch: LaunchConfig, retain: bool) {
         self.launch.send_replace(launch);
         self.retain.send_replace(retain);
         self.wake.notify_one();
@@ -189,7 +189,7 @@ impl LocalProvider {
 
     /// The settings that nodes are started with.
     #[must_use]
-    pub fn launch(&self) -> Launch {
+    pub(crate) fn launch_config(&self) -> LaunchConfig {
         self.launch.borrow().clone()
     }
 
@@ -330,7 +330,7 @@ impl Provider for LocalProvider {
         let votes = inner.votes.clone();
         let workloads = inner.settings.workloads.clone();
         let mut sighting = Sighting { workloads, votes, ..Sighting::default() };
-        let launch = self.launch();
+        let launch = self.launch_config();
         let keeper = inner.proxy.as_ref().filter(|_| launch.proxy.is_some());
         sighting.proxies =
             keeper.map(|keeper| proxy::sighted(&self.name, inner.settings.base_port, keeper.state()));
@@ -412,14 +412,14 @@ impl Provider for LocalProvider {
             login.username = files::password(&self.layout.secret(name, "username"))?.map(trimmed);
         }
         if let Some(name) = source.tls.as_ref().and_then(|tls| tls.secret.as_ref()) {
-            let with = login.with_secret(&secrets::values(&self.layout, name)?.unwrap_or_default());
+            let with = login.with_secret(&secrets::read_values(&self.layout, name)?.unwrap_or_default());
             login = with.ok_or_else(|| LocalError::NoCertificates(self.layout.secret(name, "ca.crt")))?;
         }
         Ok(login)
     }
 
     async fn secret(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
-        Ok(secrets::values(&self.layout, name)?)
+        Ok(secrets::read_values(&self.layout, name)?)
     }
 
     fn annotations(&self) -> Option<Annotations> {
@@ -480,7 +480,7 @@ impl Provider for LocalProvider {
 
     /// Signals the process once. A second signal would make a master stop without waiting for its successor.
     async fn replace(&self, name: &str, seen: Template) -> Result<bool, LocalError> {
-        let (inner, launch) = (self.inner(), self.launch());
+        let (inner, launch) = (self.inner(), self.launch_config());
         let Some(node) = inner.nodes.get(name) else { return Ok(true) };
         let mut state = node.state.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = seen != Template::Current && self.template(name, &state, &launch) == seen;
@@ -495,7 +495,7 @@ impl Provider for LocalProvider {
 
 impl LocalProvider {
     /// Determines whether a node was started from the current spec and after its last restart request.
-    fn template(&self, name: &str, state: &State, launch: &Launch) -> Template {
+    fn template(&self, name: &str, state: &State, launch: &LaunchConfig) -> Template {
         match lifecycle::is_restart_due(&self.layout, launch, name) {
             true => Template::Outdated,
             false => launched_as(state.record.as_ref(), launch),
@@ -528,7 +528,7 @@ pub fn node_name(cluster: &str, shard: u16, ordinal: u16) -> String {
 
 /// Determines whether a process was started from the current spec. Records from older releases have no
 /// template.
-fn launched_as(record: Option<&Record>, launch: &Launch) -> Template {
+fn launched_as(record: Option<&Record>, launch: &LaunchConfig) -> Template {
     let Some(record) = record else { return Template::Current };
     let is_current = match &record.template {
         Some(template) => *template == launch.template(),

@@ -7,7 +7,7 @@ use kv_core::plan::{Vote, Workload};
 
 use super::admit::{self, AdmitError};
 use super::layout::Layout;
-use crate::crd::{KvCluster, Resources, bytes, memory};
+use crate::api::{KvCluster, Resources, bytes, memory};
 use crate::founded;
 use crate::provider::{Annotations, MemoryLimits, own_annotations};
 
@@ -32,7 +32,7 @@ impl Object {
         votes: &BTreeMap<u16, Vote>,
     ) -> Result<Self, AdmitError> {
         let mut object = Self::default();
-        let Some((cluster, spec)) = admit::load(layout)? else { return Ok(object) };
+        let Some((cluster, spec)) = admit::load_cluster(layout)? else { return Ok(object) };
         object.take(&super::lifecycle::in_force(layout, &cluster, &cluster.spec)?);
         object.in_force.clone_from(&object.wanted);
         let uid = cluster.metadata.uid.unwrap_or_default();

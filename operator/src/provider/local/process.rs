@@ -27,7 +27,7 @@ pub struct Record {
     pub started: u64,
     /// An identifying argument in the process's command line.
     pub mark: String,
-    /// The settings that the process was started with ([`super::launch::Launch::template`]), if they are known.
+    /// The settings that the process was started with ([`super::launch::LaunchConfig::template`]), if they are known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
 }

@@ -10,12 +10,12 @@ use kv_core::plan::Presence;
 
 use super::files::{self, random_hex};
 use super::keeper::{Files, Program, StartError, State, seeds};
-use super::launch::Launch;
+use super::launch::LaunchConfig;
 use super::layout::{Layout, LayoutError};
 use super::lifecycle::may_replace_proxy;
 use super::ports::ProxyPorts;
 use super::process::Record;
-use crate::crd::PROXY_PASSWORD_KEY;
+use crate::api::PROXY_PASSWORD_KEY;
 use crate::provider::proxy::{ProxyPlace, ProxySettings};
 use crate::provider::{SightedProxies, SightedProxy};
 
@@ -129,18 +129,18 @@ impl Program for ProxyProgram {
         files(&self.layout)
     }
 
-    fn template(&self, launch: &Launch) -> Option<String> {
+    fn template(&self, launch: &LaunchConfig) -> Option<String> {
         template(&self.layout, launch, self.ports)
     }
 
-    fn prepare(&self, launch: &Launch) -> Result<Option<String>, StartError> {
+    fn prepare(&self, launch: &LaunchConfig) -> Result<Option<String>, StartError> {
         let Some(settings) = &launch.proxy else { return Ok(None) };
         self.ports.check_free()?;
         make_password(&self.layout)?;
         Ok(Some(config(&self.layout, launch, settings, self.ports, seeds(&self.layout, &self.cluster)?)))
     }
 
-    fn may_replace(&self, launch: &Launch) -> bool {
+    fn may_replace(&self, launch: &LaunchConfig) -> bool {
         may_replace_proxy(&self.layout, launch)
     }
 }
@@ -148,7 +148,7 @@ impl Program for ProxyProgram {
 /// Renders the proxy's configuration, with `nodes` as seeds.
 fn config(
     layout: &Layout,
-    launch: &Launch,
+    launch: &LaunchConfig,
     settings: &ProxySettings,
     ports: ProxyPorts,
     nodes: Vec<String>,
@@ -166,13 +166,13 @@ fn config(
 
 /// Returns a digest of the proxy's desired startup settings, or `None` if it should not run. The node list is
 /// excluded because a running proxy discovers nodes automatically.
-fn template(layout: &Layout, launch: &Launch, ports: ProxyPorts) -> Option<String> {
+fn template(layout: &Layout, launch: &LaunchConfig, ports: ProxyPorts) -> Option<String> {
     let config = config(layout, launch, launch.proxy.as_ref()?, ports, Vec::new());
     Some(digest(format!("{config}{}", launch.restarted.as_deref().unwrap_or_default()).as_bytes()))
 }
 
 /// Whether the proxy is running with settings that differ from `launch`.
-pub(super) fn is_outdated(layout: &Layout, launch: &Launch, base_port: u16) -> bool {
+pub(super) fn is_outdated(layout: &Layout, launch: &LaunchConfig, base_port: u16) -> bool {
     recorded(layout)
         .is_some_and(|record| record.template != template(layout, launch, ProxyPorts::of(base_port)))
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, interval, sleep};
 
 use super::backoff::Backoff;
 use super::files::{create_dir, write_json};
-use super::launch::Launch;
+use super::launch::LaunchConfig;
 use super::layout::{Layout, LayoutError};
 use super::ports::{PortError, Ports};
 use super::process::{Process, Record, turn_log};
@@ -95,7 +95,7 @@ pub struct Supervisor {
     /// The cluster directory.
     pub layout: Layout,
     /// The settings that nodes are started with.
-    pub launch: watch::Receiver<Launch>,
+    pub launch: watch::Receiver<LaunchConfig>,
     /// The supervisor's current instruction.
     pub order: watch::Receiver<Order>,
     /// Notified when the node should restart with its data wiped.

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use super::layout::{Layout, LayoutError};
 use super::{LocalError, LocalProvider, running, secrets};
-use crate::crd::{IssuerRef, KvCluster};
+use crate::api::{IssuerRef, KvCluster};
+pub use crate::compat::local_tls::first_file;
 use crate::provider::{SecretValues, TlsProvider};
 use crate::tls::{BUNDLE, Order, State, state_secret};
 
@@ -15,7 +16,7 @@ use crate::tls::{BUNDLE, Order, State, state_secret};
 /// Fails if the files are unreadable or corrupt.
 pub fn state(layout: &Layout, cluster: &str) -> Result<Option<State>, LayoutError> {
     let name = state_secret(cluster);
-    State::of_secret(secrets::values(layout, &name)?.as_ref())
+    State::of_secret(secrets::read_values(layout, &name)?.as_ref())
         .map_err(|error| LayoutError::Damaged { path: layout.secret(&name, ""), why: error.to_string() })
 }
 
@@ -30,7 +31,7 @@ fn file(layout: &Layout, cluster: &str) -> PathBuf {
 ///
 /// # Errors
 /// Fails if the directory cannot be read.
-pub fn first_file(layout: &Layout, cluster: &KvCluster) -> Result<Option<PathBuf>, LayoutError> {
+pub(crate) fn initial_bundle(layout: &Layout, cluster: &KvCluster) -> Result<Option<PathBuf>, LayoutError> {
     let [name, uid] =
         [&cluster.metadata.name, &cluster.metadata.uid].map(|text| text.as_deref().unwrap_or_default());
     let has_tls = match state(layout, name)? {
@@ -61,7 +62,11 @@ impl TlsProvider for LocalProvider {
     }
 
     async fn own_secret(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
-        if self.layout.is_users_secret(name) { Ok(None) } else { Ok(secrets::values(&self.layout, name)?) }
+        if self.layout.is_users_secret(name) {
+            Ok(None)
+        } else {
+            Ok(secrets::read_values(&self.layout, name)?)
+        }
     }
 
     /// No conflict check is needed, because the directory lock excludes other operators.

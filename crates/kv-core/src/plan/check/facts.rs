@@ -4,10 +4,10 @@ use crate::control::{DataState, LinkState, NodeReport, NodeState};
 use crate::id::{Epoch, NodeId};
 use crate::plan::observed::{NodeObserved, Observed, Presence, ShardObserved, Template, Vote};
 use crate::shard::{Member, ShardConfig};
-use crate::spec::{ClusterSpec, Home, Preferred};
+use crate::spec::{Home, PlannerSpec, Preferred};
 
 pub(super) struct Facts<'a> {
-    pub spec: &'a ClusterSpec,
+    pub spec: &'a PlannerSpec,
     pub observed: &'a Observed,
     pub shard: Option<&'a ShardObserved>,
     /// The nodes whose reports match this cluster, this shard and the expected node name.
@@ -16,7 +16,7 @@ pub(super) struct Facts<'a> {
 }
 
 impl<'a> Facts<'a> {
-    pub fn of(spec: &'a ClusterSpec, observed: &'a Observed, index: u16) -> Self {
+    pub fn of(spec: &'a PlannerSpec, observed: &'a Observed, index: u16) -> Self {
         let shard = observed.shards.iter().find(|shard| shard.index == index);
         let mut reports = Vec::new();
         for node in shard.map(|shard| shard.nodes.as_slice()).unwrap_or_default() {

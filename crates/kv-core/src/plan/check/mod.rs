@@ -10,6 +10,7 @@ use std::fmt;
 use election::{check_election, check_founding};
 use facts::Facts;
 
+pub use crate::compat::plan::check;
 use crate::control::{Consent, NodeReport};
 use crate::id::{Epoch, NodeId};
 use crate::plan::observed::{NodeObserved, Observed, Presence, Template};
@@ -17,7 +18,7 @@ use crate::plan::step::{Action, Plan, ShardPlan, Step};
 use crate::quorum::Electorate;
 use crate::shard::{ShardConfig, Transfer};
 use crate::slot::SlotSet;
-use crate::spec::ClusterSpec;
+use crate::spec::PlannerSpec;
 
 /// A rule that a plan breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +37,8 @@ impl fmt::Display for Violation {
 
 /// Checks a plan against the state that it was computed from, and returns all violations.
 #[must_use]
-pub fn check(spec: &ClusterSpec, observed: &Observed, plan: &Plan) -> Vec<Violation> {
+#[doc(hidden)]
+pub fn check_plan(spec: &PlannerSpec, observed: &Observed, plan: &Plan) -> Vec<Violation> {
     let mut violations = Vec::new();
     for shard in &plan.shards {
         let mut rules = Rules { shard: shard.index, broken: Vec::new() };

@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 
 pub use delay::GroupsDelay;
 
-use super::{Action, Observed, Plan, Problem, Reason, Step, plan};
+use super::{Action, Observed, Plan, Problem, Reason, Step, plan_cluster};
 use crate::id::NodeId;
 use crate::key_groups::KeyGroups;
 use crate::key_groups::protocol::{Order, Report, Stage, State};
 use crate::rebalance::SingleServerClients;
-use crate::spec::ClusterSpec;
+use crate::spec::PlannerSpec;
 use change::Next;
 use nodes::Nodes;
 
@@ -42,14 +42,15 @@ pub struct GroupsPlan {
     holds_moves: bool,
 }
 
-/// Like [`plan`], with the rules and steps of key groups.
+/// Like [`plan_cluster`], with the rules and steps of key groups.
 #[must_use]
-pub fn plan_with_groups(
-    spec: &ClusterSpec,
+#[doc(hidden)]
+pub fn plan_with_key_groups(
+    spec: &PlannerSpec,
     observed: &Observed,
     answers: &GroupsAnswers,
 ) -> (Plan, GroupsPlan) {
-    let wanted = KeyGroups::of(spec);
+    let wanted = spec.key_groups.clone();
     let nodes = Nodes::of(observed, answers);
     let state = nodes.newest(|| first_state(spec, &wanted));
     let differs = state.as_ref().is_some_and(|state| state.groups != wanted);
@@ -63,7 +64,7 @@ pub fn plan_with_groups(
         // Defer the check for cross-slot clients until the groups are in effect.
         (rebalance.paused, rebalance.single_server_clients) = (true, SingleServerClients::Refuse);
     }
-    let mut plan = plan(&held, &nodes.without_newcomers(state.as_ref()));
+    let mut plan = plan_cluster(&held, &nodes.without_newcomers(state.as_ref()));
     hold_imports(&mut plan, &nodes, state.as_ref());
 
     let next = match &state {
@@ -84,7 +85,7 @@ pub fn plan_with_groups(
 /// The initial state of a new cluster. A cluster that replicates from several source masters inherits their
 /// key placement, so it starts without groups. They are added by a regular change, which checks the existing
 /// keys.
-fn first_state(spec: &ClusterSpec, wanted: &KeyGroups) -> State {
+fn first_state(spec: &PlannerSpec, wanted: &KeyGroups) -> State {
     let follows_cluster = spec.source.as_ref().is_some_and(|sources| sources.iter().count() > 1);
     match wanted.is_empty() || follows_cluster {
         true => State::default(),

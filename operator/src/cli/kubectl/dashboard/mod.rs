@@ -12,12 +12,12 @@ use tokio::sync::watch;
 
 use super::archive::Forwarded;
 use super::reach::{InNamespace, answer};
+use crate::api::KvCluster;
 use crate::cli::Failure;
 use crate::cli::backup::Archive;
 use crate::cli::dashboard::{Backend, Board, Change, Denials, Seen};
 use crate::cli::reach::Reach;
 use crate::controller::unknown;
-use crate::crd::KvCluster;
 use crate::quote::quoted;
 use crate::wish;
 

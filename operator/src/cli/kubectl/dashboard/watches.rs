@@ -17,12 +17,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{UNREADABLE, answer, id, probe};
+use crate::api::KvCluster;
 use crate::cli::caveats::{Attendance, Evidence, Key, Reason, as_far_as_known, is_ready};
 use crate::cli::dashboard::{Board, Process, Seen};
 use crate::cli::reach::Node;
 use crate::cli::status::{PodRow, machine_zones};
 use crate::controller::{size, unknown};
-use crate::crd::KvCluster;
 use crate::provider::kubernetes::machines::ZONE;
 use crate::provider::kubernetes::stores::watch_config;
 use crate::provider::kubernetes::{explain, lock, names};

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::pod::{MAY_GO, TLS_FILE, container_security, pod_security};
 use super::proxy::shared;
-use super::{Built, Cluster, Kind, merge, service_port};
+use super::{Built, DesiredCluster, Kind, merge, service_port};
 use crate::provider::backup::{BackupPlace, BackupWork};
 use crate::provider::kubernetes::names;
 use crate::provider::kubernetes::secrets::CONTROL_KEY;
@@ -37,7 +37,7 @@ const LOST_SECONDS: u32 = 10;
 /// Label that a pod needs to receive an Azure workload identity token.
 const AZURE_IDENTITY: &str = "azure.workload.identity/use";
 
-impl Cluster {
+impl DesiredCluster {
     /// Builds the `kv-backup` objects, in creation order.
     pub(super) fn backup_objects(&self, work: &BackupWork, operator_namespace: Option<&str>) -> Vec<Built> {
         let (name, selector) = (names::backup(&self.name), names::backup_selector(&self.name));

@@ -3,14 +3,14 @@
 use kv_core::plan::Workload;
 use serde_json::{Value, json};
 
-use super::{Built, Cluster, service_ports};
-use crate::crd::{ExternalType, Placeholders};
+use super::{Built, DesiredCluster, service_ports};
+use crate::api::{ExternalType, Placeholders};
 use crate::provider::kubernetes::names::{self, EXTERNAL_PORTS};
 
 /// The pod name label that a StatefulSet sets on each of its pods.
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 
-impl Cluster {
+impl DesiredCluster {
     /// Returns the template placeholders for the node with this shard and ordinal, or for the seed Service if
     /// `node` is `None`.
     #[must_use]

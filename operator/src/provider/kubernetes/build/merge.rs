@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use crate::crd::{Metadata, template};
+use crate::api::{Metadata, template};
 use crate::provider::kubernetes::names;
 
 /// Merges fields using Kubernetes rules: lists such as containers are merged by name, and other lists are

@@ -8,7 +8,8 @@ use kv_core::plan::Workload;
 use serde_json::{Value, json};
 
 use super::names;
-use crate::crd::{KvClusterSpec, ServiceTemplate, Volume};
+use crate::api::{KvClusterSpec, ServiceTemplate, Volume};
+pub use crate::compat::kubernetes::cluster::Cluster;
 use crate::provider::backup::BackupWork;
 
 mod backup;
@@ -22,7 +23,7 @@ mod tests;
 
 /// The inputs for building a cluster's objects.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Cluster {
+pub(crate) struct DesiredCluster {
     /// Name of the KvCluster.
     pub name: String,
     /// Namespace of the KvCluster.
@@ -106,7 +107,7 @@ pub struct Built {
     pub object: Value,
 }
 
-impl Cluster {
+impl DesiredCluster {
     /// Returns the volume spec for each node, or `None` for an in-memory cluster.
     #[must_use]
     pub fn volume(&self) -> Option<&Volume> {

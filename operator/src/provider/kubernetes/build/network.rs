@@ -5,8 +5,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{Built, Cluster, Kind};
-use crate::crd::NetworkPolicy;
+use super::{Built, DesiredCluster, Kind};
+use crate::api::NetworkPolicy;
 use crate::provider::kubernetes::names;
 
 /// Tunnel ports of Linkerd and Istio ambient mode. They give access to every port of a pod, so they are only
@@ -19,7 +19,7 @@ const MESH_HEALTH: [u16; 3] = [4191, 15020, 15021];
 /// Source addresses of kubelet probes in Istio ambient mode.
 const AMBIENT_PROBES: [&str; 2] = ["169.254.7.127/32", "fd16:9254:7127:1337:ffff:ffff:ffff:ffff/128"];
 
-impl Cluster {
+impl DesiredCluster {
     /// Builds the node policy, which allows nodes, operators, proxies, `kv-backup` and clients.
     pub(super) fn node_policy(&self, operator_namespace: Option<&str>, has_backup: bool) -> Option<Built> {
         let wished = self.spec.network_policy.as_ref()?;

@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::PodSpec;
 use kv_core::control::{STOP_GRACE, digest};
 use serde_json::{Value, json};
 
-use super::{Cluster, merge};
-use crate::crd::template::{GRACE, NODE};
+use super::{DesiredCluster, merge};
+use crate::api::template::{GRACE, NODE};
 use crate::provider::kubernetes::names;
 use crate::tls;
 
@@ -27,7 +27,7 @@ const LEAST: [(&str, &str); 2] = [("cpu", "10m"), ("memory", "32Mi")];
 /// Annotation that tells cluster-autoscaler which local volumes do not block a scale-down.
 pub(super) const MAY_GO: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 
-impl Cluster {
+impl DesiredCluster {
     pub(super) fn pod_template(&self, shard: u16) -> Value {
         let labels = names::selector(&self.name, Some(shard));
         let mut annotations = json!({ "kubectl.kubernetes.io/default-container": "node" });

@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::PodSpec;
 use serde_json::{Map, Value, json};
 
 use super::pod::{TLS_FILE, container_security, pod_security};
-use super::{Built, Cluster, Kind, merge, service_port};
-use crate::crd::{PROXY_PASSWORD_KEY, Proxy};
+use super::{Built, DesiredCluster, Kind, merge, service_port};
+use crate::api::{PROXY_PASSWORD_KEY, Proxy};
 use crate::provider::kubernetes::machines::ZONE;
 use crate::provider::kubernetes::names;
 use crate::provider::proxy::{ProxyPlace, ProxySettings};
@@ -49,7 +49,7 @@ const SHARED: [&str; 11] = [
     "tolerations",
 ];
 
-impl Cluster {
+impl DesiredCluster {
     /// Builds the proxy objects, in creation order. Empty if `spec.proxy` is unset.
     pub(super) fn proxy_objects(&self, operator_namespace: Option<&str>) -> Vec<Built> {
         let Some(proxy) = &self.spec.proxy else { return Vec::new() };
@@ -86,7 +86,7 @@ impl Cluster {
     }
 
     fn proxy_template(&self, proxy: &Proxy) -> Value {
-        let settings = ProxySettings::of(&self.spec, proxy);
+        let settings = ProxySettings::from_spec(&self.spec, proxy);
         let patience = settings.max_wait + MARGIN;
         // Use anti-affinity, because with topology spread constraints the scheduler does not score Kubernetes
         // nodes that lack one of the topology labels.

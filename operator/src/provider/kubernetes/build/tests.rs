@@ -8,12 +8,12 @@ use serde_json::Value;
 
 use super::*;
 use crate::provider::kubernetes::tests::shop;
-use crate::{crd, testing};
+use crate::{api, testing};
 
-fn cluster(spec: &str) -> Cluster {
+fn cluster(spec: &str) -> DesiredCluster {
     let read = testing::with_spec(spec);
-    assert_eq!(read.to_core().err(), None);
-    Cluster { uid: "8c5c3ef0-0000-4000-8000-000000000001".into(), ..shop(read) }
+    assert_eq!(read.validate().err(), None);
+    DesiredCluster { uid: "8c5c3ef0-0000-4000-8000-000000000001".into(), ..shop(read) }
 }
 
 fn objects(spec: &str) -> Vec<Built> {
@@ -148,7 +148,7 @@ fn proxies_change_nothing_about_the_nodes_and_are_never_taken_for_them() {
 
 #[test]
 fn proxies_get_the_certificates_of_the_nodes_and_not_the_password_of_the_operator() {
-    let cluster = Cluster { has_tls: true, ..cluster("{shards: 1, tls: {}, proxy: {}}") };
+    let cluster = DesiredCluster { has_tls: true, ..cluster("{shards: 1, tls: {}, proxy: {}}") };
     let built = cluster.proxy_objects(None).into_iter().find(|built| built.kind == Kind::Deployment).unwrap();
     let pod = &built.object["spec"]["template"];
     let sources = pod["spec"]["volumes"][0]["projected"]["sources"].as_array().unwrap();
@@ -303,7 +303,7 @@ fn nothing_that_a_node_needs_can_be_changed() {
             "apiVersion": "kvcluster.io/v1alpha1", "kind": "KvCluster", "metadata": { "name": "shop" },
             "spec": { "shards": 1, "podTemplate": { "spec": template } },
         });
-        let found = crd::read(&text.to_string()).unwrap().to_core().unwrap_err();
+        let found = api::read(&text.to_string()).unwrap().validate().unwrap_err();
         assert_eq!(found.len(), 1, "{template}: {found:?}");
     }
 }
@@ -311,13 +311,13 @@ fn nothing_that_a_node_needs_can_be_changed() {
 #[test]
 fn a_value_cannot_smuggle_in_a_directive() {
     let mut cluster = cluster("{shards: 1}");
-    cluster.spec.config = [("databases".to_owned(), crd::Scalar::Text("4\nport 1".into()))].into();
+    cluster.spec.config = [("databases".to_owned(), api::Scalar::Text("4\nport 1".into()))].into();
     assert!(cluster.node_conf().ends_with("\ndatabases 4 port 1\n"), "{}", cluster.node_conf());
 }
 
 #[test]
 fn a_node_has_a_request_unless_somebody_else_says_what_it_gets() {
-    let resources = |cluster: &Cluster| {
+    let resources = |cluster: &DesiredCluster| {
         let objects = cluster.objects(&[Workload { shard: 0, nodes: 1 }], |_| None);
         let set = objects.into_iter().find(|built| built.kind == Kind::StatefulSet).unwrap();
         set.object.pointer("/spec/template/spec/containers/0/resources").cloned()
@@ -331,7 +331,7 @@ fn a_node_has_a_request_unless_somebody_else_says_what_it_gets() {
     assert_eq!(resources(&cluster("{shards: 1, resources: {limits: {memory: 1Gi}}}")), Some(limits));
 }
 
-fn claim_template(cluster: &Cluster, existing: Option<ClaimTemplate>) -> Value {
+fn claim_template(cluster: &DesiredCluster, existing: Option<ClaimTemplate>) -> Value {
     let objects = cluster.objects(&[Workload { shard: 0, nodes: 2 }], |_| existing.clone());
     let set = objects.iter().find(|built| built.kind == Kind::StatefulSet).unwrap();
     set.object.pointer("/spec/volumeClaimTemplates/0").unwrap().clone()

@@ -72,7 +72,7 @@ async fn what_is_undone_again_and_again_is_told() {
     lock(&live)["spec"]["replicas"] = json!(7);
     provider.stores.sets = store(&[lock(&live).clone()]);
     let (changes, _) =
-        apply::changes(&provider.cluster(), &WORKLOADS, &provider.stores, &[], &provider.admitted);
+        apply::plan_changes(&provider.desired(), &WORKLOADS, &provider.stores, &[], &provider.admitted);
     let change = changes.iter().find(|change| change.object().0 == "StatefulSet").unwrap();
     // Simulate earlier rounds in which the change was reverted and reapplied.
     let before = Instant::now().checked_sub(Duration::from_secs(60)).unwrap();

@@ -5,7 +5,8 @@ use super::*;
 const BACKUP: &str = "storage: {volume: {size: 1Gi}}, backup: {store: {url: 'file:///b', claimName: b}}";
 
 fn with_spec(provider: &KubernetesProvider, fields: &str) {
-    provider.set_cluster(Cluster { spec: testing::cluster(fields).spec, ..(*provider.cluster()).clone() });
+    provider
+        .set_desired(DesiredCluster { spec: testing::cluster(fields).spec, ..(*provider.desired()).clone() });
 }
 
 #[tokio::test]

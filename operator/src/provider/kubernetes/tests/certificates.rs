@@ -25,7 +25,7 @@ async fn with(objects: &[(&'static str, Value)]) -> (Server, KubernetesProvider)
 async fn order(provider: &KubernetesProvider) -> Result<(), String> {
     let order =
         Order { cluster: "shop".into(), names: [NODES.into()].into(), lifetime: 3600, ..Order::default() };
-    let issuer = crd::IssuerRef { name: "ca".into(), kind: None, group: None };
+    let issuer = api::IssuerRef { name: "ca".into(), kind: None, group: None };
     provider.order(&issuer, &order).await.map_err(|error| error.to_string())
 }
 
@@ -154,7 +154,7 @@ async fn the_key_is_of_the_kind_that_the_spec_names() {
     ] {
         let (server, provider) = with(&[]).await;
         let spec = testing::cluster(&format!("tls: {{issuerRef: {{name: ca}}, privateKey: {key}}}")).spec;
-        provider.set_cluster(Cluster { spec, ..(*provider.cluster()).clone() });
+        provider.set_desired(DesiredCluster { spec, ..(*provider.desired()).clone() });
         order(&provider).await.unwrap();
         expected["rotationPolicy"] = json!("Always");
         assert_eq!(server.body(&Method::PATCH, CERTIFICATE)["spec"]["privateKey"], expected);

@@ -1,7 +1,7 @@
 //! Tests for the safeguards against data loss from PVC deletion and memory limits.
 
 use super::*;
-use crate::crd::KvClusterStatus;
+use crate::api::KvClusterStatus;
 
 const MI: u64 = 1 << 20;
 
@@ -17,7 +17,7 @@ fn deleted() -> Value {
 }
 
 fn with_spec(provider: &KubernetesProvider, fields: &str) {
-    provider.set_cluster(Cluster { uid: UID.into(), ..shop(testing::cluster(fields)) });
+    provider.set_desired(DesiredCluster { uid: UID.into(), ..shop(testing::cluster(fields)) });
 }
 
 #[tokio::test]
@@ -53,7 +53,7 @@ async fn only_claims_that_a_ready_cluster_does_not_need_are_named_as_unused() {
         let condition = json!({ "type": "Ready", "status": ready, "reason": "", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z" });
         let mut status: KvClusterStatus =
             serde_json::from_value(json!({ "conditions": [condition] })).unwrap();
-        (claims::note_unused(&mut status, before, &provider.cluster(), &provider.stores), status)
+        (claims::note_unused(&mut status, before, &provider.desired(), &provider.stores), status)
     };
     assert_eq!(note("False", None).1.conditions.len(), 1);
     let (news, status) = note("True", None);

@@ -70,9 +70,9 @@ async fn the_nodes_of_a_removed_shard_are_leaving_from_the_moment_of_its_deletio
     let mut new = old.clone();
     new["metadata"]["ownerReferences"] = owner("StatefulSet", "later");
     let want = |provider: &KubernetesProvider, shards: u16| {
-        let mut cluster = (*provider.cluster()).clone();
+        let mut cluster = (*provider.desired()).clone();
         cluster.spec.shards = shards;
-        provider.set_cluster(cluster);
+        provider.set_desired(cluster);
     };
     for (shards, code, expected) in [(1, 404, Leaving), (1, 403, Running), (2, 404, Running)] {
         let answer = move |method: &Method, _: &str| (*method == Method::DELETE).then(|| refusal(code, "no"));

@@ -55,7 +55,7 @@ fn kv_cluster(spec: &str) -> KvCluster {
 /// Returns the objects of one kind that the operator would create for a cluster with this UID.
 fn made(object: &KvCluster, uid: &str, kind: Kind) -> Vec<Value> {
     let has_tls = object.spec.tls.is_some();
-    let cluster = Cluster { uid: uid.into(), has_tls, ..Cluster::of(object, "kv:1").unwrap() };
+    let cluster = DesiredCluster { uid: uid.into(), has_tls, ..DesiredCluster::of(object, "kv:1").unwrap() };
     let of_kind = cluster.objects(&WORKLOADS, |_| None).into_iter().filter(|built| built.kind == kind);
     of_kind.map(|built| differ::stamped(built.object)).collect()
 }
@@ -67,8 +67,15 @@ fn orphaned(mut objects: Vec<Value>) -> Vec<Value> {
 
 /// The provider of an operator that has just started.
 fn started(server: &Server, object: &KvCluster, sets: &[Value], pods: &[Value]) -> KubernetesProvider {
-    let (stores, cluster) = (provider(server, sets, pods).stores, Cluster::of(object, "kv:1").unwrap());
-    KubernetesProvider::new(server.client.clone(), stores, Arc::default(), cluster, Passwords::default())
+    let (stores, cluster) =
+        (provider(server, sets, pods).stores, DesiredCluster::of(object, "kv:1").unwrap());
+    KubernetesProvider::for_cluster(
+        server.client.clone(),
+        stores,
+        Arc::default(),
+        cluster,
+        Passwords::default(),
+    )
 }
 
 async fn run(provider: KubernetesProvider, object: &KvCluster) -> (KubernetesProvider, Identity) {
@@ -334,7 +341,7 @@ async fn adopted_nodes_lose_no_service_before_their_slots_are_known() {
 
     let status = json!({ "shards": [{ "index": 0, "slots": ["0-8191"], "nodes": [] }] });
     object.status = serde_json::from_value(status).unwrap();
-    provider.follow(&object, Cluster::of(&object, "kv:1").unwrap());
+    provider.follow(&object, DesiredCluster::of(&object, "kv:1").unwrap());
     provider.apply(&WORKLOADS).await;
     assert_eq!(server.count(&Method::DELETE, "services/shop-master"), 1);
 }

@@ -8,7 +8,7 @@ const VOLUME: &str = "storage: {volume: {size: 1Gi, retention: Delete}}";
 const CLOSED: &str = "updates: {windows: [{start: '0 0 29 2 *', duration: 1m}]}";
 
 fn specify(provider: &KubernetesProvider, fields: &str) {
-    provider.set_cluster(Cluster { uid: UID.into(), ..shop(testing::cluster(fields)) });
+    provider.set_desired(DesiredCluster { uid: UID.into(), ..shop(testing::cluster(fields)) });
 }
 
 fn own(mut object: Value) -> Value {

@@ -25,9 +25,9 @@ pub(super) fn exposed(server: &Server, external: Value, services: &[Value]) -> K
     names::merge(&mut pod["status"], json!({ "podIP": "10.1.0.1", "hostIP": "10.0.0.1" }));
     let mut provider = provider(server, &[], &[pod]);
     provider.stores.services = store(services);
-    let mut cluster = (*provider.cluster()).clone();
+    let mut cluster = (*provider.desired()).clone();
     cluster.spec.service = serde_json::from_value(json!({ "external": external })).unwrap();
-    provider.set_cluster(cluster);
+    provider.set_desired(cluster);
     provider
 }
 
@@ -142,7 +142,7 @@ async fn a_node_port_is_announced_in_an_ip_family_of_its_service() {
         provider.stores.machines = machines::Machines::made_up(&[machine(addresses)]);
         let (address, condition) = seen(&provider).await;
         assert_eq!(address, expected.map(|host| format!("{host} 30001 30002")));
-        let start = Exposure::of(&provider.cluster(), &provider.stores).unwrap().status();
+        let start = ExternalAccess::of(&provider.desired(), &provider.stores).unwrap().status();
         assert_eq!(start.map(|start| start.host).as_deref(), expected);
         match expected {
             Some(host) => assert!(provider.external_hosts().contains(host)),

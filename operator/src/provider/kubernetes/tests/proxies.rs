@@ -3,9 +3,9 @@
 use super::*;
 
 fn with_proxies(provider: &KubernetesProvider) {
-    let mut cluster = (*provider.cluster()).clone();
+    let mut cluster = (*provider.desired()).clone();
     cluster.spec.proxy = Some(Box::default());
-    provider.set_cluster(cluster);
+    provider.set_desired(cluster);
 }
 
 fn proxy_pod(name: &str, ready: &str, state: &Value, last: &Value) -> Value {
@@ -117,7 +117,7 @@ async fn a_lost_machine_lets_no_update_of_the_proxies_out_of_its_window() {
     let server = Server::start(|_, _| None).await;
     let mut provider = provider(&server, &[], &[]);
     let spec = testing::cluster("proxy: {}, updates: {windows: [{start: '0 0 29 2 *', duration: 1m}]}").spec;
-    provider.set_cluster(Cluster { spec, ..(*provider.cluster()).clone() });
+    provider.set_desired(DesiredCluster { spec, ..(*provider.desired()).clone() });
     let not_ready = json!({ "conditions": [{ "type": "Ready", "status": "Unknown" }] });
     provider.stores.machines =
         machines::Machines::made_up(&[json!({ "metadata": { "name": "lost" }, "status": not_ready })]);
@@ -138,7 +138,7 @@ async fn the_policies_name_the_namespace_of_the_operator_and_each_proxy_has_an_a
     let server = Server::start(|_, _| None).await;
     let provider = provider(&server, &[], &[]);
     let spec = testing::cluster("proxy: {}, networkPolicy: {}").spec;
-    provider.set_cluster(Cluster { spec, ..(*provider.cluster()).clone() });
+    provider.set_desired(DesiredCluster { spec, ..(*provider.desired()).clone() });
     provider.apply(&WORKLOADS).await;
     let own = json!({ "matchLabels": { "kubernetes.io/metadata.name": server.client.default_namespace() } });
     for name in ["shop", "shop-proxy"] {

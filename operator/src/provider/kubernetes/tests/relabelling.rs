@@ -1,7 +1,7 @@
 //! Tests for in-place updates of labels and annotations on pods and PVCs.
 
 use super::*;
-use crate::crd::Metadata;
+use crate::api::Metadata;
 
 fn revision(name: &str, label: &str, image: &str) -> Value {
     let template = json!({ "metadata": { "labels": { "team": label } }, "spec": { "image": image } });
@@ -64,14 +64,14 @@ async fn volumes_have_the_labels_of_the_spec_and_lose_those_that_it_had() {
         claim
     };
     let want = |provider: &KubernetesProvider, labels: &[(&str, &str)]| {
-        let mut cluster = (*provider.cluster()).clone();
+        let mut cluster = (*provider.desired()).clone();
         let text = "{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: shop}, \
                     spec: {shards: 1, storage: {volume: {size: 1Gi}}}}";
-        cluster.spec.storage = crd::read(text).unwrap().spec.storage;
+        cluster.spec.storage = api::read(text).unwrap().spec.storage;
         let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let volume = cluster.spec.storage.as_mut().unwrap().volume.as_mut().unwrap();
         volume.metadata = Metadata { labels, ..Metadata::default() };
-        provider.set_cluster(cluster);
+        provider.set_desired(cluster);
     };
     let (name, path) = ("data-shop-0-0", "persistentvolumeclaims/data-shop-0-0");
     provider.stores.claims = store(&[claim(name, &json!({})), claim("of-a-user", &json!({}))]);

@@ -1,7 +1,7 @@
 //! Tests for the Services used by non-cluster-aware clients.
 
 use super::*;
-use crate::crd::KvCluster;
+use crate::api::KvCluster;
 
 /// Returns the `is_whole` value that `Cluster::of` derives from the spec's shard count and the status's
 /// slots.
@@ -16,7 +16,7 @@ fn whole(shards: u16, slots: &[&[&str]]) -> Option<bool> {
         "metadata": { "name": "shop", "namespace": "market", "uid": UID },
         "spec": { "shards": shards }, "status": { "shards": shown },
     });
-    Cluster::of(&serde_json::from_value::<KvCluster>(object).unwrap(), "kv:1").unwrap().is_whole
+    DesiredCluster::of(&serde_json::from_value::<KvCluster>(object).unwrap(), "kv:1").unwrap().is_whole
 }
 
 #[test]
@@ -50,7 +50,7 @@ async fn services_of_a_single_server_come_and_go_with_it() {
             Server::start(|method, _| (*method == Method::DELETE).then(|| refusal(403, "forbidden"))).await;
         let mut provider = provider(&server, &[], &[]);
         provider.stores.services = store(present);
-        provider.set_cluster(Cluster { is_whole, ..(*provider.cluster()).clone() });
+        provider.set_desired(DesiredCluster { is_whole, ..(*provider.desired()).clone() });
         let applied = provider.apply(&WORKLOADS).await;
         let refused = applied.failures.iter().filter(|error| !error.to_string().contains("does not belong"));
         assert_eq!(refused.count(), 0, "an older role lets none be deleted, and that harms nobody");

@@ -29,7 +29,10 @@ fn balanced(name: &str, minutes: i64) -> Value {
 
 fn with_settle_time(provider: &KubernetesProvider, time: &str) {
     let fields = format!("service: {{external: {{type: LoadBalancer, settleTime: {time}}}}}");
-    provider.set_cluster(Cluster { spec: testing::cluster(&fields).spec, ..(*provider.cluster()).clone() });
+    provider.set_desired(DesiredCluster {
+        spec: testing::cluster(&fields).spec,
+        ..(*provider.desired()).clone()
+    });
 }
 
 #[tokio::test]
@@ -91,7 +94,7 @@ async fn no_pod_waits_for_ever_for_an_address() {
     let start = Timestamp::now();
     let held = |pods: &NewPods, provider: &KubernetesProvider, seconds| {
         let now = start + SignedDuration::from_secs(seconds);
-        Vec::from_iter(pods.held(&provider.cluster(), &GROWN, &provider.stores, now))
+        Vec::from_iter(pods.held(&provider.desired(), &GROWN, &provider.stores, now))
     };
     assert_eq!(held(&NewPods::default(), &with(&[]), 0), [""; 0], "a new cluster");
 

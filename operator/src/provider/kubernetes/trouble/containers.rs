@@ -3,10 +3,10 @@
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated, ContainerStatus, Pod};
 use kube::ResourceExt;
 
-use super::super::build::Cluster;
+use super::super::build::DesiredCluster;
 use super::super::stores::containers;
 use super::{Kind, Trouble};
-use crate::crd::template::NODE;
+use crate::api::template::NODE;
 
 /// A container that ran for longer than this is not in a crash loop. The kubelet resets its back-off after the same time.
 const LONG_SECONDS: i64 = 600;
@@ -15,7 +15,7 @@ const LONG_SECONDS: i64 = 600;
 const LAST_WORDS: usize = 600;
 
 /// Returns the problem indicated by a pod's container states, if any.
-pub(super) fn trouble(cluster: &Cluster, pod: &Pod) -> Option<Trouble> {
+pub(super) fn trouble(cluster: &DesiredCluster, pod: &Pod) -> Option<Trouble> {
     let status = pod.status.as_ref()?;
     if let Some(why) = status.message.as_ref().filter(|_| status.phase.as_deref() == Some("Failed")) {
         // The kubelet refused or evicted the pod.
@@ -96,7 +96,7 @@ fn keeps_ending(container: &ContainerStatus, ended: &ContainerStateTerminated) -
 }
 
 /// Explains an OOM kill: the container's memory limit and the fields to change.
-fn memory(cluster: &Cluster, pod: &Pod, container: &str) -> String {
+fn memory(cluster: &DesiredCluster, pod: &Pod, container: &str) -> String {
     if container != NODE {
         return format!("its container {container} needs more memory; raise it in spec.podTemplate");
     }

@@ -13,7 +13,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_core::plan::Problem;
 
-use super::build::Cluster;
+use super::build::DesiredCluster;
 use super::names;
 use super::stores::{Key, Stores};
 
@@ -22,6 +22,7 @@ pub mod inquiry;
 #[cfg(test)]
 mod tests;
 
+pub use crate::compat::kubernetes::trouble::look;
 use inquiry::{About, Answer, Answers, Question};
 
 /// Startup grace period. Until then, a pod may be unscheduled or lack a volume or container without being
@@ -50,7 +51,7 @@ pub struct Findings {
 
 /// A cluster's objects and the results of earlier queries.
 struct Scene<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a DesiredCluster,
     pods: Vec<Arc<Pod>>,
     sets: Vec<Arc<StatefulSet>>,
     claims: Vec<Arc<PersistentVolumeClaim>>,
@@ -60,8 +61,8 @@ struct Scene<'a> {
 
 /// Diagnoses a cluster. `hidden` lists its pods that are missing from the watches.
 #[must_use]
-pub fn look(
-    cluster: &Cluster,
+pub(crate) fn diagnose(
+    cluster: &DesiredCluster,
     stores: &Stores,
     hidden: &[Arc<Pod>],
     answers: &Answers,

@@ -23,7 +23,7 @@ fn ago(seconds: i64) -> String {
     Timestamp::from_second(now.as_second() - seconds).unwrap().to_string()
 }
 
-fn cluster(spec: &str) -> Cluster {
+fn cluster(spec: &str) -> DesiredCluster {
     shop(testing::with_spec(&format!("{{shards: 1{spec}}}")))
 }
 
@@ -163,20 +163,21 @@ fn a_pod_without_a_machine_waits_first_and_is_a_problem_then() {
 #[test]
 fn a_secret_that_may_still_come_is_waited_for_first() {
     let spec = ", auth: {secretRef: {name: mine}}";
-    let look = |age: i64, answers: &Answers| look_at(spec, &[pod("shop-0-0", age, creating())], &[], answers);
-    assert_eq!(look(3, &Answers::new()), Findings::default());
-    let asked = look(10, &Answers::new()).questions;
+    let diagnose =
+        |age: i64, answers: &Answers| look_at(spec, &[pod("shop-0-0", age, creating())], &[], answers);
+    assert_eq!(diagnose(3, &Answers::new()), Findings::default());
+    let asked = diagnose(10, &Answers::new()).questions;
     assert_eq!(asked.len(), 2, "of the Secret, and of the pod");
     let missing: Answers = [(Question::secret("mine"), Answer::Wrong("does not exist".into()))].into();
     let expected = "pod shop-0-0 cannot start: Secret mine (spec.auth.secretRef) does not exist";
-    assert_eq!(messages(&look(10, &missing).waits), [expected]);
-    assert_eq!(messages(&look(60, &missing).problems), [expected]);
+    assert_eq!(messages(&diagnose(10, &missing).waits), [expected]);
+    assert_eq!(messages(&diagnose(60, &missing).problems), [expected]);
     // The kubelet has not retried since the Secret was created.
     let of_pod = asked.into_iter().find(|question| *question != Question::secret("mine")).unwrap();
     let event = "MountVolume.SetUp failed for volume \"config\" : secret \"mine\" not found";
     let made: Answers =
         [(Question::secret("mine"), Answer::Fine), (of_pod, Answer::Wrong(event.into()))].into();
-    let found = look(60, &made);
+    let found = diagnose(60, &made);
     assert!(found.problems.is_empty() && found.waits[0].message.contains("is correct now"), "{found:?}");
 }
 
@@ -238,12 +239,12 @@ fn a_pod_that_was_never_made_is_told_with_the_reason_of_its_stateful_set() {
     let set = json!({
         "metadata": { "name": "shop-0", "uid": "s", "generation": 2 }, "spec": { "replicas": 2, "selector": {}, "template": {} },
     });
-    let look = |answers: &Answers| {
+    let diagnose = |answers: &Answers| {
         let (cluster, now) = (cluster(""), NOW.parse().unwrap());
         let (pods, sets) = (objects(&[pod("shop-0-0", 3, creating())]), objects(std::slice::from_ref(&set)));
         Scene { cluster: &cluster, pods, sets, claims: Vec::new(), answers, now }.findings()
     };
-    let found = look(&Answers::new());
+    let found = diagnose(&Answers::new());
     assert_eq!((found.problems.len(), found.questions.len()), (0, 1), "it may be about to be made");
     let question = &found.questions[0];
     // Kubernetes 1.30 writes `create Pod`, 1.36 `Create Pod`.
@@ -272,7 +273,7 @@ fn a_pod_that_was_never_made_is_told_with_the_reason_of_its_stateful_set() {
     ];
     for (verb, why, advice) in refusals {
         let answer = inquiry::judge(question, vec![failed(verb, why)]);
-        let found = look(&[(question.clone(), answer)].into());
+        let found = diagnose(&[(question.clone(), answer)].into());
         let message = &found.problems[0].message;
         assert!(message.starts_with(&format!("pod shop-0-1 cannot be created: {why}; ")), "{message}");
         assert!(message.contains(advice), "{message}");
@@ -293,7 +294,7 @@ fn a_pod_that_was_never_made_is_told_with_the_reason_of_its_stateful_set() {
         3,
     );
     assert_eq!(inquiry::judge(question, vec![of_another]), Answer::Fine);
-    let hidden = look(&[(question.clone(), Answer::Hidden)].into());
+    let hidden = diagnose(&[(question.clone(), Answer::Hidden)].into());
     assert!(hidden.problems[0].message.ends_with("see `kubectl describe statefulset shop-0`"));
 }
 
@@ -308,9 +309,9 @@ async fn what_a_pod_waits_for_is_asked_and_told() {
     made["metadata"]["creationTimestamp"] = json!("2026-01-01T00:00:00Z");
     made["status"] = creating();
     let provider = provider(&server, &[], &[made]);
-    let mut spec = (*provider.cluster()).clone();
+    let mut spec = (*provider.desired()).clone();
     spec.spec = cluster(", auth: {secretRef: {name: shop-pasword}}").spec;
-    provider.set_cluster(spec);
+    provider.set_desired(spec);
     assert_eq!(provider.sight().await.unwrap().problems, []);
     provider.apply(&WORKLOADS).await;
     let problems = provider.sight().await.unwrap().problems;
@@ -339,17 +340,17 @@ async fn the_events_of_a_stateful_set_are_read_once_a_pod_is_missing_for_a_while
     let set = ObjectMeta { uid: Some("s".into()), generation: Some(2), ..ObjectMeta::default() };
     let question = Question::of(About::Set, &set, "shop-0-1");
     let (inquiry, start) = (inquiry::Inquiry::default(), Instant::now());
-    let look = async |seconds: u64| {
+    let diagnose = async |seconds: u64| {
         inquiry.want(vec![question.clone()], start);
         inquiry.ask(&server.client, "market", start + Duration::from_secs(seconds)).await;
         (server.count(&Method::GET, "events"), inquiry.answers().get(&question).cloned())
     };
-    assert_eq!(look(1).await, (0, None));
+    assert_eq!(diagnose(1).await, (0, None));
     let refused = Some(Answer::Wrong("exceeded quota: q".into()));
-    assert_eq!(look(4).await, (1, refused.clone()));
-    assert_eq!(look(5).await, (1, refused.clone()), "not with each pass");
-    assert_eq!(look(20).await, (2, refused.clone()));
-    assert_eq!(look(31).await, (2, refused), "ever more rarely");
+    assert_eq!(diagnose(4).await, (1, refused.clone()));
+    assert_eq!(diagnose(5).await, (1, refused.clone()), "not with each pass");
+    assert_eq!(diagnose(20).await, (2, refused.clone()));
+    assert_eq!(diagnose(31).await, (2, refused), "ever more rarely");
     inquiry.want(Vec::new(), start);
     assert_eq!(inquiry.answers(), Answers::new(), "the pod was made");
 }

@@ -1,0 +1,434 @@
+//! `spec.backup` and `spec.restore`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use kv_core::backup::orders::is_name;
+use kv_core::control::digest;
+use schemars::{Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::schedule::{self, Schedule, ScheduleError};
+use super::store::{Encryption, Store};
+use super::validate::Findings;
+use super::{KvClusterSpec, duration};
+use crate::object::Quantity;
+
+/// Condition type that reports whether the cluster can be restored from its backups.
+pub(crate) const RESTORABLE: &str = "Restorable";
+
+/// Condition type that reports the progress of `spec.restore`.
+pub(crate) const RESTORED: &str = "Restored";
+
+/// Reason of [`RESTORED`] if the nodes already contain data.
+pub(crate) const HAS_DATA: &str = "ClusterHasData";
+
+pub(crate) const NOT_ADDED: &str =
+    "cannot be added to an existing KvCluster, whose data it would replace: restore into a new one";
+pub(crate) const NOT_CHANGED: &str =
+    "cannot be changed once its data is loaded: remove it, or restore into a new KvCluster";
+pub(crate) const NOT_REMOVED: &str =
+    "cannot be removed before the restore is finished: correct it, or delete the KvCluster";
+
+const DAILY: &str = "0 2 * * *";
+const RETENTION: &str = "336h";
+const SHORTEST: Duration = Duration::from_secs(60);
+const LONGEST: Duration = Duration::from_secs(87_600 * 3600);
+const MOST_PATTERNS: usize = 32;
+const LONGEST_PATTERN: usize = 256;
+
+/// The value of `spec.backup`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Backup {
+    pub store: Store,
+    #[serde(default)]
+    pub stream: Stream,
+    #[serde(default = "daily")]
+    pub schedule: Times,
+    #[serde(default = "retention")]
+    pub retention: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<Times>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<BackupResources>,
+}
+
+/// Compute resources for the `kv-backup` container.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct BackupResources {
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    limits: BTreeMap<String, Quantity>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    requests: BTreeMap<String, Quantity>,
+}
+
+// Quantities are compared as strings.
+impl Eq for BackupResources {}
+
+impl BackupResources {
+    fn schema() -> Value {
+        let quantities = |description: &str| {
+            let mut schema = super::schema::quantities(&mut schemars::SchemaGenerator::default());
+            schema.insert("description".to_owned(), description.into());
+            schema
+        };
+        json!({
+            "description": "Compute resources for the kv-backup container. Default: requests of 10m CPU and 32Mi \
+                 memory, or the namespace's LimitRange defaults. Local clusters ignore this field.",
+            "type": "object",
+            "properties": {
+                "limits": quantities("Resource limits, such as `memory: 1Gi`."),
+                "requests": quantities("Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."),
+            },
+        })
+    }
+}
+
+/// Whether writes are archived between backups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Stream {
+    #[default]
+    Continuous,
+    Off,
+}
+
+/// A schedule for backups or drills.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Times {
+    cron: String,
+    #[serde(default = "schedule::utc")]
+    time_zone: String,
+}
+
+fn daily() -> Times {
+    Times { cron: DAILY.to_owned(), time_zone: schedule::utc() }
+}
+
+fn retention() -> String {
+    RETENTION.to_owned()
+}
+
+/// The value of `spec.restore`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Restore {
+    pub store: Store,
+    pub cluster: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<BackupResources>,
+}
+
+impl Backup {
+    /// The retention period in milliseconds. The spec must be valid.
+    pub(crate) fn retention_ms(&self) -> u64 {
+        duration(&self.retention).and_then(|time| time.as_millis().try_into().ok()).unwrap_or(u64::MAX)
+    }
+}
+
+impl Times {
+    /// The first scheduled time after `time_ms`. Both are Unix times in milliseconds.
+    pub(crate) fn after(&self, time_ms: u64) -> Option<u64> {
+        let time = Timestamp::from_millisecond(time_ms.try_into().ok()?).ok()?;
+        let next = Schedule::new(&self.cron, &self.time_zone).ok()?.after(time)?;
+        next.timestamp().as_millisecond().try_into().ok()
+    }
+
+    fn schema(description: &str) -> Value {
+        json!({
+            "description": description,
+            "type": "object",
+            "required": ["cron"],
+            "properties": {
+                "cron": schedule::cron_schema("A five-field cron expression. For example, `0 2 * * *` is daily at 02:00."),
+                "timeZone": schedule::zone_schema("cron"),
+            },
+        })
+    }
+}
+
+impl Restore {
+    /// `time` as Unix time in milliseconds.
+    pub(crate) fn time_ms(&self) -> Option<u64> {
+        self.time.as_ref()?.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
+    }
+
+    /// A digest of the fields that determine the restored data. Credentials and encryption keys are excluded.
+    pub(crate) fn id(&self) -> String {
+        let Self { store, cluster, backup, keys, .. } = self;
+        let asked =
+            json!([store.url, store.endpoint, store.claim_name, cluster, backup, self.time_ms(), keys]);
+        digest(asked.to_string().as_bytes())
+    }
+}
+
+impl Backup {
+    pub(super) const FIELD: &str = "spec.backup";
+
+    pub(super) fn schema(_: &mut SchemaGenerator) -> Schema {
+        let mut schedule = Times::schema(
+            "Backup schedule. The first backup is taken immediately. Default: daily at 02:00 UTC.",
+        );
+        if let Value::Object(schedule) = &mut schedule {
+            schedule.insert("default".to_owned(), json!(daily()));
+        }
+        json_schema!({
+            "description": "Backs up the whole cluster to an object store, and archives the writes between backups \
+                 for point-in-time recovery. Changes do not restart nodes. The Restorable condition \
+                 reports whether the cluster can be restored. Removing this field deletes nothing from the \
+                 store.",
+            "type": "object",
+            "required": ["store"],
+            "properties": {
+                "store": Store::schema("spec.backup.store", "Where backups are kept."),
+                "stream": {
+                    "description": "Continuous: writes are archived every second, which allows point-in-time \
+                         recovery. \"Off\" (quote it in YAML): only backups can be restored.",
+                    "type": "string",
+                    "enum": ["Continuous", "Off"],
+                    "default": "Continuous",
+                },
+                "schedule": schedule,
+                "retention": {
+                    "description": "Length of the recovery window, from 1m to 87600h. Data that is not needed for \
+                         recovery within the window is deleted. The latest backup is always kept.",
+                    "type": "string",
+                    "maxLength": super::schema::MAX_DURATION,
+                    "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",
+                    "default": RETENTION,
+                    "x-kubernetes-validations": [{
+                        "rule": "duration(self) >= duration('1m') && duration(self) <= duration('87600h')",
+                        "message": "spec.backup.retention must be from 1m to 87600h",
+                    }],
+                },
+                "drill": Times::schema("Schedule for drills (restore tests). A drill restores the latest recovery point, \
+                     verifies it and discards the result. If unset, no drills run."),
+                "encryption": Encryption::schema("Encrypts data before it is written to the store. Nothing can be restored without the \
+                     key."),
+                "resources": BackupResources::schema(),
+            },
+        })
+    }
+}
+
+impl Restore {
+    pub(super) const FIELD: &str = "spec.restore";
+
+    pub(super) fn schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({
+            "description": "Initializes a new KvCluster from the backups of another cluster. The number of shards \
+                 may differ. The cluster becomes Ready once all data is loaded, and the Restored condition \
+                 reports progress. This field can be corrected until the data is loaded, and removed \
+                 afterwards.",
+            "type": "object",
+            "required": ["cluster", "store"],
+            "properties": {
+                "store": Store::schema("spec.restore.store", "Location of the backups, as in spec.backup.store of the original cluster."),
+                "cluster": {
+                    "description": "Name of the KvCluster whose backups to restore. Use `NAME/UID` if several \
+                         clusters have had that name.",
+                    "type": "string",
+                    "maxLength": 128,
+                    "pattern": "^[a-z][-a-z0-9]*(/[-A-Za-z0-9]+)?$",
+                },
+                "backup": {
+                    "description": "The name of the backup to restore.",
+                    "type": "string",
+                    "maxLength": 253,
+                    "pattern": "^[A-Za-z0-9][-A-Za-z0-9._]*$",
+                },
+                "time": {
+                    "description": "Point in time to restore, such as `2026-12-26T09:00:00Z`. Mutually exclusive \
+                         with `backup`. Default: the latest recovery point.",
+                    "type": "string",
+                    "format": "date-time",
+                    "maxLength": 40,
+                },
+                "keys": {
+                    "description": "Only keys that match one of these patterns are restored, such as `cart:*`. Default: all keys.",
+                    "type": "array",
+                    "maxItems": MOST_PATTERNS,
+                    "items": { "type": "string", "minLength": 1, "maxLength": LONGEST_PATTERN },
+                },
+                "encryption": Encryption::schema("Keys for decrypting the backups."),
+                "resources": BackupResources::schema(),
+            },
+            "x-kubernetes-validations": [{
+                "rule": "!(has(self.backup) && has(self.time))",
+                "message": format!("spec.restore {ONE_MOMENT}"),
+            }],
+        })
+    }
+}
+
+const ONE_MOMENT: &str = "must have backup or time, not both";
+const NO_SOURCE: &str =
+    "cannot be combined with spec.source: a new cluster can get its data from only one of them";
+
+/// CEL rules for `spec.restore` that depend on other fields. They belong at the schema root, where both spec
+/// and status are visible.
+#[cfg(feature = "kubernetes")]
+pub(super) fn root_rules() -> [Value; 4] {
+    let restored = |test: &str| {
+        format!(
+            "(has(self.status) && has(self.status.conditions) \
+             && self.status.conditions.exists(c, c.type == '{RESTORED}' && ({test})))"
+        )
+    };
+    let (is, was) = ("has(self.spec.restore)", "has(oldSelf.spec.restore)");
+    let is_finished = restored("c.status == 'True'");
+    let has_ended = restored(&format!("c.status == 'True' || c.reason == '{HAS_DATA}'"));
+    let rules = [
+        (format!("!({is} && has(self.spec.source))"), NO_SOURCE),
+        // A field pruned by an older CRD is still in effect, so it may be reapplied.
+        (format!("!{is} || {was} || {is_finished}"), NOT_ADDED),
+        (
+            format!("!({is} && {was}) || self.spec.restore == oldSelf.spec.restore || !{is_finished}"),
+            NOT_CHANGED,
+        ),
+        (format!("{is} || !{was} || {has_ended}"), NOT_REMOVED),
+    ];
+    rules.map(|(rule, message)| json!({ "rule": rule, "message": format!("spec.restore {message}") }))
+}
+
+impl Findings {
+    pub(super) fn backup(&mut self, backup: &Backup) {
+        self.store(Backup::FIELD, &backup.store, backup.encryption.as_ref());
+        self.times("spec.backup.schedule", &backup.schedule);
+        self.duration("spec.backup.retention", &backup.retention, SHORTEST..=LONGEST, "from 1m to 87600h");
+        if let Some(drill) = &backup.drill {
+            self.times("spec.backup.drill", drill);
+        }
+        if let Some(BackupResources { limits, requests }) = &backup.resources {
+            self.resources("spec.backup.resources", limits, requests);
+        }
+    }
+
+    fn times(&mut self, field: &str, times: &Times) {
+        match Schedule::new(&times.cron, &times.time_zone).and_then(Schedule::occurring) {
+            Ok(_) => {}
+            Err(error @ ScheduleError::Zone(_)) => self.add(&format!("{field}.timeZone"), error.to_string()),
+            Err(error) => self.add(&format!("{field}.cron"), error.to_string()),
+        }
+    }
+
+    pub(super) fn restore(&mut self, restore: &Restore, spec: &KvClusterSpec) {
+        let Restore { store, cluster, backup, time, keys, encryption, resources } = restore;
+        if let Some(BackupResources { limits, requests }) = resources {
+            self.resources("spec.restore.resources", limits, requests);
+        }
+        self.require(spec.source.is_none(), Restore::FIELD, || NO_SOURCE.to_owned());
+        self.require(backup.is_none() || time.is_none(), Restore::FIELD, || ONE_MOMENT.to_owned());
+        self.store(Restore::FIELD, store, encryption.as_ref());
+        self.require(is_archive(cluster), "spec.restore.cluster", || {
+            format!("must be the name of a KvCluster, or NAME/UID, not {cluster:?}")
+        });
+        if let Some(name) = backup.as_ref().filter(|name| !is_name(name)) {
+            self.add("spec.restore.backup", format!("must be the name of a backup, not {name:?}"));
+        }
+        if let Some(time) = time.as_ref().filter(|_| restore.time_ms().is_none()) {
+            let reason =
+                format!("must be a timestamp with a time zone, such as 2026-12-26T09:00:00Z, not {time:?}");
+            self.add("spec.restore.time", reason);
+        }
+        let fits = |pattern: &String| (1..=LONGEST_PATTERN).contains(&pattern.chars().count());
+        self.require(keys.len() <= MOST_PATTERNS && keys.iter().all(fits), "spec.restore.keys", || {
+            format!("must have at most {MOST_PATTERNS} patterns, each of 1 to {LONGEST_PATTERN} characters")
+        });
+    }
+}
+
+/// Whether this is `NAME` or `NAME/UID`.
+fn is_archive(text: &str) -> bool {
+    let (name, uid) = text.split_once('/').unwrap_or((text, "0"));
+    text.len() <= 128
+        && name.starts_with(|c: char| c.is_ascii_lowercase())
+        && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
+        && !uid.is_empty()
+        && uid.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::cluster;
+
+    fn wrong(fields: &str) -> Vec<String> {
+        cluster(fields).validate().err().unwrap_or_default().into_iter().map(|error| error.field).collect()
+    }
+
+    #[test]
+    fn a_wrong_store_is_refused_by_its_field() {
+        let login = "credentials: {secretRef: {name: s3}}";
+        for (store, field) in [
+            ("url: 'file:///backups'".to_owned(), None),
+            (format!("url: 's3://b/p', endpoint: 'http://127.0.0.1:8333', region: eu, {login}"), None),
+            ("url: 'gs://b', credentials: {workloadIdentity: {}}".to_owned(), None),
+            ("url: 'az://c/p'".to_owned(), Some(".credentials")),
+            ("url: 's3://b', credentials: {}".to_owned(), Some(".credentials")),
+            (
+                "url: 's3://b', credentials: {secretRef: {name: a}, workloadIdentity: {}}".to_owned(),
+                Some(".credentials"),
+            ),
+            (
+                "url: 's3://b', credentials: {secretRef: {name: ../a}}".to_owned(),
+                Some(".credentials.secretRef.name"),
+            ),
+            (format!("url: 'https://b', {login}"), Some(".url")),
+            (format!("url: 's3://', {login}"), Some(".url")),
+            (format!("url: 's3://key:secret@b', {login}"), Some(".url")),
+            ("url: 'file://backups'".to_owned(), Some(".url")),
+            ("url: 'file:///a/../b'".to_owned(), Some(".url")),
+            (format!("url: 'file:///backups', {login}"), Some("")),
+            (format!("url: 's3://b', claimName: c, {login}"), Some(".claimName")),
+            (format!("url: 's3://b', endpoint: 's3.example.com', {login}"), Some(".endpoint")),
+        ] {
+            let expected = Vec::from_iter(field.map(|field| format!("spec.backup.store{field}")));
+            assert_eq!(wrong(&format!("backup: {{store: {{{store}}}}}")), expected, "{store}");
+        }
+    }
+
+    #[test]
+    fn other_wrong_fields_are_named() {
+        for (parent, fields, expected) in [
+            ("backup", "retention: 14d", "spec.backup.retention"),
+            ("backup", "resources: {limits: {memory: 1GB}}", "spec.backup.resources.limits.memory"),
+            ("backup", "retention: 59s", "spec.backup.retention"),
+            ("backup", "schedule: {cron: '0 2 30 2 *'}", "spec.backup.schedule.cron"),
+            ("backup", "drill: {cron: '@weekly', timeZone: Mars}", "spec.backup.drill.timeZone"),
+            ("restore", "cluster: a, backup: b, time: '2026-12-26T09:00:00Z'", "spec.restore"),
+            ("restore", "cluster: a/b/c", "spec.restore.cluster"),
+            ("restore", "cluster: a, backup: ../b", "spec.restore.backup"),
+            ("restore", "cluster: a, time: '2026-12-26T09:00:00'", "spec.restore.time"),
+            ("restore", "cluster: a, time: '1969-12-26T09:00:00Z'", "spec.restore.time"),
+            ("restore", "cluster: a, keys: ['']", "spec.restore.keys"),
+            ("source: {host: old}, restore", "cluster: a", "spec.restore"),
+        ] {
+            assert_eq!(
+                wrong(&format!("{parent}: {{store: {{url: 'file:///b'}}, {fields}}}")),
+                [expected],
+                "{fields}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_default_is_a_backup_each_night_for_two_weeks() {
+        let backup: Backup = cluster("backup: {store: {url: 'file:///b'}}").spec.backup.unwrap();
+        assert_eq!((backup.stream, backup.retention_ms()), (Stream::Continuous, 14 * 86_400_000));
+        let two = 2 * 3_600_000;
+        assert_eq!(backup.schedule.after(two - 1), Some(two));
+        assert_eq!(backup.schedule.after(two), Some(two + 86_400_000));
+    }
+}

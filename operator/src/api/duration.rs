@@ -1,0 +1,79 @@
+//! Parses Kubernetes duration strings.
+
+use std::time::Duration;
+
+use super::schema::MAX_DURATION;
+
+/// Duration units and their length in seconds.
+const UNITS: [(&str, f64); 6] =
+    [("ns", 1e-9), ("us", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
+
+/// Parses a duration such as `1m30s`. Returns `None` if the string is invalid or longer than the API server
+/// accepts.
+#[must_use]
+pub fn duration(text: &str) -> Option<Duration> {
+    if text == "0" {
+        return Some(Duration::ZERO);
+    }
+    if text.is_empty() || text.len() > MAX_DURATION {
+        return None;
+    }
+    let (mut rest, mut seconds) = (text, 0.0);
+    while !rest.is_empty() {
+        let unit_at = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let (number, after) = rest.split_at(unit_at);
+        let end = after.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(after.len());
+        let (unit, next) = after.split_at(end);
+        let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit)?;
+        seconds += number.parse::<f64>().ok()? * factor;
+        rest = next;
+    }
+    Duration::try_from_secs_f64(seconds).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::cluster;
+
+    /// An invalid duration must not crash the operator, which also manages other clusters.
+    #[test]
+    fn durations_that_are_none_are_refused() {
+        for text in [
+            "99999999999999999999s",
+            "9999999999999999h",
+            "999999999999999h9h",
+            "1s-5s",
+            "-1s",
+            "-0s",
+            "+1s",
+            "1e9s",
+            "1 s",
+            "1µs",
+            "s",
+            "1",
+            "infs",
+            "nans",
+            "0.1s.s",
+        ] {
+            assert_eq!(super::duration(text), None, "{text:?}");
+        }
+        for (text, seconds) in [("1m30s", 90.0), ("1.5s", 1.5), ("0", 0.0), ("500ms", 0.5)] {
+            assert_eq!(super::duration(text).map(|found| found.as_secs_f64()), Some(seconds), "{text}");
+        }
+        // The longest number that is accepted, in the largest unit.
+        assert!(super::duration("999999999999999h").is_some());
+        let cases = [
+            ("failover: {downAfter: 99999999999999999999s}", "spec.failover.downAfter"),
+            ("failover: {lease: 99999999999999999999s}", "spec.failover.lease"),
+            ("failover: {failbackAfter: 99999999999999999999h}", "spec.failover.failbackAfter"),
+            (
+                "replication: {acknowledge: {timeout: 99999999999999999999s}}",
+                "spec.replication.acknowledge.timeout",
+            ),
+        ];
+        for (spec, field) in cases {
+            let found = cluster(spec).validate().unwrap_err();
+            assert_eq!(found.first().map(|invalid| invalid.field.as_str()), Some(field), "{found:?}");
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Serializes a spec with the same key order as earlier releases, so that an upgrade rewrites neither the
+//! annotations nor the files that contain one.
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
+use serde_json::Value;
+
+use super::KvClusterSpec;
+
+/// Fields added after commit 764e4932. The controller keeps copies of them, because an older CRD prunes them.
+pub(crate) const NEWER_FIELDS: &[&str] = &[
+    "spec.backup",
+    "spec.restore",
+    "spec.failover.busyAfter",
+    "spec.keyGroups",
+    "spec.tls.privateKey",
+    "spec.service.external.settleTime",
+    "spec.sites",
+    "spec.state",
+    "spec.storage.tiering",
+    "spec.proxy.transactionsAcrossShards",
+    "spec.updates",
+];
+
+/// The [`NEWER_FIELDS`] that are set in a serialized spec.
+pub(crate) fn newer_fields(spec: &Value) -> impl Iterator<Item = (&'static str, &Value)> {
+    NEWER_FIELDS.iter().filter_map(move |path| {
+        Some((*path, path.split('.').skip(1).try_fold(spec, |object, name| object.get(name))?))
+    })
+}
+
+impl Serialize for KvClusterSpec {
+    /// Keys are sorted if a newer field is set, and in declaration order otherwise.
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let sorted = Self::serialize(self, serde_json::value::Serializer).map_err(ser::Error::custom)?;
+        if newer_fields(&sorted).next().is_some() {
+            sorted.serialize(serializer)
+        } else {
+            Self::serialize(self, serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for KvClusterSpec {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::deserialize(deserializer)
+    }
+}

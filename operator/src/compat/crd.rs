@@ -1,0 +1,5 @@
+//! The `KvCluster` resource: the spec that users write, and the status that they read.
+
+pub use super::resource::{KvCluster, read};
+pub use super::spec::{External, Failover, KvClusterSpec, Proxy, Service, Storage, Tls};
+pub use crate::api::*;

@@ -1,0 +1,23 @@
+//! The released functions of `provider::kubernetes::trouble`.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::jiff::Timestamp;
+
+use crate::compat::kubernetes::cluster::Cluster;
+use crate::provider::kubernetes::stores::Stores;
+use crate::provider::kubernetes::trouble::inquiry::Answers;
+use crate::provider::kubernetes::trouble::{Findings, diagnose};
+
+/// Diagnoses a cluster. `hidden` lists its pods that are missing from the watches.
+#[must_use]
+pub fn look(
+    cluster: &Cluster,
+    stores: &Stores,
+    hidden: &[Arc<Pod>],
+    answers: &Answers,
+    now: Timestamp,
+) -> Findings {
+    diagnose(&cluster.clone().into(), stores, hidden, answers, now)
+}

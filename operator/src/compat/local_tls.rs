@@ -1,0 +1,17 @@
+//! The released functions of `provider::local::tls`.
+
+use std::path::PathBuf;
+
+use crate::compat::resource::KvCluster;
+use crate::provider::local::layout::{Layout, LayoutError};
+use crate::provider::local::tls::initial_bundle;
+
+/// Returns the certificate bundle if nodes should use TLS before the engine has decided. This follows the
+/// stored state, or else the running nodes, or else the spec. If the file is missing, a node fails to start
+/// rather than serving plaintext.
+///
+/// # Errors
+/// Fails if the directory cannot be read.
+pub fn first_file(layout: &Layout, cluster: &KvCluster) -> Result<Option<PathBuf>, LayoutError> {
+    initial_bundle(layout, &cluster.clone().into())
+}

@@ -1,0 +1,60 @@
+//! Tests that the released types carry the fields that they lack.
+
+use super::crd::{KvCluster, Scalar};
+use super::engine::Wanted;
+use crate::api;
+use crate::force::Force;
+use crate::lifecycle::Lifecycle;
+use crate::provider::backup::Archiving;
+use crate::testing::cluster;
+
+const FIELDS: &str = "state: Paused, backup: {store: {url: 'file:///b', claimName: b}}, \
+    keyGroups: [{prefix: q}], updates: {windows: [{start: '0 3 * * 6', duration: 2h}]}";
+
+fn wanted(released: &KvCluster) -> Wanted {
+    Wanted {
+        spec: released.to_core().unwrap(),
+        access: released.access(None),
+        tls: None,
+        generation: 1,
+        problems: Vec::new(),
+        wishes: [].into(),
+        force: Force::of(released),
+    }
+}
+
+#[test]
+fn newer_fields_survive_a_round_trip() {
+    let current = cluster(&format!(
+        "{FIELDS}, restore: {{cluster: old, store: {{url: 'file:///b'}}}}, sites: {{self: eu, peers: []}}, \
+         failover: {{busyAfter: 20s}}, tls: {{privateKey: {{algorithm: RSA}}}}, storage: {{tiering: {{}}}}, \
+         service: {{external: {{type: LoadBalancer, settleTime: 1m}}}}, \
+         proxy: {{transactionsAcrossShards: Split}}"
+    ));
+    assert!(current.spec.config.is_empty());
+    let released = KvCluster::from(current.clone());
+    assert_eq!(released.spec.config.len(), 11);
+    let text = serde_json::to_string(&released).unwrap();
+    assert_eq!(text, serde_json::to_string(&current).unwrap());
+    assert_eq!(api::KvCluster::from(serde_json::from_str::<KvCluster>(&text).unwrap()), current);
+}
+
+#[test]
+fn newer_fields_reach_the_engine() {
+    let current = cluster(FIELDS);
+    let desired = wanted(&current.clone().into()).into_desired().unwrap();
+    assert_eq!(desired.spec, current.validate().unwrap());
+    assert_eq!((desired.lifecycle, desired.archiving), (Lifecycle::of(&current), Archiving::of(&current)));
+}
+
+#[test]
+fn a_malformed_entry_is_an_error_and_not_a_missing_field() {
+    for field in ["spec.backup", "spec.state", "spec.keyGroups"] {
+        let mut released = KvCluster::from(cluster(FIELDS));
+        let mut wanted = wanted(&released);
+        wanted.spec.config.insert(field.into(), "7".into());
+        assert_eq!(wanted.into_desired().unwrap_err().field, field);
+        released.spec.config.insert(field.into(), Scalar::Text("7".into()));
+        assert_eq!(released.to_core().unwrap_err()[0].field, format!("spec.config.{field}"));
+    }
+}

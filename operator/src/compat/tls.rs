@@ -1,0 +1,39 @@
+//! The released TLS settings.
+
+use std::collections::BTreeSet;
+
+use super::convert::{boxed, released_struct};
+use crate::compat::resource::KvCluster;
+use crate::compat::spec::Tls;
+use crate::tls::{DesiredTls, Order};
+
+released_struct! {
+    /// The desired TLS settings of a KvCluster.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct WantedTls for DesiredTls {
+        /// `spec.tls`.
+        pub spec: Tls => Into::into,
+        renew_certificate: Option<String>,
+        renew_ca: Option<String>,
+    }
+}
+
+impl WantedTls {
+    /// Builds a certificate request for these names plus `spec.tls.extraNames`.
+    #[must_use]
+    pub fn order(&self, cluster: &str, names: BTreeSet<String>) -> Order {
+        DesiredTls::from(self.clone()).order(cluster, names)
+    }
+
+    /// `caGracePeriod` in seconds.
+    #[must_use]
+    pub fn grace(&self) -> i64 {
+        DesiredTls::from(self.clone()).grace()
+    }
+
+    /// Reads spec and annotations; `None` without `spec.tls`.
+    #[must_use]
+    pub fn of(cluster: &KvCluster) -> Option<Box<Self>> {
+        boxed(DesiredTls::of(&cluster.clone().into()))
+    }
+}
