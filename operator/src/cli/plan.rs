@@ -196,11 +196,11 @@ async fn observe(
     object: &KvCluster,
 ) -> Result<engine::Preview, Failure> {
     let spec = object.validate().map_err(|fields| api::describe(&fields))?;
-    let mut sighting = view::sighting(stores, &cluster.namespace, &cluster.name, hidden);
+    let mut inventory = view::inventory(stores, &cluster.namespace, &cluster.name, hidden);
     if let Some(exposure) = ExternalAccess::of(cluster, stores) {
-        exposure.add_to(&mut sighting, hidden);
+        exposure.add_to(&mut inventory, hidden);
         let settling = exposure.settling(hidden);
-        sighting.nodes.iter_mut().for_each(|node| node.renewed |= settling.contains(&node.name));
+        inventory.nodes.iter_mut().for_each(|node| node.renewed |= settling.contains(&node.name));
     }
     let identity = Identity {
         uid: ClusterUid(nodes_uid.to_owned()),
@@ -209,7 +209,7 @@ async fn observe(
     };
     let dialer = Dialer::of(tls::load_state(client, cluster).await?.as_ref());
     let restarts = Restarts::of(&object.metadata);
-    let nodes = sighting.nodes.iter().map(|node| node.name.clone());
+    let nodes = inventory.nodes.iter().map(|node| node.name.clone());
     let provided = Provided {
         object,
         restarts: nodes
@@ -218,7 +218,7 @@ async fn observe(
         has_stopped_nodes: lifecycle::is_hibernated(cluster, stores),
         has_outdated_proxies: lifecycle::are_proxies_deferred(cluster, stores),
     };
-    Ok(engine::Preview::of(dialer, &identity, &sighting, spec, &provided).await)
+    Ok(engine::Preview::of(dialer, &identity, &inventory, spec, &provided).await)
 }
 
 fn shards(plan: &Plan, groups: &GroupsPlan) -> Vec<ShardPreview> {

@@ -7,12 +7,13 @@ use kv_core::plan::Problem;
 use kv_core::spec::{ClusterSpec, PlannerSpec};
 use tokio::sync::{Notify, watch};
 
+use super::adapter::Adapter;
 use super::convert::boxed;
 use super::entries;
 use crate::api::{Access, InvalidField, KvClusterStatus};
 use crate::compat::status::{Publisher, PublisherSink};
 use crate::compat::tls::WantedTls;
-use crate::engine::{DesiredState, Engine, Identity};
+use crate::engine::{ClusterEngine, DesiredState, Identity};
 use crate::force::Force;
 use crate::provider::Provider;
 
@@ -67,6 +68,9 @@ async fn next(wanted: &mut watch::Receiver<Wanted>) -> Option<DesiredState> {
     }
 }
 
+/// Reconciles one cluster. Dropping the engine or the [`Engine::run`] future stops it immediately and safely.
+pub struct Engine<P: Provider + 'static>(ClusterEngine<Adapter<P>>);
+
 impl<P: Provider + 'static> Engine<P> {
     /// Creates an engine. The provider notifies `wake` on changes, which triggers an immediate pass. `before`
     /// is the status left by the cluster's previous engine, if any.
@@ -77,7 +81,13 @@ impl<P: Provider + 'static> Engine<P> {
         wake: Arc<Notify>,
         before: Option<&KvClusterStatus>,
     ) -> Self {
-        Self::with_sink(identity, provider, PublisherSink(publisher), wake, before)
+        Self(ClusterEngine::new(
+            identity,
+            Arc::new(Adapter(provider)),
+            PublisherSink(publisher),
+            wake,
+            before,
+        ))
     }
 
     /// Runs until the sender of `wanted` or this future is dropped.
@@ -90,6 +100,6 @@ impl<P: Provider + 'static> Engine<P> {
                 sender.send_replace(desired);
             }
         };
-        tokio::join!(forward, self.reconcile(receiver));
+        tokio::join!(forward, self.0.run(receiver));
     }
 }

@@ -1,6 +1,7 @@
 //! Released types and functions that cannot be extended without breaking their users. Each one converts to the
 //! current types and delegates. They are re-exported at their released paths, and no other code may use them.
 
+mod adapter;
 pub mod admit;
 mod convert;
 pub mod crd;
@@ -10,8 +11,12 @@ pub mod gameday;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
 pub mod launch;
+pub mod local;
 pub mod local_tls;
+pub mod observe;
+pub mod provider;
 mod resource;
+pub mod sighting;
 mod spec;
 pub mod status;
 #[cfg(test)]

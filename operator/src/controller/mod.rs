@@ -32,10 +32,9 @@ use tokio::time::sleep;
 use tracing::{Instrument, Span};
 
 use crate::api::{self, InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, NodeHealth, State};
-use crate::engine::{DesiredState, Engine, Hook, INVALID_SPEC, STALLED};
+use crate::engine::{ClusterEngine, DesiredState, Hook, INVALID_SPEC, STALLED};
 use crate::force::{self, Force};
 use crate::lifecycle::Lifecycle;
-use crate::provider::Provider;
 use crate::provider::backup::Archiving;
 use crate::provider::kubernetes::build::DesiredCluster;
 use crate::provider::kubernetes::health::Metrics;
@@ -45,6 +44,7 @@ use crate::provider::kubernetes::stores::{
     Key, Objects, SecretWatch, Stores, Wakers, watch_backup_pods, watch_config, watch_secrets,
 };
 use crate::provider::kubernetes::{Error, KubernetesProvider, explain, is_limited, lock, names};
+use crate::provider::{AnnotationStore, Workloads};
 use crate::tls::DesiredTls;
 use crate::wish::wishes;
 
@@ -401,9 +401,9 @@ impl Operator {
                     (Force::Granted, Force::Used(shards)) => {
                         let (provider, text) = (Arc::clone(&running.provider), force::write(&shards));
                         while running.writes.try_join_next().is_some() {}
-                        running
-                            .writes
-                            .spawn(async move { drop(provider.keep_force(Some(&text), None).await) });
+                        running.writes.spawn(async move {
+                            drop(provider.record_forced_failover(Some(&text), None).await)
+                        });
                         Force::Used(shards)
                     }
                     (now, _) => now,
@@ -477,9 +477,9 @@ impl Operator {
         let before = lock(&object).status.clone();
         let span = span(&key.0, &key.1);
         let engine = span.in_scope(|| {
-            Engine::with_sink(identity, Arc::clone(&provider), publisher, wake, before.as_ref())
+            ClusterEngine::new(identity, Arc::clone(&provider), publisher, wake, before.as_ref())
         });
-        let task = tokio::spawn(engine.reconcile(wanted_rx).instrument(span.clone()));
+        let task = tokio::spawn(engine.run(wanted_rx).instrument(span.clone()));
         let running =
             Running { uid, provider, object, wanted, task: task.abort_handle(), writes: JoinSet::new() };
         tokio::spawn(end_with(task).instrument(span));

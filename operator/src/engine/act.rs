@@ -17,10 +17,12 @@ use super::client::{ClientError, Request};
 use super::jobs::{Done, Finished, Job, JobError};
 use super::prober::NodeHandle;
 use super::sight::SILENT_MS;
-use super::{DesiredState, Engine, MAP_BYTES, PASSWORD, config, execute, lost, site_directives, tiering};
+use super::{
+    ClusterEngine, DesiredState, MAP_BYTES, PASSWORD, config, execute, lost, site_directives, tiering,
+};
 use crate::api::TIERING;
 use crate::force::{self, Force};
-use crate::provider::{Login, Provider};
+use crate::provider::{Login, Platform};
 
 /// A step is throttled after this many consecutive repeats without effect.
 const REPEATS: u32 = 3;
@@ -34,7 +36,7 @@ pub(super) const MAXMEMORY: &str = "maxmemory";
 /// Timeout for one round of fast probes.
 const HASTY: Duration = Duration::from_millis(100);
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     /// Starts all work in the plan that is not already in progress.
     pub(super) fn act(&mut self, wanted: &DesiredState, observed: &Observed, plan: &Plan) {
         self.grant_leases(plan);
@@ -242,7 +244,7 @@ impl<P: Provider + 'static> Engine<P> {
         let known = self.login.as_ref().is_some_and(|login| same(&login.0));
         let provider = Arc::clone(&self.provider);
         self.jobs.start(Job::Login, async move {
-            let login = provider.login(&source).await.map_err(JobError::Provider)?;
+            let login = provider.source_credentials(&source).await.map_err(JobError::Provider)?;
             Ok(Done::Login(Box::new((source, login))))
         });
         known
@@ -259,7 +261,7 @@ impl<P: Provider + 'static> Engine<P> {
             let provider = Arc::clone(&self.provider);
             let name = node.clone();
             let work = async move {
-                provider.end_wish(index, &node).await.map_err(JobError::Provider)?;
+                provider.remove_switchover_request(index, &node).await.map_err(JobError::Provider)?;
                 Ok(Done::Granted)
             };
             if !self.jobs.start(Job::Wish(index), work) {
@@ -292,7 +294,10 @@ impl<P: Provider + 'static> Engine<P> {
         let text = decision.as_ref().map(force::write);
         let before = if let Force::Used(shards) = &wanted.force { Some(shards.clone()) } else { None };
         let work = async move {
-            provider.keep_force(text.as_deref(), before.as_ref()).await.map_err(JobError::Provider)?;
+            provider
+                .record_forced_failover(text.as_deref(), before.as_ref())
+                .await
+                .map_err(JobError::Provider)?;
             Ok(Done::Granted)
         };
         if !self.jobs.start(Job::Force, work) {

@@ -7,9 +7,9 @@ use kv_core::control::{DataState, NodeReport};
 use kv_core::id::NodeId;
 use kv_core::plan::Observed;
 
-use super::Engine;
+use super::ClusterEngine;
 use super::jobs::{Done, Job};
-use crate::provider::Provider;
+use crate::provider::Platform;
 
 /// Nodes with a longer uptime are not queried, because an earlier operator has probably reported them.
 const RECENT_MS: u64 = 15 * 60 * 1000;
@@ -17,7 +17,7 @@ const RECENT_MS: u64 = 15 * 60 * 1000;
 /// The run id of each node that was asked.
 pub(super) type Asked = BTreeMap<NodeId, String>;
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     pub(super) fn ask_for_damage(&mut self, observed: &Observed) {
         let copies = |report: &&NodeReport| {
             let is_recent = report.uid == observed.uid && report.uptime_ms < RECENT_MS;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::client::{ClientError, Request};
 use super::prober::{NodeHandle, Prober};
-use crate::provider::Provider;
+use crate::provider::Platform;
 
 /// How long to wait for the other nodes once enough have answered: a hanging node must not delay a failover.
 const GRACE: Duration = Duration::from_millis(200);
@@ -50,7 +50,7 @@ pub(crate) fn handles(action: &Action, prober: &Prober) -> Handles {
 /// Persists `vote`, then executes an action on a shard's nodes. On return, the prober has recorded every
 /// reply. Returns false if the provider defers the action. Fails if a node that the action depends on fails;
 /// the next pass detects failures of other nodes.
-pub(crate) async fn execute<P: Provider>(
+pub(crate) async fn execute<P: Platform>(
     action: &Action,
     shard: u16,
     vote: Option<Vote>,

@@ -10,9 +10,9 @@ use kv_core::plan::{GroupsAnswers, GroupsPlan, Observed, Plan, plan_with_key_gro
 use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
-use super::Engine;
+use super::ClusterEngine;
 use super::jobs::{Done, Job};
-use crate::provider::Provider;
+use crate::provider::Platform;
 
 /// Polling interval in a cluster with key groups, in case another operator has changed them.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ fn runs(observed: &Observed) -> BTreeMap<NodeId, &str> {
     reports.map(|report| (report.id, report.run_id.as_str())).collect()
 }
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     /// Sends the last plan's orders and reports the outcome of a change.
     pub(super) fn start_groups(&mut self, observed: &Observed) {
         let mut orders = self.groups.plan.orders.clone();

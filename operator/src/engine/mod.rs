@@ -21,11 +21,12 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::api::{Access, KvClusterStatus};
-pub use crate::compat::engine::Wanted;
+pub use crate::compat::engine::{Engine, Wanted};
+pub use crate::compat::observe::{look, look_by, observe};
 use crate::force::Force;
 use crate::lifecycle::Lifecycle;
 use crate::provider::backup::Archiving;
-use crate::provider::{Login, MemoryLimits, Provider};
+use crate::provider::{Login, MemoryLimits, Platform};
 use crate::restarts;
 use crate::tls::DesiredTls;
 
@@ -90,7 +91,7 @@ pub(crate) use resource::{FIELDS_LOST, UNKNOWN_FIELDS, build_status};
 pub use resource::{INVALID_SPEC, STALLED};
 pub(crate) use shardable::SHARDABLE;
 use sight::Sight;
-pub use sight::{look, look_by, observe};
+pub(crate) use sight::{combine_reports, observe_once};
 use steady::Steady;
 use usage::Usage;
 use users::Users;
@@ -150,8 +151,8 @@ pub(crate) struct DesiredState {
     pub force: Force,
 }
 
-/// Reconciles one cluster. Dropping the engine or the [`Engine::reconcile`] future stops it immediately and safely.
-pub struct Engine<P: Provider + 'static> {
+/// Reconciles one cluster. Dropping the engine or the [`ClusterEngine::run`] future stops it immediately and safely.
+pub(crate) struct ClusterEngine<P: Platform + 'static> {
     identity: Identity,
     provider: Arc<P>,
     wake: Arc<Notify>,
@@ -205,10 +206,10 @@ pub struct Engine<P: Provider + 'static> {
     backups: backup::Backups,
 }
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     /// Creates an engine. The provider notifies `wake` on changes, which triggers an immediate pass. `before`
     /// is the status left by the cluster's previous engine, if any.
-    pub(crate) fn with_sink(
+    pub(crate) fn new(
         identity: Identity,
         provider: Arc<P>,
         publisher: impl StatusSink,
@@ -216,7 +217,7 @@ impl<P: Provider + 'static> Engine<P> {
         before: Option<&KvClusterStatus>,
     ) -> Self {
         let (uid, password) = (identity.uid.clone(), identity.control_password.clone());
-        let prober = Prober::new(uid, password, Arc::clone(&wake), provider.tenure());
+        let prober = Prober::new(uid, password, Arc::clone(&wake), provider.leadership_term());
         let generation = before.and_then(|before| before.observed_generation).unwrap_or_default();
         let annotations = provider.annotations().unwrap_or_default();
         let restarts = restarts::Record::read(&annotations).filter(|record| record.uid == identity.uid.0);
@@ -253,7 +254,7 @@ impl<P: Provider + 'static> Engine<P> {
     }
 
     /// Runs until the sender of `wanted` or this future is dropped.
-    pub(crate) async fn reconcile(mut self, mut wanted: watch::Receiver<DesiredState>) {
+    pub(crate) async fn run(mut self, mut wanted: watch::Receiver<DesiredState>) {
         loop {
             let mut now = wanted.borrow_and_update().clone();
             // Send a newly generated password to the nodes immediately, instead of when the Secrets are next
@@ -293,8 +294,8 @@ impl<P: Provider + 'static> Engine<P> {
             tracing::warn!(cluster = %self.identity.name, %error, "cannot load the cluster's TLS state; retrying");
             return Instant::now() + BLIND;
         }
-        let sighting = match self.provider.sight().await {
-            Ok(sighting) => sighting,
+        let inventory = match self.provider.observe().await {
+            Ok(inventory) => inventory,
             Err(error) => {
                 tracing::warn!(cluster = %self.identity.name, %error, "cannot observe the cluster; retrying");
                 return Instant::now() + BLIND;
@@ -302,42 +303,41 @@ impl<P: Provider + 'static> Engine<P> {
         };
         self.renew_password();
         self.proxies.follow(
-            sighting.proxies.clone(),
+            inventory.proxies.clone(),
             self.provider.proxy_password(),
             &self.sight.prober.dialer,
         );
-        let mut observed = self.sight.observe(&self.identity, &sighting, wanted).await;
+        let mut observed = self.sight.observe(&self.identity, &inventory, wanted).await;
         let shaped = self.look_at_restore(wanted, &observed);
         let wanted = shaped.as_ref().unwrap_or(wanted);
         let asked = if self.is_restoring() { wanted.spec.shards } else { asked };
         settling::hold_back(&mut observed, &self.provider.settling_nodes(), &wanted.spec);
         let refusals = self.fit_data(&wanted.spec, &observed);
-        let mut plan = self.plan_in_state(&wanted.spec, &wanted.lifecycle, &sighting, &mut observed);
+        let mut plan = self.plan_in_state(&wanted.spec, &wanted.lifecycle, &inventory, &mut observed);
         self.tend_backups(wanted, &observed, &mut plan);
         for shard in &plan.shards {
             tracing::debug!(shard = shard.index, step = ?shard.step, "planned");
         }
         self.act(wanted, &observed, &plan);
-        self.proxies.tell(&plan, self.groups.state(), &sighting.nodes);
+        self.proxies.tell(&plan, self.groups.state(), &inventory.nodes);
         self.proxies.note(&observed, &plan, &self.sight.prober.busy(), Instant::now());
         self.reporter.keep_receipts(&observed, &plan, &self.sight.prober);
         self.store_checked_restarts();
-        let mut faults = self.losses.problems(|shard, value| self.provider.consent_command(shard, value));
+        let mut faults = self.losses.problems(|shard, value| self.provider.start_empty_command(shard, value));
         faults.extend(self.reporter.backups.problem());
         let of_fields = |problem: &&Problem| [FIELDS_LOST, UNKNOWN_FIELDS].contains(&problem.reason.as_str());
         let warnings = wanted.problems.iter().filter(of_fields).cloned().chain(self.tls.removal(wanted));
         self.reporter.advise(
             &wanted.spec.config,
-            faults.iter().cloned().chain(sighting.advice).chain(warnings).collect(),
+            faults.iter().cloned().chain(inventory.advice).chain(warnings).collect(),
         );
         let generation = wanted.generation.min(self.applied).min(self.notified);
         self.reporter.secure = self.secure(wanted, &observed);
         self.reporter.groups.clone_from(&self.groups.plan);
         self.reporter.combinations = self.sight.prober.combinations();
         self.reporter.note_busy(self.sight.prober.busy());
-        let problems = faults.into_iter().chain(refusals).chain(sighting.problems).collect();
-        let problems =
-            (problems, sighting.waits.as_slice(), sighting.conditions.into_iter().map(Into::into).collect());
+        let problems = faults.into_iter().chain(refusals).chain(inventory.problems).collect();
+        let problems = (problems, inventory.waits.as_slice(), inventory.conditions);
         self.reporter.status(
             wanted,
             (generation, asked),

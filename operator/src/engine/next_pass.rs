@@ -9,8 +9,8 @@ use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
 use super::sight::SILENT_MS;
-use super::{Engine, prober};
-use crate::provider::Provider;
+use super::{ClusterEngine, prober};
+use crate::provider::Platform;
 
 /// Maximum interval between passes.
 const TICK: Duration = Duration::from_secs(5);
@@ -18,7 +18,7 @@ const TICK: Duration = Duration::from_secs(5);
 /// How often the progress of slot migrations is reported, and how often to check whether receipts are published.
 const PROGRESS: Duration = Duration::from_secs(1);
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     /// Returns the deadline for the next pass. It is no later than the time at which an unresponsive node is
     /// considered down, a shard becomes degraded, or a lease expires and lets the operator vote for another
     /// master.

@@ -5,7 +5,7 @@ use kv_core::plan::Observed;
 
 use super::prober::NodeHandle;
 use crate::api::Access;
-use crate::provider::Provider;
+use crate::provider::Platform;
 
 /// Remembers a node that is too old for TLS.
 #[derive(Default)]
@@ -31,7 +31,7 @@ impl WithoutTls {
 }
 
 /// Returns a problem if any of these nodes rejects the current password. They read it only at startup.
-pub(super) async fn refused_password<P: Provider>(
+pub(super) async fn refused_password<P: Platform>(
     provider: &P,
     access: &Access,
     nodes: &[(String, NodeHandle)],

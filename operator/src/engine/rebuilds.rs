@@ -6,9 +6,9 @@ use std::sync::Arc;
 use kv_core::plan::{Diagnostics, Memory, NodeHealth, Observed, Plan, ShardPlan, ShardStatus, Step, assess};
 use kv_core::spec::PlannerSpec;
 
-use super::Engine;
+use super::ClusterEngine;
 use super::jobs::{Done, Job, JobError};
-use crate::provider::{Provider, of_shards};
+use crate::provider::{Platform, of_shards};
 use crate::rebuild::{self, REFUSED, Refusal};
 
 /// Whether a node's volume may be wiped now. Returns `None` while the shard's master or membership is
@@ -33,7 +33,7 @@ fn verdict(
     }
 }
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     pub(super) fn start_rebuilds(&mut self, spec: &PlannerSpec, observed: &Observed, plan: &Plan) {
         let annotations = self.provider.annotations().unwrap_or_default();
         let mut requests = of_shards(&annotations, rebuild::PREFIX);
@@ -63,7 +63,7 @@ impl<P: Provider + 'static> Engine<P> {
 }
 
 /// Consumes the request before acting, so that one request can never delete two volumes.
-async fn carry_out<P: Provider>(
+async fn carry_out<P: Platform>(
     provider: Arc<P>,
     index: u16,
     node: String,

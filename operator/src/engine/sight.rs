@@ -1,4 +1,4 @@
-//! The observe phase of a reconciliation pass: combines the provider's view of the nodes (a "sighting") with
+//! The observe phase of a reconciliation pass: combines the provider's view of the nodes (an "inventory") with
 //! their latest reports.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::dialer::Dialer;
 use super::prober::{NodeHandle, Prober};
 use super::{DesiredState, Identity, client, execute};
-use crate::provider::Sighting;
+use crate::provider::Inventory;
 
 /// After this long without a reply, a node is considered unresponsive, although not yet down.
 pub(super) const SILENT_MS: u64 = 400;
@@ -37,22 +37,22 @@ impl Sight {
     pub async fn observe(
         &mut self,
         identity: &Identity,
-        sighting: &Sighting,
+        inventory: &Inventory,
         wanted: &DesiredState,
     ) -> Observed {
-        self.prober.follow(&sighting.nodes);
+        self.prober.follow(&inventory.nodes);
         if self.inherited.is_none() {
-            self.inherited = Some(sighting.shards());
+            self.inherited = Some(inventory.shards());
             // Without this round, the first status of a new operator would say that no node answers.
             execute::probe_all(self.prober.handles(), client::REPORT_TIMEOUT).await;
         }
-        let mut observed = observe(identity, sighting, &self.prober);
+        let mut observed = combine_reports(identity, inventory, &self.prober);
         let lease = Duration::from_millis(wanted.spec.failover.lease_ms);
         let since_start = lease.saturating_sub(self.started.elapsed());
         for shard in &mut observed.shards {
             shard.wish = wanted.wishes.get(&shard.index).cloned();
             shard.forced = wanted.force.epoch(shard.index);
-            shard.witness = sighting.votes.get(&shard.index).copied();
+            shard.witness = inventory.votes.get(&shard.index).copied();
             // The operator must not vote for another master until all leases granted by it or its predecessor
             // have expired.
             let inherited = self.inherited.as_ref().is_none_or(|shards| shards.contains(&shard.index));
@@ -76,14 +76,14 @@ impl Sight {
 
 /// Combines the provider's view and the probe results into the planner's input.
 #[must_use]
-pub fn observe(identity: &Identity, sighting: &Sighting, prober: &Prober) -> Observed {
+pub(crate) fn combine_reports(identity: &Identity, inventory: &Inventory, prober: &Prober) -> Observed {
     let mut nodes: BTreeMap<u16, Vec<_>> = BTreeMap::new();
-    for node in &sighting.nodes {
+    for node in &inventory.nodes {
         nodes.entry(node.shard).or_default().push(prober.observe(node));
     }
     let workloads: BTreeMap<_, _> =
-        sighting.workloads.iter().map(|workload| (workload.shard, workload.nodes)).collect();
-    let shards = sighting.shards().into_iter().map(|index| {
+        inventory.workloads.iter().map(|workload| (workload.shard, workload.nodes)).collect();
+    let shards = inventory.shards().into_iter().map(|index| {
         let mut nodes = nodes.remove(&index).unwrap_or_default();
         nodes.sort_by_key(|node| node.ordinal);
         ShardObserved {
@@ -91,8 +91,8 @@ pub fn observe(identity: &Identity, sighting: &Sighting, prober: &Prober) -> Obs
             workload_nodes: workloads.get(&index).copied(),
             nodes,
             bound_ms: Some(0),
-            is_new: sighting.new_shards.contains(&index),
-            is_settling: sighting.settling.contains(&index),
+            is_new: inventory.new_shards.contains(&index),
+            is_settling: inventory.settling.contains(&index),
             ..ShardObserved::default()
         }
     });
@@ -100,22 +100,17 @@ pub fn observe(identity: &Identity, sighting: &Sighting, prober: &Prober) -> Obs
     Observed { uid: identity.uid.clone(), name: identity.name.clone(), shards }
 }
 
-/// Observes a cluster once, without an engine: every node is asked for a report, and has half a second to answer.
-pub async fn look(identity: &Identity, sighting: &Sighting) -> Observed {
-    look_by(Dialer::default(), identity, sighting).await
-}
-
-/// Like [`look`], for a cluster that may have TLS.
-pub async fn look_by(dialer: Dialer, identity: &Identity, sighting: &Sighting) -> Observed {
-    observe(identity, sighting, &probe_once(dialer, identity, sighting).await)
+/// Observes a cluster once, without an engine. Each node has half a second to send its report.
+pub(crate) async fn observe_once(dialer: Dialer, identity: &Identity, inventory: &Inventory) -> Observed {
+    combine_reports(identity, inventory, &probe_once(dialer, identity, inventory).await)
 }
 
 /// Asks every node for one report.
-pub(super) async fn probe_once(dialer: Dialer, identity: &Identity, sighting: &Sighting) -> Prober {
+pub(super) async fn probe_once(dialer: Dialer, identity: &Identity, inventory: &Inventory) -> Prober {
     let (uid, password) = (identity.uid.clone(), identity.control_password.clone());
     let mut prober = Prober::new(uid, password, Arc::new(Notify::new()), None);
     prober.dialer = dialer;
-    prober.follow(&sighting.nodes);
+    prober.follow(&inventory.nodes);
     execute::probe_all(prober.handles(), client::REPORT_TIMEOUT).await;
     prober
 }

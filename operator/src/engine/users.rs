@@ -18,9 +18,9 @@ use super::client::{ClientError, Request};
 use super::jobs::{Done, Job};
 use super::prober::NodeHandle;
 use super::sight::SILENT_MS;
-use super::{DesiredState, Engine, old_nodes};
+use super::{ClusterEngine, DesiredState, old_nodes};
 use crate::api::{Access, PROXY_USER, PasswordPlace};
-use crate::provider::{Provider, SecretValues};
+use crate::provider::{Platform, SecretValues};
 
 /// How often the Secrets are read. User-provided Secrets are not watched, because they have no label to
 /// select them by.
@@ -63,7 +63,7 @@ pub struct Exchanged {
     removals: Vec<String>,
 }
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     /// Synchronizes the users with the nodes if needed. Returns whether every responsive node has the spec's
     /// users.
     pub(super) fn start_users(&mut self, wanted: &DesiredState, observed: &Observed) -> bool {
@@ -286,7 +286,7 @@ fn json(table: &Table) -> String {
 }
 
 /// Reads the passwords of all users, in their order.
-async fn passwords<P: Provider>(provider: &P, access: &Access) -> Passwords {
+async fn passwords<P: Platform>(provider: &P, access: &Access) -> Passwords {
     let places = access.users.iter().flat_map(|user| &user.passwords);
     let names: BTreeSet<_> = places.map(|place| place.secret.clone()).collect();
     let read = |name: String| async move {

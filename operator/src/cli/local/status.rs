@@ -15,11 +15,11 @@ use super::output::all_processes;
 use super::processes::{node_columns, proxy_process};
 use crate::api::{KvCluster, KvClusterStatus, RESTORED};
 use crate::engine::dialer::Dialer;
-use crate::engine::{Identity, StatusReport, build_status, look_at_proxies, look_by};
-use crate::provider::Sighting;
+use crate::engine::{Identity, StatusReport, build_status, look_at_proxies, observe_once};
+use crate::provider::Inventory;
 use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::ports::DEFAULT_BASE;
-use crate::provider::local::{admit, proxy, sight_processes, tls};
+use crate::provider::local::{admit, observe_processes, proxy, tls};
 use crate::quote::quoted_path;
 
 /// Prints the cluster's status.
@@ -73,7 +73,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
             name: cluster.metadata.name.clone().unwrap_or_default(),
             control_password: layout.load_control_password()?.unwrap_or_default(),
         };
-        let sighting = sight_processes(layout, &identity.uid.0, &identity.name, &settings);
+        let inventory = observe_processes(layout, &identity.uid.0, &identity.name, &settings);
         let dialer = Dialer::of(tls::load_state(layout, &identity.name)?.as_ref());
         let mut proxy = None;
         if cluster.spec.local_proxy().is_some() {
@@ -83,7 +83,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
                 look_at_proxies(&proxy::sight(layout, &identity.name, base_port), &password, &dialer).await,
             );
         }
-        let mut observed = look_by(dialer, &identity, &sighting).await;
+        let mut observed = observe_once(dialer, &identity, &inventory).await;
         if holder.is_none() {
             give_up_on_silent(&mut observed, spec.failover.down_after_ms);
         }
@@ -92,7 +92,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
         let founded = known.map(|shard| shard.index).filter(|_| holder.is_none()).collect();
         let memory = Memory { founded, ..Memory::default() };
         let plan = kv_core::plan::plan_cluster(&spec, &observed);
-        let problem = not_running(layout, &sighting);
+        let problem = not_running(layout, &inventory);
         let mut diagnostics = Diagnostics { problems: problem.as_slice().to_vec(), ..Diagnostics::default() };
         if holder.is_some() && is_full(layout) {
             diagnostics.step_errors = vote_errors(layout, &plan);
@@ -180,8 +180,8 @@ fn unattended(layout: &Layout, status: &mut KvClusterStatus) {
 }
 
 /// Returns a problem if none of the cluster's nodes are running.
-fn not_running(layout: &Layout, sighting: &Sighting) -> Option<Problem> {
-    let runs = sighting.nodes.iter().any(|node| node.presence != Presence::Exited);
+fn not_running(layout: &Layout, inventory: &Inventory) -> Option<Problem> {
+    let runs = inventory.nodes.iter().any(|node| node.presence != Presence::Exited);
     let message = format!(
         "no nodes are running; start them with `kv-operator local up --dir {}`",
         quoted_path(layout.dir())

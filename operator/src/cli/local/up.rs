@@ -16,7 +16,7 @@ use super::follow::{Follower, in_force, launch, retains, wanted};
 use super::output::{LocalPublisher, all_processes, loses_data};
 use super::{Failure, UpArgs};
 use crate::api::{KvCluster, KvClusterStatus};
-use crate::engine::{DesiredState, Engine, Event, Hook, Identity, StatusSink};
+use crate::engine::{ClusterEngine, DesiredState, Event, Hook, Identity, StatusSink};
 use crate::provider::local::launch::find_program;
 use crate::provider::local::layout::{Layout, Settings};
 use crate::provider::local::ports::{DEFAULT_BASE, Ports};
@@ -112,7 +112,7 @@ impl Running {
             LocalPublisher::new(&self.layout, &self.settings, applied, &self.screen, hook)
         };
         let (provider, wake) = (Arc::clone(&self.provider), Arc::clone(&self.wake));
-        let engine = Engine::with_sink(identity, provider, publisher(), wake, Some(before));
+        let engine = ClusterEngine::new(identity, provider, publisher(), wake, Some(before));
         let teller = publisher();
         let follower = Follower {
             layout: &self.layout,
@@ -126,7 +126,7 @@ impl Running {
                 teller.event(event(incident)).await;
             }
         };
-        tokio::join!(engine.reconcile(wanted.subscribe()), follower.run(), telling);
+        tokio::join!(engine.run(wanted.subscribe()), follower.run(), telling);
     }
 
     /// Stops all nodes. The engine has already stopped, so it will not try to replace them.

@@ -29,7 +29,9 @@ impl<'a> Exposure<'a> {
     /// are missing from the watches.
     pub fn add_to(&self, sighting: &mut Sighting, hidden: &[Arc<Pod>]) {
         if let Some(access) = self.current() {
-            access.add_to(sighting, hidden);
+            let mut inventory = std::mem::take(sighting).into();
+            access.add_to(&mut inventory, hidden);
+            *sighting = inventory.into();
         }
     }
 

@@ -10,4 +10,5 @@ mod resource;
 pub mod secrets;
 pub mod tls;
 pub mod trouble;
+pub mod view;
 pub mod volumes;

@@ -16,7 +16,7 @@ use super::restorable::{BACKUP_NOT_RUNNING, MOST_LAG_MS};
 use crate::api::{Backup, Stream};
 use crate::engine::client::NodeClient;
 use crate::engine::dialer::Dialer;
-use crate::provider::Provider;
+use crate::provider::Platform;
 
 /// Polling interval.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -65,7 +65,7 @@ pub(super) struct Attendant {
 
 impl Attendant {
     /// Starts the task, which notifies `wake` whenever the result changes.
-    pub fn start<P: Provider + 'static>(
+    pub fn start<P: Platform + 'static>(
         provider: Arc<P>,
         wish: Wish,
         dialer: Dialer,
@@ -104,7 +104,7 @@ pub(crate) fn client((ip, port): (String, u16), control_password: String, dialer
         .dialing(dialer)
 }
 
-async fn attend<P: Provider + 'static>(
+async fn attend<P: Platform + 'static>(
     provider: Arc<P>,
     dialer: Dialer,
     mut wishes: watch::Receiver<Wish>,
@@ -115,7 +115,7 @@ async fn attend<P: Provider + 'static>(
     let mut line: Option<(Place, NodeClient)> = None;
     let (mut last, mut answered, mut ordered) = (Report::default(), Instant::now(), Instant::now());
     loop {
-        let (wish, seen) = (wishes.borrow_and_update().clone(), provider.sight_backup());
+        let (wish, seen) = (wishes.borrow_and_update().clone(), provider.observe_backup());
         let asked = Instant::now();
         let is_current = seen.restore_id.as_ref() == wish.restore.as_ref().map(|(id, _)| id);
         let answer = match seen.address.filter(|_| is_current) {

@@ -33,11 +33,11 @@ pub(super) use self::restored::Restored;
 use self::sites::InSync;
 use super::jobs::Job;
 use super::transitions::Transition;
-use super::{DesiredState, Engine};
+use super::{ClusterEngine, DesiredState};
 use crate::api::{KvClusterStatus, WantedState};
 use crate::lifecycle::Lifecycle;
 use crate::provider::backup::{Archiving, PROGRAM};
-use crate::provider::{Annotations, Login, Provider};
+use crate::provider::{Annotations, Login, Platform};
 use crate::restore::{ANNOTATION, Record, Stage};
 
 /// Grace period before the masters' load failures are reported. A new master initially still reports the loss
@@ -130,7 +130,7 @@ pub(super) fn preview(
     move |plan: &mut Plan| restoring.iter().for_each(|restoring| restoring.steer(plan))
 }
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     /// Updates the restore state and returns the desired state adjusted for it. Returns `None` if the cluster
     /// has no restore.
     pub(super) fn look_at_restore(
@@ -150,7 +150,7 @@ impl<P: Provider + 'static> Engine<P> {
         );
         let mut restoring =
             Restoring::of(&asked.uid, asked.restore.as_ref(), record, &wanted.spec, observed)?;
-        if let Some(place) = restoring.under_way().and_then(|_| self.provider.sight_backup().source) {
+        if let Some(place) = restoring.under_way().and_then(|_| self.provider.observe_backup().source) {
             restoring.served_at(place, self.sight.prober.dialer.config().is_some());
         }
         restoring.keep_groups(&self.groups.plan);

@@ -23,13 +23,13 @@ use tokio::time::Instant;
 use self::conditions::{Facts, Pause};
 pub(super) use self::conditions::{LifecycleStatus, NODES_START, WAKING};
 pub(super) use self::hibernation::{Hibernation, Progress, Save, Saves};
-use super::Engine;
+use super::ClusterEngine;
 use super::client::{ClientError, Request};
 use super::jobs::{Done, Job};
 use super::prober::NodeHandle;
 use crate::api::WantedState;
 use crate::lifecycle::Lifecycle;
-use crate::provider::{Provider, Sighting, VOLUME_BEING_DELETED};
+use crate::provider::{Inventory, Platform, VOLUME_BEING_DELETED};
 
 /// How long a master pauses writes unless the request is renewed. This is the maximum that nodes allow.
 const HOLD_MS: u64 = 10_000;
@@ -88,14 +88,14 @@ fn pause(lifecycle: &Lifecycle, observed: &Observed, plan: &Plan, deferred: &[St
     Pause { waits: waits.into_iter().flatten().collect(), is_busy: hibernation::is_busy(plan) }
 }
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     /// Computes the plan for a pass, omitting the steps that `spec.state` and `spec.updates` currently
     /// forbid.
     pub(super) fn plan_in_state(
         &mut self,
         spec: &PlannerSpec,
         lifecycle: &Lifecycle,
-        sighting: &Sighting,
+        inventory: &Inventory,
         observed: &mut Observed,
     ) -> Plan {
         let mut facts =
@@ -112,8 +112,8 @@ impl<P: Provider + 'static> Engine<P> {
         let progress = match lifecycle.state {
             WantedState::Hibernated => {
                 // Do not add or remove shards while their slot ownership cannot be observed.
-                plan.workloads.clone_from(&sighting.workloads);
-                match sighting.problems.iter().find(|problem| problem.reason == VOLUME_BEING_DELETED) {
+                plan.workloads.clone_from(&inventory.workloads);
+                match inventory.problems.iter().find(|problem| problem.reason == VOLUME_BEING_DELETED) {
                     Some(problem) if !has_stopped => {
                         self.cancel_hibernation(spec, has_stopped, observed, &plan);
                         Some(Progress::Blocked(problem.message.clone()))
@@ -127,9 +127,9 @@ impl<P: Provider + 'static> Engine<P> {
             }
         };
         self.provider.stop_nodes(progress == Some(Progress::Stopping));
-        let has_proxies = sighting.proxies.as_ref().is_some_and(|proxies| !proxies.instances.is_empty());
+        let has_proxies = inventory.proxies.as_ref().is_some_and(|proxies| !proxies.instances.is_empty());
         let is_over =
-            (has_stopped || sighting.workloads.is_empty()) && sighting.nodes.is_empty() && !has_proxies;
+            (has_stopped || inventory.workloads.is_empty()) && inventory.nodes.is_empty() && !has_proxies;
         facts.hibernation = progress.map(|progress| match progress {
             Progress::Stopping if is_over => Progress::Stopped,
             progress => progress,

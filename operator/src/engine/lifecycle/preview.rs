@@ -13,7 +13,7 @@ use crate::engine::losses::Losses;
 use crate::engine::{Identity, Prober, backup, groups, sight};
 use crate::lifecycle::Lifecycle;
 use crate::provider::backup::Archiving;
-use crate::provider::{Sighting, own_annotations};
+use crate::provider::{Inventory, own_annotations};
 
 /// The information that an engine would get from its provider.
 pub(crate) struct Provided<'a> {
@@ -39,13 +39,13 @@ impl Preview {
     pub(crate) async fn of(
         dialer: Dialer,
         identity: &Identity,
-        sighting: &Sighting,
+        inventory: &Inventory,
         spec: PlannerSpec,
         provided: &Provided<'_>,
     ) -> Self {
-        let prober = sight::probe_once(dialer, identity, sighting).await;
-        let observed = sight::observe(identity, sighting, &prober);
-        Self::planned(spec, observed, &sighting.workloads, &prober, provided).await
+        let prober = sight::probe_once(dialer, identity, inventory).await;
+        let observed = sight::combine_reports(identity, inventory, &prober);
+        Self::planned(spec, observed, &inventory.workloads, &prober, provided).await
     }
 
     pub(super) async fn planned(

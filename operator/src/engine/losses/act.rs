@@ -6,12 +6,12 @@ use std::sync::Arc;
 use kv_core::plan::Plan;
 
 use super::Started;
-use crate::engine::Engine;
+use crate::engine::ClusterEngine;
 use crate::engine::jobs::{Done, Job, JobError};
-use crate::provider::{Annotations, Provider, of_shards};
+use crate::provider::{Annotations, Platform, of_shards};
 use crate::{consent, founded, restarts};
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     pub(in crate::engine) fn settle_losses(
         &mut self,
         annotations: &Annotations,

@@ -20,8 +20,8 @@ pub use self::round::Outcome;
 use self::round::Round;
 use super::jobs::{Done, Job};
 use super::old_nodes::WithoutTls;
-use super::{DesiredState, Engine};
-use crate::provider::Provider;
+use super::{ClusterEngine, DesiredState};
+use crate::provider::Platform;
 use crate::tls::{DesiredTls, State, Uptake, ca_secret, state_secret};
 
 /// How often the Secrets are read. User-provided Secrets are not watched, because they have no label to
@@ -143,7 +143,7 @@ fn reports(observed: &Observed) -> impl Iterator<Item = &NodeReport> {
     nodes.filter_map(|node| node.report.as_ref()).filter(|report| report.uid == observed.uid)
 }
 
-impl<P: Provider + 'static> Engine<P> {
+impl<P: Platform + 'static> ClusterEngine<P> {
     /// Loads the stored state on the first call. The engine needs it to connect to nodes and to start them.
     pub(super) async fn load_tls(&mut self) -> Result<(), P::TlsError> {
         if !self.tls.is_loaded {

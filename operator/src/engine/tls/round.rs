@@ -10,7 +10,7 @@ use kv_tls::{ClientCertificates, Mode, UserFrom};
 use super::Facts;
 use super::nodes::{AT_A_TIME, Handshakes};
 use crate::api::{self, Plaintext};
-use crate::provider::{Provider, SecretValues};
+use crate::provider::{Platform, SecretValues};
 use crate::tls::{self, BadSecret, DesiredTls, Goal, Issued, Order, OwnCa, State};
 
 /// A round that is about to run.
@@ -51,7 +51,7 @@ pub(super) fn mode(wanted: Option<&DesiredTls>) -> Option<Mode> {
     })
 }
 
-impl<P: Provider> Round<P> {
+impl<P: Platform> Round<P> {
     pub async fn run(mut self, mut handshakes: Handshakes) -> Outcome {
         let before = self.state.clone();
         self.advance().await;
@@ -168,7 +168,7 @@ impl<P: Provider> Round<P> {
             self.note(field, ordered);
             // A missing certificate is not a problem until issuance is overdue. An existing certificate stays
             // usable if its renewal fails.
-            let values = self.provider.issued(&name).await;
+            let values = self.provider.issued_certificate(&name).await;
             let values = self.note(field, values)??;
             return self.note(field, check(&values).map_err(|why| format!("Secret {name} {why}")));
         }

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{ContainerPort, Pod, Service};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
+use kv_core::condition::{Condition, ConditionType};
 use kv_core::host::{is_host, with_port};
-use kv_core::plan::{Condition, ConditionKind, Problem};
+use kv_core::plan::Problem;
 use kv_core::shard::ExternalAddress;
 
 use super::build::DesiredCluster;
@@ -17,7 +18,7 @@ use super::settling::settles_at;
 use super::stores::{Key, Stores, containers};
 use crate::api::{External, ExternalStatus, ExternalType, MachineAddress};
 pub use crate::compat::kubernetes::external::Exposure;
-use crate::provider::Sighting;
+use crate::provider::Inventory;
 
 /// Maximum number of pending items listed in the condition.
 const SHOWN: usize = 3;
@@ -77,11 +78,11 @@ impl<'a> ExternalAccess<'a> {
         Some(Self { cluster, external, stores, key: (cluster.namespace.clone(), cluster.name.clone()) })
     }
 
-    /// Adds the nodes' external addresses and the `Exposed` condition to `sighting`. `hidden` lists pods that
+    /// Adds the nodes' external addresses and the `Exposed` condition to `inventory`. `hidden` lists pods that
     /// are missing from the watches.
-    pub fn add_to(&self, sighting: &mut Sighting, hidden: &[Arc<Pod>]) {
+    pub fn add_to(&self, inventory: &mut Inventory, hidden: &[Arc<Pod>]) {
         let (mut awaited, mut settling) = (Vec::new(), Vec::new());
-        for node in &mut sighting.nodes {
+        for node in &mut inventory.nodes {
             let unwatched = || hidden.iter().find(|pod| pod.name_any() == node.name).cloned();
             let pod = self.stores.pods.get(&self.cluster.namespace, &node.name).or_else(unwatched);
             let (Some(pod), Some(address)) = (pod, &mut node.address) else { continue };
@@ -94,8 +95,8 @@ impl<'a> ExternalAccess<'a> {
                 Err(cause) => awaited.push(cause),
             }
         }
-        awaited.extend(self.balancers_without_pods(sighting));
-        if sighting.nodes.iter().all(|node| node.address.is_none()) && self.bootstrap().is_ok() {
+        awaited.extend(self.balancers_without_pods(inventory));
+        if inventory.nodes.iter().all(|node| node.address.is_none()) && self.bootstrap().is_ok() {
             awaited.push(Awaited::Machine);
         }
         if let Some(service) = self.own_service(None).filter(|_| self.bootstrap().is_ok()) {
@@ -103,8 +104,8 @@ impl<'a> ExternalAccess<'a> {
             settling.extend(end.map(|end| Awaited::Settling(format!("Service {}", service.name_any()), end)));
         }
         awaited.append(&mut settling);
-        sighting.conditions.push(self.condition(awaited));
-        sighting.advice.extend(self.advice());
+        inventory.conditions.push(self.condition(awaited));
+        inventory.advice.extend(self.advice());
     }
 
     /// Returns the nodes whose pod or address is newer than `settleTime`.
@@ -120,8 +121,8 @@ impl<'a> ExternalAccess<'a> {
     }
 
     /// Returns the load balancers that have no address yet, for nodes that are not running yet.
-    fn balancers_without_pods(&self, sighting: &Sighting) -> Vec<Awaited> {
-        let running = sighting.nodes.iter().filter(|node| node.address.is_some());
+    fn balancers_without_pods(&self, inventory: &Inventory) -> Vec<Awaited> {
+        let running = inventory.nodes.iter().filter(|node| node.address.is_some());
         let running: BTreeSet<_> = running.map(|node| node.name.as_str()).collect();
         let waits = |service: &Arc<Service>| {
             let name = service.name_any();
@@ -266,7 +267,7 @@ impl<'a> ExternalAccess<'a> {
         }
         let reason = awaited.first().map_or("AddressesKnown", Awaited::reason).to_owned();
         Condition {
-            kind: ConditionKind::Exposed,
+            kind: ConditionType::Exposed,
             status: awaited.is_empty(),
             reason,
             message: parts.join("; "),

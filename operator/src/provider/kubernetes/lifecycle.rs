@@ -24,7 +24,7 @@ use super::{Error, KubernetesProvider, apply, hidden, lock, names, proxies};
 use crate::api::{KvClusterSpec, Updates, WantedState};
 use crate::lifecycle::Restarts;
 use crate::provider::local::launch::RESTARTED;
-use crate::provider::{Applied, SightedNode, SightedProxy, Sighting};
+use crate::provider::{Applied, Inventory, SightedNode, SightedProxy};
 
 /// Annotation on a hibernated StatefulSet: the number of nodes to restore when it resumes.
 const HIBERNATED_NODES: &str = "kvcluster.io/hibernated-nodes";
@@ -89,10 +89,10 @@ impl ProxyRollout {
 /// Whether a proxy cannot start, or none is serving. A new template may fix that, unlike a failed Kubernetes
 /// node.
 fn are_proxies_broken(cluster: &DesiredCluster, stores: &Stores, now: Timestamp) -> bool {
-    let mut sighting = Sighting::default();
-    proxies::add_to(&mut sighting, cluster, stores, now);
+    let mut inventory = Inventory::default();
+    proxies::add_to(&mut inventory, cluster, stores, now);
     let cannot_start = |proxy: &SightedProxy| proxy.problem.is_some() && proxy.presence != Presence::Running;
-    sighting
+    inventory
         .proxies
         .is_some_and(|proxies| proxies.outage.is_some() || proxies.instances.iter().any(cannot_start))
 }
@@ -220,11 +220,11 @@ impl KubernetesProvider {
         }
     }
 
-    /// Marks the nodes in `sighting` that are due for a restart, and hides a proxy rollout that is
+    /// Marks the nodes in `inventory` that are due for a restart, and hides a proxy rollout that is
     /// deliberately paused.
-    pub(super) fn see_lifecycle(&self, cluster: &DesiredCluster, sighting: &mut Sighting) {
-        sighting.nodes.iter_mut().for_each(|node| self.mark_restart(&cluster.namespace, node));
-        let Some(proxies) = &mut sighting.proxies else { return };
+    pub(super) fn see_lifecycle(&self, cluster: &DesiredCluster, inventory: &mut Inventory) {
+        inventory.nodes.iter_mut().for_each(|node| self.mark_restart(&cluster.namespace, node));
+        let Some(proxies) = &mut inventory.proxies else { return };
         let ready =
             paused_proxies(cluster, &self.stores).and_then(|live| live.status.as_ref()?.ready_replicas);
         if ready.is_some_and(|ready| ready >= i32::from(proxies.wanted)) {

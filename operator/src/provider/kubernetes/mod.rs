@@ -43,8 +43,8 @@ use tokio::sync::Semaphore;
 use super::backup::BackupWork;
 use super::tenure::Tenure;
 use super::{
-    Annotations, Applied, Login, MemoryLimits, Provider, SecretValues, SightedBackup, Sighting,
-    own_annotations,
+    AnnotationStore, Annotations, Applied, BackupHost, Capacity, ErrorType, Inventory, LifecycleControl,
+    Login, MemoryLimits, SecretStore, SecretValues, SightedBackup, VoteStore, Workloads, own_annotations,
 };
 use crate::api::KvCluster;
 pub use crate::controller::{self, publish};
@@ -324,10 +324,12 @@ impl Error {
     }
 }
 
-impl Provider for KubernetesProvider {
+impl ErrorType for KubernetesProvider {
     type Error = Error;
+}
 
-    async fn sight(&self) -> Result<Sighting, Error> {
+impl Workloads for KubernetesProvider {
+    async fn observe(&self) -> Result<Inventory, Error> {
         self.look().await
     }
 
@@ -335,56 +337,12 @@ impl Provider for KubernetesProvider {
         self.reconcile(wanted).await
     }
 
-    fn control_password(&self) -> Option<String> {
-        Some(lock(&self.memory).passwords.control.clone())
+    async fn replace(&self, node: &str, seen: Template) -> Result<bool, Error> {
+        self.replace_pod(node, seen).await
     }
 
-    fn proxy_password(&self) -> Option<String> {
-        lock(&self.memory).passwords.proxy.clone()
-    }
-
-    fn needs_proxies(&self) -> bool {
-        true
-    }
-
-    fn note_password(&self, hash: &str) {
-        lock(&self.secrets).accepted = Some(hash.to_owned());
-    }
-
-    fn tenure(&self) -> Option<Arc<Tenure>> {
-        self.witness.lease.as_ref().map(|lease| Arc::clone(&lease.tenure))
-    }
-
-    fn stop_nodes(&self, may: bool) {
-        lock(&self.orders).stops_nodes = may;
-    }
-
-    fn has_stopped_nodes(&self) -> bool {
-        lifecycle::is_hibernated(&self.desired(), &self.stores)
-    }
-
-    fn is_restart_due(&self, node: &str) -> bool {
-        self.is_asked_to_restart(&self.desired().namespace, node)
-    }
-
-    fn has_outdated_proxies(&self) -> bool {
-        lifecycle::are_proxies_deferred(&self.desired(), &self.stores)
-    }
-
-    async fn vote(&self, shard: u16, vote: Vote) -> Result<(), Error> {
-        Ok(self.witness.store_vote(&self.client, &self.desired(), shard, vote).await?)
-    }
-
-    async fn login(&self, source: &Source) -> Result<Login, Error> {
-        Ok(secrets::read_credentials(&self.client, &self.desired(), source).await?)
-    }
-
-    async fn secret(&self, name: &str) -> Result<Option<SecretValues>, Error> {
-        Ok(secrets::read_values(&self.client, &self.desired(), name).await?)
-    }
-
-    async fn issued(&self, _: &str) -> Result<Option<SecretValues>, Error> {
-        Ok(Certificate::of(&self.client, &self.desired()).await?.issued().await?)
+    async fn wipe(&self, node: &str) -> Result<(), Error> {
+        self.wipe_node(node).await
     }
 
     fn settling_nodes(&self) -> BTreeSet<String> {
@@ -395,20 +353,40 @@ impl Provider for KubernetesProvider {
             .unwrap_or_default()
     }
 
-    async fn end_wish(&self, shard: u16, node: &str) -> Result<(), Error> {
-        let stands = |meta: &ObjectMeta| wishes(meta).get(&shard).is_some_and(|wish| wish == node);
-        self.annotate(&annotation(shard), None, stands).await
+    fn needs_proxies(&self) -> bool {
+        true
+    }
+}
+
+impl Capacity for KubernetesProvider {
+    fn limit_memory(&self, used: u64) -> MemoryLimits {
+        self.used.store(used, Ordering::Relaxed);
+        let cluster = self.desired();
+        let key: Key = (cluster.namespace.clone(), cluster.name.clone());
+        let pods = self.stores.pods_of(&key);
+        memory::limits(&cluster, &pods, memory::refused(&cluster, &self.stores.sets_of(&key), &pods, used))
     }
 
-    async fn keep_force(
-        &self,
-        text: Option<&str>,
-        before: Option<&BTreeMap<u16, Epoch>>,
-    ) -> Result<(), Error> {
-        let due = |meta: &ObjectMeta| force::is_due(meta, text, before);
-        self.annotate(force::ANNOTATION, text, due).await
+    fn volume_sizes(&self) -> BTreeMap<String, u64> {
+        let cluster = self.desired();
+        let key: Key = (cluster.namespace.clone(), cluster.name.clone());
+        let pods = self.stores.pods_of(&key);
+        let nodes = pods.iter().filter_map(|pod| pod.metadata.name.clone());
+        volumes::sizes(&cluster, nodes, &self.stores.claims_of(&key))
+    }
+}
+
+impl VoteStore for KubernetesProvider {
+    async fn vote(&self, shard: u16, vote: Vote) -> Result<(), Error> {
+        Ok(self.witness.store_vote(&self.client, &self.desired(), shard, vote).await?)
     }
 
+    fn leadership_term(&self) -> Option<Arc<Tenure>> {
+        self.witness.lease.as_ref().map(|lease| Arc::clone(&lease.tenure))
+    }
+}
+
+impl AnnotationStore for KubernetesProvider {
     fn annotations(&self) -> Option<Annotations> {
         Some(lock(&self.annotations).clone())
     }
@@ -430,39 +408,75 @@ impl Provider for KubernetesProvider {
         Ok(stood.load(Ordering::Relaxed))
     }
 
-    fn consent_command(&self, shard: u16, value: &str) -> String {
+    async fn remove_switchover_request(&self, shard: u16, node: &str) -> Result<(), Error> {
+        let stands = |meta: &ObjectMeta| wishes(meta).get(&shard).is_some_and(|wish| wish == node);
+        self.annotate(&annotation(shard), None, stands).await
+    }
+
+    async fn record_forced_failover(
+        &self,
+        text: Option<&str>,
+        before: Option<&BTreeMap<u16, Epoch>>,
+    ) -> Result<(), Error> {
+        let due = |meta: &ObjectMeta| force::is_due(meta, text, before);
+        self.annotate(force::ANNOTATION, text, due).await
+    }
+
+    fn start_empty_command(&self, shard: u16, value: &str) -> String {
         let DesiredCluster { namespace, name, .. } = &*self.desired();
         format!(
             "kubectl annotate kvc -n {namespace} {name} --overwrite {}={value}",
             consent::annotation(shard)
         )
     }
+}
 
-    async fn wipe(&self, node: &str) -> Result<(), Error> {
-        self.wipe_node(node).await
+impl SecretStore for KubernetesProvider {
+    async fn secret(&self, name: &str) -> Result<Option<SecretValues>, Error> {
+        Ok(secrets::read_values(&self.client, &self.desired(), name).await?)
     }
 
-    fn limit_memory(&self, used: u64) -> MemoryLimits {
-        self.used.store(used, Ordering::Relaxed);
-        let cluster = self.desired();
-        let key: Key = (cluster.namespace.clone(), cluster.name.clone());
-        let pods = self.stores.pods_of(&key);
-        memory::limits(&cluster, &pods, memory::refused(&cluster, &self.stores.sets_of(&key), &pods, used))
+    async fn issued_certificate(&self, _: &str) -> Result<Option<SecretValues>, Error> {
+        Ok(Certificate::of(&self.client, &self.desired()).await?.issued().await?)
     }
 
-    fn volume_sizes(&self) -> BTreeMap<String, u64> {
-        let cluster = self.desired();
-        let key: Key = (cluster.namespace.clone(), cluster.name.clone());
-        let pods = self.stores.pods_of(&key);
-        let nodes = pods.iter().filter_map(|pod| pod.metadata.name.clone());
-        volumes::sizes(&cluster, nodes, &self.stores.claims_of(&key))
+    async fn source_credentials(&self, source: &Source) -> Result<Login, Error> {
+        Ok(secrets::read_credentials(&self.client, &self.desired(), source).await?)
     }
 
-    async fn replace(&self, node: &str, seen: Template) -> Result<bool, Error> {
-        self.replace_pod(node, seen).await
+    fn control_password(&self) -> Option<String> {
+        Some(lock(&self.memory).passwords.control.clone())
     }
 
-    fn sight_backup(&self) -> SightedBackup {
+    fn proxy_password(&self) -> Option<String> {
+        lock(&self.memory).passwords.proxy.clone()
+    }
+
+    fn note_password(&self, hash: &str) {
+        lock(&self.secrets).accepted = Some(hash.to_owned());
+    }
+}
+
+impl LifecycleControl for KubernetesProvider {
+    fn stop_nodes(&self, may: bool) {
+        lock(&self.orders).stops_nodes = may;
+    }
+
+    fn has_stopped_nodes(&self) -> bool {
+        lifecycle::is_hibernated(&self.desired(), &self.stores)
+    }
+
+    fn is_restart_due(&self, node: &str) -> bool {
+        self.is_asked_to_restart(&self.desired().namespace, node)
+    }
+
+    fn has_outdated_proxies(&self) -> bool {
+        lifecycle::are_proxies_deferred(&self.desired(), &self.stores)
+    }
+}
+
+impl BackupHost for KubernetesProvider {
+    fn observe_backup(&self) -> SightedBackup {
         self.look_at_backup(Timestamp::now())
     }
 

@@ -243,7 +243,7 @@ impl KubernetesProvider {
         let known = Some(passwords.control).filter(|known| !known.is_empty());
         let known = known.or_else(|| copied(recovery::CONTROL));
         // Only nodes that have started know this password, so generating a new one is safe if there are none.
-        let nodes = view::sighting(&self.stores, &cluster.namespace, own, &[]).nodes;
+        let nodes = view::inventory(&self.stores, &cluster.namespace, own, &[]).nodes;
         let has_started = nodes.iter().any(|node| node.presence != Presence::Starting);
         let users = if has_started { sets.as_slice() } else { &[] };
         let Some(control) = self.password(cluster, names::control(own), CONTROL_KEY, users, known).await?

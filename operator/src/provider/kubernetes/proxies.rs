@@ -7,14 +7,15 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use kv_core::plan::{Condition, ConditionKind, Presence, Problem};
+use kv_core::condition::{Condition, ConditionType};
+use kv_core::plan::{Presence, Problem};
 
 use super::build::DesiredCluster;
 use super::deployed::{self, Program, no_machine, refusal};
 use super::machines::{Machines, ZONE};
 use super::stores::Stores;
 use super::{names, view};
-use crate::provider::{SightedProxies, SightedProxy, Sighting};
+use crate::provider::{Inventory, SightedProxies, SightedProxy};
 
 const PROGRAM: Program = Program {
     path: names::PROXY_PROGRAM,
@@ -23,8 +24,8 @@ const PROGRAM: Program = Program {
     memory_field: "spec.proxy.resources.limits.memory",
 };
 
-/// Adds the proxies to `sighting`, along with the first problem that prevents one from running.
-pub fn add_to(sighting: &mut Sighting, cluster: &DesiredCluster, stores: &Stores, now: Timestamp) {
+/// Adds the proxies to `inventory`, along with the first problem that prevents one from running.
+pub fn add_to(inventory: &mut Inventory, cluster: &DesiredCluster, stores: &Stores, now: Timestamp) {
     let Some(proxy) = &cluster.spec.proxy else { return };
     let name = names::proxy(&cluster.name);
     let mut pods = stores.proxies.of(&(cluster.namespace.clone(), cluster.name.clone()));
@@ -37,13 +38,13 @@ pub fn add_to(sighting: &mut Sighting, cluster: &DesiredCluster, stores: &Stores
         Some(problem(reason, format!("proxy {}: {}", one.name, one.problem.as_ref()?)))
     });
     let refused = deployment.as_deref().and_then(refusal).map(|message| problem("ProxyNotStarted", message));
-    sighting.problems.extend(faults.chain(refused).next());
+    inventory.problems.extend(faults.chain(refused).next());
     // If shards have replicas, the proxies can only make the condition false, not true.
     let counts = |spread: &Condition| !spread.status || cluster.spec.replicas_per_shard == 0;
-    sighting.conditions.extend(spread(&pods).filter(|spread| proxy.replicas > 1 && counts(spread)));
+    inventory.conditions.extend(spread(&pods).filter(|spread| proxy.replicas > 1 && counts(spread)));
     let is_out = proxy.replicas > 0 && !pods.iter().any(|pod| serves(pod));
     let is_rolled_out = deployment.is_some_and(|deployment| is_rolled_out(&deployment, proxy.replicas));
-    sighting.proxies = Some(SightedProxies {
+    inventory.proxies = Some(SightedProxies {
         wanted: proxy.replicas,
         address: format!("{name}.{}.svc:{}", cluster.namespace, names::CLIENT_PORT),
         instances,
@@ -97,7 +98,7 @@ fn spread(pods: &[Arc<Pod>]) -> Option<Condition> {
     } else {
         ("OnSeveralMachines", "the proxies are not all on the same Kubernetes node".to_owned())
     };
-    Some(Condition { kind: ConditionKind::Spread, status: !is_shared, reason: reason.into(), message })
+    Some(Condition { kind: ConditionType::Spread, status: !is_shared, reason: reason.into(), message })
 }
 
 /// Whether the Service sends new clients to a pod.

@@ -1,4 +1,4 @@
-//! Observes a cluster's state on Kubernetes (a "sighting"), including problems and advice.
+//! Observes a cluster's state on Kubernetes (an "inventory"), including problems and advice.
 
 use std::time::Instant;
 
@@ -9,50 +9,54 @@ use super::build::DesiredCluster;
 use super::external::ExternalAccess;
 use super::stores::Key;
 use super::{Error, KubernetesProvider, claims, lock, proxies, trouble, view, volumes};
-use crate::provider::Sighting;
+use crate::provider::Inventory;
 
 impl KubernetesProvider {
     /// Returns the cluster's current state.
-    pub(super) async fn look(&self) -> Result<Sighting, Error> {
+    pub(super) async fn look(&self) -> Result<Inventory, Error> {
         let cluster = self.desired();
         let hidden =
             self.hidden.find_pods(&self.client, &self.inheritance.of_nodes(&cluster), &self.stores).await;
-        let mut sighting = view::sighting(&self.stores, &cluster.namespace, &cluster.name, &hidden);
-        self.retired.mark(&cluster, &self.stores, &mut sighting.nodes);
+        let mut inventory = view::inventory(&self.stores, &cluster.namespace, &cluster.name, &hidden);
+        self.retired.mark(&cluster, &self.stores, &mut inventory.nodes);
         let relabellings =
-            self.revisions.plan_relabelling(&self.client, &cluster, &self.stores, &mut sighting.nodes).await;
+            self.revisions.plan_relabelling(&self.client, &cluster, &self.stores, &mut inventory.nodes).await;
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
-        sighting.votes = self.witness.load_votes(&self.client, &cluster, &self.stores.sets_of(&key)).await?;
+        inventory.votes = self.witness.load_votes(&self.client, &cluster, &self.stores.sets_of(&key)).await?;
         let mut found =
             trouble::diagnose(&cluster, &self.stores, &hidden, &self.inquiry.answers(), Timestamp::now());
         found.questions.extend(self.backup_question(Timestamp::now()));
         self.inquiry.want(found.questions, Instant::now());
-        (sighting.problems, sighting.waits) = (found.problems, found.waits);
-        sighting.problems.extend(claims::deleted_in_use(&cluster, &self.stores));
-        sighting.problems.extend(self.zones_unknown(&cluster));
-        sighting.problems.extend(self.evictions.problems());
+        (inventory.problems, inventory.waits) = (found.problems, found.waits);
+        inventory.problems.extend(claims::deleted_in_use(&cluster, &self.stores));
+        inventory.problems.extend(self.zones_unknown(&cluster));
+        inventory.problems.extend(self.evictions.problems());
         let claims = self.stores.claims_of(&key);
-        sighting.problems.extend(volumes::problems(&cluster, &claims, Timestamp::now()));
+        inventory.problems.extend(volumes::problems(&cluster, &claims, Timestamp::now()));
         if let Some(exposure) = ExternalAccess::of(&cluster, &self.stores) {
-            exposure.add_to(&mut sighting, &hidden);
+            exposure.add_to(&mut inventory, &hidden);
         }
-        proxies::add_to(&mut sighting, &cluster, &self.stores, Timestamp::now());
-        self.see_lifecycle(&cluster, &mut sighting);
+        proxies::add_to(&mut inventory, &cluster, &self.stores, Timestamp::now());
+        self.see_lifecycle(&cluster, &mut inventory);
         let advice = cluster.spec.proxy_advice();
-        sighting
+        inventory
             .advice
             .extend(advice.map(|message| Problem { reason: "ProxyNeedsPasswords".into(), message }));
         let advice = cluster.spec.network_advice();
-        sighting.advice.extend(advice.map(|message| Problem { reason: "ExternalPortsOpen".into(), message }));
+        inventory
+            .advice
+            .extend(advice.map(|message| Problem { reason: "ExternalPortsOpen".into(), message }));
         let advice = cluster.spec.memory_advice();
-        sighting.advice.extend(advice.map(|message| Problem { reason: "MemoryLimitTooLow".into(), message }));
+        inventory
+            .advice
+            .extend(advice.map(|message| Problem { reason: "MemoryLimitTooLow".into(), message }));
         let advice = lock(&self.keys_without_value).clone().into_iter();
-        sighting.advice.extend(advice.map(|message| Problem { reason: "KeyWithoutValue".into(), message }));
-        sighting.advice.extend(lock(&self.secrets).advice());
+        inventory.advice.extend(advice.map(|message| Problem { reason: "KeyWithoutValue".into(), message }));
+        inventory.advice.extend(lock(&self.secrets).advice());
         let mut memory = lock(&self.memory);
         (memory.hidden, memory.refused, memory.relabellings) = (hidden, found.refused, relabellings);
         drop(memory);
-        Ok(sighting)
+        Ok(inventory)
     }
 
     /// Reports a problem if the spec has a preferred zone but the zones of Kubernetes nodes are unknown.

@@ -255,8 +255,8 @@ async fn a_pod_without_its_labels_is_seen_and_gets_them_back() {
     let cut = json!({ "kvcluster.io/cluster": "shop", "controller-revision-hash": "new" });
     let provider = provider(&server, &[set()], &[pod(1, &cut, "True")]);
     for _ in 0..3 {
-        let sighting = provider.sight().await.unwrap();
-        let names: Vec<_> = sighting.nodes.iter().map(|node| node.name.as_str()).collect();
+        let inventory = provider.observe().await.unwrap();
+        let names: Vec<_> = inventory.nodes.iter().map(|node| node.name.as_str()).collect();
         assert_eq!(names, ["shop-0-1", "shop-0-0"]);
     }
     assert_eq!(server.count(&Method::GET, "pods/shop-0-0"), 1);
@@ -280,7 +280,7 @@ async fn a_shard_without_its_labels_is_fixed_and_not_deleted() {
         "apiVersion": "kvcluster.io/v1alpha1", "kind": "KvCluster", "name": "shop", "uid": UID, "controller": true,
     }]);
     let provider = provider(&server, &[cut], &[]);
-    assert_eq!(provider.sight().await.unwrap().workloads, WORKLOADS);
+    assert_eq!(provider.observe().await.unwrap().workloads, WORKLOADS);
     provider.apply(&WORKLOADS).await;
     assert_eq!(server.count(&Method::PATCH, "statefulsets/shop-0"), 1);
     assert_eq!(server.count(&Method::DELETE, "statefulsets/shop-0"), 0);
@@ -303,7 +303,7 @@ async fn a_surplus_shard_is_deleted() {
     let mut provider = provider(&server, &[set(), surplus.clone()], &[]);
     surplus.as_object_mut().unwrap().retain(|field, _| field == "metadata");
     provider.stores.budgets = store(&[surplus]);
-    provider.sight().await.unwrap();
+    provider.observe().await.unwrap();
     provider.apply(&WORKLOADS).await;
     for kind in ["statefulsets", "poddisruptionbudgets"] {
         assert_eq!(server.count(&Method::DELETE, &format!("{kind}/shop-1")), 1, "{kind}");
@@ -335,7 +335,7 @@ async fn a_pod_that_is_gone_or_somebody_elses_is_looked_for_once() {
     .await;
     let provider = provider(&server, &[set()], &[]);
     for _ in 0..3 {
-        assert!(provider.sight().await.unwrap().nodes.is_empty());
+        assert!(provider.observe().await.unwrap().nodes.is_empty());
     }
     for name in ["shop-0-0", "shop-0-1"] {
         assert_eq!(server.count(&Method::GET, &format!("pods/{name}")), 1);
@@ -372,7 +372,7 @@ async fn a_key_without_a_value_in_the_applied_manifest_gets_advice() {
             ("kubectl.kubernetes.io/last-applied-configuration".to_owned(), manifest.to_string());
         object.metadata.annotations = Some([annotation].into());
         provider.set_manifest(&object);
-        let advice = provider.sight().await.unwrap().advice;
+        let advice = provider.observe().await.unwrap().advice;
         assert_eq!(advice.iter().any(|one| one.message.starts_with("spec.tls has no value")), is_told);
     }
 }

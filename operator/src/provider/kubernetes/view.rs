@@ -14,7 +14,8 @@ use kv_core::shard::NodeAddress;
 use super::machines::{Machines, ZONE};
 use super::names;
 use super::stores::Stores;
-use crate::provider::{SightedNode, Sighting};
+pub use crate::compat::kubernetes::view::sighting;
+use crate::provider::{Inventory, SightedNode};
 
 /// The pod label that holds its StatefulSet revision.
 pub(super) const REVISION: &str = "controller-revision-hash";
@@ -222,12 +223,12 @@ pub(crate) fn presence(pod: &Pod, container: Option<&ContainerStatus>) -> Presen
 
 /// Builds a cluster's observed state from the watches, plus the `hidden` pods that they miss.
 #[must_use]
-pub fn sighting(stores: &Stores, namespace: &str, cluster: &str, hidden: &[Arc<Pod>]) -> Sighting {
+pub(crate) fn inventory(stores: &Stores, namespace: &str, cluster: &str, hidden: &[Arc<Pod>]) -> Inventory {
     let key = (namespace.to_owned(), cluster.to_owned());
     let mut pods = stores.pods_of(&key);
     pods.extend(hidden.iter().cloned());
     let sets = stores.sets_of(&key);
-    Sighting {
+    Inventory {
         workloads: sets.iter().filter_map(|set| workload(cluster, set)).collect(),
         nodes: pods
             .iter()
@@ -239,7 +240,7 @@ pub fn sighting(stores: &Stores, namespace: &str, cluster: &str, hidden: &[Arc<P
             .filter_map(|set| shard_of(cluster, set))
             .collect(),
         new_shards: new_shards(cluster, &sets, &stores.claims_of(&key), Timestamp::now()),
-        ..Sighting::default()
+        ..Inventory::default()
     }
 }
 

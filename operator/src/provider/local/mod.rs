@@ -1,6 +1,6 @@
 //! The local provider, which runs a cluster's nodes as processes on this host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -33,10 +33,13 @@ mod supervisor;
 pub mod tls;
 mod unsupervised;
 
+use super::tenure::Tenure;
 use super::{
-    Annotations, Applied, Login, MemoryLimits, Provider, SecretValues, SightedBackup, SightedNode, Sighting,
+    AnnotationStore, Annotations, Applied, BackupHost, Capacity, ErrorType, Inventory, LifecycleControl,
+    Login, MemoryLimits, SecretStore, SecretValues, SightedBackup, SightedNode, VoteStore, Workloads,
 };
 use crate::api::KvCluster;
+pub use crate::compat::local::sight_processes;
 use crate::force;
 use crate::quote::quoted_path;
 use crate::wish::{annotation, wishes};
@@ -52,9 +55,8 @@ use process::{Process, Record};
 use proxy::ProxyProgram;
 pub use supervisor::{Incident, stop_at_once};
 use supervisor::{Order, State, Supervisor};
-pub use unsupervised::{
-    check_original, control_password, running, sight_processes, stop_processes, stop_proxy,
-};
+pub(crate) use unsupervised::observe_processes;
+pub use unsupervised::{check_original, control_password, running, stop_processes, stop_proxy};
 
 /// Delay before retrying a failed write.
 const RETRY: Duration = Duration::from_secs(1);
@@ -322,28 +324,30 @@ impl LocalProvider {
     }
 }
 
-impl Provider for LocalProvider {
+impl ErrorType for LocalProvider {
     type Error = LocalError;
+}
 
-    async fn sight(&self) -> Result<Sighting, LocalError> {
+impl Workloads for LocalProvider {
+    async fn observe(&self) -> Result<Inventory, LocalError> {
         let inner = self.inner();
         let votes = inner.votes.clone();
         let workloads = inner.settings.workloads.clone();
-        let mut sighting = Sighting { workloads, votes, ..Sighting::default() };
+        let mut inventory = Inventory { workloads, votes, ..Inventory::default() };
         let launch = self.launch_config();
         let keeper = inner.proxy.as_ref().filter(|_| launch.proxy.is_some());
-        sighting.proxies =
+        inventory.proxies =
             keeper.map(|keeper| proxy::sighted(&self.name, inner.settings.base_port, keeper.state()));
         for (name, node) in &inner.nodes {
             let state = node.state();
             let mut seen = sighted(name, node.seat, node.ports, &state);
             seen.template = self.template(name, &state, &launch);
-            sighting.nodes.push(seen);
+            inventory.nodes.push(seen);
             if let Some(message) = state.problem {
-                sighting.problems.push(Problem { reason: "NodeNotStarted".into(), message });
+                inventory.problems.push(Problem { reason: "NodeNotStarted".into(), message });
             }
         }
-        Ok(sighting)
+        Ok(inventory)
     }
 
     async fn apply(&self, wanted: &[Workload]) -> Applied<LocalError> {
@@ -356,28 +360,49 @@ impl Provider for LocalProvider {
         }
     }
 
-    fn proxy_password(&self) -> Option<String> {
-        // The proxy's keeper reports an unreadable password.
-        proxy::password(&self.layout).ok().flatten()
+    /// Signals the process once. A second signal would make a master stop without waiting for its successor.
+    async fn replace(&self, name: &str, seen: Template) -> Result<bool, LocalError> {
+        let (inner, launch) = (self.inner(), self.launch_config());
+        let Some(node) = inner.nodes.get(name) else { return Ok(true) };
+        let mut state = node.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = seen != Template::Current && self.template(name, &state, &launch) == seen;
+        if is_due && !state.renewed && state.presence == Presence::Running {
+            let process = state.record.clone().and_then(Process::adopt);
+            state.renewed = process.is_some();
+            process.iter().for_each(|process| process.signal(Signal::TERM));
+        }
+        Ok(true)
     }
 
-    fn stop_nodes(&self, may: bool) {
-        self.inner().stops_nodes = may;
+    async fn wipe(&self, node: &str) -> Result<(), LocalError> {
+        self.inner().nodes.get(node).iter().for_each(|node| node.wipe.notify_one());
+        Ok(())
     }
 
-    fn has_stopped_nodes(&self) -> bool {
-        self.layout.hibernated().exists()
+    /// Local nodes have no external addresses.
+    fn settling_nodes(&self) -> BTreeSet<String> {
+        BTreeSet::new()
     }
 
-    fn is_restart_due(&self, node: &str) -> bool {
-        lifecycle::is_restart_due(&self.layout, &self.launch.borrow(), node)
+    /// The local proxy is optional, so it does not affect the cluster's conditions.
+    fn needs_proxies(&self) -> bool {
+        false
+    }
+}
+
+impl Capacity for LocalProvider {
+    fn limit_memory(&self, used: u64) -> MemoryLimits {
+        let Inner { object, nodes, .. } = &mut *self.inner();
+        object.limit_memory(nodes.keys(), used)
     }
 
-    fn has_outdated_proxies(&self) -> bool {
-        let base_port = self.inner().settings.base_port;
-        proxy::is_outdated(&self.layout, &self.launch.borrow(), base_port)
+    fn volume_sizes(&self) -> BTreeMap<String, u64> {
+        let inner = self.inner();
+        inner.nodes.keys().filter_map(|node| Some((node.clone(), inner.object.volume_size?))).collect()
     }
+}
 
+impl VoteStore for LocalProvider {
     async fn vote(&self, shard: u16, vote: Vote) -> Result<(), LocalError> {
         let mut inner = self.inner();
         let mut votes = inner.votes.clone();
@@ -387,41 +412,13 @@ impl Provider for LocalProvider {
         Ok(())
     }
 
-    async fn end_wish(&self, shard: u16, node: &str) -> Result<(), LocalError> {
-        Ok(admit::annotate(&self.layout, &annotation(shard), |meta| {
-            wishes(meta).get(&shard).is_some_and(|wish| wish == node).then_some(None)
-        })?)
+    /// The directory lock takes the place of leader election.
+    fn leadership_term(&self) -> Option<Arc<Tenure>> {
+        None
     }
+}
 
-    async fn keep_force(
-        &self,
-        text: Option<&str>,
-        before: Option<&BTreeMap<u16, Epoch>>,
-    ) -> Result<(), LocalError> {
-        Ok(admit::annotate(&self.layout, force::ANNOTATION, |meta| {
-            force::is_due(meta, text, before).then(|| text.map(str::to_owned))
-        })?)
-    }
-
-    async fn login(&self, source: &Source) -> Result<Login, LocalError> {
-        let mut login = Login::default();
-        if let Some(name) = &source.secret {
-            let path = self.layout.secret(name, "password");
-            let trimmed = |text: String| text.trim().to_owned();
-            login.password = Some(files::password(&path)?.map(trimmed).ok_or(LocalError::NoSecret(path))?);
-            login.username = files::password(&self.layout.secret(name, "username"))?.map(trimmed);
-        }
-        if let Some(name) = source.tls.as_ref().and_then(|tls| tls.secret.as_ref()) {
-            let with = login.with_secret(&secrets::read_values(&self.layout, name)?.unwrap_or_default());
-            login = with.ok_or_else(|| LocalError::NoCertificates(self.layout.secret(name, "ca.crt")))?;
-        }
-        Ok(login)
-    }
-
-    async fn secret(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
-        Ok(secrets::read_values(&self.layout, name)?)
-    }
-
+impl AnnotationStore for LocalProvider {
     fn annotations(&self) -> Option<Annotations> {
         Some(self.inner().object.annotations.clone())
     }
@@ -446,26 +443,86 @@ impl Provider for LocalProvider {
         Ok(stood)
     }
 
-    fn consent_command(&self, shard: u16, _: &str) -> String {
+    async fn remove_switchover_request(&self, shard: u16, node: &str) -> Result<(), LocalError> {
+        Ok(admit::annotate(&self.layout, &annotation(shard), |meta| {
+            wishes(meta).get(&shard).is_some_and(|wish| wish == node).then_some(None)
+        })?)
+    }
+
+    async fn record_forced_failover(
+        &self,
+        text: Option<&str>,
+        before: Option<&BTreeMap<u16, Epoch>>,
+    ) -> Result<(), LocalError> {
+        Ok(admit::annotate(&self.layout, force::ANNOTATION, |meta| {
+            force::is_due(meta, text, before).then(|| text.map(str::to_owned))
+        })?)
+    }
+
+    fn start_empty_command(&self, shard: u16, _: &str) -> String {
         format!("kv-operator local start-empty --shard {shard} --dir {}", quoted_path(self.layout.dir()))
     }
+}
 
-    async fn wipe(&self, node: &str) -> Result<(), LocalError> {
-        self.inner().nodes.get(node).iter().for_each(|node| node.wipe.notify_one());
-        Ok(())
+impl SecretStore for LocalProvider {
+    async fn secret(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
+        Ok(secrets::read_values(&self.layout, name)?)
     }
 
-    fn limit_memory(&self, used: u64) -> MemoryLimits {
-        let Inner { object, nodes, .. } = &mut *self.inner();
-        object.limit_memory(nodes.keys(), used)
+    async fn issued_certificate(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
+        self.secret(name).await
     }
 
-    fn volume_sizes(&self) -> BTreeMap<String, u64> {
-        let inner = self.inner();
-        inner.nodes.keys().filter_map(|node| Some((node.clone(), inner.object.volume_size?))).collect()
+    async fn source_credentials(&self, source: &Source) -> Result<Login, LocalError> {
+        let mut login = Login::default();
+        if let Some(name) = &source.secret {
+            let path = self.layout.secret(name, "password");
+            let trimmed = |text: String| text.trim().to_owned();
+            login.password = Some(files::password(&path)?.map(trimmed).ok_or(LocalError::NoSecret(path))?);
+            login.username = files::password(&self.layout.secret(name, "username"))?.map(trimmed);
+        }
+        if let Some(name) = source.tls.as_ref().and_then(|tls| tls.secret.as_ref()) {
+            let with = login.with_secret(&secrets::read_values(&self.layout, name)?.unwrap_or_default());
+            login = with.ok_or_else(|| LocalError::NoCertificates(self.layout.secret(name, "ca.crt")))?;
+        }
+        Ok(login)
     }
 
-    fn sight_backup(&self) -> SightedBackup {
+    /// The control password of a local cluster never changes.
+    fn control_password(&self) -> Option<String> {
+        None
+    }
+
+    fn proxy_password(&self) -> Option<String> {
+        // The proxy's keeper reports an unreadable password.
+        proxy::password(&self.layout).ok().flatten()
+    }
+
+    /// A local cluster has no connection Secret to update.
+    fn note_password(&self, _hash: &str) {}
+}
+
+impl LifecycleControl for LocalProvider {
+    fn stop_nodes(&self, may: bool) {
+        self.inner().stops_nodes = may;
+    }
+
+    fn has_stopped_nodes(&self) -> bool {
+        self.layout.hibernated().exists()
+    }
+
+    fn is_restart_due(&self, node: &str) -> bool {
+        lifecycle::is_restart_due(&self.layout, &self.launch.borrow(), node)
+    }
+
+    fn has_outdated_proxies(&self) -> bool {
+        let base_port = self.inner().settings.base_port;
+        proxy::is_outdated(&self.layout, &self.launch.borrow(), base_port)
+    }
+}
+
+impl BackupHost for LocalProvider {
+    fn observe_backup(&self) -> SightedBackup {
         let inner = self.inner();
         backup::sighted(inner.settings.base_port, inner.backup.as_ref().map(Keeper::state))
     }
@@ -476,20 +533,6 @@ impl Provider for LocalProvider {
 
     fn note_backups(&self, report: Result<&Report, &str>) {
         report.iter().for_each(|report| backup::end_requests(&self.layout, report));
-    }
-
-    /// Signals the process once. A second signal would make a master stop without waiting for its successor.
-    async fn replace(&self, name: &str, seen: Template) -> Result<bool, LocalError> {
-        let (inner, launch) = (self.inner(), self.launch_config());
-        let Some(node) = inner.nodes.get(name) else { return Ok(true) };
-        let mut state = node.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = seen != Template::Current && self.template(name, &state, &launch) == seen;
-        if is_due && !state.renewed && state.presence == Presence::Running {
-            let process = state.record.clone().and_then(Process::adopt);
-            state.renewed = process.is_some();
-            process.iter().for_each(|process| process.signal(Signal::TERM));
-        }
-        Ok(true)
     }
 }
 

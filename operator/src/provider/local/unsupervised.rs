@@ -12,12 +12,12 @@ use super::ports::Ports;
 use super::process::{Process, Record};
 use super::supervisor::{self, State};
 use super::{LocalError, LocalProvider, backup, node_name, proxy, sighted};
-use crate::provider::Sighting;
+use crate::provider::Inventory;
 
 /// Observes a cluster's nodes without supervising them.
 #[must_use]
-pub fn sight_processes(layout: &Layout, uid: &str, cluster: &str, settings: &Settings) -> Sighting {
-    let mut sighting = Sighting { workloads: settings.workloads.clone(), ..Sighting::default() };
+pub(crate) fn observe_processes(layout: &Layout, uid: &str, cluster: &str, settings: &Settings) -> Inventory {
+    let mut inventory = Inventory { workloads: settings.workloads.clone(), ..Inventory::default() };
     for workload in &settings.workloads {
         for seat in LocalProvider::seats(*workload) {
             let name = node_name(cluster, seat.shard, seat.ordinal);
@@ -26,10 +26,10 @@ pub fn sight_processes(layout: &Layout, uid: &str, cluster: &str, settings: &Set
             let record = running(layout, uid, &name);
             let presence = if record.is_some() { Presence::Running } else { Presence::Exited };
             let state = State { presence, record, problem: None, renewed: false };
-            sighting.nodes.push(sighted(&name, seat, ports, &state));
+            inventory.nodes.push(sighted(&name, seat, ports, &state));
         }
     }
-    sighting
+    inventory
 }
 
 /// Stops all of an unsupervised cluster's processes, and returns the number of nodes stopped. The caller must

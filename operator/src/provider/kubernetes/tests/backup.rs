@@ -59,7 +59,7 @@ async fn the_newest_pod_counts_and_an_old_image_is_named() {
     let sight = |pods: &[Value]| {
         let provider = provider(&server, &[], &[]).watching_backups(Some(store_by(names::BACKUP_OF, pods)));
         with_spec(&provider, BACKUP);
-        provider.sight_backup()
+        provider.observe_backup()
     };
     let seen = sight(std::slice::from_ref(&running));
     assert_eq!((seen.address, seen.problem), (Some(("10.0.0.9".into(), 6379)), None));
@@ -89,7 +89,7 @@ async fn an_eviction_in_a_restore_is_told_until_the_template_changes() {
         let pods = store_by(names::BACKUP_OF, &[pod("a", 1, "1", &evicted), pod("b", 2, template, &running)]);
         let provider = provider(&server, &[], &[]).watching_backups(Some(pods));
         with_spec(&provider, "restore: {cluster: old, store: {url: 'file:///b', claimName: b}}");
-        let seen = provider.sight_backup();
+        let seen = provider.observe_backup();
         assert!(seen.address.is_some());
         let told =
             seen.problem.map(|why| why.starts_with("pod a was evicted (The node was low on disk); request"));

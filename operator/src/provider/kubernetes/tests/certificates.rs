@@ -71,7 +71,7 @@ async fn cert_manager_is_not_sent_to_the_secret_of_somebody_else() {
                 [Method::PATCH, Method::DELETE].map(|verb| server.count(&verb, CERTIFICATE)),
                 [0, deleted]
             );
-            assert_eq!(provider.issued("shop-tls").await.unwrap(), None);
+            assert_eq!(provider.issued_certificate("shop-tls").await.unwrap(), None);
         }
     }
 }
@@ -82,11 +82,15 @@ async fn a_secret_is_taken_only_while_the_present_certificate_is_ready() {
     let (server, provider) = with(std::slice::from_ref(&left)).await;
     order(&provider).await.unwrap();
     assert_eq!(server.count(&Method::PATCH, CERTIFICATE), 1, "a former cluster has left the Secret");
-    assert_eq!(provider.issued("shop-tls").await.unwrap(), None);
+    assert_eq!(provider.issued_certificate("shop-tls").await.unwrap(), None);
     for (status, generation, is_taken) in [("False", 2, false), ("True", 1, false), ("True", 2, true)] {
         let live = certificate(json!({ "conditions": [condition("Ready", status, generation, "")] })).await;
         let (_server, provider) = with(&[left.clone(), (CERTIFICATE, live)]).await;
-        assert_eq!(provider.issued("shop-tls").await.unwrap().is_some(), is_taken, "{status} {generation}");
+        assert_eq!(
+            provider.issued_certificate("shop-tls").await.unwrap().is_some(),
+            is_taken,
+            "{status} {generation}"
+        );
     }
 }
 
@@ -107,7 +111,7 @@ async fn a_certificate_that_stands_is_left_alone_an_orphan_is_taken_back_and_ano
         let issued = secret("an.issuer.that.changes.names", Some("shop-tls"));
         let (server, provider) = with(&[("secrets/shop-tls", issued), (CERTIFICATE, live)]).await;
         assert_eq!(order(&provider).await.is_ok(), is_ours);
-        assert_eq!(provider.issued("shop-tls").await.unwrap().is_some(), is_ours);
+        assert_eq!(provider.issued_certificate("shop-tls").await.unwrap().is_some(), is_ours);
         assert_eq!([Method::PATCH, Method::DELETE].map(|verb| server.count(&verb, CERTIFICATE)), [writes, 0]);
     }
 }

@@ -27,7 +27,7 @@ async fn a_claim_that_is_deleted_while_in_use_is_named_and_its_only_node_is_not_
     names::merge(&mut leaving["metadata"], deleted());
     let mut provider = provider(&server, &[set()], &[pod(0, &labels("old"), "True"), leaving]);
     provider.stores.claims = store(&["shop-0-0", "shop-0-1", "shop-0-2"].map(|node| claim(node, deleted())));
-    let problems = provider.sight().await.unwrap().problems;
+    let problems = provider.observe().await.unwrap().problems;
     let told = &problems.iter().find(|problem| problem.reason == "VolumeBeingDeleted").unwrap().message;
     assert!(
         told.contains(": data-shop-0-0. ") && told.ends_with("`kubectl kv rebuild -n market shop-0-0`"),

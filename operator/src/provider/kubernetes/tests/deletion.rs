@@ -80,15 +80,15 @@ async fn the_nodes_of_a_removed_shard_are_leaving_from_the_moment_of_its_deletio
         let mut provider = provider(&server, std::slice::from_ref(&surplus), std::slice::from_ref(&old));
         want(&provider, shards);
         provider.apply(&WORKLOADS).await;
-        assert_eq!(provider.sight().await.unwrap().nodes[0].presence, expected, "{shards} {code}");
+        assert_eq!(provider.observe().await.unwrap().nodes[0].presence, expected, "{shards} {code}");
         want(&provider, 2);
         provider.apply(&WORKLOADS).await;
         assert_eq!(
-            provider.sight().await.unwrap().nodes[0].presence,
+            provider.observe().await.unwrap().nodes[0].presence,
             expected,
             "after a pass with an old plan"
         );
         provider.stores.pods = store(std::slice::from_ref(&new));
-        assert_eq!(provider.sight().await.unwrap().nodes[0].presence, Running);
+        assert_eq!(provider.observe().await.unwrap().nodes[0].presence, Running);
     }
 }

@@ -79,7 +79,7 @@ async fn a_pod_that_its_budget_keeps_is_asked_for_again_when_that_changes() {
         assert!(!provider.replace("shop-0-0", Template::Outdated).await.unwrap());
     }
     assert_eq!(count(&server, "shop-0-0"), (2, 0));
-    assert_eq!(provider.sight().await.unwrap().problems, [], "it may go in a moment");
+    assert_eq!(provider.observe().await.unwrap().problems, [], "it may go in a moment");
 }
 
 /// The role in older charts does not allow evictions, and a pod selected by two disruption budgets cannot be

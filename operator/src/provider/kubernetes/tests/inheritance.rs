@@ -117,7 +117,7 @@ async fn deleted_secrets_are_restored_by_the_operator_that_knew_them_or_by_the_n
     next.apply(&WORKLOADS).await;
     assert_eq!(secrets.data(), before);
     let restored = async || {
-        let advice = next.sight().await.unwrap().advice;
+        let advice = next.observe().await.unwrap().advice;
         advice.iter().filter(|one| one.reason == "SecretRestored").count()
     };
     assert_eq!(restored().await, 4);
@@ -199,7 +199,7 @@ async fn secrets_of_others_keep_their_names() {
     let server = secrets.serve().await;
     let (provider, _) = run(started(&server, &object, &[], &[]), &object).await;
     assert_eq!(names.map(|name| secrets.get(name)), names.map(foreign));
-    let advice = provider.sight().await.unwrap().advice;
+    let advice = provider.observe().await.unwrap().advice;
     assert_eq!(advice.iter().filter(|one| one.reason == "SecretNameTaken").count(), 2);
 }
 

@@ -49,7 +49,7 @@ async fn pods_stop_only_when_the_engine_says_so_and_volumes_and_services_stay() 
 
     provider.stores.sets = store(&[set]);
     assert!(provider.has_stopped_nodes());
-    assert_eq!(provider.sight().await.unwrap().workloads, WORKLOADS, "it wakes with as many nodes");
+    assert_eq!(provider.observe().await.unwrap().workloads, WORKLOADS, "it wakes with as many nodes");
 }
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn proxies_roll_out_in_a_window_for_a_repair_or_on_request() {
         let annotations = asked.map(|time| json!({ "kvcluster.io/restarted": time }));
         provider
             .set_manifest(&serde_json::from_value(object(&json!({ "annotations": annotations }))).unwrap());
-        provider.sight().await.unwrap();
+        provider.observe().await.unwrap();
         provider.apply(&WORKLOADS).await;
         let spec = &server.body(&Method::PATCH, "deployments/shop-proxy")["spec"];
         assert_eq!(spec["paused"] == true, is_paused, "{windows} {pods:?} {asked:?}");

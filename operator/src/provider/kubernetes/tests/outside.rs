@@ -1,6 +1,6 @@
 //! Tests for access from outside the pod network.
 
-use kv_core::plan::Condition;
+use kv_core::condition::Condition;
 
 use super::*;
 
@@ -33,10 +33,10 @@ pub(super) fn exposed(server: &Server, external: Value, services: &[Value]) -> K
 
 /// Returns the node's external address as a string, and the Exposed condition.
 pub(super) async fn seen(provider: &KubernetesProvider) -> (Option<String>, Condition) {
-    let mut sighting = provider.sight().await.unwrap();
-    let external = sighting.nodes.remove(0).address.unwrap().external;
+    let mut inventory = provider.observe().await.unwrap();
+    let external = inventory.nodes.remove(0).address.unwrap().external;
     let words = external.map(|at| format!("{} {} {} {}", at.host, at.port, at.sentinel_port, at.hostname));
-    (words.map(|words| words.trim().to_owned()), sighting.conditions.remove(0))
+    (words.map(|words| words.trim().to_owned()), inventory.conditions.remove(0))
 }
 
 #[tokio::test]

@@ -69,19 +69,19 @@ async fn pods_are_seen_as_proxies_and_an_old_image_is_named() {
     let server = Server::start(|_, _| None).await;
     let mut provider = provider(&server, &[], &[]);
     provider.stores.proxies = store_by(names::PROXY_OF, &[running, old.clone()]);
-    assert_eq!(provider.sight().await.unwrap().proxies, None, "the spec has none");
+    assert_eq!(provider.observe().await.unwrap().proxies, None, "the spec has none");
 
     with_proxies(&provider);
-    let sighting = provider.sight().await.unwrap();
-    let proxies = sighting.proxies.unwrap();
-    assert_eq!((sighting.nodes.len(), proxies.instances.len()), (0, 2));
+    let inventory = provider.observe().await.unwrap();
+    let proxies = inventory.proxies.unwrap();
+    assert_eq!((inventory.nodes.len(), proxies.instances.len()), (0, 2));
     assert_eq!(proxies.instances[0].address, Some(("10.0.0.8".into(), 6379)));
     assert!(proxies.rollout.is_some() && proxies.outage.is_none());
     let expected = "proxy shop-proxy-b: its image kv:0 has no /kv-proxy; specify a newer release in spec.proxy.image or spec.image";
-    assert_eq!(sighting.problems.iter().map(|problem| &problem.message).collect::<Vec<_>>(), [expected]);
+    assert_eq!(inventory.problems.iter().map(|problem| &problem.message).collect::<Vec<_>>(), [expected]);
 
     provider.stores.proxies = store_by(names::PROXY_OF, &[old]);
-    assert!(provider.sight().await.unwrap().proxies.unwrap().outage.is_some());
+    assert!(provider.observe().await.unwrap().proxies.unwrap().outage.is_some());
 }
 
 #[tokio::test]
@@ -104,11 +104,12 @@ async fn proxies_on_one_machine_or_on_a_lost_one_are_named() {
             pod
         });
         provider.stores.proxies = store_by(names::PROXY_OF, &pods.collect::<Vec<_>>());
-        let sighting = provider.sight().await.unwrap();
-        let names_machine =
-            |it: &kv_core::plan::Condition| it.message.starts_with("all proxies are on Kubernetes node m:");
-        assert_eq!(sighting.conditions.iter().any(names_machine), is_shared, "{places:?}");
-        assert_eq!(sighting.problems.first().map(|problem| problem.message.as_str()), problem);
+        let inventory = provider.observe().await.unwrap();
+        let names_machine = |it: &kv_core::condition::Condition| {
+            it.message.starts_with("all proxies are on Kubernetes node m:")
+        };
+        assert_eq!(inventory.conditions.iter().any(names_machine), is_shared, "{places:?}");
+        assert_eq!(inventory.problems.first().map(|problem| problem.message.as_str()), problem);
     }
 }
 
@@ -128,7 +129,7 @@ async fn a_lost_machine_lets_no_update_of_the_proxies_out_of_its_window() {
         pod
     });
     provider.stores.proxies = store_by(names::PROXY_OF, &pods);
-    assert_eq!(provider.sight().await.unwrap().problems[0].reason, "ProxyDown");
+    assert_eq!(provider.observe().await.unwrap().problems[0].reason, "ProxyDown");
     provider.apply(&WORKLOADS).await;
     assert_eq!(server.body(&Method::PATCH, "deployments/shop-proxy")["spec"]["paused"], true);
 }

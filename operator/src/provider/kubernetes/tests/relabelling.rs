@@ -23,7 +23,7 @@ async fn a_pod_gets_new_labels_without_a_restart_but_not_a_new_image() {
         let provider =
             provider(&server, &[set()], &[pod(0, &labels("old"), "True"), pod(1, &labels("new"), "True")]);
         for _ in 0..2 {
-            let nodes = provider.sight().await.unwrap().nodes;
+            let nodes = provider.observe().await.unwrap().nodes;
             assert_eq!(
                 nodes.iter().map(|node| node.template).collect::<Vec<_>>(),
                 [expected, Template::Current]
@@ -47,7 +47,7 @@ async fn a_pod_whose_revision_cannot_be_read_is_outdated_and_is_not_restarted_ye
     let server =
         Server::start(|_, path| path.starts_with("controllerrevisions/").then(|| refusal(500, "busy"))).await;
     let provider = provider(&server, &[set()], &[pod(0, &labels("old"), "True")]);
-    assert_eq!(provider.sight().await.unwrap().nodes[0].template, Template::Outdated);
+    assert_eq!(provider.observe().await.unwrap().nodes[0].template, Template::Outdated);
     assert!(!provider.replace("shop-0-0", Template::Outdated).await.unwrap());
     assert_eq!(server.count(&Method::POST, "pods/shop-0-0/eviction"), 0);
 }

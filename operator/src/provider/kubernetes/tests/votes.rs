@@ -32,7 +32,7 @@ async fn a_vote_is_kept_once_and_an_older_one_is_refused() {
     let body = server.body(&Method::PATCH, "statefulsets/shop-0");
     assert_eq!(body["metadata"]["resourceVersion"], "7");
     let text = body["metadata"]["annotations"]["kvcluster.io/witness-vote"].as_str().unwrap().to_owned();
-    assert_eq!(provider.sight().await.unwrap().votes.get(&0), Some(&vote(18)));
+    assert_eq!(provider.observe().await.unwrap().votes.get(&0), Some(&vote(18)));
     // Another operator would read the vote from the annotation.
     *lock(&kept) = Some(text);
     assert!(provider.vote(0, vote(17)).await.is_err());
@@ -49,11 +49,11 @@ async fn a_vote_is_in_the_stateful_set_that_is_made_again_and_stays_there() {
     seen["metadata"]["annotations"] = json!({ VOTE: json!(vote).to_string() });
     let server = Server::start(|_, _| None).await;
     let mut provider = provider(&server, &[], &[]);
-    provider.sight().await.unwrap();
+    provider.observe().await.unwrap();
     provider.stores.sets = store(&[seen.clone()]);
-    provider.sight().await.unwrap();
+    provider.observe().await.unwrap();
     provider.stores.sets = store(&[]);
-    assert_eq!(provider.sight().await.unwrap().votes.get(&0), Some(&vote));
+    assert_eq!(provider.observe().await.unwrap().votes.get(&0), Some(&vote));
     provider.apply(&WORKLOADS).await;
     let made = server.body(&Method::PATCH, "statefulsets/shop-0");
     assert_eq!(made["metadata"]["annotations"][VOTE], seen["metadata"]["annotations"][VOTE]);

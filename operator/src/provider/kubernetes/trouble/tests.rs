@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::super::tests::{Server, WORKLOADS, pod as running, provider, refusal, set};
 use super::*;
-use crate::provider::Provider;
+use crate::provider::Workloads;
 use crate::provider::kubernetes::tests::shop;
 use crate::testing;
 
@@ -312,15 +312,15 @@ async fn what_a_pod_waits_for_is_asked_and_told() {
     let mut spec = (*provider.desired()).clone();
     spec.spec = cluster(", auth: {secretRef: {name: shop-pasword}}").spec;
     provider.set_desired(spec);
-    assert_eq!(provider.sight().await.unwrap().problems, []);
+    assert_eq!(provider.observe().await.unwrap().problems, []);
     provider.apply(&WORKLOADS).await;
-    let problems = provider.sight().await.unwrap().problems;
+    let problems = provider.observe().await.unwrap().problems;
     let expected = "pod shop-0-0 cannot start: Secret shop-pasword (spec.auth.secretRef) does not exist; create it \
                     with the key password, or reference another Secret";
     assert_eq!(messages(&problems), [expected]);
     for _ in 0..3 {
         provider.apply(&WORKLOADS).await;
-        provider.sight().await.unwrap();
+        provider.observe().await.unwrap();
     }
     assert_eq!(server.count(&Method::GET, "secrets/shop-pasword"), 1, "not with each pass");
     assert_eq!(server.count(&Method::GET, "events"), 1);
@@ -361,7 +361,7 @@ async fn events_are_read_only_while_a_pod_is_missing() {
     let labels = json!({ "kvcluster.io/cluster": "shop", "kvcluster.io/shard": "0", "controller-revision-hash": "new" });
     let provider = provider(&server, &[set()], &[running(0, &labels, "True"), running(1, &labels, "True")]);
     for _ in 0..3 {
-        provider.sight().await.unwrap();
+        provider.observe().await.unwrap();
         provider.apply(&WORKLOADS).await;
     }
     assert_eq!(server.count(&Method::GET, "events"), 0);

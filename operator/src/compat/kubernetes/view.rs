@@ -1,0 +1,15 @@
+//! The released functions of `provider::kubernetes::view`.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::compat::sighting::Sighting;
+use crate::provider::kubernetes::stores::Stores;
+use crate::provider::kubernetes::view::inventory;
+
+/// Builds a cluster's observed state from the watches, plus the `hidden` pods that they miss.
+#[must_use]
+pub fn sighting(stores: &Stores, namespace: &str, cluster: &str, hidden: &[Arc<Pod>]) -> Sighting {
+    inventory(stores, namespace, cluster, hidden).into()
+}
