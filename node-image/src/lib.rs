@@ -8,6 +8,7 @@
 pub mod acl;
 pub mod bus;
 pub mod command;
+mod compat;
 pub mod config;
 pub mod courier;
 pub mod daemon;

@@ -88,7 +88,7 @@ pub(super) fn pause(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comm
     let millis = u64::try_from(millis).map_err(|_| CommandError::text("ERR timeout is negative"))?;
     let until = server.clock.instant.checked_add(Duration::from_millis(millis));
     let until = until.ok_or(CommandError::text("ERR timeout is not an integer or out of range"))?;
-    server.pause_clients(until, all);
+    server.pauses.pause_clients(until, all, server.clock.instant);
     server.reply(key).ok();
     Ok(())
 }

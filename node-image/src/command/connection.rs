@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{Args, CommandError, CommandResult, clients, help, tracking};
 use crate::acl::{Context, Reason, Refused};
 use crate::resp::Protocol;
-use crate::server::{Client, ClientKey, Replies, Server, ServerHandler, User};
+use crate::server::{Client, ClientKey, PauseReason, Replies, Server, ServerHandler, User};
 
 kv_data::commands! { ServerHandler, Connection;
     // Neither `LOADING` nor `STALE`: a client that sends PING wants to know whether the data is available.
@@ -405,7 +405,7 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
         }
         b"unpause" => {
             arity(args.len() == 2)?;
-            server.unpause_clients();
+            server.resume(PauseReason::Client);
             server.reply(key).ok();
         }
         b"reply" => {

@@ -14,7 +14,7 @@ use kv_core::users::Table;
 
 use super::admin::shared;
 use super::{Args, CommandError, CommandResult};
-use crate::server::{ClientKey, Refusal, Server, ServerHandler};
+use crate::server::{ClientKey, PauseReason, PauseScope, Refusal, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Cluster;
     "kv" -2 [ADMIN STALE NO_MULTI PLAIN] => kv, keys: None, acl: [], proxy: Refuse(OneNode),
@@ -161,7 +161,8 @@ fn pause(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     const LONGEST: u64 = 10_000;
     present_target(server, args)?;
     let milliseconds = unsigned(args, 5)?;
-    server.hold_writes(server.clock.instant + Duration::from_millis(milliseconds.min(LONGEST)));
+    let deadline = server.clock.instant + Duration::from_millis(milliseconds.min(LONGEST));
+    server.pauses.begin(PauseReason::Switchover, PauseScope::Stream, Some(deadline), server.clock.instant);
     Ok(())
 }
 

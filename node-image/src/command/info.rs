@@ -18,7 +18,7 @@ pub(crate) use memory::Memory;
 use self::Section::{Bytes, Text};
 use self::Shown::{ByName, Usually, WithAll};
 use super::{Args, CommandResult, cluster_view};
-use crate::server::{ClientKey, Kind, Server, Side};
+use crate::server::{ClientKey, Kind, PauseReason, PauseScope, Server, Side};
 
 /// The function that renders a section.
 #[derive(Clone, Copy)]
@@ -137,13 +137,21 @@ fn clients(server: &Server, text: &mut String) {
     line!(text, "total_watched_keys:{}", server.keyspace.watched_keys());
     line!(text, "total_blocking_keys:{}", server.waits.queues().keys());
     line!(text, "total_blocking_keys_on_nokey:{}", server.waits.queues().needed_keys());
-    let (reason, actions, millis) = match server.pause_in_effect() {
-        Some((reason, all, left)) => (reason, if all { "all" } else { "write" }, left.as_millis()),
+    let now = server.clock.instant;
+    let (reason, actions, millis) = match server.pauses.dominant() {
+        Some((reason, pause)) => (
+            reason.status(),
+            if pause.scope == PauseScope::Commands { "all" } else { "write" },
+            pause.deadline.map_or(0, |deadline| deadline.saturating_duration_since(now).as_millis()),
+        ),
         None => ("none", "none", 0),
     };
     line!(text, "paused_reason:{reason}");
     line!(text, "paused_actions:{actions}");
     line!(text, "paused_timeout_milliseconds:{millis}");
+    for reason in PauseReason::ALL {
+        line!(text, "paused_{}_milliseconds:{}", reason.name(), server.pauses.total(reason, now).as_millis());
+    }
 }
 
 fn persistence(server: &Server, text: &mut String) {

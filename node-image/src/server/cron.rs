@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{ClientKey, Ending, Kind, Server};
+use super::{ClientKey, Ending, Kind, PauseReason, Server};
 
 impl Server {
     /// Whether there is background work that should not wait for the next event.
@@ -33,8 +33,8 @@ impl Server {
 
     /// Advances incremental background work.
     pub(super) fn background_work(&mut self) {
-        if self.gate.marking_until().is_some_and(|until| self.clock.instant >= until) {
-            self.set_marking(None);
+        if self.pauses.is_overdue(PauseReason::BackupMark, self.clock.instant) {
+            self.resume(PauseReason::BackupMark);
         }
         if self.is_tiered() {
             self.step_tiering();
@@ -62,7 +62,7 @@ impl Server {
             return;
         }
         let began = Instant::now();
-        self.tend_pauses();
+        self.expire_pauses();
         self.begin_expiry();
         if self.may_originate() {
             self.beat();

@@ -40,7 +40,7 @@ pub use counters::watching::Excess;
 pub use execution::handler::{ServerCommand, ServerHandler};
 pub use execution::pubsub::{PubSub, Scope};
 pub use execution::transactions::{Session, Transaction};
-pub use gate::pauses::{ClientPause, Pause};
+pub(crate) use gate::pauses::{PauseReason, PauseScope, Pauses};
 pub use process::leaving::{Leave, Patience};
 pub use process::service::is_supervised;
 pub use process::start::StartError;
@@ -56,6 +56,7 @@ pub(crate) use write_log::Cause;
 
 use crate::acl::{Refusals, Users};
 use crate::command::Settings;
+pub use crate::compat::pauses::{ClientPause, Pause};
 pub use crate::config::Timing;
 use crate::config::{Config, Tunables};
 use crate::courier::Receipt;
@@ -228,6 +229,8 @@ pub struct Server {
     pub(crate) connections: connections::Connections,
     /// State that determines when requests and replies are held.
     pub(crate) gate: gate::Gate,
+    /// The write pauses in effect.
+    pub(crate) pauses: Pauses,
     /// The handlers, buffers and Lua VM used to execute commands.
     pub(crate) execution: execution::Execution,
     /// The progress of saving, loading, eviction and expiry.
@@ -269,7 +272,8 @@ impl Server {
             let began = self.clock.instant;
             let timeout = if idle && self.io_threads.may_sleep() {
                 let next = self.waits.queues().next_deadline().unwrap_or(self.next_cron).min(self.next_cron);
-                let next = self.gate.marking_until().map_or(next, |until| until.min(next));
+                let next =
+                    self.pauses.deadline(PauseReason::BackupMark).map_or(next, |until| until.min(next));
                 let now = Instant::now();
                 let next = if self.has_work_soon() { next.min(now + Duration::from_millis(1)) } else { next };
                 self.end_turn(now.saturating_duration_since(began));

@@ -252,3 +252,18 @@ fn a_new_password_replaces_that_of_a_rewritten_file() {
     assert_eq!(client.run::<()>(&["AUTH", "old"]).unwrap_err().code(), Some("WRONGPASS"));
     let () = client.run(&["AUTH", "new"]).unwrap();
 }
+
+#[test]
+fn info_reports_the_time_paused_for_each_reason() {
+    let node = Process::node(&[]);
+    let mut client = Wire::connect(&node);
+    let paused = |reason: &str| node.info(&format!("paused_{reason}_milliseconds")).parse::<u64>().unwrap();
+    assert_eq!([client.run("CLIENT PAUSE 50 WRITE"), client.run("SET a 1")], ["+OK"; 2]);
+    let first = paused("client_pause");
+    assert!(first >= 50, "{first}");
+    assert_eq!(client.run("CLIENT PAUSE 3600000 WRITE"), "+OK");
+    until("the current pause is included", || paused("client_pause") > first);
+    assert_eq!(["switchover", "replica_lag", "shutdown"].map(paused), [0; 3]);
+    assert_eq!([client.run("CLIENT UNPAUSE"), client.run("CONFIG RESETSTAT")], ["+OK"; 2]);
+    assert_eq!(paused("client_pause"), 0);
+}

@@ -352,6 +352,7 @@ fn a_source_that_holds_writes_for_too_long_serves_again() {
     assert_eq!(wire.run("CONFIG SET cluster-manual-failover-timeout 5000"), "+OK");
     migrate(&source, &target);
     until("writes are held", || source.info("paused_reason") == "slot_migration_in_progress");
+    until("the pause is timed", || source.info("paused_slot_migration_milliseconds") != "0");
     wire.send(&["SET", "{x}2", "v"]);
     prevent(&source, "FAILOVER", false);
     assert!(wire.read().starts_with("-MOVED"));

@@ -85,6 +85,7 @@ fn a_mark_says_whether_the_data_has_changed_and_holds_no_write_for_long() {
 
     reader.json::<Mark>("MARK", &[9, 3_600_000]);
     assert_eq!(client.run("SET a 2"), "+OK", "nobody has released the mark");
+    assert_ne!(shard.master().info("paused_backup_mark_milliseconds"), "0");
     assert_eq!(reader.ask::<u8>("RELEASE", 9).unwrap(), 0);
 }
 

@@ -4,7 +4,7 @@ use kv_core::control::{DataState, LinkState, NodeState};
 
 use crate::command::Memory;
 use crate::health::{Metric, Status};
-use crate::server::Server;
+use crate::server::{PauseReason, Server};
 
 impl Server {
     /// Updates the status that the health endpoint shows.
@@ -123,7 +123,7 @@ impl Server {
             gauge(
                 "kv_writes_paused",
                 "Whether writes are paused for a switchover.",
-                f64::from(u8::from(self.gate.pause().is_some())),
+                f64::from(u8::from(self.pauses.has(PauseReason::Switchover))),
             ),
             gauge(
                 "kv_uptime_seconds",

@@ -13,7 +13,7 @@ use crate::replication::Feed;
 use crate::server::shard::groups::groups_change;
 use crate::server::shard::moves::other_database;
 use crate::server::shard::routing::Route;
-use crate::server::{Client, ClientKey, Ending, Server, User};
+use crate::server::{Client, ClientKey, PauseReason, PauseScope, Server, User};
 use crate::unmanaged::Found;
 
 /// The result of the checks.
@@ -48,7 +48,9 @@ impl Server {
         let says_who = spec.flags.contains(Flags::NO_AUTH) && self.routing.is_managed();
         // Valkey's `PFCOUNT` may cache its result in the value, so Valkey also blocks it during a write
         // pause.
-        let is_paused = self.gate.client_pause.is_some_and(|pause| pause.all || spec.name == "pfcount");
+        let client_pause = self.pauses.get(PauseReason::Client);
+        let is_paused = client_pause
+            .is_some_and(|pause| matches!(pause.scope, PauseScope::Commands) || spec.name == "pfcount");
         if is_paused && client.is_pausable() && !says_who {
             return Verdict::Hold;
         }
@@ -62,7 +64,7 @@ impl Server {
         if let Some(objection) = objection {
             return Verdict::Refuse(self.deny(key, (spec, args), objection, Moment::Request));
         }
-        let flags = if self.gate.client_pause.is_some() { self.flags_of(spec, args) } else { spec.flags };
+        let flags = if client_pause.is_some() { self.flags_of(spec, args) } else { spec.flags };
         match self.check_node(client, (flags, flags), std::iter::once((spec, args))) {
             Verdict::Run if client.session.is_some() => self.check_session(client, spec, args),
             other => other,
@@ -203,14 +205,14 @@ impl Server {
                 };
                 Verdict::Redirect(CommandError::text(text))
             }
-            Route::Here if writes && self.holds_slot(slot) => Verdict::Hold,
+            Route::Here if writes && self.pauses.blocks_slot(slot) => Verdict::Hold,
             Route::Here => {
                 self.counters.demand().look(Some(slot));
                 Verdict::Run
             }
             Route::Between if self.awaits_owner() => Verdict::Hold,
             Route::Between => Verdict::Redirect(between_shards()),
-            Route::Hold if self.gate.pause.is_some() => Verdict::Hold,
+            Route::Hold if self.pauses.has(PauseReason::Switchover) => Verdict::Hold,
             Route::Hold => Verdict::Redirect(cluster_down()),
             Route::Elsewhere(text) => Verdict::Redirect(CommandError::text(text)),
         }
@@ -236,7 +238,7 @@ impl Server {
         match self.replication.link().filter(|_| concerns_parent) {
             None => Verdict::Run,
             // The upstream is not the master yet and would redirect the client back.
-            Some(_) if self.replication.failover().is_some() => Verdict::Hold,
+            Some(_) if self.pauses.has(PauseReason::Failover) => Verdict::Hold,
             Some(link) => {
                 let (host, port) = &link.address;
                 Verdict::Redirect(CommandError::text(format!("REDIRECT {host}:{port}")))
@@ -257,8 +259,9 @@ impl Server {
             return self.check_write(any);
         }
         // A running script cannot be paused, so hold it before it starts.
-        let waits =
-            || self.holds_writes() || self.may_be_replaced() || matches!(self.prospect(), Prospect::Soon);
+        let waits = || {
+            self.pauses.blocks_writes() || self.may_be_replaced() || matches!(self.prospect(), Prospect::Soon)
+        };
         // In the last step of a switchover, the master already replicates from its successor, but writes are
         // still paused.
         let leads = || self.replication.link().is_none() || self.replication.failover().is_some();
@@ -288,7 +291,7 @@ impl Server {
             return Verdict::Run;
         }
         match (self.is_former_master(), self.reads_lack_lease()) {
-            (true, _) if self.gate.pause.is_some() => Verdict::Hold,
+            (true, _) if self.pauses.has(PauseReason::Switchover) => Verdict::Hold,
             (true, _) => Verdict::Redirect(cluster_down()),
             (_, true) if self.shard.isolated() => Verdict::Refuse(isolated()),
             (_, true) => Verdict::Hold,
@@ -298,7 +301,7 @@ impl Server {
 
     fn check_write(&self, flags: Flags) -> Verdict {
         let refuse = |text: &'static str| Verdict::Refuse(CommandError::text(text));
-        if self.replication.failover().is_some()
+        if self.pauses.has(PauseReason::Failover)
             || (self.replication.link().is_none() && self.may_be_replaced())
         {
             return Verdict::Hold;
@@ -320,7 +323,7 @@ impl Server {
         if self.is_standby() {
             return Verdict::Refuse(self.standby_refusal());
         }
-        if self.holds_writes() {
+        if self.pauses.blocks_writes() {
             return Verdict::Hold;
         }
         if !self.routing.may_write() {
@@ -351,7 +354,7 @@ impl Server {
 
     /// Whether this node may append to the replication stream now.
     pub(crate) fn may_originate(&self) -> bool {
-        self.gate.marking_until.is_none() && self.may_signal()
+        !self.pauses.blocks_writes() && self.may_signal()
     }
 
     /// Whether this node may delete keys outside an admitted write, that is, on expiry or at the end of
@@ -365,21 +368,9 @@ impl Server {
     /// These are allowed while writes are paused for a backup mark.
     pub(in crate::server) fn may_signal(&self) -> bool {
         self.replication.link().is_none()
-            && !self.holds_stream()
+            && !self.pauses.blocks_stream()
             && self.storage.loading().is_none()
             && self.routing.may_write()
-    }
-
-    /// Whether writes are paused, either for a backup mark or because the whole stream is paused.
-    pub(in crate::server) fn holds_writes(&self) -> bool {
-        self.gate.marking_until.is_some() || self.holds_stream()
-    }
-
-    /// Whether the stream is paused: during a switchover, at a user's request, when replicas lag while memory
-    /// is low, or during shutdown, when writes after the final save would be lost.
-    fn holds_stream(&self) -> bool {
-        let ends = matches!(self.ending, Ending::Draining(_) | Ending::Now { .. });
-        self.gate.pauses_writes() || self.replication.failover().is_some() || ends
     }
 
     /// Whether a non-write command must wait: `WATCH` at the end of a slot migration, or a message from

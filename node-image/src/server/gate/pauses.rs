@@ -1,102 +1,277 @@
-//! Pauses, during which requests are held. Held requests are retried whenever a pause ends.
+//! The owner of all write pauses. Each pause has a reason, a scope and an optional deadline.
+//!
+//! Admission consults [`Pauses`] rather than the subsystems that request a pause. Ending a pause has no side
+//! effects: the requester retries held requests once its own state is consistent (see `resume.rs`).
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::notice;
-use crate::server::{Blocked, Ending, Server};
+use kv_core::slot::{Slot, SlotSet};
 
-/// A write pause for a switchover.
-#[derive(Clone, Copy, Debug)]
-pub struct Pause {
-    /// When writes resume if the switchover has not happened.
-    pub until: Instant,
+/// Why writes are paused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PauseReason {
+    /// The disk cannot keep up with tiering.
+    DiskBacklog,
+    /// A running snapshot prevents eviction from freeing memory.
+    SnapshotMemory,
+    /// A replica is far behind while memory is low.
+    ReplicaLag,
+    /// A backup is recording a recovery point across shards.
+    BackupMark,
+    /// `CLIENT PAUSE`.
+    Client,
+    /// A switchover in a managed cluster (`KV PAUSE`).
+    Switchover,
+    /// A switchover without an operator (`FAILOVER` or `CLUSTER FAILOVER`).
+    Failover,
+    /// Writes after the final save would be lost.
+    Shutdown,
+    /// The last changes to migrating slots are being sent to their new master.
+    SlotMigration,
 }
 
-/// A pause requested with `CLIENT PAUSE`.
-#[derive(Clone, Copy, Debug)]
-pub struct ClientPause {
-    /// When the pause began.
-    pub since: Instant,
-    /// When the pause ends.
-    pub until: Instant,
-    /// Whether all commands are held, not only writes.
-    pub all: bool,
-}
+impl PauseReason {
+    pub(crate) const ALL: [Self; 9] = [
+        Self::DiskBacklog,
+        Self::SnapshotMemory,
+        Self::ReplicaLag,
+        Self::BackupMark,
+        Self::Client,
+        Self::Switchover,
+        Self::Failover,
+        Self::Shutdown,
+        Self::SlotMigration,
+    ];
 
-impl Server {
-    /// Pauses writes until the given time, or until the node's role changes.
-    pub(crate) fn hold_writes(&mut self, until: Instant) {
-        self.gate.pause = Some(Pause { until });
-    }
-
-    /// Ends the write pause. Held requests are retried, or redirected if there is a new master.
-    pub(crate) fn release_writes(&mut self) {
-        self.gate.pause = None;
-        self.retry_held();
-    }
-
-    /// `CLIENT PAUSE`: pauses writes, or all client commands if `all` is set. As in Redis, an active pause is
-    /// never shortened or made less restrictive.
-    pub(crate) fn pause_clients(&mut self, until: Instant, all: bool) {
-        let running = self.gate.client_pause;
-        self.gate.client_pause = Some(ClientPause {
-            since: running.map_or(self.clock.instant, |pause| pause.since),
-            until: running.map_or(until, |pause| pause.until.max(until)),
-            all: all || running.is_some_and(|pause| pause.all),
-        });
-    }
-
-    /// Ends a pause started by `CLIENT PAUSE`.
-    pub(crate) fn unpause_clients(&mut self) {
-        self.gate.client_pause = None;
-        self.retry_held();
-    }
-
-    /// The pause reported by `INFO`: its reason, whether it applies to all commands, and the remaining time.
-    pub(crate) fn pause_in_effect(&self) -> Option<(&'static str, bool, Duration)> {
-        let ends = if let Ending::Draining(until) = self.ending { Some(until) } else { None };
-        let pauses = [
-            self.gate.client_pause.map(|pause| (pause.all, pause.until, "client_pause")),
-            self.gate.pause.map(|pause| (false, pause.until, "failover_in_progress")),
-            self.replication.failover().map(|_| (false, self.clock.instant, "failover_in_progress")),
-            self.slots_held_until().map(|until| (false, until, "slot_migration_in_progress")),
-            ends.map(|until| (false, until, "shutdown_in_progress")),
-        ];
-        let (all, until, reason) = pauses.into_iter().flatten().max()?;
-        Some((reason, all, until.saturating_duration_since(self.clock.instant)))
-    }
-
-    /// Retries held requests. Any that still cannot run are held again.
-    pub(crate) fn retry_held(&mut self) {
-        for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Pause)) {
-            self.unblock(key);
+    /// The name in `INFO`'s `paused_NAME_milliseconds` fields.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::DiskBacklog => "disk_backlog",
+            Self::SnapshotMemory => "snapshot_memory",
+            Self::ReplicaLag => "replica_lag",
+            Self::BackupMark => "backup_mark",
+            Self::Client => "client_pause",
+            Self::Switchover => "switchover",
+            Self::Failover => "failover",
+            Self::Shutdown => "shutdown",
+            Self::SlotMigration => "slot_migration",
         }
-        self.review_waiting();
     }
 
-    /// Sets whether writes are paused because replicas are lagging and memory is low.
+    /// The value of `INFO`'s `paused_reason`, which is Valkey's wherever Valkey has one.
+    pub(crate) fn status(self) -> &'static str {
+        match self {
+            Self::Switchover | Self::Failover => "failover_in_progress",
+            Self::Shutdown => "shutdown_in_progress",
+            Self::SlotMigration => "slot_migration_in_progress",
+            _ => self.name(),
+        }
+    }
+}
+
+/// What a pause applies to. Each scope includes the previous ones.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum PauseScope {
+    /// Writes to these slots.
+    Slots(SlotSet),
+    /// All changes to the data, including expiration and eviction.
+    Writes,
+    /// Everything that advances the replication offset, including acknowledgement requests.
+    Stream,
+    /// All commands from ordinary clients.
+    Commands,
+}
+
+/// A pause that is in effect.
+#[derive(Debug)]
+pub(crate) struct ActivePause {
+    pub(crate) scope: PauseScope,
+    pub(crate) since: Instant,
+    /// `None` if the pause lasts as long as its cause.
+    pub(crate) deadline: Option<Instant>,
+}
+
+/// The pauses in effect, and the time paused for each reason.
+#[derive(Debug, Default)]
+pub(crate) struct Pauses {
+    /// Almost always empty, so that a check costs a command one comparison.
+    active: Vec<(PauseReason, ActivePause)>,
+    /// Total duration of the pauses that have ended.
+    totals: BTreeMap<PauseReason, Duration>,
+    reset_at: Option<Instant>,
+}
+
+impl Pauses {
+    /// Starts a pause, or replaces the scope and deadline of the pause that has the same reason.
+    pub(crate) fn begin(
+        &mut self,
+        reason: PauseReason,
+        scope: PauseScope,
+        deadline: Option<Instant>,
+        now: Instant,
+    ) {
+        match self.active.iter_mut().find(|(active, _)| *active == reason) {
+            Some((_, pause)) => (pause.scope, pause.deadline) = (scope, deadline),
+            None => self.active.push((reason, ActivePause { scope, since: now, deadline })),
+        }
+    }
+
+    /// Ends a pause. Returns whether it was in effect.
     #[inline]
-    pub(in crate::server) fn set_congested(&mut self, is_congested: bool) {
-        if std::mem::replace(&mut self.gate.is_congested, is_congested) && !is_congested {
-            self.retry_held();
+    pub(crate) fn end(&mut self, reason: PauseReason, now: Instant) -> bool {
+        let was_active = self.has(reason);
+        if was_active {
+            self.totals.insert(reason, self.total(reason, now));
+            self.active.retain(|(active, _)| *active != reason);
         }
+        was_active
     }
 
-    /// Pauses writes for a backup mark until the given time, or resumes them if it is `None`.
-    pub(in crate::server) fn set_marking(&mut self, until: Option<Instant>) {
-        if std::mem::replace(&mut self.gate.marking_until, until).is_some() && until.is_none() {
-            self.retry_held();
-        }
+    /// `CLIENT PAUSE`. As in Redis, an active pause is never shortened or made less restrictive.
+    pub(crate) fn pause_clients(&mut self, until: Instant, all: bool, now: Instant) {
+        let active = self.get(PauseReason::Client);
+        let all = all || active.is_some_and(|pause| pause.scope == PauseScope::Commands);
+        let deadline = active.and_then(|pause| pause.deadline).max(Some(until));
+        self.begin(
+            PauseReason::Client,
+            if all { PauseScope::Commands } else { PauseScope::Stream },
+            deadline,
+            now,
+        );
     }
 
-    /// Ends any pauses that have expired.
-    pub(in crate::server) fn tend_pauses(&mut self) {
-        if self.gate.pause.is_some_and(|pause| self.clock.instant >= pause.until) {
-            notice!("The switchover was not completed in time: resuming writes on this node.");
-            self.release_writes();
+    /// Starts or ends a pause for each cause of backpressure. Returns whether the last one has just ended.
+    #[inline]
+    pub(crate) fn set_backpressure(&mut self, causes: &[(PauseReason, bool)], now: Instant) -> bool {
+        let mut has_ended = false;
+        for &(reason, applies) in causes {
+            if applies {
+                self.begin(reason, PauseScope::Stream, None, now);
+            } else {
+                has_ended |= self.end(reason, now);
+            }
         }
-        if self.gate.client_pause.is_some_and(|pause| self.clock.instant >= pause.until) {
-            self.unpause_clients();
+        has_ended && causes.iter().all(|(_, applies)| !applies)
+    }
+
+    #[inline]
+    pub(crate) fn get(&self, reason: PauseReason) -> Option<&ActivePause> {
+        self.active.iter().find(|(active, _)| *active == reason).map(|(_, pause)| pause)
+    }
+
+    #[inline]
+    pub(crate) fn has(&self, reason: PauseReason) -> bool {
+        self.get(reason).is_some()
+    }
+
+    #[inline]
+    pub(crate) fn deadline(&self, reason: PauseReason) -> Option<Instant> {
+        self.get(reason)?.deadline
+    }
+
+    #[inline]
+    pub(crate) fn is_overdue(&self, reason: PauseReason, now: Instant) -> bool {
+        self.deadline(reason).is_some_and(|deadline| now >= deadline)
+    }
+
+    /// Whether writes to this slot in particular are paused.
+    #[inline]
+    pub(crate) fn blocks_slot(&self, slot: Slot) -> bool {
+        self.any(|scope| matches!(scope, PauseScope::Slots(slots) if slots.contains(slot)))
+    }
+
+    /// Whether writes to all slots are paused.
+    #[inline]
+    pub(crate) fn blocks_writes(&self) -> bool {
+        self.any(|scope| !matches!(scope, PauseScope::Slots(_)))
+    }
+
+    /// Whether nothing may be appended to the replication stream.
+    #[inline]
+    pub(crate) fn blocks_stream(&self) -> bool {
+        self.any(|scope| matches!(scope, PauseScope::Stream | PauseScope::Commands))
+    }
+
+    #[inline]
+    fn any(&self, matches: impl Fn(&PauseScope) -> bool) -> bool {
+        self.active.iter().any(|(_, pause)| matches(&pause.scope))
+    }
+
+    /// The pause that `INFO` reports: one that also blocks reads, or else the one with the latest deadline.
+    pub(crate) fn dominant(&self) -> Option<&(PauseReason, ActivePause)> {
+        self.active
+            .iter()
+            .max_by_key(|(reason, pause)| (pause.scope == PauseScope::Commands, pause.deadline, *reason))
+    }
+
+    /// The time paused for a reason, including the current pause. Overlapping pauses each count in full.
+    pub(crate) fn total(&self, reason: PauseReason, now: Instant) -> Duration {
+        let since = self.get(reason).map_or(now, |pause| pause.since);
+        let since = self.reset_at.map_or(since, |reset| reset.max(since));
+        self.totals.get(&reason).copied().unwrap_or_default() + now.saturating_duration_since(since)
+    }
+
+    /// `CONFIG RESETSTAT`.
+    pub(crate) fn reset_totals(&mut self, now: Instant) {
+        self.totals.clear();
+        self.reset_at = Some(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PauseReason::{BackupMark, Client, DiskBacklog, ReplicaLag, SlotMigration, Switchover};
+    use super::*;
+
+    fn clock() -> impl Fn(u64) -> Instant {
+        let start = Instant::now();
+        move |seconds| start + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_pause_blocks_only_its_scope_and_outlasts_other_pauses() {
+        let (mut pauses, now) = (Pauses::default(), Instant::now());
+        let blocked = |pauses: &Pauses| (pauses.blocks_writes(), pauses.blocks_stream());
+        pauses.begin(SlotMigration, PauseScope::Slots([7].into_iter().collect()), None, now);
+        assert!(pauses.blocks_slot(7) && !pauses.blocks_slot(8));
+        assert_eq!(blocked(&pauses), (false, false));
+        pauses.begin(Switchover, PauseScope::Stream, None, now);
+        pauses.begin(BackupMark, PauseScope::Writes, None, now);
+        assert_eq!(blocked(&pauses), (true, true));
+        assert!(pauses.end(Switchover, now) && !pauses.end(Switchover, now));
+        assert_eq!(blocked(&pauses), (true, false));
+    }
+
+    #[test]
+    fn time_accumulates_per_reason_until_it_is_reset() {
+        let (mut pauses, at) = (Pauses::default(), clock());
+        let totals = |pauses: &Pauses, now| {
+            [ReplicaLag, DiskBacklog].map(|reason| pauses.total(reason, at(now)).as_secs())
+        };
+        for (now, lag, disk, resumes) in [
+            (0, true, false, false),
+            (1, true, true, false),
+            (3, false, true, false),
+            (7, false, false, true),
+            (8, false, false, false),
+            (10, true, false, false),
+        ] {
+            assert_eq!(pauses.set_backpressure(&[(ReplicaLag, lag), (DiskBacklog, disk)], at(now)), resumes);
         }
+        assert_eq!(totals(&pauses, 12), [5, 6]);
+        pauses.reset_totals(at(12));
+        assert_eq!(totals(&pauses, 13), [1, 0]);
+    }
+
+    #[test]
+    fn a_client_pause_is_never_shortened_or_relaxed() {
+        let (mut pauses, at) = (Pauses::default(), clock());
+        pauses.pause_clients(at(10), true, at(0));
+        pauses.pause_clients(at(5), false, at(1));
+        pauses.begin(Switchover, PauseScope::Stream, Some(at(20)), at(1));
+        assert!(!pauses.is_overdue(Client, at(9)) && pauses.is_overdue(Client, at(10)));
+        let (reason, pause) = pauses.dominant().unwrap();
+        assert_eq!((*reason, &pause.scope, pause.since), (Client, &PauseScope::Commands, at(0)));
     }
 }

@@ -12,7 +12,7 @@ use crate::command::admin::NO_SHUTDOWN;
 use crate::persist::save::SaveError;
 use crate::replication::Feed;
 use crate::server::write_log::Unfinished;
-use crate::server::{Blocked, Client, ClientKey, Ending, Server};
+use crate::server::{Blocked, Client, ClientKey, Ending, PauseReason, PauseScope, Server};
 use crate::{notice, warning};
 
 /// How long clients that are connected through this node may take to finish their requests.
@@ -48,7 +48,7 @@ impl Server {
         if self.ending == Ending::No && !self.routing.is_managed() {
             self.end_unmanaged(save, now, force);
         } else {
-            self.ending = Ending::Now { save };
+            self.set_ending(Ending::Now { save });
         }
     }
 
@@ -86,7 +86,7 @@ impl Server {
             let patience = Patience { linger: Duration::ZERO, ..self.tunables.patience };
             let mut leave = Leave::new(self.clock.instant, Duty::Lead, patience);
             leave.is_forced = force;
-            self.ending = Ending::Leaving { leave, save };
+            self.set_ending(Ending::Leaving { leave, save });
         }
         begins
     }
@@ -112,7 +112,7 @@ impl Server {
             return false;
         }
         notice!("Shutdown requested: {text}...");
-        self.ending = Ending::Leaving { leave: Leave::new(self.clock.instant, duty, patience), save };
+        self.set_ending(Ending::Leaving { leave: Leave::new(self.clock.instant, duty, patience), save });
         self.publish();
         true
     }
@@ -173,7 +173,7 @@ impl Server {
         if all > 0 && self.replication.link().is_none() {
             notice!("{} of {all} replicas are in sync when shutting down.", all - lagging);
         }
-        self.ending = Ending::Now { save: Some(false) };
+        self.set_ending(Ending::Now { save: Some(false) });
     }
 
     /// Starts shutting down: pauses writes, saves the data and sends replicas the rest of the stream. They
@@ -182,7 +182,7 @@ impl Server {
     pub(crate) fn drain(&mut self, save: Option<bool>) -> Result<(), EndError> {
         self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
         let seconds = self.config.settings.number("shutdown-timeout").min(24 * 3600);
-        self.ending = Ending::Draining(self.clock.instant + Duration::from_secs(seconds));
+        self.set_ending(Ending::Draining(self.clock.instant + Duration::from_secs(seconds)));
         self.save_at_the_end(save)
     }
 
@@ -194,13 +194,24 @@ impl Server {
         }
     }
 
+    /// Enters a shutdown phase. Writes are paused from the final save onwards.
+    pub(in crate::server) fn set_ending(&mut self, ending: Ending) {
+        self.ending = ending;
+        let (reason, now) = (PauseReason::Shutdown, self.clock.instant);
+        match ending {
+            Ending::No | Ending::Leaving { .. } => _ = self.pauses.end(reason, now),
+            Ending::Draining(until) => self.pauses.begin(reason, PauseScope::Stream, Some(until), now),
+            Ending::Now { .. } => self.pauses.begin(reason, PauseScope::Stream, None, now),
+        }
+    }
+
     /// `SHUTDOWN ABORT`. Returns whether there was a shutdown to cancel.
     pub(crate) fn abort_ending(&mut self) -> bool {
         let waits = self.is_ending();
         if waits {
             notice!("Shutdown manually aborted.");
             crate::script::forget_signals();
-            self.ending = Ending::No;
+            self.set_ending(Ending::No);
             for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Shutdown)) {
                 self.unblock(key);
                 self.tell(key, NO_SHUTDOWN);
@@ -253,12 +264,12 @@ impl Server {
         }
         let over = leave.is_over(self.clock.instant, duty);
         if !over {
-            self.ending = Ending::Leaving { leave, save };
+            self.set_ending(Ending::Leaving { leave, save });
         } else if has_offered {
             warning!("No replica took over in time");
             self.end_unmanaged(save, false, leave.is_forced);
         } else {
-            self.ending = Ending::Now { save };
+            self.set_ending(Ending::Now { save });
         }
     }
 

@@ -38,7 +38,9 @@ use crate::server::shard::routing::Identity;
 use crate::server::storage::Storage;
 use crate::server::waiting::Waits;
 use crate::server::write_log::Log;
-use crate::server::{Clients, Clock, Ending, Event, LoadError, Mailbox, Refusal, Routing, Server, Stats};
+use crate::server::{
+    Clients, Clock, Ending, Event, LoadError, Mailbox, Pauses, Refusal, Routing, Server, Stats,
+};
 use crate::tls;
 use crate::unmanaged::Unmanaged;
 use crate::{notice, warning};
@@ -149,6 +151,7 @@ impl Server {
             functions: Functions::default(),
             connections,
             gate: Gate::default(),
+            pauses: Pauses::default(),
             execution: Execution::new(registry::handlers()),
             storage: Storage::new(&config, clock),
             shard: Shard::new(),

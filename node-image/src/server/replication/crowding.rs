@@ -46,7 +46,7 @@ impl Server {
             // Exit. The next startup will report the error again.
             Err(error) => {
                 warning!("{error}");
-                self.ending = Ending::Now { save: Some(false) };
+                self.set_ending(Ending::Now { save: Some(false) });
             }
         }
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, CommandResult};
 use crate::replication::Feed;
-use crate::server::{ClientKey, Server};
+use crate::server::{ClientKey, PauseReason, PauseScope, Server};
 use crate::{notice, warning};
 
 /// A switchover in progress.
@@ -106,6 +106,7 @@ impl Server {
         notice!("FAILOVER requested to {}.", shown(failover.target.as_ref()));
         self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
         self.replication.failover = Some(failover);
+        self.pauses.begin(PauseReason::Failover, PauseScope::Stream, None, self.clock.instant);
         self.reply(key).ok();
         Ok(())
     }
@@ -122,6 +123,7 @@ impl Server {
         let deadline = self.clock.instant.checked_add(time);
         self.replication.failover =
             Some(Failover { target: Some(target), force: false, deadline, asked: false });
+        self.pauses.begin(PauseReason::Failover, PauseScope::Stream, None, self.clock.instant);
         true
     }
 
@@ -188,11 +190,12 @@ impl Server {
             return;
         }
         if self.replication.failover.take().is_some() {
+            self.pauses.end(PauseReason::Failover, self.clock.instant);
             notice!("Failover completed.");
             self.release_waits();
             // Sentinel pauses writes during its failover and then disconnects the clients. They must not
             // receive an error before that.
-            if !self.holds_writes() {
+            if !self.pauses.blocks_writes() {
                 self.retry_held();
             }
         }
@@ -216,6 +219,7 @@ impl Server {
     /// Cancels the switchover. This node remains the master.
     fn abort_failover(&mut self, why: &str) {
         warning!("Aborting failover: {why}");
+        self.pauses.end(PauseReason::Failover, self.clock.instant);
         if self.replication.failover.take().is_some_and(|failover| failover.asked) {
             self.follow_nobody();
         }

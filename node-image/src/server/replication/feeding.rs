@@ -8,7 +8,7 @@ use kv_core::directive::OutputLimit;
 use smallvec::SmallVec;
 
 use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, SyncJob, libraries_alone};
-use crate::server::{ClientKey, Kind, Server};
+use crate::server::{ClientKey, Kind, PauseReason, Server};
 use crate::{notice, warning};
 
 /// Number of snapshot bytes that may be buffered for a replica without counting towards its output limit.
@@ -381,13 +381,20 @@ impl Server {
         if self.replication.reader_snapshot.is_some() {
             self.step_reader_snapshot();
         }
-        let is_congested = self.clients.feeds().any(|(client, feed)| self.lacks_much(client, feed))
+        let replica_lags = self.clients.feeds().any(|(client, feed)| self.lacks_much(client, feed))
             && (self.is_short_of_memory() || self.do_replicas_displace_values());
-        let is_congested = is_congested || self.eviction_awaits_snapshot();
-        if is_congested {
+        let awaits_snapshot = self.eviction_awaits_snapshot();
+        if replica_lags || awaits_snapshot {
             self.drop_stuck_replicas();
         }
-        self.set_congested(is_congested || self.awaits_disk());
+        let causes = [
+            (PauseReason::ReplicaLag, replica_lags),
+            (PauseReason::SnapshotMemory, awaits_snapshot),
+            (PauseReason::DiskBacklog, self.awaits_disk()),
+        ];
+        if self.pauses.set_backpressure(&causes, self.clock.instant) {
+            self.retry_held();
+        }
     }
 
     /// Whether this replica alone accounts for a lot of memory, or soon will: while it stalls a snapshot,

@@ -149,7 +149,7 @@ impl Server {
 
     fn check_slot(&self, slot: Slot) -> CommandResult {
         let is_own = self.routing.config().is_some_and(|config| config.slots.contains(slot));
-        if is_own && !self.holds_slot(slot) && !self.is_passing(slot) { Ok(()) } else { Err(moved()) }
+        if is_own && !self.pauses.blocks_slot(slot) && !self.is_passing(slot) { Ok(()) } else { Err(moved()) }
     }
 
     /// `KV SITE UPDATE`, with alternating keys and updates. Returns the slots that are behind.

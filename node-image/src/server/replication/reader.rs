@@ -14,7 +14,7 @@ use kv_core::sites::PIECE;
 use crate::command::CommandError;
 use crate::keyspace::Keyspace;
 use crate::replication::History;
-use crate::server::{Refusal, Server};
+use crate::server::{PauseReason, PauseScope, Refusal, Server};
 
 /// Maximum backlog retained for a reader, unless the dataset is large.
 const MOST_KEPT: u64 = 64 * 1024 * 1024;
@@ -271,7 +271,12 @@ impl Server {
         self.replicate_expired(None);
         if !hold.is_zero() {
             self.replication.reader.mark = Some((id, self.log.data_offset()));
-            self.set_marking(Some(Instant::now() + hold));
+            self.pauses.begin(
+                PauseReason::BackupMark,
+                PauseScope::Writes,
+                Some(Instant::now() + hold),
+                self.clock.instant,
+            );
         }
         Ok(Mark {
             replid: self.log.history().replid.clone(),
@@ -291,7 +296,9 @@ impl Server {
             return false;
         };
         let is_unchanged = self.log.data_offset() == data_offset && self.config_for_reader().is_ok();
-        self.set_marking(None);
+        if self.pauses.has(PauseReason::BackupMark) {
+            self.resume(PauseReason::BackupMark);
+        }
         is_unchanged
     }
 }

@@ -18,7 +18,7 @@ use crate::persist::rdb::{SITE_RECORD, Text};
 use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::execution::propagate::select;
 use crate::server::gate::admission::out_of_memory;
-use crate::server::{Cause, Refusal, Server, Side};
+use crate::server::{Cause, PauseReason, Refusal, Server, Side};
 use crate::{notice, warning};
 
 /// A standby does not evict and its primary may be full, so it may exceed `maxmemory` by `maxmemory` divided
@@ -379,7 +379,9 @@ impl Server {
         if batch.groups != self.routing.groups().groups {
             return Err(error("this shard has different key groups"));
         }
-        if self.slots_held_until().is_some() && batch.slots.iter().any(|slot| self.holds_slot(slot)) {
+        if self.pauses.has(PauseReason::SlotMigration)
+            && batch.slots.iter().any(|slot| self.pauses.blocks_slot(slot))
+        {
             return Err(CommandError::text("TRYAGAIN these slots are moving"));
         }
         let commands = commands(bytes)?;

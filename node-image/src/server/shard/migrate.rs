@@ -184,7 +184,9 @@ impl Server {
             .migrations
             .under_way
             .iter()
-            .filter(|(_, migration)| migration.receipt.is_some() && (migration.copy || !self.holds_writes()))
+            .filter(|(_, migration)| {
+                migration.receipt.is_some() && (migration.copy || !self.pauses.blocks_writes())
+            })
             .map(|(id, _)| *id)
             .collect();
         for id in over {

@@ -6,7 +6,7 @@ use kv_core::lease::Failover;
 use kv_core::shard::Role;
 
 use crate::peers::clock_ms;
-use crate::server::{Ending, Kind, Server};
+use crate::server::{Ending, Kind, PauseReason, Server};
 use crate::warning;
 
 /// Prefix of a barrier, which is sent as the argument of GETACK. It is followed by the cluster UID and the
@@ -80,7 +80,7 @@ impl Server {
         if role != Some(Role::Master) {
             self.part_with_plain_clients();
         }
-        self.release_writes();
+        self.resume(PauseReason::Switchover);
     }
 
     /// Writes a barrier to the stream. A node that has the barrier has everything that its master had at the
@@ -183,10 +183,10 @@ impl Server {
             write_epoch: self.routing.write_epoch(),
             keys: self.keyspace.total() as u64,
             replicas: self.fed_replicas(),
-            paused: self.gate.pause().is_some(),
+            paused: self.pauses.has(PauseReason::Switchover),
             clients_paused: self
-                .gate
-                .client_pause()
+                .pauses
+                .get(PauseReason::Client)
                 .is_some_and(|pause| self.millis_since(pause.since) > LONG_PAUSE_MS),
             leaving: matches!(self.ending, Ending::Leaving { .. }),
             asked_to_lead: self.asked_to_lead(),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::command::events::Events;
 use crate::keyspace::{Keyspace, Policy};
 use crate::server::write_log::Log;
-use crate::server::{Cause, Clients, Server};
+use crate::server::{Cause, Clients, PauseReason, PauseScope, Server};
 
 /// Number of keys evicted per batch, beyond those needed to offset recent writes. The rest are evicted in
 /// later ticks, while writes continue.
@@ -133,7 +133,7 @@ impl Server {
         if self.is_tiered() {
             self.spill_if_behind();
             if self.awaits_disk() && !self.is_busy() {
-                self.set_congested(true);
+                self.pauses.begin(PauseReason::DiskBacklog, PauseScope::Stream, None, self.clock.instant);
             }
         }
         let Some(policy) = self.tunables.eviction_policy else { return };
@@ -159,7 +159,7 @@ impl Server {
         for count in 1.. {
             self.watch_memory();
             if self.eviction_awaits_snapshot() {
-                self.set_congested(true);
+                self.pauses.begin(PauseReason::SnapshotMemory, PauseScope::Stream, None, self.clock.instant);
                 break;
             }
             let (samples, now) = (self.tunables.eviction_samples, self.clock.unix_ms);

@@ -385,7 +385,7 @@ impl Server {
             match event {
                 Event::Terminate { .. } => {
                     notice!("Received SIGTERM while loading data: exiting");
-                    self.ending = Ending::Now { save: Some(false) };
+                    self.set_ending(Ending::Now { save: Some(false) });
                 }
                 Event::Arrived(stream, peer) => self.greet(
                     mio::net::TcpStream::from_std(stream),

@@ -92,7 +92,10 @@ impl Server {
     pub(super) fn expire_local_keys(&mut self) {
         if self.replication.link().is_none() {
             self.storage.local_keys = LocalKeys::default();
-        } else if self.local_expiring_keys() > 0 && self.storage.loading().is_none() && !self.holds_writes() {
+        } else if self.local_expiring_keys() > 0
+            && self.storage.loading().is_none()
+            && !self.pauses.blocks_writes()
+        {
             let now = self.clock.unix_ms;
             self.keyspace.set_expiry_mode(ExpiryMode::Delete);
             let expire =

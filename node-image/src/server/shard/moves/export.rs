@@ -131,11 +131,6 @@ impl Export {
         self.to == Partner::Shard(transfer.to) && self.slots == transfer.slots
     }
 
-    /// Whether writes to `slot` are paused.
-    pub(super) fn holds(&self, slot: Slot) -> bool {
-        self.hold.is_some() && self.slots.contains(slot)
-    }
-
     /// When the current write pause expires.
     pub(crate) fn held_until(&self) -> Option<Instant> {
         self.hold.as_ref().map(|hold| hold.until)
@@ -358,6 +353,7 @@ impl Server {
             export.watchers = None;
             export.hold = Some(Hold { id, since, until, given: false });
             self.clients.queue_write(export.client);
+            self.shard.moves.update_pause(&mut self.pauses, self.clock.instant);
         }
     }
 
@@ -506,6 +502,7 @@ impl Server {
             return;
         };
         let mut export = self.shard.moves.exports.remove(index);
+        self.shard.moves.update_pause(&mut self.pauses, self.clock.instant);
         export.begun.iter_mut().for_each(|begun| begun.give_up(&mut self.keyspace));
         self.clients.doom(export.client);
         // In an unmanaged cluster, a closed connection does not determine the migration's outcome.
@@ -556,6 +553,7 @@ impl Server {
             }
         }
         if released {
+            self.shard.moves.update_pause(&mut self.pauses, self.clock.instant);
             self.retry_held();
         }
     }

@@ -36,7 +36,7 @@ use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
 use super::Shard;
 use crate::command::CommandSpec;
-use crate::server::{Client, Refusal, Server};
+use crate::server::{Client, PauseReason, PauseScope, Pauses, Refusal, Server};
 pub(in crate::server) use databases::other_database;
 use export::{Export, Leaving};
 pub(crate) use import::{Arrival, Import};
@@ -102,6 +102,19 @@ pub(crate) struct Moves {
     between_since: Option<Instant>,
 }
 
+impl Moves {
+    /// Pauses writes to exactly the slots whose exports have sent their mark.
+    fn update_pause(&self, pauses: &mut Pauses, now: Instant) {
+        let held = || self.exports.iter().filter(|export| export.held_until().is_some());
+        if let Some(deadline) = held().filter_map(Export::held_until).max() {
+            let slots = held().map(Export::slots).fold(SlotSet::default(), SlotSet::union);
+            pauses.begin(PauseReason::SlotMigration, PauseScope::Slots(slots), Some(deadline), now);
+        } else {
+            pauses.end(PauseReason::SlotMigration, now);
+        }
+    }
+}
+
 impl Shard {
     pub(crate) fn imports(&self) -> &[Import] {
         &self.moves.imports
@@ -120,16 +133,6 @@ impl Server {
     /// Whether slots are being sent to another master.
     pub(in crate::server) fn is_exporting(&self) -> bool {
         !self.shard.moves.exports.is_empty()
-    }
-
-    /// Whether writes to a slot are paused while its remaining data is sent to another master.
-    pub(in crate::server) fn holds_slot(&self, slot: Slot) -> bool {
-        self.shard.moves.exports.iter().any(|export| export.holds(slot))
-    }
-
-    /// When the last write pause on migrating slots expires.
-    pub(in crate::server) fn slots_held_until(&self) -> Option<Instant> {
-        self.shard.moves.exports.iter().filter_map(Export::held_until).max()
     }
 
     /// Hides keys that are present only because of a slot migration. Hidden keys are also exempt from expiry

@@ -1,0 +1,4 @@
+//! Released public items that the node no longer uses. They are re-exported at their original paths, and no
+//! other code may depend on them.
+
+pub(crate) mod pauses;

@@ -1,0 +1,31 @@
+//! Retries held requests when a pause ends.
+
+use crate::notice;
+use crate::server::{Blocked, PauseReason, Server};
+
+impl Server {
+    /// Ends a pause. Held requests are retried, or redirected if there is a new master.
+    pub(crate) fn resume(&mut self, reason: PauseReason) {
+        self.pauses.end(reason, self.clock.instant);
+        self.retry_held();
+    }
+
+    /// Retries held requests. Any that still cannot run are held again.
+    pub(crate) fn retry_held(&mut self) {
+        for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Pause)) {
+            self.unblock(key);
+        }
+        self.review_waiting();
+    }
+
+    /// Ends a switchover pause or a client pause that has reached its deadline.
+    pub(in crate::server) fn expire_pauses(&mut self) {
+        if self.pauses.is_overdue(PauseReason::Switchover, self.clock.instant) {
+            notice!("The switchover was not completed in time: resuming writes on this node.");
+            self.resume(PauseReason::Switchover);
+        }
+        if self.pauses.is_overdue(PauseReason::Client, self.clock.instant) {
+            self.resume(PauseReason::Client);
+        }
+    }
+}
