@@ -73,10 +73,11 @@ fn read_whole(dir: &Path) -> Table {
     };
     found.unwrap_or_else(|error| {
         let aside = path.with_extension("json.unreadable");
-        // If the rename fails, the file will be overwritten. This node cannot use it anyway.
-        let _ = std::fs::rename(&path, &aside);
-        let (path, aside) = (path.display(), aside.display());
-        crate::warning!("Cannot read the users in {path}: {error}. The file was renamed to {aside}");
+        let outcome = match std::fs::rename(&path, &aside) {
+            Ok(()) => format!("was renamed to {}", aside.display()),
+            Err(error) => format!("cannot be renamed to {} and may be overwritten: {error}", aside.display()),
+        };
+        crate::warning!("Cannot read the users in {}: {error}. The file {outcome}", path.display());
         Table::default()
     })
 }

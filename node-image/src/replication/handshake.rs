@@ -7,7 +7,7 @@
 use std::io::{self, BufRead, Read};
 use std::net::{IpAddr, Shutdown, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -157,7 +157,25 @@ pub struct Attach {
 struct Shared {
     blank: Blank,
     socket: Mutex<Socket>,
+    rejection: OnceLock<PsyncRejection>,
     progress: Progress,
+}
+
+/// Why the upstream did not accept `PSYNC`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PsyncRejection {
+    /// It was asked to take over, but is already a master.
+    AlreadyMaster,
+    Other,
+}
+
+impl PsyncRejection {
+    /// The reply that Redis and this node send. The protocol has no error code for this case.
+    pub(crate) const ALREADY_MASTER: &str = "ERR PSYNC FAILOVER can't be sent to a master.";
+
+    fn parse(reply: &str) -> Self {
+        if reply.contains(Self::ALREADY_MASTER) { Self::AlreadyMaster } else { Self::Other }
+    }
 }
 
 /// Snapshot transfer progress.
@@ -181,6 +199,11 @@ impl Drop for Attach {
 }
 
 impl Attach {
+    /// Set if the attempt failed because of the upstream's reply to `PSYNC`.
+    pub(crate) fn rejection(&self) -> Option<PsyncRejection> {
+        self.shared.rejection.get().copied()
+    }
+
     fn cancel(&self) {
         if let Ok(mut socket) = self.shared.socket.lock() {
             socket.cancelled = true;
@@ -274,6 +297,10 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
     let mut psync = vec!["PSYNC", if history.is_empty() { "?" } else { history }, &wanted];
     psync.extend(target.failover.then_some("FAILOVER"));
     let reply = link.ask(&psync)?;
+    let rejected = || {
+        shared.rejection.get_or_init(|| PsyncRejection::parse(&reply));
+        unexpected("PSYNC", &reply)
+    };
     let mut words = reply.split_ascii_whitespace();
     match (words.next(), words.next(), words.next()) {
         (Some("+CONTINUE"), replid, _) => {
@@ -282,7 +309,7 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
             Ok(Outcome::Continue { stream, leftover, replid, previous })
         }
         (Some("+FULLRESYNC"), Some(replid), Some(offset)) => {
-            let offset = offset.parse().map_err(|_| unexpected("PSYNC", &reply))?;
+            let offset = offset.parse().map_err(|_| rejected())?;
             load(link, target, shared, report, Origin { replid: replid.to_owned(), offset, previous })
         }
         // The server predates Redis 2.8 or otherwise lacks PSYNC, so no partial resync will be possible
@@ -292,7 +319,7 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
             let replid = super::random_hex(&mut fastrand::Rng::new());
             load(link, target, shared, report, Origin { replid, offset: 0, previous })
         }
-        _ => Err(unexpected("PSYNC", &reply)),
+        _ => Err(rejected()),
     }
 }
 

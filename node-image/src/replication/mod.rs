@@ -15,6 +15,7 @@ mod sync;
 pub use absent::Absent;
 pub use backlog::Backlog;
 pub use feed::{Feed, FeedState};
+pub(crate) use handshake::PsyncRejection;
 pub use handshake::{Attach, LINEAGE, Outcome, Peer, Target};
 pub use history::{History, Mark, ResyncVerdict, random_hex};
 pub use link::{ParentLink, Stage};

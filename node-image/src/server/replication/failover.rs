@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, CommandResult};
-use crate::replication::Feed;
+use crate::replication::{Feed, PsyncRejection};
 use crate::server::{ClientKey, PauseReason, PauseScope, Server};
 use crate::{notice, warning};
 
@@ -201,17 +201,15 @@ impl Server {
         }
     }
 
-    /// Called when the chosen replica refused, or the connection to it failed.
-    pub(crate) fn failover_refused(&mut self, why: &str) {
+    /// Called when the chosen replica rejected `PSYNC`.
+    pub(crate) fn failover_refused(&mut self, rejection: PsyncRejection) {
         // The first reply was lost. The target is already the master, so this node only needs to replicate
         // from it.
-        if why.contains("PSYNC FAILOVER can't be sent to a master") {
+        if rejection == PsyncRejection::AlreadyMaster {
             warning!("The failover target is already a master");
             return self.complete_failover();
         }
-        if self.replication.failover.as_ref().is_some_and(Failover::in_progress)
-            && why.contains("answered PSYNC")
-        {
+        if self.replication.failover.as_ref().is_some_and(Failover::in_progress) {
             self.abort_failover("Failover target rejected psync request");
         }
     }
@@ -235,7 +233,7 @@ impl Server {
             );
         }
         if self.replication.link.is_none() {
-            return refuse("ERR PSYNC FAILOVER can't be sent to a master.");
+            return refuse(PsyncRejection::ALREADY_MASTER);
         }
         if replid != self.log.history().replid {
             return refuse("ERR PSYNC FAILOVER replid must match my replid.");

@@ -247,13 +247,17 @@ impl Server {
             Outcome::Failed(text) => {
                 self.routing.end_sync();
                 let syncing = matches!(link.stage, Stage::Syncing(_));
+                let rejection =
+                    if let Stage::Attaching(attempt) = &link.stage { attempt.rejection() } else { None };
                 link.stage = Stage::Idle { retry_at: self.clock.instant + RETRY };
                 self.bring_back();
                 if syncing {
                     let text = format!("The full resync with the upstream failed: {text}");
                     return self.refuse_parent(text, true);
                 }
-                self.failover_refused(&text);
+                if let Some(rejection) = rejection {
+                    self.failover_refused(rejection);
+                }
                 verbose!("Attaching to the upstream failed: {text}");
                 if self.stats.last_link_error != text {
                     warning!("Attaching to the upstream failed: {text}");

@@ -65,6 +65,11 @@ enum Stage {
 pub(crate) type Arrival = Result<(TcpStream, Vec<u8>), OutsideError>;
 
 impl Import {
+    /// Called after a flush, so that the slots cannot be taken over without their keys.
+    pub(super) fn mark_incomplete(&mut self) {
+        self.complete = None;
+    }
+
     pub(crate) fn id(&self) -> u64 {
         self.id
     }
@@ -400,9 +405,6 @@ impl Server {
             import.error = Some((why.to_owned(), now));
             let state = if import.from.shard().is_some() { State::Failed } else { State::Cleaning };
             self.shard.moves.journal.end(&import.name, state, why, self.clock.unix_ms / 1000);
-        }
-        if why.contains("flushed") {
-            import.complete = None;
         }
         if let Stage::Streaming(key) = std::mem::replace(&mut import.stage, Stage::Over) {
             self.clients.doom(key);

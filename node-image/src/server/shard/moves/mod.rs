@@ -276,6 +276,7 @@ impl Server {
         if args.first().copied().is_some_and(is_flush) {
             self.drop_exports("Data was flushed");
             self.import_ids().into_iter().for_each(|id| self.fail_import(id, "Data was flushed"));
+            self.shard.moves.imports.iter_mut().for_each(Import::mark_incomplete);
             return;
         }
         self.pass_effect(db, args);
