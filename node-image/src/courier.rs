@@ -7,6 +7,8 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 
+#[expect(deprecated)]
+pub use crate::compat::deprecated::Login;
 use crate::outside::{self, Address, Connection, OutsideError, connect};
 
 /// A batch of keys to migrate.
@@ -175,7 +177,3 @@ impl Thread {
 fn told(answer: String) -> String {
     format!("ERR Target instance replied with error: {}", answer.trim_start_matches('-'))
 }
-
-/// A username (`None` for the default user) and a password.
-#[deprecated(note = "use `outside::Login`")]
-pub type Login = Option<(Option<Vec<u8>>, Vec<u8>)>;

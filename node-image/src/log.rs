@@ -18,6 +18,9 @@ use self::line::{Entry, Form};
 use self::queue::Queue;
 pub use self::sink::Sink;
 
+#[expect(deprecated)]
+pub use crate::compat::deprecated::open;
+
 /// At exit, flushing gives up if no line could be written for this long.
 const PATIENCE: Duration = Duration::from_secs(1);
 
@@ -119,16 +122,6 @@ pub fn start(sink: Sink) -> io::Result<()> {
     thread::Builder::new().name("kv-log".into()).stack_size(256 * 1024).spawn(move || write_lines(sink))?;
     log().has_writer = true;
     Ok(())
-}
-
-/// Starts logging to a file, or to standard output if the path is empty. Call this once, instead of
-/// [`start`].
-///
-/// # Errors
-/// Fails if the file cannot be opened.
-#[deprecated(note = "use `start` with `Sink::open`")]
-pub fn open(file: &std::path::Path) -> io::Result<()> {
-    start(Sink::open(file)?)
 }
 
 fn write_lines(mut sink: Sink) {

@@ -18,6 +18,8 @@ use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::opinion::Trouble;
 use kv_core::terms::TermHistory;
 
+#[expect(deprecated)]
+pub use crate::compat::deprecated::PeerPlace as Place;
 use crate::outside::{Address, Connection, OutsideError, connect};
 
 /// Initial retry delay for a peer whose configuration is older than ours, doubled on each attempt. The peer
@@ -189,10 +191,6 @@ fn trouble(error: &OutsideError) -> Trouble {
         _ => Trouble::Unreachable,
     }
 }
-
-/// The former name of [`Address`].
-#[deprecated(note = "use `Address`")]
-pub type Place = Address;
 
 #[cfg(test)]
 mod tests {

@@ -10,6 +10,8 @@ use std::time::Duration;
 use kv_core::slot::SlotSet;
 use kv_core::source::Writers;
 
+#[expect(deprecated)]
+pub use crate::compat::deprecated::SourcePlace as Place;
 use crate::outside::{Address, Connection, OutsideError, connect};
 
 /// Interval for polling the source's offset.
@@ -247,10 +249,6 @@ fn slots(nodes: &str) -> Result<SlotSet, String> {
     let ranges: Vec<_> = words.into_iter().map(str::to_owned).collect();
     SlotSet::try_from(ranges).map_err(|error| format!("its CLUSTER NODES reply cannot be parsed: {error}"))
 }
-
-/// The former name of [`Watched`].
-#[deprecated(note = "use `Watched`")]
-pub type Place = Watched;
 
 #[cfg(test)]
 mod tests {

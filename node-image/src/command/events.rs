@@ -2,12 +2,11 @@
 //!
 //! Source: <https://redis.io/docs/latest/develop/pubsub/keyspace-notifications/>
 
-mod guessed;
-
 use bitflags::bitflags;
-#[expect(deprecated)]
-pub use guessed::{first_told, of_removed, of_stream, of_written, read_keys};
 use kv_data::command::Event as Recorded;
+
+#[expect(deprecated)]
+pub use crate::compat::events::{first_told, of_removed, of_stream, of_written, read_keys};
 
 bitflags! {
     /// The `notify-keyspace-events` flags.

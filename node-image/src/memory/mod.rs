@@ -13,6 +13,8 @@ use kv_heap::HEAP;
 pub(crate) use spare::SpareBuffers;
 pub(crate) use waste::{Reading, Waste};
 
+pub use crate::compat::slack::Slack;
+
 /// Resident memory in bytes, or 0 if the OS does not report it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Resident {
@@ -73,53 +75,9 @@ unsafe extern "C" {
     safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
 }
 
-/// Detects when a lot of freed memory is still resident. The node no longer uses this type; it is kept for
-/// API compatibility.
-#[derive(Debug)]
-pub struct Slack {
-    /// The low-water mark of unused memory since the last release. This much is assumed to be unreclaimable.
-    least: u64,
-}
-
-impl Default for Slack {
-    fn default() -> Self {
-        Self { least: u64::MAX }
-    }
-}
-
-impl Slack {
-    /// The smallest amount that is worth returning.
-    const MUCH: u64 = 32 << 20;
-
-    /// Whether memory should be returned. The process holds `resident` bytes, and uses `used` of them.
-    pub fn is_due(&mut self, resident: u64, used: u64) -> bool {
-        let present = resident.saturating_sub(used);
-        self.least = self.least.min(present);
-        let due = present - self.least > Self::MUCH.max(used / 8);
-        if due {
-            self.least = present;
-        }
-        due
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn memory_is_given_back_when_much_was_freed_and_not_again_and_again() {
-        const MB: u64 = 1 << 20;
-        let mut slack = Slack::default();
-        let mut is_due = |resident: u64, used: u64| slack.is_due(resident * MB, used * MB);
-        assert!(!is_due(1020, 1000), "nothing was freed");
-        assert!(!is_due(1020, 900), "little was");
-        assert!(is_due(1020, 800));
-        assert!(!is_due(1020, 800), "none of it could be had");
-        assert!(!is_due(850, 800));
-        assert!(is_due(850, 600), "the next time it counts from there on");
-        assert!(!is_due(2000, 2000));
-    }
 
     #[test]
     fn the_machine_has_memory_left() {

@@ -20,6 +20,5 @@ pub use outgoing::connect;
 pub use renewal::Renewal;
 pub use socket::Socket;
 
-/// Number of file descriptors per client.
-#[deprecated(note = "a client uses one file descriptor, with or without TLS")]
-pub const FILES_PER_CLIENT: usize = 1;
+#[expect(deprecated)]
+pub use crate::compat::deprecated::FILES_PER_CLIENT;

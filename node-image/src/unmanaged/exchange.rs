@@ -19,6 +19,8 @@ use kv_core::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::roster::{NodeRecord, Roster};
+#[expect(deprecated)]
+pub use crate::compat::deprecated::ExchangePlace as Place;
 use crate::outside::{Address, Connection, OutsideError, connect};
 
 /// Gossip interval when nothing has changed. It is reduced if the node timeout is short.
@@ -216,7 +218,3 @@ fn ask(
     let how = if matches!(whom, Whom::Address(..)) { "MEET" } else { "KNOWN" };
     connection.call(&["CLUSTER", "KV-EXCHANGE", how, letter])
 }
-
-/// The former name of [`Address`].
-#[deprecated(note = "use `Address`")]
-pub type Place = Address;

@@ -26,6 +26,9 @@ pub use offers::{Answer, FAILOVER, Giving, Offer, Taking};
 pub use open::Opening;
 pub use votes::majority;
 
+#[expect(deprecated)]
+pub use crate::compat::deprecated::Card;
+
 /// Maximum number of nodes in a roster.
 pub const MOST_NODES: usize = 1000;
 
@@ -92,10 +95,6 @@ pub struct NodeRecord {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub votes: BTreeMap<NodeId, (NodeId, u64)>,
 }
-
-/// The earlier name of [`NodeRecord`].
-#[deprecated(note = "use `NodeRecord`")]
-pub type Card = NodeRecord;
 
 /// Node details that are advertised to clients but not used between nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -193,13 +192,6 @@ impl Roster {
     /// All node records.
     pub(crate) fn records(&self) -> &BTreeMap<NodeId, NodeRecord> {
         &self.records
-    }
-
-    /// The earlier name of [`Roster::records`].
-    #[deprecated(note = "use `records`")]
-    #[must_use]
-    pub fn cards(&self) -> &BTreeMap<NodeId, NodeRecord> {
-        self.records()
     }
 
     /// This node's own record.

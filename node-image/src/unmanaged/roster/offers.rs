@@ -188,13 +188,6 @@ impl Roster {
         self.all_offers().find(|(_, offer)| offer.name == name).map(|(id, _)| id)
     }
 
-    /// The earlier name of [`Roster::source_of`].
-    #[deprecated(note = "use `source_of`")]
-    #[must_use]
-    pub fn giver_of(&self, name: &str) -> Option<NodeId> {
-        self.source_of(name)
-    }
-
     /// An offer to this node that it has not answered, with its source.
     #[must_use]
     pub fn unanswered(&self) -> Option<(NodeId, &Offer)> {

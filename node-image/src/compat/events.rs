@@ -3,7 +3,7 @@
 
 #![expect(deprecated)]
 
-use super::{Event, Events};
+use crate::command::events::{Event, Events};
 use crate::command::{Args, Flags, as_asked, table};
 use crate::resp::parse_f64;
 

@@ -1,0 +1,63 @@
+//! Deprecated names and functions.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use kv_core::id::NodeId;
+
+use crate::log::{Sink, start};
+use crate::outside::Address;
+use crate::roster::{NodeRecord, Roster};
+use crate::source::Watched;
+
+/// The former name of [`Watched`].
+#[deprecated(note = "use `Watched`")]
+pub type SourcePlace = Watched;
+
+/// The earlier name of [`NodeRecord`].
+#[deprecated(note = "use `NodeRecord`")]
+pub type Card = NodeRecord;
+
+/// The former name of [`Address`].
+#[deprecated(note = "use `Address`")]
+pub type ExchangePlace = Address;
+
+/// The former name of [`Address`].
+#[deprecated(note = "use `Address`")]
+pub type PeerPlace = Address;
+
+/// A username (`None` for the default user) and a password.
+#[deprecated(note = "use `outside::Login`")]
+pub type Login = Option<(Option<Vec<u8>>, Vec<u8>)>;
+
+/// Number of file descriptors per client.
+#[deprecated(note = "a client uses one file descriptor, with or without TLS")]
+pub const FILES_PER_CLIENT: usize = 1;
+
+/// Starts logging to a file, or to standard output if the path is empty. Call this once, instead of
+/// [`start`].
+///
+/// # Errors
+/// Fails if the file cannot be opened.
+#[deprecated(note = "use `start` with `Sink::open`")]
+pub fn open(file: &std::path::Path) -> io::Result<()> {
+    start(Sink::open(file)?)
+}
+
+impl Roster {
+    /// The records of all known nodes.
+    #[deprecated(note = "the roster is internal to the node: query a running node with `CLUSTER NODES`")]
+    #[must_use]
+    pub fn cards(&self) -> &BTreeMap<NodeId, NodeRecord> {
+        self.records()
+    }
+
+    /// The source node of the slot migration with this name.
+    #[deprecated(
+        note = "the roster is internal to the node: query a running node with `CLUSTER GETSLOTMIGRATIONS`"
+    )]
+    #[must_use]
+    pub fn giver_of(&self, name: &str) -> Option<NodeId> {
+        self.source_of(name)
+    }
+}
