@@ -14,9 +14,9 @@ use std::thread;
 use std::time::Duration;
 
 use kv_core::id::NodeId;
+use mio::Waker;
 
 use crate::outside::{Address, Connection, connect};
-use crate::server::Mailbox;
 
 /// Maximum number of bytes queued for one node. Further messages are dropped.
 const MOST: usize = 32 * 1024 * 1024;
@@ -61,7 +61,7 @@ struct Progress {
 enum Item {
     Command(Arc<[u8]>),
     /// Asks for the receipt with this number, and wakes the data thread afterwards.
-    Receipt(u64, Mailbox),
+    Receipt(u64, Arc<Waker>),
 }
 
 impl Bus {
@@ -129,13 +129,13 @@ impl Bus {
     }
 
     /// Asks each node to confirm all messages sent so far. Returns the receipt number.
-    pub(crate) fn ask_for_receipt(&mut self, mailbox: &Mailbox) -> u64 {
+    pub(crate) fn ask_for_receipt(&mut self, waker: &Arc<Waker>) -> u64 {
         self.last_receipt += 1;
         for Line { thread, progress, .. } in self.lines.values() {
             if let Some(thread) = thread.as_ref().filter(|_| progress.waiting.load(Ordering::Relaxed) < MOST)
             {
                 progress.waiting.fetch_add(PING.len(), Ordering::Relaxed);
-                let _ = thread.send(Item::Receipt(self.last_receipt, mailbox.clone()));
+                let _ = thread.send(Item::Receipt(self.last_receipt, Arc::clone(waker)));
             }
         }
         self.last_receipt
@@ -171,8 +171,8 @@ fn carry(address: &Address, items: &Receiver<Item>, progress: &Progress) {
                     bytes.extend_from_slice(&command);
                     taken += command.len();
                 }
-                Item::Receipt(receipt, mailbox) => {
-                    asked = Some((receipt, mailbox));
+                Item::Receipt(receipt, waker) => {
+                    asked = Some((receipt, waker));
                     taken += PING.len();
                 }
             }
@@ -186,12 +186,12 @@ fn carry(address: &Address, items: &Receiver<Item>, progress: &Progress) {
         connection = connection.filter(is_open).or_else(|| connect(address, TIMEOUT).ok());
         connection.take_if(|line| line.send(&bytes).is_err() || (asked.is_some() && line.reply().is_err()));
         progress.waiting.fetch_sub(taken, Ordering::Relaxed);
-        if let Some((receipt, mailbox)) = asked {
+        if let Some((receipt, waker)) = asked {
             if connection.is_some() {
                 progress.receipt.store(receipt, Ordering::Relaxed);
             }
             progress.has_failed.store(connection.is_none(), Ordering::Relaxed);
-            mailbox.wake();
+            let _ = waker.wake();
         }
     }
 }

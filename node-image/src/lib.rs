@@ -7,6 +7,7 @@
 
 pub mod acl;
 pub mod bus;
+mod clock;
 pub mod command;
 mod compat;
 pub mod config;

@@ -18,8 +18,8 @@ use kv_core::shard::{Member, ShardConfig};
 use kv_core::source::Sources;
 use kv_core::spec::PlannerSpec;
 
+use crate::clock::Clock;
 use crate::outside::{Address, Connection, OutsideError, connect};
-use crate::server::Clock;
 
 /// Maximum number of observe, plan and act rounds. An election takes two, and a switchover three.
 const ROUNDS: usize = 8;

@@ -9,7 +9,7 @@ pub(crate) use config::set_directives;
 
 use super::{Args, CommandError, CommandResult, info, introspect};
 use crate::server::persistence::Bgsave;
-use crate::server::{ClientKey, Server, ServerHandler};
+use crate::server::{ClientKey, NO_SHUTDOWN, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
     "config" -2 [ADMIN LOADING STALE PLAIN] => config::config, keys: None, acl: [], proxy: Forward,
@@ -92,9 +92,6 @@ kv_data::commands! { ServerHandler, Server;
     "lolwut" -1 [READONLY FAST PLAIN] => art::lolwut, keys: None, acl: [], proxy: Forward,
         summary: "Returns a picture and the version.", usage: "[VERSION version]", since: "5.0.0", complexity: "O(1)";
 }
-
-/// The reply to SHUTDOWN if the process does not exit.
-pub(crate) const NO_SHUTDOWN: &str = "ERR Errors trying to SHUTDOWN. Check logs.";
 
 fn shutdown(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let (mut save, mut force, mut now, mut safe, mut abort) = (None, false, false, false, false);

@@ -13,8 +13,6 @@ use std::fmt::Write as _;
 
 use kv_core::opinion::Trouble;
 
-pub(crate) use memory::Memory;
-
 use self::Section::{Bytes, Text};
 use self::Shown::{ByName, Usually, WithAll};
 use super::{Args, CommandResult, cluster_view};

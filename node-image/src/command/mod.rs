@@ -43,6 +43,5 @@ pub use kv_data::command::{
 pub(crate) use admin::shared::restore as restore_shared_directives;
 pub use functions::change as change_libraries;
 pub use handler::{CommandSpec, Handler};
-pub(crate) use info::Memory;
 pub use registry::complete_tables;
 pub use table::{as_asked, may_run_in_scripts};

@@ -4,4 +4,5 @@
 pub(crate) mod deprecated;
 pub(crate) mod events;
 pub(crate) mod pauses;
+pub(crate) mod sentinel;
 pub(crate) mod slack;

@@ -8,16 +8,13 @@
 //! node describes only its own shard.
 
 mod command;
+mod state;
 mod view;
 mod watch;
 
 pub(crate) use command::COMMANDS as ROWS;
-use kv_data::command::row;
+pub use state::Sentinel;
 pub use view::info;
-pub use watch::Sentinel;
 
 pub use crate::command::table::SENTINEL as TABLE;
-use crate::server::ServerCommand;
-
-/// Commands available only on `sentinel-port`.
-pub const COMMANDS: &[ServerCommand] = &row::specs::<_, { ROWS.len() }>(&[ROWS]);
+pub use crate::compat::sentinel::COMMANDS;

@@ -8,12 +8,9 @@ use kv_core::id::NodeId;
 use kv_core::shard::{Role, ShardConfig};
 use kv_core::slot::SLOT_COUNT;
 
-use super::watch::Known;
+use super::state::{Address, Known};
 use crate::peers::clock_ms;
 use crate::server::{Server, Side};
-
-/// A client-facing host and port.
-pub(super) type Address = (String, u16);
 
 /// Sentinel's view of this node's shard.
 pub(super) struct View<'a> {
@@ -113,8 +110,8 @@ impl Server {
             address: master.address.clone(),
             instances,
             now,
-            odown_since: self.sentinel.odown_since(),
-            since: self.sentinel.since(),
+            odown_since: self.sentinel.odown_since,
+            since: self.sentinel.since,
         })
     }
 

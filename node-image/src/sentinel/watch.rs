@@ -1,64 +1,14 @@
 //! Monitors the other nodes in the shard and publishes Sentinel events.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use kv_core::id::{Epoch, NodeId};
+use kv_core::id::NodeId;
 use kv_core::opinion;
 
-use super::view::{Address, Instance, View, serves};
+use super::state::{Known, Shown};
+use super::view::{Instance, View, serves};
 use crate::peers::clock_ms;
-use crate::server::{PubSub, Server, Side};
-
-/// The state of `sentinel-port`.
-#[derive(Debug, Default)]
-pub struct Sentinel {
-    /// The listening port, or 0 if disabled.
-    pub port: u16,
-    channels: BTreeMap<Side, PubSub>,
-    members: BTreeMap<NodeId, Known>,
-    odown_since: Option<u64>,
-    /// When the current master took on that role, as far as this node knows.
-    since: u64,
-    /// When the members were last checked.
-    looked: u64,
-    shown: BTreeMap<Side, Shown>,
-}
-
-/// This node's view of a shard member. Timestamps come from [`clock_ms`].
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Known {
-    /// Last known address.
-    pub address: Option<Address>,
-    /// The member's `sentinel-port`, or 0 if unknown.
-    pub sentinel_port: u16,
-    /// When the member last replied.
-    pub answered: u64,
-    /// When the member last replied in its configured role. A master that is not serving counts as
-    /// unresponsive.
-    pub heard: u64,
-    /// When the member was marked down.
-    pub down_since: Option<u64>,
-    /// When the member was marked down as a Sentinel.
-    pub silent_since: Option<u64>,
-    /// Whether a quorum considers the member down.
-    pub failed: bool,
-}
-
-impl Known {
-    pub fn new(now: u64) -> Self {
-        Self { answered: now, heard: now, ..Self::default() }
-    }
-}
-
-/// The state last published to subscribers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Shown {
-    master: NodeId,
-    address: Address,
-    epoch: Epoch,
-    replicas: BTreeSet<NodeId>,
-    sentinels: BTreeSet<NodeId>,
-}
+use crate::server::{Server, Side};
 
 /// The events that Sentinel publishes during a failover, in order. The flag is true if the event refers to
 /// the promoted replica, and false for the old master. Our nodes perform these steps together, so the
@@ -99,41 +49,6 @@ impl Subject {
             Self::Node(id) => view.event(view.instance(id)?),
             Self::Sentinel(id) => view.sentinel_event(view.instance(id)?),
         })
-    }
-}
-
-impl Sentinel {
-    /// Creates the initial state, with no known members.
-    #[must_use]
-    pub fn new(port: u16) -> Self {
-        Self { port, since: clock_ms(), looked: clock_ms(), ..Self::default() }
-    }
-
-    /// Event subscriptions for `side`. They are separate from subscriptions on the data port.
-    pub(crate) fn channels(&mut self, side: Side) -> &mut PubSub {
-        self.channels.entry(side).or_default()
-    }
-
-    pub(crate) fn known(&self, id: NodeId) -> Option<&Known> {
-        self.members.get(&id)
-    }
-
-    pub(super) fn odown_since(&self) -> Option<u64> {
-        self.odown_since
-    }
-
-    pub(super) fn since(&self) -> u64 {
-        self.since
-    }
-
-    /// `SENTINEL RESET`: forgets the state of all members.
-    pub(super) fn reset(&mut self) {
-        self.members.clear();
-        self.odown_since = None;
-        for shown in self.shown.values_mut() {
-            shown.replicas.clear();
-            shown.sentinels.clear();
-        }
     }
 }
 

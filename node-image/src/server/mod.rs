@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use kv_core::election::Election;
 use kv_core::id::{Epoch, NodeId};
@@ -34,6 +34,7 @@ use connections::entrance::Entrance;
 pub use connections::entrance::Side;
 pub use connections::memory::{Peaks, Totals};
 pub use counters::latency::Samples;
+pub(crate) use counters::memory::Memory;
 pub use counters::stats::Stats;
 pub use counters::tally::Tally;
 pub use counters::watching::Excess;
@@ -41,6 +42,7 @@ pub use execution::handler::{ServerCommand, ServerHandler};
 pub use execution::pubsub::{PubSub, Scope};
 pub use execution::transactions::{Session, Transaction};
 pub(crate) use gate::pauses::{PauseReason, PauseScope, Pauses};
+pub(crate) use process::leaving::NO_SHUTDOWN;
 pub use process::leaving::{Leave, Patience};
 pub use process::service::is_supervised;
 pub use process::start::StartError;
@@ -55,6 +57,7 @@ pub(crate) use storage::tiering::WARM;
 pub(crate) use write_log::Cause;
 
 use crate::acl::{Refusals, Users};
+pub use crate::clock::Clock;
 use crate::command::Settings;
 pub use crate::compat::pauses::{ClientPause, Pause};
 pub use crate::config::Timing;
@@ -119,30 +122,6 @@ impl Mailbox {
     /// Wakes the data thread to run a tick.
     pub(crate) fn wake(&self) {
         let _ = self.waker.wake();
-    }
-}
-
-/// The current time, sampled once per tick.
-#[derive(Clone, Copy, Debug)]
-pub struct Clock {
-    /// For measuring durations.
-    pub instant: Instant,
-    /// Unix time in milliseconds.
-    pub unix_ms: u64,
-}
-
-impl Clock {
-    /// Unix time in seconds, as used for certificate validity.
-    #[must_use]
-    pub fn unix_seconds(&self) -> i64 {
-        (self.unix_ms / 1000).cast_signed()
-    }
-
-    /// Reads the current time.
-    #[must_use]
-    pub fn now() -> Self {
-        let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { instant: Instant::now(), unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX) }
     }
 }
 

@@ -2,11 +2,10 @@
 
 use std::fmt::Write as _;
 
-use crate::command::info::Memory;
 use crate::command::{Args, CommandError, CommandResult, help};
 use crate::keyspace::At;
 
-use crate::server::{ClientKey, Server};
+use crate::server::{ClientKey, Memory, Server};
 
 /// Per-key overhead in bytes, beyond the name and value: length fields and a share of the page's free space.
 const KEY_OVERHEAD: usize = 16;

@@ -277,7 +277,7 @@ impl Client {
             is_brief: true,
             sends_long: false,
             last_output: 0,
-            output_pause: super::input::output_pause(),
+            output_pause: output_pause(),
             queued: false,
             since: now,
             active: now,
@@ -516,4 +516,13 @@ impl Client {
     pub fn is_written(&self) -> bool {
         self.pending() == 0 && self.rest.is_none() && self.stream.lent().is_none_or(Lent::is_written)
     }
+}
+
+/// If a client has more unwritten output than this, its next requests wait.
+const OUTPUT_PAUSE: usize = 16 * 1024 * 1024;
+
+/// [`OUTPUT_PAUSE`], or less in a small container, so that a long pipeline is paused before its replies are refused.
+fn output_pause() -> u32 {
+    let share = crate::memory::budget::container_limit().map_or(OUTPUT_PAUSE, |limit| limit / 128);
+    u32::try_from(share.min(OUTPUT_PAUSE)).unwrap_or(u32::MAX)
 }

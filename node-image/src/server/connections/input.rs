@@ -4,12 +4,12 @@
 //! copied to the client's own buffer. Requests that arrive together are parsed together, and the memory that
 //! they need is prefetched before the first one runs, so that their cache misses overlap.
 
-use std::io::{self, Read};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::lookahead::{self, Parsing, first_key};
+use super::read::{GATHERED, LINE, READ_CHUNK, ReadResult, read_once};
 use crate::command::{Args, CommandSpec, Flags};
 use crate::heartbeat::Running;
 use crate::names;
@@ -17,33 +17,18 @@ use crate::resp::{ParseError, Parsed, Reply};
 use crate::server::execution::busy::Behind;
 use crate::server::{Client, ClientKey, Excess, Server, User};
 
-/// Maximum bytes per read from a client, for fairness between clients.
-const READ_CHUNK: usize = 32 * 1024;
 /// Maximum bytes per read from the upstream or a slot migration source.
 const NODE_CHUNK: usize = 2 * READ_CHUNK;
 /// The size of the shared buffer. It holds the data of several clients, or of one that sends long arguments.
 const READ_BUFFER: usize = 8 * READ_CHUNK;
-/// How many bytes to gather from several clients before executing their requests. More would not fit in the
-/// CPU cache.
-pub(super) const GATHERED: usize = 4 * READ_CHUNK;
 /// The average argument size above which a client gets larger reads. A normal read holds few such arguments,
 /// so system calls would dominate.
 const LONG_ARGUMENTS: usize = 256;
-/// The size of a cache line in bytes.
-pub(super) const LINE: usize = 64;
 /// Maximum bytes per read for a single large argument.
 const LARGE_CHUNK: usize = 1024 * 1024;
 /// An incomplete request up to this size is copied back into the shared buffer before the next read. A longer
 /// one stays in the client's buffer until it is complete.
 const BEGUN: usize = READ_CHUNK / 2;
-/// If a client has more unwritten output than this, its next requests wait.
-const OUTPUT_PAUSE: usize = 16 * 1024 * 1024;
-
-/// [`OUTPUT_PAUSE`], or less in a small container, so that a long pipeline is paused before its replies are refused.
-pub(super) fn output_pause() -> u32 {
-    let share = crate::memory::budget::container_limit().map_or(OUTPUT_PAUSE, |limit| limit / 128);
-    u32::try_from(share.min(OUTPUT_PAUSE)).unwrap_or(u32::MAX)
-}
 /// How much input to buffer from a client that is paused on output. Many libraries send a whole pipeline
 /// before reading any reply, so not reading would deadlock.
 const AHEAD: usize = 64 * 1024 * 1024;
@@ -172,12 +157,6 @@ impl Client {
         let most = self.input.len().min(LARGE_CHUNK).max(self.next_read());
         if waits || self.doomed || self.closing { 0 } else { most }
     }
-}
-
-pub(in crate::server) enum ReadResult {
-    Data(usize),
-    Nothing,
-    Closed,
 }
 
 impl Server {
@@ -673,18 +652,6 @@ fn may_take_long(spec: &CommandSpec) -> bool {
 fn recycle<'a>(mut list: Vec<&[u8]>) -> Vec<&'a [u8]> {
     list.clear();
     list.into_iter().map(|_| &[][..]).collect()
-}
-
-pub(super) fn read_once(stream: &mut impl Read, room: &mut [u8]) -> ReadResult {
-    loop {
-        match stream.read(room) {
-            Ok(0) => return ReadResult::Closed,
-            Ok(count) => return ReadResult::Data(count),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return ReadResult::Nothing,
-            Err(_) => return ReadResult::Closed,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use mio::event::Event as Readiness;
 use mio::{Interest, Token};
 
 use super::io_threads::{WAKER, WRITE_BUDGET};
+use super::read::hung_up;
 use super::socket::Stream;
 use crate::server::{ClientKey, Kind, Server};
 
@@ -20,11 +21,6 @@ pub(in crate::server) struct Sent {
     pub(super) broken: bool,
     /// A further write would block.
     pub(in crate::server) blocked: bool,
-}
-
-/// Whether the peer closed its side, or the connection broke.
-pub(in crate::server) fn hung_up(event: &Readiness) -> bool {
-    event.is_read_closed() || event.is_error()
 }
 
 impl Server {

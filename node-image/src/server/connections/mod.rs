@@ -14,6 +14,7 @@ mod lookahead;
 pub(super) mod memory;
 mod passage;
 mod plain;
+mod read;
 pub(super) mod secure;
 mod socket;
 mod spares;

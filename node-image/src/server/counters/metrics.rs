@@ -2,7 +2,7 @@
 
 use kv_core::control::{DataState, LinkState, NodeState};
 
-use crate::command::Memory;
+use super::memory::Memory;
 use crate::health::{Metric, Status};
 use crate::server::{PauseReason, Server};
 

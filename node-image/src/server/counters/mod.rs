@@ -4,6 +4,7 @@
 mod costs;
 mod demand;
 pub(super) mod latency;
+pub(super) mod memory;
 mod metrics;
 pub(super) mod stats;
 pub(super) mod tally;

@@ -14,7 +14,7 @@ use mio::Events;
 
 use crate::command::{Args, CommandError, CommandResult, as_asked};
 use crate::resp::Reply;
-use crate::server::gate::admission::Verdict;
+use crate::server::gate::verdict::Verdict;
 use crate::server::process::service;
 use crate::server::{Blocked, Client, ClientKey, Entrance, Event, Kind, Server};
 use crate::{names, notice, warning};

@@ -6,7 +6,7 @@ use super::run::{Origin, unheard};
 use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, as_asked};
 use crate::keyspace::ExpiryMode;
 use crate::resp::Reply;
-use crate::server::gate::admission::{Verdict, not_logged_in};
+use crate::server::gate::verdict::{Verdict, not_logged_in};
 use crate::server::{Blocked, ClientKey, Excess, Server, User};
 
 impl Server {

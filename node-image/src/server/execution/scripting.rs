@@ -17,8 +17,8 @@ use crate::script::{
     Digest, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, asked_to_end, heed_signals,
 };
 use crate::server::connections::combined::keys_of;
-use crate::server::gate::admission::Verdict;
 use crate::server::gate::rights::Moment;
+use crate::server::gate::verdict::Verdict;
 use crate::server::{Client, ClientKey, Replies, Server};
 
 /// Maximum buffer capacity retained between scripts.

@@ -6,6 +6,7 @@ use kv_core::control::DataState;
 
 use super::durability::Prospect;
 use super::rights::{Moment, Objection};
+use super::verdict::{Verdict, cluster_down, not_logged_in, out_of_memory};
 use crate::acl::{Denial, Reason};
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, KeySpec};
 use crate::keyspace::At;
@@ -15,18 +16,6 @@ use crate::server::shard::moves::other_database;
 use crate::server::shard::routing::Route;
 use crate::server::{Client, ClientKey, PauseReason, PauseScope, Server, User};
 use crate::unmanaged::Found;
-
-/// The result of the checks.
-pub(in crate::server) enum Verdict {
-    Run,
-    /// The command is queued until EXEC.
-    Queue,
-    /// The request must wait. It stays in the buffer.
-    Hold,
-    Refuse(CommandError),
-    /// The slot is not served here.
-    Redirect(CommandError),
-}
 
 /// While a slot is migrating, its keys in other databases may be on either node.
 fn in_other_database(found: Found) -> Found {
@@ -416,14 +405,6 @@ impl Server {
     }
 }
 
-pub(in crate::server) fn out_of_memory() -> CommandError {
-    CommandError::text("OOM command not allowed when used memory > 'maxmemory'.")
-}
-
-pub(in crate::server) fn cluster_down() -> CommandError {
-    CommandError::text("CLUSTERDOWN The cluster is down")
-}
-
 fn between_shards() -> CommandError {
     CommandError::text("CLUSTERDOWN The slot is on its way from one shard to another")
 }
@@ -454,10 +435,6 @@ fn check_client(client: &Client, spec: &CommandSpec, args: Args<'_>) -> CommandR
         return Err(not_logged_in());
     }
     spec.check(args)
-}
-
-pub(in crate::server) fn not_logged_in() -> CommandError {
-    CommandError::text("NOAUTH Authentication required.")
 }
 
 /// Whether this kind of user may run a command. Ordinary clients may run anything except `KV`, while the

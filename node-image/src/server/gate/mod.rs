@@ -2,13 +2,14 @@
 //! (`durability.rs`). Every rule that rejects, redirects or holds a request belongs here.
 
 pub(super) mod accounts;
-pub(super) mod admission;
+mod admission;
 mod durability;
 mod fault;
 pub(super) mod pauses;
 mod publishers;
 mod resume;
 pub(super) mod rights;
+pub(super) mod verdict;
 
 use std::time::Instant;
 

@@ -63,8 +63,7 @@ impl Server {
                 clients.push((key, id, client.end_held_output()));
             }
         }
-        let mailbox = self.mailbox();
-        let receipt = self.execution.bus.ask_for_receipt(&mailbox);
+        let receipt = self.execution.bus.ask_for_receipt(&self.mailbox.waker);
         self.gate.publishers.ticks.push_back(Tick { receipt, since: Instant::now(), clients });
     }
 

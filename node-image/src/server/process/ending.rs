@@ -6,9 +6,8 @@ use std::time::Duration;
 use kv_core::control::NodeState;
 use kv_core::shard::Role;
 
-use super::leaving::{Duty, Leave, Patience};
+use super::leaving::{Duty, Leave, NO_SHUTDOWN, Patience};
 use super::service;
-use crate::command::admin::NO_SHUTDOWN;
 use crate::persist::save::SaveError;
 use crate::replication::Feed;
 use crate::server::write_log::Unfinished;

@@ -3,6 +3,9 @@
 
 use std::time::{Duration, Instant};
 
+/// The reply to SHUTDOWN if the process does not exit.
+pub(crate) const NO_SHUTDOWN: &str = "ERR Errors trying to SHUTDOWN. Check logs.";
+
 /// Minimum time that a former master stays up to redirect its clients.
 const LEAST: Duration = Duration::from_millis(100);
 

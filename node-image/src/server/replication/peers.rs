@@ -11,7 +11,7 @@ use kv_data::active;
 
 use crate::command::{Args, CommandError, CommandResult, change_libraries};
 use crate::resp::encode;
-use crate::server::gate::admission::out_of_memory;
+use crate::server::gate::verdict::out_of_memory;
 use crate::server::{Cause, Refusal, Server};
 use crate::warning;
 

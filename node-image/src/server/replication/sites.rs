@@ -17,7 +17,7 @@ use crate::command::{Args, CommandError, CommandResult, Flags, change_libraries,
 use crate::persist::rdb::{SITE_RECORD, Text};
 use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::execution::propagate::select;
-use crate::server::gate::admission::out_of_memory;
+use crate::server::gate::verdict::out_of_memory;
 use crate::server::{Cause, PauseReason, Refusal, Server, Side};
 use crate::{notice, warning};
 

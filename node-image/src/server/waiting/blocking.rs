@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait};
 use crate::keyspace::{At, ValueRef};
 use crate::server::execution::run::Origin;
-use crate::server::gate::admission::{Verdict, cluster_down};
 use crate::server::gate::rights::Moment;
+use crate::server::gate::verdict::{Verdict, cluster_down};
 use crate::server::{Blocked, Client, ClientKey, Clock, Server};
 
 /// Memory overhead of a queue entry, excluding key names and arguments.

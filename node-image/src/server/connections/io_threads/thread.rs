@@ -12,8 +12,7 @@ use mio::{Events, Interest, Poll, Token};
 
 use super::post::Post;
 use crate::server::ClientKey;
-use crate::server::connections::input::{GATHERED, LINE, ReadResult, read_once};
-use crate::server::connections::io::hung_up;
+use crate::server::connections::read::{GATHERED, LINE, ReadResult, hung_up, read_once};
 use crate::tls::Socket;
 
 /// Number of input batches per thread, which limits how far it can read ahead of the data thread.

@@ -1,0 +1,27 @@
+//! The monotonic and wall-clock time of an event loop tick.
+
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+/// The current time, sampled once per tick.
+#[derive(Clone, Copy, Debug)]
+pub struct Clock {
+    /// For measuring durations.
+    pub instant: Instant,
+    /// Unix time in milliseconds.
+    pub unix_ms: u64,
+}
+
+impl Clock {
+    /// Unix time in seconds, as used for certificate validity.
+    #[must_use]
+    pub fn unix_seconds(&self) -> i64 {
+        (self.unix_ms / 1000).cast_signed()
+    }
+
+    /// Reads the current time.
+    #[must_use]
+    pub fn now() -> Self {
+        let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Self { instant: Instant::now(), unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX) }
+    }
+}
