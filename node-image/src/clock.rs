@@ -18,6 +18,11 @@ impl Clock {
         (self.unix_ms / 1000).cast_signed()
     }
 
+    /// The milliseconds between `instant` and this time.
+    pub(crate) fn millis_since(&self, instant: Instant) -> u64 {
+        u64::try_from(self.instant.saturating_duration_since(instant).as_millis()).unwrap_or(u64::MAX)
+    }
+
     /// Reads the current time.
     #[must_use]
     pub fn now() -> Self {

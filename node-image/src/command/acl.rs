@@ -5,10 +5,11 @@ use std::fmt::Display;
 use kv_core::users::DEFAULT;
 
 use super::{Args, CommandError, CommandResult, Flags, as_asked, help};
-use crate::acl::{self, Problem, Refusal, Selector, UserError, Users};
+use crate::acl::{self, Problem, Refusal, Refusals, Selector, UserError, Users};
 use crate::names;
 use crate::resp::Reply;
-use crate::server::{ClientKey, Server, ServerHandler};
+use crate::server::gate::rights::request_of;
+use crate::server::{ClientKey, Clock, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
     "acl" -2 [LOADING STALE PLAIN NOSCRIPT] => run, keys: None, acl: [], proxy: Forward,
@@ -103,14 +104,16 @@ fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"deluser" => delete(server, key, args.from(2))?,
         b"dryrun" => dry_run(server, key, args)?,
         b"genpass" => server.reply(key).bulk(password(args)?.as_bytes()),
-        b"getuser" => describe(server, key, args.at(2)),
+        b"getuser" => describe(&mut server.clients.reply(&server.tunables, key), &server.users, args.at(2)),
         b"help" => help::reply(&mut server.reply(key), args.len(), HELP)?,
         b"list" => {
             let lines: Vec<_> = server.users.all().map(|user| user.line()).collect();
             server.reply(key).strings(&lines);
         }
         b"load" => load(server, key)?,
-        b"log" => log(server, key, args)?,
+        b"log" => {
+            log(&mut server.clients.reply(&server.tunables, key), &mut server.refusals, server.clock, args)?
+        }
         b"save" => save(server, key)?,
         b"setuser" => set(server, key, args)?,
         b"users" => {
@@ -153,11 +156,14 @@ fn set(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         UserError::Rule(error) => failed(format!("Error in ACL SETUSER modifier {error}")),
         other => failed(other),
     })?;
-    let is_in_use = server.is_user_in_use(args.at(2));
-    server.put_user(user).map_err(failed)?;
+    let is_in_use = server.users.is_in_use(args.at(2));
+    server
+        .accounts
+        .put(&mut server.users, &server.config, &server.routing, user, server.clock)
+        .map_err(failed)?;
     server.reply(key).ok();
     if is_in_use {
-        server.renew_rights(Some(key));
+        server.clients.refresh_permissions(&server.users, Some(key));
     }
     Ok(())
 }
@@ -166,16 +172,21 @@ fn delete(server: &mut Server, key: ClientKey, names: &[&[u8]]) -> CommandResult
     if names.contains(&DEFAULT.as_bytes()) {
         return Err(failed("The 'default' user cannot be removed"));
     }
-    let is_in_use = names.iter().any(|name| server.is_user_in_use(name));
-    let deleted = server.delete_users(names.iter().filter_map(|name| str::from_utf8(name).ok()));
+    let is_in_use = names.iter().any(|name| server.users.is_in_use(name));
+    let deleted = server.accounts.delete(
+        &mut server.users,
+        &server.config,
+        names.iter().filter_map(|name| str::from_utf8(name).ok()),
+        server.clock,
+    );
     server.reply(key).count(deleted);
     if is_in_use {
-        server.renew_rights(Some(key));
+        server.clients.refresh_permissions(&server.users, Some(key));
     }
     Ok(())
 }
 
-fn describe(server: &mut Server, key: ClientKey, name: &[u8]) {
+fn describe(reply: &mut Reply<'_>, users: &Users, name: &[u8]) {
     const FIELDS: usize = 4;
     let rights = |reply: &mut Reply<'_>, selector: &Selector| {
         reply.field("commands").bulk(selector.commands().as_ref());
@@ -183,8 +194,8 @@ fn describe(server: &mut Server, key: ClientKey, name: &[u8]) {
         reply.field("channels").bulk(selector.channels().join(&b' ').as_ref());
         reply.field("databases").bulk(selector.databases().as_ref());
     };
-    let Some(user) = server.users.get(name).cloned() else { return server.reply(key).nil() };
-    let (reply, flags) = (&mut server.reply(key), user.flags());
+    let Some(user) = users.get(name) else { return reply.nil() };
+    let flags = user.flags();
     reply.map(3 + FIELDS);
     reply.field("flags").string_set(&flags);
     reply.field("passwords").strings(&user.passwords().collect::<Vec<_>>());
@@ -206,7 +217,7 @@ fn dry_run(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
     }
     spec.check(asked)?;
     let Some(client) = server.clients.get(key) else { return Ok(()) };
-    let request = server.request_of(client, spec, asked);
+    let request = request_of(&server.settings, client, spec, asked);
     match user.check(&request).map_err(|denial| denial.details(user.name(), &request)) {
         Ok(()) => server.reply(key).ok(),
         Err(why) => server.reply(key).bulk(why.as_bytes()),
@@ -227,18 +238,17 @@ fn password(args: Args<'_>) -> Result<String, CommandError> {
     Ok(random.iter().filter_map(|byte| char::from_digit(u32::from(byte % 16), 16)).collect())
 }
 
-fn log(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+fn log(reply: &mut Reply<'_>, refusals: &mut Refusals, clock: Clock, args: Args<'_>) -> CommandResult {
     if args.is(2, "reset") {
-        server.refusals.entries.clear();
-        server.reply(key).ok();
+        refusals.entries.clear();
+        reply.ok();
         return Ok(());
     }
     let count = if args.len() > 2 { usize::try_from(args.integer(2)?).unwrap_or(0) } else { 10 };
-    let entries: Vec<_> = server.refusals.entries.iter().take(count).cloned().collect();
-    let now_ms = server.clock.unix_ms;
-    let mut reply = server.reply(key);
+    let entries = refusals.entries.iter().take(count);
+    let now_ms = clock.unix_ms;
     reply.array(entries.len());
-    entries.iter().for_each(|entry| log_entry(&mut reply, entry, now_ms));
+    entries.for_each(|entry| log_entry(reply, entry, now_ms));
     Ok(())
 }
 
@@ -266,7 +276,7 @@ fn load(server: &mut Server, key: ClientKey) -> CommandResult {
     server.users =
         Users::load(&server.config).map_err(|error| failed(format!("{error}. No user was changed")))?;
     server.reply(key).ok();
-    server.renew_rights(Some(key));
+    server.clients.refresh_permissions(&server.users, Some(key));
     Ok(())
 }
 

@@ -119,9 +119,9 @@ fn shutdown(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     if safe && !force && server.is_unsafe_to_end() {
         return Err(CommandError::text(NO_SHUTDOWN));
     }
-    let leaves = !now && !force && (server.is_ending() || server.leave(save));
+    let leaves = !now && !force && (server.ending.is_pending() || server.leave(save));
     if leaves || (fails_over && server.await_successor(save, force)) {
-        server.await_end(key);
+        server.clients.block_until_shutdown(key);
         return Ok(());
     }
     if server.may_drain() && !now {
@@ -129,7 +129,7 @@ fn shutdown(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             server.abort_ending();
             return Err(CommandError::text(NO_SHUTDOWN));
         }
-        server.await_end(key);
+        server.clients.block_until_shutdown(key);
         return Ok(());
     }
     if server.save_at_the_end(save).is_err() && !force {
@@ -140,7 +140,7 @@ fn shutdown(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
 }
 
 fn save(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
-    if server.is_saving() {
+    if server.storage.persistence.is_saving() {
         return Err(CommandError::text(IN_PROGRESS));
     }
     server.save_now().map_err(|error| CommandError::text(format!("ERR {error}")))?;
@@ -155,20 +155,24 @@ fn bgsave(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
     let scheduled = args.len() == 2 && args.is(1, "schedule");
     if args.len() == 2 && args.is(1, "cancel") {
         const NOTHING: &str = "ERR Background saving is currently not in progress or scheduled";
-        let cancelled = server.cancel_bgsave().ok_or(CommandError::text(NOTHING))?;
+        let cancelled = server
+            .storage
+            .persistence
+            .cancel_bgsave(&mut server.keyspace, server.clock.instant)
+            .ok_or(CommandError::text(NOTHING))?;
         server.reply(key).simple(cancelled);
         return Ok(());
     }
     if args.len() > 2 || (args.len() == 2 && !scheduled) {
         return Err(CommandError::Syntax);
     }
-    let waits = server.is_executing(key) && !server.is_saving();
+    let waits = server.clients.is_executing(key) && !server.storage.persistence.is_saving();
     let outcome = if waits { Ok(Bgsave::Busy) } else { server.start_bgsave() };
     match outcome.map_err(|error| CommandError::text(format!("ERR {error}")))? {
         Bgsave::Started => server.reply(key).simple("Background saving started"),
         Bgsave::Running => return Err(CommandError::text(IN_PROGRESS)),
         Bgsave::Busy if scheduled || waits => {
-            server.schedule_bgsave();
+            server.storage.persistence.schedule_bgsave();
             server.reply(key).simple("Background saving scheduled");
         }
         Bgsave::Busy => {
@@ -182,10 +186,10 @@ fn bgsave(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
 }
 
 fn bgrewriteaof(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
-    if server.is_rewriting() {
+    if server.log.file().is_rewriting() {
         return Err(CommandError::text("ERR Background append only file rewriting already in progress"));
     }
-    let begun = if server.is_executing(key) {
+    let begun = if server.clients.is_executing(key) {
         server.log.file_mut().schedule_rewrite();
         false
     } else {
@@ -203,7 +207,7 @@ fn lastsave(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
 }
 
 fn time(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
-    let now = server.time_for(key);
+    let now = server.execution.scripting.time_for(&server.clients, key);
     server.reply(key).strings(&[now.as_secs().to_string(), now.subsec_micros().to_string()]);
     Ok(())
 }

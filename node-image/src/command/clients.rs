@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use super::{Args, CommandError, CommandResult};
 use crate::acl::Users;
-use crate::resp::parse_i64;
-use crate::server::{Client, ClientKey, Kind, Replies, Server, User};
+use crate::config::Tunables;
+use crate::resp::{Reply, parse_i64};
+use crate::server::{Client, ClientKey, Clients, Clock, Kind, Pauses, Replies, Server, User};
 
 pub(super) fn info(server: &mut Server, key: ClientKey) {
     let line = server.clients.get(key).map(|client| describe(server, client)).unwrap_or_default();
@@ -18,7 +19,7 @@ fn describe(server: &Server, client: &Client) -> String {
 
 /// Whether a key that the client watches has changed.
 fn is_dirty(server: &Server, client: &Client) -> bool {
-    client.session.as_ref().is_some_and(|session| server.session_is_dirty(session))
+    client.session.as_ref().is_some_and(|session| session.is_dirty(&server.keyspace, server.clock))
 }
 
 pub(super) fn list(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -51,7 +52,7 @@ pub(super) fn kill(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
         let found = server.clients.keys_where(|client| client.sentinel == sentinel && is(client));
         let Some(&victim) = found.first() else { return Err(CommandError::text("ERR No such client")) };
         server.reply(key).ok();
-        end(server, victim, key);
+        end(&mut server.clients, victim, key);
         return Ok(());
     }
     let filters = Filters::parse(&server.users, args, 2)?;
@@ -59,24 +60,29 @@ pub(super) fn kill(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
     let mut victims = server.clients.keys_where(fits);
     victims.retain(|victim| filters.skip_me == Some(false) || *victim != key);
     server.reply(key).count(victims.len());
-    victims.into_iter().for_each(|victim| end(server, victim, key));
+    victims.into_iter().for_each(|victim| end(&mut server.clients, victim, key));
     Ok(())
 }
 
 /// Closes a client. If a client closes itself, it gets its reply first.
-fn end(server: &mut Server, victim: ClientKey, asking: ClientKey) {
+fn end(clients: &mut Clients, victim: ClientKey, asking: ClientKey) {
     if victim == asking {
-        if let Some(client) = server.clients.get_mut(victim) {
+        if let Some(client) = clients.get_mut(victim) {
             client.closing = true;
         }
     } else {
-        server.clients.get(victim).into_iter().for_each(|client| client.stream.hang_up());
-        server.clients.doom(victim);
+        clients.get(victim).into_iter().for_each(|client| client.stream.hang_up());
+        clients.doom(victim);
     }
 }
 
 /// `CLIENT PAUSE milliseconds [WRITE | ALL]`
-pub(super) fn pause(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+pub(super) fn pause(
+    reply: &mut Reply<'_>,
+    pauses: &mut Pauses,
+    clock: Clock,
+    args: Args<'_>,
+) -> CommandResult {
     let all = match args.get(3) {
         None => true,
         Some(_) if args.is(3, "all") => true,
@@ -86,10 +92,10 @@ pub(super) fn pause(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comm
     let millis =
         parse_i64(args.at(2)).ok_or(CommandError::text("ERR timeout is not an integer or out of range"))?;
     let millis = u64::try_from(millis).map_err(|_| CommandError::text("ERR timeout is negative"))?;
-    let until = server.clock.instant.checked_add(Duration::from_millis(millis));
+    let until = clock.instant.checked_add(Duration::from_millis(millis));
     let until = until.ok_or(CommandError::text("ERR timeout is not an integer or out of range"))?;
-    server.pauses.pause_clients(until, all, server.clock.instant);
-    server.reply(key).ok();
+    pauses.pause_clients(until, all, clock.instant);
+    reply.ok();
     Ok(())
 }
 
@@ -109,12 +115,17 @@ pub(super) fn unblock(server: &mut Server, key: ClientKey, args: Args<'_>) -> Co
 }
 
 /// `CLIENT REPLY ON | OFF | SKIP`
-pub(super) fn replies(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    let Some(client) = server.clients.get_mut(key) else { return Ok(()) };
+pub(super) fn replies(
+    clients: &mut Clients,
+    tunables: &Tunables,
+    key: ClientKey,
+    args: Args<'_>,
+) -> CommandResult {
+    let Some(client) = clients.get_mut(key) else { return Ok(()) };
     match args.at(2).to_ascii_lowercase().as_slice() {
         b"on" => {
             client.replies = Replies::Sent;
-            server.reply(key).ok();
+            clients.reply(tunables, key).ok();
         }
         b"off" => client.replies = Replies::Off,
         b"skip" if client.replies == Replies::Off => {}

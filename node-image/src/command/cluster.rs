@@ -5,6 +5,7 @@ use kv_core::shard::ShardConfig;
 
 use super::cluster_view::{self as view, Node, check_enabled, nodes};
 use super::{Args, CommandError, CommandResult, cluster_scan, help, slot_migrations, slot_stats};
+use crate::server::shard::groups::check_regrouped;
 use crate::server::{ClientKey, Server, ServerHandler};
 use crate::unmanaged;
 
@@ -182,7 +183,7 @@ fn cluster(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
             server.reply(key).integer(i64::from(slot));
         }
         (b"countkeysinslot", 3) => {
-            server.check_regrouped()?;
+            check_regrouped(&server.keyspace)?;
             let slot = args.slot(2)?;
             let count = server.keyspace.slot_len(selected(server, key), slot);
             server.reply(key).count(count);
@@ -196,7 +197,7 @@ fn cluster(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
         }
         (b"count-failure-reports", 3) => {
             let id = node_of(&nodes(server, key), args)?.member.id;
-            let reports = server.failure_reports(id);
+            let reports = server.unmanaged.vigil.failure_reports(&server.routing, id);
             server.reply(key).count(reports);
         }
         (b"links", 2) => view::links(server, key),
@@ -220,7 +221,7 @@ fn failover(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     if args.len() == 3 && !force {
         return Err(CommandError::Syntax);
     }
-    server.ask_to_lead(force)?;
+    server.shard.lease.ask_to_lead(server.replication.link(), &server.routing, force)?;
     server.reply(key).ok();
     Ok(())
 }
@@ -260,7 +261,7 @@ fn selected(server: &Server, key: ClientKey) -> usize {
 }
 
 fn keys_in_slot(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    server.check_regrouped()?;
+    check_regrouped(&server.keyspace)?;
     let slot = args.slot(2)?;
     let count =
         usize::try_from(args.integer(3)?).map_err(|_| CommandError::text("ERR Invalid number of keys"))?;

@@ -15,6 +15,7 @@ use super::cluster_view::check_enabled;
 use super::glob::glob_match;
 use super::{Args, CommandError, CommandResult};
 use crate::keyspace::At;
+use crate::server::shard::groups::check_regrouped;
 use crate::server::{ClientKey, Server};
 
 /// The value type names.
@@ -126,7 +127,7 @@ fn text_of(next: Next, own: &str) -> String {
 /// Replies to CLUSTERSCAN.
 pub(super) fn clusterscan(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     check_enabled(server)?;
-    server.check_regrouped()?;
+    check_regrouped(&server.keyspace)?;
     let db = server.clients.get_mut(key).map_or(0, |client| {
         client.knows_cluster = true;
         client.db

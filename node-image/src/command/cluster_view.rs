@@ -43,13 +43,13 @@ pub(super) struct Node<'a> {
 pub(super) fn nodes(server: &Server, key: ClientKey) -> Vec<Node<'_>> {
     let side = server.clients.side(key);
     let down = |id: NodeId| server.routing.map().is_some_and(|map| map.down.contains(&id));
-    let (liveness, me) = (server.liveness(), server.routing.id());
+    let (liveness, me) = (server.unmanaged.vigil.liveness(), server.routing.id());
     let is_loading = server.is_loading();
     let nodes =
         server.routing.shards().flat_map(|config| config.members.iter().map(move |member| (config, member)));
     nodes
         .map(|(config, member)| {
-            let hearing = server.hearing(member.id);
+            let hearing = server.sentinel.hearing(&server.routing, &server.shard.lease, member.id);
             let down = member.id != server.routing.id() && down(member.id);
             let unheard = if down { server.clock.unix_ms } else { 0 };
             let silent_ms = hearing.map_or(unheard, |hearing| hearing.silent_ms);
@@ -175,7 +175,11 @@ pub(super) fn info_text(server: &Server, key: ClientKey) -> String {
     // Assigned slots are served even while others are unassigned, but setup scripts rely on `ok` to mean that
     // all slots are assigned.
     let complete = assigned == usize::from(SLOT_COUNT) || !server.tunables.full_coverage;
-    let is_up = if server.is_strict() { !server.is_cluster_down() } else { complete && size > 0 };
+    let is_up = if server.unmanaged.vigil.is_strict() {
+        !server.unmanaged.vigil.is_cluster_down()
+    } else {
+        complete && size > 0
+    };
     let ok = is_up && server.can_serve();
     // The state comes first, because some clients look only at the beginning.
     let mut text = format!("cluster_state:{}\r\n", if ok { "ok" } else { "fail" });
@@ -318,7 +322,7 @@ fn describe(reply: &mut Reply<'_>, node: &Node<'_>, server: &Server) {
     let offset = if node.member.id == server.routing.id() {
         server.log.offset()
     } else {
-        server.liveness().status(node.member.id).map_or(0, |status| status.offset)
+        server.unmanaged.vigil.liveness().status(node.member.id).map_or(0, |status| status.offset)
     };
     let is_loading = node.member.id == server.routing.id() && server.storage.loading().is_some();
     let health = match node.down || address.is_none() {
@@ -346,7 +350,7 @@ fn describe(reply: &mut Reply<'_>, node: &Node<'_>, server: &Server) {
 /// `CLUSTER LINKS`: this node's outgoing connections to its peers in an unmanaged cluster. They have no
 /// buffers.
 pub(super) fn links(server: &mut Server, key: ClientKey) {
-    let links = server.links();
+    let links = server.unmanaged.neighbours.links();
     let mut reply = server.reply(key);
     reply.array(links.len());
     for (id, since) in links {

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::{Args, CommandError, CommandResult, clients, help, tracking};
 use crate::acl::{Context, Reason, Refused};
+use crate::config::Tunables;
 use crate::resp::Protocol;
-use crate::server::{Client, ClientKey, PauseReason, Replies, Server, ServerHandler, User};
+use crate::server::{Client, ClientKey, Clients, PauseReason, Replies, Server, ServerHandler, User};
 
 kv_data::commands! { ServerHandler, Connection;
     // Neither `LOADING` nor `STALE`: a client that sends PING wants to know whether the data is available.
@@ -115,11 +116,11 @@ kv_data::commands! { ServerHandler, Connection;
         proxy: Local(Reset),
         summary: "Resets the connection.", usage: "", since: "6.2.0",
         complexity: "O(N) for N queued commands, watched keys and subscriptions.";
-    "readonly" 1 [FAST LOADING STALE PLAIN] => |server, key, _| set_readonly(server, key, true),
+    "readonly" 1 [FAST LOADING STALE PLAIN] => |server, key, _| set_readonly(&mut server.clients, &server.tunables, key, true),
         keys: None, acl: [CONNECTION], proxy: Local(Preference),
         summary: "Enables read-only queries for a connection to a Redis Cluster replica node.", usage: "",
         since: "3.0.0", complexity: "O(1)";
-    "readwrite" 1 [FAST LOADING STALE PLAIN] => |server, key, _| set_readonly(server, key, false),
+    "readwrite" 1 [FAST LOADING STALE PLAIN] => |server, key, _| set_readonly(&mut server.clients, &server.tunables, key, false),
         keys: None, acl: [CONNECTION], proxy: Local(Preference),
         summary: "Enables read-write queries for a connection to a Redis Cluster replica node.", usage: "",
         since: "3.0.0", complexity: "O(1)";
@@ -129,7 +130,7 @@ fn ping(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     // This error tells a Sentinel that it must replace the master. Clusters do not use Sentinels.
     if !server.tunables.cluster_enabled
         && !server.routing.is_managed()
-        && let Some(error) = server.disk_error()
+        && let Some(error) = server.storage.disk_error(&server.log, &server.tunables)
     {
         return Err(CommandError::text(format!("MISCONF {error}")));
     }
@@ -178,8 +179,8 @@ fn authenticate(
         None
     };
     let Some(found) = found else {
-        let context = if server.is_executing(key) { Context::Transaction } else { Context::TopLevel };
-        server.log_refusal(key, Refused::new(Reason::Login, context, command, user));
+        let context = if server.clients.is_executing(key) { Context::Transaction } else { Context::TopLevel };
+        server.authorizer().log_refusal(key, Refused::new(Reason::Login, context, command, user));
         return Err(CommandError::text("WRONGPASS invalid username-password pair or user is disabled."));
     };
     if let Some(client) = server.clients.get_mut(key) {
@@ -282,7 +283,12 @@ fn hello(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
 
 fn select(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let db = args.integer(1)?;
-    let is_one_server = || server.clients.get(key).is_some_and(|client| server.is_one_server_for(client));
+    let is_one_server = || {
+        server
+            .clients
+            .get(key)
+            .is_some_and(|client| server.routing.is_one_server_for(&server.shard.moves, client))
+    };
     if server.settings.is_cluster_without_databases() && db != 0 && !is_one_server() {
         return Err(CommandError::text("ERR SELECT is not allowed in cluster mode"));
     }
@@ -324,13 +330,13 @@ fn reset(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-fn set_readonly(server: &mut Server, key: ClientKey, readonly: bool) -> CommandResult {
-    if let Some(client) = server.clients.get_mut(key) {
+fn set_readonly(clients: &mut Clients, tunables: &Tunables, key: ClientKey, readonly: bool) -> CommandResult {
+    if let Some(client) = clients.get_mut(key) {
         client.readonly = readonly;
         // A client that follows redirects also sends this command to standalone replicas.
         client.knows_cluster |= !client.follows_redirects;
     }
-    server.reply(key).ok();
+    clients.reply(tunables, key).ok();
     Ok(())
 }
 
@@ -384,7 +390,7 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
         }
         b"setinfo" => {
             arity(args.len() == 4)?;
-            set_info(server, key, args)?;
+            set_info(&mut server.clients, &server.tunables, key, args)?;
         }
         b"info" => {
             arity(args.len() == 2)?;
@@ -392,8 +398,8 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
         }
         b"list" => clients::list(server, key, args)?,
         b"tracking" => tracking::tracking(server, key, args)?,
-        b"caching" => tracking::caching(server, key, args)?,
-        b"getredir" => tracking::redirection(server, key),
+        b"caching" => tracking::caching(&mut server.clients, &server.tunables, key, args)?,
+        b"getredir" => tracking::redirection(&mut server.clients, &server.tunables, key),
         b"trackinginfo" => tracking::info(server, key),
         b"kill" => {
             arity(args.len() >= 3)?;
@@ -401,7 +407,12 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
         }
         b"pause" => {
             arity(args.len() == 3 || args.len() == 4)?;
-            clients::pause(server, key, args)?;
+            clients::pause(
+                &mut server.clients.reply(&server.tunables, key),
+                &mut server.pauses,
+                server.clock,
+                args,
+            )?;
         }
         b"unpause" => {
             arity(args.len() == 2)?;
@@ -410,7 +421,7 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
         }
         b"reply" => {
             arity(args.len() == 3)?;
-            clients::replies(server, key, args)?;
+            clients::replies(&mut server.clients, &server.tunables, key, args)?;
         }
         b"unblock" => {
             arity(args.len() == 3 || args.len() == 4)?;
@@ -440,12 +451,12 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
     Ok(())
 }
 
-fn set_info(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+fn set_info(clients: &mut Clients, tunables: &Tunables, key: ClientKey, args: Args<'_>) -> CommandResult {
     let value = client_name(args.at(3)).map_err(|_| {
         let option = String::from_utf8_lossy(args.at(2)).into_owned();
         CommandError::text(format!("ERR {option} cannot contain spaces, newlines or special characters."))
     })?;
-    let Some(client) = server.clients.get_mut(key) else { return Ok(()) };
+    let Some(client) = clients.get_mut(key) else { return Ok(()) };
     if args.is(2, "lib-name") {
         client.lib_name = value;
     } else if args.is(2, "lib-ver") {
@@ -454,6 +465,6 @@ fn set_info(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         let option = String::from_utf8_lossy(args.at(2)).into_owned();
         return Err(CommandError::text(format!("ERR Unrecognized option '{option}'")));
     }
-    server.reply(key).ok();
+    clients.reply(tunables, key).ok();
     Ok(())
 }

@@ -14,7 +14,12 @@ use kv_core::users::Table;
 
 use super::admin::shared;
 use super::{Args, CommandError, CommandResult};
-use crate::server::{ClientKey, PauseReason, PauseScope, Refusal, Server, ServerHandler};
+use crate::resp::Reply;
+use crate::server::connections::combined::Combined;
+use crate::server::storage::Storage;
+use crate::server::{
+    Accounts, ClientKey, Clock, Ending, PauseReason, PauseScope, Refusal, Server, ServerHandler,
+};
 
 kv_data::commands! { ServerHandler, Cluster;
     "kv" -2 [ADMIN STALE NO_MULTI PLAIN] => kv, keys: None, acl: [], proxy: Refuse(OneNode),
@@ -28,7 +33,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"ping" if args.len() == 6 => ping(server, args),
         b"heartbeat" if matches!(args.len(), 2 | 4) => {
             server.routing.identity().ok_or(Refusal::Unmanaged)?;
-            server.begin_heartbeats(key);
+            server.connections.begin_heartbeats(&mut server.clients, key);
             return Ok(());
         }
         b"prepare" if (5..=7).contains(&args.len()) => server.without_grants(|server| prepare(server, args)),
@@ -52,11 +57,19 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"config" if args.len() == 3 => config(server, args),
         b"config" if args.len() == 4 && args.is(2, "shared") => return share_directives(server, key, args),
         b"groups" if args.len() == 4 => return groups(server, key, args),
-        b"combined" if args.len() == 2 => return tell_combined(server, key),
-        b"damage" if args.len() == 2 => return tell_damage(server, key),
+        b"combined" if args.len() == 2 => {
+            return tell_combined(
+                &mut server.clients.reply(&server.tunables, key),
+                &server.connections.combined,
+                server.clock,
+            );
+        }
+        b"damage" if args.len() == 2 => {
+            return tell_damage(&mut server.clients.reply(&server.tunables, key), &server.storage);
+        }
         b"users" if args.len() == 3 => users(server, args),
         b"users" if args.len() == 2 || (args.len() == 4 && args.is(2, "check")) => {
-            return tell_users(server, key, args);
+            return tell_users(&mut server.clients.reply(&server.tunables, key), &server.accounts, args);
         }
         _ => {
             return Err(CommandError::text(
@@ -93,7 +106,11 @@ fn prepare(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let consent = Consent::of_arguments(&words).ok_or(CommandError::Syntax)?;
     if consent == Consent::IfSilent
         && epoch > server.routing.promised()
-        && let Some(silent_ms) = server.bound_to_master()
+        && let Some(silent_ms) = server.shard.lease.bound_to_master(
+            server.replication.link(),
+            &server.routing,
+            &server.shared.heartbeats,
+        )
     {
         return Err(Refusal::Sticky { silent_ms }.into());
     }
@@ -116,7 +133,7 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let predecessor = server.routing.config().map(Predecessor::of);
     server.check_cut_over(&config)?;
     server.hold_replies();
-    server.check_transfers(&config)?;
+    server.shard.moves.check_transfers(&server.routing, &config)?;
     if server.routing.accept(config)? {
         crate::notice!("Accepted config of epoch {epoch}");
         if before != Some(master) {
@@ -124,13 +141,20 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
             // master's stream.
             server.drop_link();
             if before.is_some() {
-                server.note_new_master();
+                server.shard.lease.note_new_master();
             }
             if before == Some(server.routing.id()) {
-                server.note_relief();
+                server.connections.passages.note_demotion();
             }
         }
-        server.record_term_change(was_master, predecessor);
+        server.shard.record_term_change(
+            &server.keyspace,
+            &server.log,
+            &server.routing,
+            was_master,
+            predecessor,
+            server.clock,
+        );
         server.take_role(was_master, failover);
         server.tend_sentinel();
     }
@@ -152,7 +176,7 @@ fn ping(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let uid = ClusterUid(args.text(2)?.to_owned());
     server.routing.check_target(&uid, shard_index(args, 3)?)?;
     let from: NodeId = args.text(4)?.parse().map_err(|error| CommandError::text(format!("ERR {error}")))?;
-    server.hear_peer(from, Epoch(unsigned(args, 5)?));
+    server.shard.lease.hear_peer(&server.routing, from, Epoch(unsigned(args, 5)?));
     Ok(())
 }
 
@@ -172,10 +196,24 @@ fn persist(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
     let shard = server.routing.identity().ok_or(Refusal::Unmanaged)?.shard;
     server.routing.check_target(&ClusterUid(args.text(2)?.to_owned()), shard)?;
     let offset = if args.len() == 4 {
-        server.cancel_persist();
+        if server.ending == Ending::No {
+            server.storage.hibernation.cancel(
+                &mut server.keyspace,
+                &mut server.storage.persistence,
+                &server.tunables,
+                server.clock.instant,
+            );
+        }
         None
     } else {
-        server.persist().map_err(|error| CommandError::text(format!("ERR {error}")))?
+        if server.log.file().is_open() {
+            server.flush_aof();
+        }
+        server
+            .storage
+            .hibernation
+            .persist(&mut server.log, &mut server.storage.persistence)
+            .map_err(|error| CommandError::text(format!("ERR {error}")))?
     };
     server.reply(key).bulk(serde_json::json!(offset).to_string().as_bytes());
     Ok(())
@@ -201,7 +239,7 @@ fn present_target(server: &Server, args: Args<'_>) -> Result<(), CommandError> {
 
 fn cut_over(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     present_epoch(server, args)?;
-    Ok(server.begin_cut_over()?)
+    Ok(server.replication.begin_cut_over(&server.keyspace, &server.routing, server.clock)?)
 }
 
 pub(super) fn shard_index(args: Args<'_>, index: usize) -> Result<u16, CommandError> {
@@ -218,7 +256,7 @@ fn hold(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     present_target(server, args)?;
     let slots: SlotSet = json(args.at(6), "slots")?;
     let time = Duration::from_millis(unsigned(args, 7)?);
-    server.hold_slots(shard_index(args, 5)?, &slots, time)
+    server.handover().pause_slots(shard_index(args, 5)?, &slots, time)
 }
 
 fn export(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -226,7 +264,7 @@ fn export(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
     server.routing.check_target(&uid, shard_index(args, 3)?)?;
     let slots: SlotSet = json(args.at(5), "slots")?;
     let groups = args.get(6).map(|groups| json(groups, "key groups")).transpose()?;
-    server.check_same_groups(&groups.unwrap_or_default())?;
+    server.routing.check_same_groups(&groups.unwrap_or_default())?;
     server.begin_export(key, shard_index(args, 4)?, slots)
 }
 
@@ -276,7 +314,10 @@ fn config(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
         // operator takes over.
         let mut user = server.users.default_user().as_ref().clone();
         user.set_password(&server.tunables.requirepass);
-        server.put_user(user).map_err(|error| CommandError::text(format!("ERR {error}")))?;
+        server
+            .accounts
+            .put(&mut server.users, &server.config, &server.routing, user, server.clock)
+            .map_err(|error| CommandError::text(format!("ERR {error}")))?;
     }
     Ok(())
 }
@@ -301,36 +342,42 @@ fn groups(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
 }
 
 /// `KV COMBINED`: replies with the key prefixes that clients have used together.
-fn tell_combined(server: &mut Server, key: ClientKey) -> CommandResult {
-    let text = serde_json::to_vec(&server.combinations())
+fn tell_combined(reply: &mut Reply<'_>, combined: &Combined, clock: Clock) -> CommandResult {
+    let text = serde_json::to_vec(&combined.combinations(clock.instant))
         .map_err(|error| CommandError::text(format!("ERR {error}")))?;
-    server.reply(key).bulk(&text);
+    reply.bulk(&text);
     Ok(())
 }
 
 /// `KV DAMAGE`: replies with a description of the damaged files that were set aside at startup, or an empty
 /// string if there were none.
-fn tell_damage(server: &mut Server, key: ClientKey) -> CommandResult {
-    let text = server.storage.damage().unwrap_or_default().to_owned();
-    server.reply(key).bulk(text.as_bytes());
+fn tell_damage(reply: &mut Reply<'_>, storage: &Storage) -> CommandResult {
+    let text = storage.damage().unwrap_or_default();
+    reply.bulk(text.as_bytes());
     Ok(())
 }
 
 /// `KV USERS table`: merges the table's newer entries.
 fn users(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
-    server.merge_users(table(args.at(2))?);
+    server.accounts.merge(
+        &mut server.clients,
+        &mut server.users,
+        &server.config,
+        table(args.at(2))?,
+        server.clock.instant,
+    );
     Ok(())
 }
 
 /// `KV USERS`: replies with this node's user table. `KV USERS CHECK table`: replies with the errors in the
 /// table's rules.
-fn tell_users(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+fn tell_users(reply: &mut Reply<'_>, accounts: &Accounts, args: Args<'_>) -> CommandResult {
     let text = match args.get(3) {
-        None => serde_json::to_vec(server.accounts.table()),
-        Some(text) => serde_json::to_vec(&Server::check_users(&table(text)?)),
+        None => serde_json::to_vec(accounts.table()),
+        Some(text) => serde_json::to_vec(&Accounts::check_users(&table(text)?)),
     };
     let text = text.map_err(|error| CommandError::text(format!("ERR {error}")))?;
-    server.reply(key).bulk(&text);
+    reply.bulk(&text);
     Ok(())
 }
 

@@ -20,7 +20,7 @@ kv_data::commands! { ServerHandler, Server;
 const MOST_SECONDS: f64 = 86_400.0;
 
 fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    if !server.enables("enable-debug-command", key) {
+    if !server.config.enables(&server.clients, "enable-debug-command", key) {
         return Err(CommandError::text(
             "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a \
              local connection, otherwise you need to set this option in the configuration file, and then restart the \
@@ -28,7 +28,7 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         ));
     }
     let name = args.at(1).to_ascii_lowercase();
-    if server.is_executing(key)
+    if server.clients.is_executing(key)
         && [&b"reload"[..], b"restart", b"loadaof", b"change-repl-id"].contains(&&*name)
     {
         return Err(CommandError::text("ERR Command not allowed inside a transaction"));
@@ -53,13 +53,13 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"loadaof" if args.len() == 2 => {
             server.reload_aof().map_err(|error| CommandError::text(format!("ERR {error}")))?;
         }
-        b"set-active-expire" if args.len() == 3 => server.look_for_expired(args.integer(2)? != 0),
-        b"pause-cron" if args.len() == 3 => server.pause_cron(args.integer(2)? != 0),
+        b"set-active-expire" if args.len() == 3 => server.storage.expiry.set_enabled(args.integer(2)? != 0),
+        b"pause-cron" if args.len() == 3 => server.process.pause_cron(args.integer(2)? != 0),
         b"slotmigration" if args.len() == 4 && args.is(2, "prevent-pause") => {
-            server.stall_moves(args.integer(3)? != 0)
+            server.unmanaged.orders.stall_moves(args.integer(3)? != 0)
         }
         b"slotmigration" if args.len() == 4 && args.is(2, "prevent-failover") => {
-            server.keep_slots(args.integer(3)? != 0)
+            server.unmanaged.orders.keep_slots(args.integer(3)? != 0)
         }
         b"change-repl-id" if args.len() == 2 => server.log.fork(&mut server.random),
         b"log" if args.len() == 3 => crate::notice!("DEBUG LOG: {}", String::from_utf8_lossy(args.at(2))),
@@ -93,7 +93,9 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return Ok(());
         }
         b"protocol" if args.len() == 3 => return protocol::reply(&mut server.reply(key), args.at(2)),
-        b"set-disable-deny-scripts" if args.len() == 3 => server.let_scripts_inspect(args.integer(2)? != 0),
+        b"set-disable-deny-scripts" if args.len() == 3 => {
+            server.execution.scripting.allow_inspection(args.integer(2)? != 0)
+        }
         b"help" => return help::reply(&mut server.reply(key), args.len(), help::DEBUG),
         _ => return Err(help::malformed("DEBUG", args.at(1))),
     }
@@ -127,7 +129,7 @@ fn reload(server: &mut Server, args: Args<'_>) -> CommandResult {
         ));
     }
     let [merge, noflush, nosave] = OPTIONS.map(|option| (2..args.len()).any(|at| args.is(at, option)));
-    if server.is_saving() {
+    if server.storage.persistence.is_saving() {
         return Err(CommandError::text("ERR Background save already in progress"));
     }
     if !nosave {
@@ -139,7 +141,9 @@ fn reload(server: &mut Server, args: Args<'_>) -> CommandResult {
 
 /// `POPULATE count [prefix] [size]`: creates string keys. Existing keys are left unchanged.
 fn populate(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    if (!server.may_originate() || server.is_standby()) && !server.is_writable_replica() {
+    if (!server.may_originate() || server.replication.site.is_standby())
+        && !server.replication.is_writable_replica(&server.routing, &server.tunables)
+    {
         return Err(CommandError::text("READONLY You can't write against a read only replica."));
     }
     if server.keyspace.is_active() {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::{Args, CommandError, CommandResult};
+use crate::server::gate::fault::{crash, freeze};
 use crate::server::{ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
@@ -19,8 +20,8 @@ fn fault(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         ));
     }
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
-        (b"kill", 2) => server.crash(),
-        (b"freeze", 3) => server.freeze(time(args)?),
+        (b"kill", 2) => crash(),
+        (b"freeze", 3) => freeze(time(args)?),
         (b"isolate", 3) => server.isolate(time(args)?),
         _ => {
             return Err(CommandError::text(

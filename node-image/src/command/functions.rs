@@ -90,7 +90,7 @@ fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         }
         (b"stats", 2) => {
             let counts = (server.functions.libraries().len(), server.functions.len());
-            let running = server.running_function(key)?;
+            let running = server.execution.interlude.running_function(&server.clients, key)?;
             let mut reply = server.reply(key);
             reply.map(2);
             reply.field("running_script").raw(&running);
@@ -99,7 +99,9 @@ fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             reply.field("libraries_count").count(counts.0);
             reply.field("functions_count").count(counts.1);
         }
-        (b"kill", 2) => server.kill_script(key, true)?,
+        (b"kill", 2) => {
+            server.execution.interlude.kill_script(&mut server.clients, &server.tunables, key, true)?
+        }
         (b"help", count) => help::reply(&mut server.reply(key), count, help::FUNCTION)?,
         _ => return Err(wrong(args)),
     }

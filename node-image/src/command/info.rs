@@ -47,7 +47,7 @@ const SECTIONS: [Row; 18] = [
     ("Clients", &["clients"], Usually, Text(clients)),
     ("Memory", &["memory"], Usually, Text(memory::memory)),
     ("Persistence", &["persistence"], Usually, Text(persistence)),
-    ("Tiering", &["tiering"], Usually, Text(Server::describe_tiering)),
+    ("Tiering", &["tiering"], Usually, Text(tiering)),
     ("Stats", &["stats"], Usually, Text(stats::stats)),
     ("Replication", &["replication"], Usually, Text(replication::replication)),
     ("CPU", &["cpu"], Usually, Text(process::cpu)),
@@ -131,10 +131,10 @@ fn clients(server: &Server, text: &mut String) {
     line!(text, "pubsub_clients:{subscribers}");
     let watching = server.clients.iter().filter_map(|(_, client)| client.session.as_ref());
     line!(text, "watching_clients:{}", watching.filter(|session| session.watched() > 0).count());
-    line!(text, "clients_in_timeout_table:{}", server.waits.queues().deadlines());
+    line!(text, "clients_in_timeout_table:{}", server.waits.queues.deadlines());
     line!(text, "total_watched_keys:{}", server.keyspace.watched_keys());
-    line!(text, "total_blocking_keys:{}", server.waits.queues().keys());
-    line!(text, "total_blocking_keys_on_nokey:{}", server.waits.queues().needed_keys());
+    line!(text, "total_blocking_keys:{}", server.waits.queues.keys());
+    line!(text, "total_blocking_keys_on_nokey:{}", server.waits.queues.needed_keys());
     let now = server.clock.instant;
     let (reason, actions, millis) = match server.pauses.dominant() {
         Some((reason, pause)) => (
@@ -152,6 +152,10 @@ fn clients(server: &Server, text: &mut String) {
     }
 }
 
+fn tiering(server: &Server, text: &mut String) {
+    server.storage.describe_tiering(&server.clients, &server.keyspace, text);
+}
+
 fn persistence(server: &Server, text: &mut String) {
     line!(text, "loading:{}", u8::from(server.storage.loading().is_some()));
     line!(text, "async_loading:{}", u8::from(server.replication.loads_beside()));
@@ -164,14 +168,14 @@ fn persistence(server: &Server, text: &mut String) {
     line!(text, "current_save_keys_total:0");
     line!(text, "rdb_changes_since_last_save:{}", server.stats.dirty - server.stats.dirty_at_save);
     line!(text, "rdb_bgsave_in_progress:{}", u8::from(server.makes_snapshot()));
-    server.storage.persistence().describe(server.clock.instant, text);
+    server.storage.persistence.describe(server.clock.instant, text);
     server.log.file().describe(server.clock.instant, text);
     line!(text, "module_fork_in_progress:0");
     line!(text, "module_fork_last_cow_size:0");
     line!(text, "slot_migration_fork_in_progress:0");
     if let Some(loading) = server.storage.loading() {
         let (total, loaded) = (loading.total_bytes.max(1), loading.loaded_bytes.min(loading.total_bytes));
-        let elapsed = server.millis_since(loading.began.instant);
+        let elapsed = server.clock.millis_since(loading.began.instant);
         line!(text, "loading_start_time:{}", loading.began.unix_ms / 1000);
         line!(text, "loading_total_bytes:{}", loading.total_bytes);
         line!(text, "loading_loaded_bytes:{loaded}");
@@ -210,7 +214,9 @@ fn cluster_info(server: &Server, key: ClientKey, bytes: &mut Vec<u8>) {
 /// The state of the other nodes of the shard, as this node sees them.
 fn peers(server: &Server, text: &mut String) {
     let members = server.routing.config().into_iter().flat_map(|config| &config.members);
-    let heard = members.filter_map(|member| Some((&member.name, server.hearing(member.id)?)));
+    let heard = members.filter_map(|member| {
+        Some((&member.name, server.sentinel.hearing(&server.routing, &server.shard.lease, member.id)?))
+    });
     for (n, (name, hearing)) in heard.enumerate() {
         let status = match (hearing.failed, hearing.down) {
             (true, _) => "odown",

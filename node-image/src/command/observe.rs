@@ -4,6 +4,8 @@ mod latency;
 mod memory;
 
 use super::{Args, CommandError, CommandResult, help};
+use crate::resp::Reply;
+use crate::server::counters::Counters;
 use crate::server::{ClientKey, Excess, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
@@ -127,7 +129,12 @@ fn slowlog(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
     match args.at(1).to_ascii_lowercase().as_slice() {
         b"get" if args.len() <= 3 => {
             let count = if args.len() == 3 { entries(args)? } else { SHOWN };
-            reply_entries(server, key, Excess::Time, count);
+            reply_entries(
+                &mut server.clients.reply(&server.tunables, key),
+                &mut server.counters,
+                Excess::Time,
+                count,
+            );
         }
         b"len" if args.len() == 2 => {
             let count = server.counters.log_mut(Excess::Time).entries.len();
@@ -159,7 +166,12 @@ fn commandlog(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandRes
     match args.at(1).to_ascii_lowercase().as_slice() {
         b"get" => {
             let count = entries(args)?;
-            reply_entries(server, key, excess?, count);
+            reply_entries(
+                &mut server.clients.reply(&server.tunables, key),
+                &mut server.counters,
+                excess?,
+                count,
+            );
         }
         b"len" => {
             let count = server.counters.log_mut(excess?).entries.len();
@@ -176,9 +188,8 @@ fn commandlog(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandRes
 }
 
 /// Replies with the latest `count` entries of a log.
-fn reply_entries(server: &mut Server, key: ClientKey, excess: Excess, count: usize) {
-    let entries = server.counters.log_mut(excess).latest(count);
-    let mut reply = server.reply(key);
+fn reply_entries(reply: &mut Reply<'_>, counters: &mut Counters, excess: Excess, count: usize) {
+    let entries = counters.log_mut(excess).latest(count);
     reply.array(entries.len());
     for entry in &entries {
         reply.array(6);
@@ -200,7 +211,7 @@ fn entries(args: Args<'_>) -> Result<usize, CommandError> {
 
 fn monitor(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
     server.reply(key).ok();
-    server.monitor(key);
+    server.counters.add_monitor(&mut server.clients, key);
     Ok(())
 }
 

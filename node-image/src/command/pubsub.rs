@@ -3,11 +3,12 @@
 
 use super::glob::glob_match;
 use super::{Args, CommandError, CommandResult, help};
-use crate::server::{ClientKey, Scope, Server, ServerHandler};
+use crate::resp::Reply;
+use crate::server::{ClientKey, PubSub, Scope, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, PubSub;
     "subscribe" -2 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
-        |server, key, args| server.subscribe(key, Scope::Channel, args.from(1)),
+        |server, key, args| server.registrar().subscribe(key, Scope::Channel, args.from(1)),
         keys: None, scope: Channels, acl: [], proxy: Local(Subscribe),
         summary: "Listens for messages published to channels.", usage: "channel...", since: "2.0.0",
         complexity: "O(N) for N arguments.";
@@ -17,7 +18,7 @@ kv_data::commands! { ServerHandler, PubSub;
         summary: "Stops listening to messages posted to channels.", usage: "[channel...]", since: "2.0.0",
         complexity: "O(N) for N channels or patterns.";
     "psubscribe" -2 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
-        |server, key, args| server.subscribe(key, Scope::Pattern, args.from(1)),
+        |server, key, args| server.registrar().subscribe(key, Scope::Pattern, args.from(1)),
         keys: None, scope: ChannelPatterns, acl: [], proxy: Local(Subscribe),
         summary: "Listens for messages published to channels that match one or more patterns.", usage: "pattern...",
         since: "2.0.0", complexity: "O(N) for N arguments.";
@@ -27,7 +28,7 @@ kv_data::commands! { ServerHandler, PubSub;
         summary: "Stops listening to messages published to channels that match one or more patterns.",
         usage: "[pattern...]", since: "2.0.0", complexity: "O(N) for N channels or patterns.";
     "ssubscribe" -2 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
-        |server, key, args| server.subscribe(key, Scope::Shard, args.from(1)),
+        |server, key, args| server.registrar().subscribe(key, Scope::Shard, args.from(1)),
         keys: ALL [Slot(NOT_KEY)], scope: Channels, acl: [], proxy: Local(Subscribe),
         summary: "Listens for messages published to shard channels.", usage: "shardchannel...", since: "7.0.0",
         complexity: "O(N) for N arguments.";
@@ -71,7 +72,7 @@ kv_data::commands! { ServerHandler, PubSub;
 }
 
 fn unsubscribe(server: &mut Server, key: ClientKey, args: Args<'_>, scope: Scope) -> CommandResult {
-    server.unsubscribe(key, scope, args.from(1));
+    server.registrar().unsubscribe(key, scope, args.from(1));
     Ok(())
 }
 
@@ -83,10 +84,30 @@ fn publish(server: &mut Server, key: ClientKey, args: Args<'_>, scope: Scope) ->
 fn pubsub(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let subcommand = args.at(1).to_ascii_lowercase();
     match (subcommand.as_slice(), args.len()) {
-        (b"channels", 2 | 3) => channels(server, key, Scope::Channel, args.get(2)),
-        (b"shardchannels", 2 | 3) => channels(server, key, Scope::Shard, args.get(2)),
-        (b"numsub", _) => numbers(server, key, Scope::Channel, args.from(2)),
-        (b"shardnumsub", _) => numbers(server, key, Scope::Shard, args.from(2)),
+        (b"channels", 2 | 3) => channels(
+            &mut server.clients.reply(&server.tunables, key),
+            &server.pubsub,
+            Scope::Channel,
+            args.get(2),
+        ),
+        (b"shardchannels", 2 | 3) => channels(
+            &mut server.clients.reply(&server.tunables, key),
+            &server.pubsub,
+            Scope::Shard,
+            args.get(2),
+        ),
+        (b"numsub", _) => numbers(
+            &mut server.clients.reply(&server.tunables, key),
+            &server.pubsub,
+            Scope::Channel,
+            args.from(2),
+        ),
+        (b"shardnumsub", _) => numbers(
+            &mut server.clients.reply(&server.tunables, key),
+            &server.pubsub,
+            Scope::Shard,
+            args.from(2),
+        ),
         (b"help", count) => help::reply(&mut server.reply(key), count, help::PUBSUB)?,
         (b"numpat", 2) => {
             let count = server.pubsub.of(Scope::Pattern).len();
@@ -99,17 +120,16 @@ fn pubsub(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
     Ok(())
 }
 
-fn channels(server: &mut Server, key: ClientKey, scope: Scope, pattern: Option<&[u8]>) {
+fn channels(reply: &mut Reply<'_>, pubsub: &PubSub, scope: Scope, pattern: Option<&[u8]>) {
     let fits = |name: &[u8]| pattern.is_none_or(|pattern| glob_match(pattern, name));
-    let found: Vec<_> = server.pubsub.of(scope).keys().filter(|name| fits(name)).cloned().collect();
-    server.reply(key).strings(&found);
+    let found: Vec<_> = pubsub.of(scope).keys().filter(|name| fits(name)).cloned().collect();
+    reply.strings(&found);
 }
 
-fn numbers(server: &mut Server, key: ClientKey, scope: Scope, names: &[&[u8]]) {
-    let subscribers = server.pubsub.of(scope);
+fn numbers(reply: &mut Reply<'_>, pubsub: &PubSub, scope: Scope, names: &[&[u8]]) {
+    let subscribers = pubsub.of(scope);
     let counts: Vec<_> =
         names.iter().map(|name| subscribers.get(*name).map_or(0, |keys| keys.len())).collect();
-    let mut reply = server.reply(key);
     reply.array(names.len() * 2);
     for (name, count) in names.iter().zip(counts) {
         reply.bulk(name);

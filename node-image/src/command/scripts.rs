@@ -55,7 +55,7 @@ kv_data::commands! { ServerHandler, Scripting;
 
 fn eval(server: &mut Server, key: ClientKey, args: Args<'_>, reads_only: bool) -> CommandResult {
     let given = arguments(args)?;
-    let scripts = server.scripts()?;
+    let scripts = server.execution.scripts_mut()?;
     let script = scripts.load(args.at(1), false).and_then(|digest| scripts.ready(&digest));
     server.stats.evicted_scripts += scripts.take_evicted();
     server.run_script(key, &script?, (args, given), reads_only)
@@ -63,7 +63,7 @@ fn eval(server: &mut Server, key: ClientKey, args: Args<'_>, reads_only: bool) -
 
 fn evalsha(server: &mut Server, key: ClientKey, args: Args<'_>, reads_only: bool) -> CommandResult {
     let given = arguments(args)?;
-    let script = server.scripts()?.ready(&Digest::parse(args.at(1)).ok_or_else(unknown)?)?;
+    let script = server.execution.scripts_mut()?.ready(&Digest::parse(args.at(1)).ok_or_else(unknown)?)?;
     server.run_script(key, &script, (args, given), reads_only)
 }
 
@@ -79,12 +79,12 @@ fn script(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
     let arity = |name: &str| Err(CommandError::Arity(format!("script|{name}")));
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"load", 3) => {
-            let digest = server.scripts()?.load(args.at(2), true)?;
+            let digest = server.execution.scripts_mut()?.load(args.at(2), true)?;
             server.reply(key).bulk(digest.to_string().as_bytes());
         }
         (b"load", _) => return arity("load"),
         (b"show", _) => {
-            let scripts = server.scripts()?;
+            let scripts = server.execution.scripts_mut()?;
             let text = Digest::parse(args.at(2))
                 .and_then(|digest| scripts.text(&digest))
                 .ok_or_else(unknown)?
@@ -92,7 +92,7 @@ fn script(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
             server.reply(key).bulk(&text);
         }
         (b"exists", 3..) => {
-            let scripts = server.scripts()?;
+            let scripts = server.execution.scripts_mut()?;
             let known = |text: &&[u8]| Digest::parse(text).is_some_and(|digest| scripts.knows(&digest));
             let known: Vec<bool> = args.from(2).iter().map(known).collect();
             let mut reply = server.reply(key);
@@ -104,11 +104,13 @@ fn script(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
             if args.len() == 3 && !args.is(2, "SYNC") && !args.is(2, "ASYNC") {
                 return Err(CommandError::text("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
             }
-            server.forget_scripts();
+            server.execution.forget_scripts();
             server.reply(key).ok();
         }
         (b"flush", _) => return arity("flush"),
-        (b"kill", 2) => server.kill_script(key, false)?,
+        (b"kill", 2) => {
+            server.execution.interlude.kill_script(&mut server.clients, &server.tunables, key, false)?
+        }
         (b"kill", _) => return arity("kill"),
         (b"debug", 3) if args.is(2, "no") => server.reply(key).ok(),
         (b"debug", _) => return Err(CommandError::text("ERR script debugging is not supported")),

@@ -11,6 +11,8 @@ use super::control::{json as parse, shard_index, unsigned};
 use super::stream::json;
 use super::{Args, CommandError, CommandResult};
 use crate::persist::rdb::dump::dump_libraries;
+use crate::resp::Reply;
+use crate::server::replication::peers::{context_page, copy_slots};
 use crate::server::{ClientKey, Server, ServerHandler};
 
 /// The zstd compression level. Kept low because compression runs on the data thread.
@@ -38,14 +40,13 @@ fn compressed(bytes: &[u8], level: i32) -> Result<Vec<u8>, CommandError> {
 
 /// Replies with a JSON message and a compressed payload.
 fn reply_with_bytes(
-    server: &mut Server,
-    key: ClientKey,
+    reply: &mut Reply<'_>,
+
     message: &impl serde::Serialize,
     bytes: &[u8],
     level: i32,
 ) -> CommandResult {
     let (message, bytes) = (json(message)?, compressed(bytes, level)?);
-    let mut reply = server.reply(key);
     reply.array(2);
     reply.bulk(&message);
     reply.bulk(&bytes);
@@ -60,7 +61,7 @@ fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
         b"status" | b"read" | b"snapshot" | b"next" | b"enter" | b"apply" => false,
         _ => return Ok(()),
     };
-    match (is_for_active, server.is_active_site()) {
+    match (is_for_active, server.replication.active.is_enabled()) {
         (true, false) => Err(CommandError::text("WRONGMODE this cluster is not active-active")),
         (false, true) => Err(CommandError::text("WRONGMODE this cluster is active-active")),
         _ => Ok(()),
@@ -84,30 +85,34 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         (b"updates", 8) => {
             let from = (args.text(5)?, unsigned(args, 6)?);
             let (state, bytes) = server.updates_for(args.text(4)?, from, unsigned(args, 7)?)?;
-            return reply_with_bytes(server, key, &state, &bytes, UPDATES_LEVEL);
+            return reply_with_bytes(&mut server.reply(key), &state, &bytes, UPDATES_LEVEL);
         }
         (b"contexts", 6) => {
-            let (state, next, bytes) = server.contexts_for(args.text(4)?, unsigned(args, 5)?)?;
-            return reply_with_bytes(server, key, &(state, next), &bytes, LEVEL);
+            let (peer, first) = (args.text(4)?, unsigned(args, 5)?);
+            let state = server.state_for(peer)?;
+            let (next, bytes) = context_page(&server.keyspace, &state.status.slots, first);
+            return reply_with_bytes(&mut server.reply(key), &(state, next), &bytes, LEVEL);
         }
         (b"copy", 6) => {
-            let (slots, bytes) = server.copies_for(args.text(4)?, args.at(5))?;
-            return reply_with_bytes(server, key, &slots, &bytes, LEVEL);
+            let own = server.state_for(args.text(4)?)?.status.slots;
+            let (slots, bytes) = copy_slots(&server.keyspace, &own, args.at(5))?;
+            return reply_with_bytes(&mut server.reply(key), &slots, &bytes, LEVEL);
         }
         (b"conflicts", 2) => json(&conflicts(&server.keyspace, server.clock.unix_ms).collect::<Vec<_>>())?,
         (b"masters", 2) => {
             let Some(side) = server.clients.get(key).map(|client| client.side) else { return Ok(()) };
-            json(&server.site_masters(side)?)?
+            json(&server.replication.site.masters(&server.routing, side)?)?
         }
         (b"status", 4) => json(&server.site_status()?)?,
         (b"read", 7) => {
             let (status, bytes) =
                 server.read_for_site(args.text(4)?, unsigned(args, 5)?, unsigned(args, 6)?)?;
-            return reply_with_bytes(server, key, &status, &bytes, LEVEL);
+            return reply_with_bytes(&mut server.reply(key), &status, &bytes, LEVEL);
         }
         (b"snapshot", 5) => json(&server.snapshot_for_site(parse(args.at(4), "slots")?)?)?,
         (b"next", 5) => {
-            let (is_last, bytes) = server.take_reader_snapshot(args.text(4)?)?;
+            let (is_last, bytes) =
+                server.replication.reader_snapshots.next_piece(args.text(4)?, server.clock.instant)?;
             let bytes = compressed(&bytes, LEVEL)?;
             let mut reply = server.reply(key);
             reply.array(2);

@@ -6,7 +6,7 @@ use kv_core::id::NodeId;
 
 use super::CommandResult;
 use crate::resp::Reply;
-use crate::server::{ClientKey, MovePart, MoveRecord, MoveState, Server};
+use crate::server::{ClientKey, MoveDirection, MoveRecord, MoveState, Server};
 
 /// Replies to CLUSTER GETSLOTMIGRATIONS.
 pub(super) fn reply(server: &mut Server, key: ClientKey) -> CommandResult {
@@ -21,7 +21,7 @@ fn write(reply: &mut Reply<'_>, record: &MoveRecord) {
     let node = |id: Option<NodeId>| id.map(|id| id.to_string()).unwrap_or_default();
     let ranges: Vec<String> =
         record.slots.ranges().iter().map(|range| format!("{}-{}", range.first, range.last)).collect();
-    let operation = if record.part == MovePart::Export { "EXPORT" } else { "IMPORT" };
+    let operation = if record.part == MoveDirection::Export { "EXPORT" } else { "IMPORT" };
     reply.map(12);
     reply.field("name").bulk(record.name.as_bytes());
     reply.field("operation").bulk(operation.as_bytes());
@@ -43,11 +43,11 @@ fn write(reply: &mut Reply<'_>, record: &MoveRecord) {
 fn state(record: &MoveRecord) -> &'static str {
     match (record.state, record.part) {
         (MoveState::Connecting, _) => "connecting",
-        (MoveState::Copying, MovePart::Export) => "snapshotting",
-        (MoveState::Copying, MovePart::Import) => "receiving-snapshot",
+        (MoveState::Copying, MoveDirection::Export) => "snapshotting",
+        (MoveState::Copying, MoveDirection::Import) => "receiving-snapshot",
         (MoveState::Following, _) => "replicating",
-        (MoveState::Ready, MovePart::Export) => "waiting-to-pause",
-        (MoveState::Ready, MovePart::Import) => "waiting-for-paused",
+        (MoveState::Ready, MoveDirection::Export) => "waiting-to-pause",
+        (MoveState::Ready, MoveDirection::Import) => "waiting-for-paused",
         (MoveState::Granted, _) => "failover-granted",
         (MoveState::Watched, _) => "occurring-on-primary",
         (MoveState::Cleaning, _) => "cleaning-up",

@@ -27,20 +27,20 @@ const METRICS: &[Metric] = &[
     ("key-count", |_, sizes, slot| sizes.keys(slot) as u64, false),
     (
         "cpu-usec",
-        |server, _, slot| server.slot_costs().get(usize::from(slot)).map_or(0, |it| it.nanos / 1000),
+        |server, _, slot| server.counters.slot_costs().get(usize::from(slot)).map_or(0, |it| it.nanos / 1000),
         true,
     ),
     (
         "network-bytes-in",
-        |server, _, slot| server.slot_costs().get(usize::from(slot)).map_or(0, |it| it.bytes_in),
+        |server, _, slot| server.counters.slot_costs().get(usize::from(slot)).map_or(0, |it| it.bytes_in),
         true,
     ),
     (
         "network-bytes-out",
-        |server, _, slot| server.slot_costs().get(usize::from(slot)).map_or(0, |it| it.bytes_out),
+        |server, _, slot| server.counters.slot_costs().get(usize::from(slot)).map_or(0, |it| it.bytes_out),
         true,
     ),
-    ("commands-per-minute", |server, _, slot| server.commands_per_minute(slot), false),
+    ("commands-per-minute", |server, _, slot| server.counters.commands_per_minute(slot), false),
 ];
 
 /// Included only when the reply is ordered by this metric, because Valkey clients do not expect extra fields.
@@ -83,7 +83,7 @@ fn parse(args: Args<'_>, metrics: &[&Metric]) -> Result<Filter, CommandError> {
 
 /// Replies to CLUSTER SLOT-STATS.
 pub(super) fn reply(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    let shown = |(_, _, is_cost): &&Metric| !is_cost || !server.slot_costs().is_empty();
+    let shown = |(_, _, is_cost): &&Metric| !is_cost || !server.counters.slot_costs().is_empty();
     let metrics: Vec<&Metric> =
         METRICS.iter().filter(shown).chain(args.is(3, MEMORY.0).then_some(&MEMORY)).collect();
     let mut slots: Vec<Slot> = server.routing.shard_slots().iter().collect();

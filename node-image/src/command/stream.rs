@@ -9,16 +9,25 @@ use serde::Serialize;
 
 use super::control::{shard_index, unsigned};
 use super::{Args, CommandError, CommandResult};
-use crate::server::{ClientKey, Refusal, Server};
+use crate::server::replication::reader::map_for_reader;
+use crate::server::{ClientKey, Purpose, Refusal, Server};
 
 pub(super) fn stream(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let own = server.routing.identity().ok_or(Refusal::Unmanaged)?.shard;
     let shard = if args.len() > 4 { shard_index(args, 4)? } else { own };
     server.routing.check_target(&ClusterUid(args.text(3)?.to_owned()), shard)?;
     let text = match (args.at(2).to_ascii_lowercase().as_slice(), args.len()) {
-        (b"map", 4) => json(&server.map_for_reader()?)?,
+        (b"map", 4) => json(&map_for_reader(&server.routing, &server.shard.lease)?)?,
         (b"read", 8) => {
-            let (head, bytes) = server.read_stream(args.text(5)?, unsigned(args, 6)?, unsigned(args, 7)?)?;
+            let (from, kept) = ((args.text(5)?, unsigned(args, 6)?), unsigned(args, 7)?);
+            let head = server.stream_head()?;
+            let bytes = server.replication.reader.read(
+                Purpose::Backup,
+                (server.log.history(), &head),
+                from,
+                kept,
+                server.clock.instant,
+            );
             let head = json(&head)?;
             let mut reply = server.reply(key);
             reply.array(2);
@@ -35,9 +44,10 @@ pub(super) fn stream(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
             server.reply(key).integer(is_unchanged.into());
             return Ok(());
         }
-        (b"snapshot", 5) => json(&server.begin_reader_snapshot()?)?,
+        (b"snapshot", 5) => json(&server.begin_snapshot_for(Purpose::Backup, None)?)?,
         (b"next", 6) => {
-            let (is_last, bytes) = server.take_reader_snapshot(args.text(5)?)?;
+            let (is_last, bytes) =
+                server.replication.reader_snapshots.next_piece(args.text(5)?, server.clock.instant)?;
             let mut reply = server.reply(key);
             reply.array(2);
             reply.integer(is_last.into());
@@ -45,7 +55,7 @@ pub(super) fn stream(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
             return Ok(());
         }
         (b"cancel", 6) => {
-            server.cancel_reader_snapshot(args.text(5)?);
+            server.replication.reader_snapshots.cancel(&mut server.keyspace, args.text(5)?);
             server.reply(key).ok();
             return Ok(());
         }

@@ -1,8 +1,9 @@
 //! Client-side caching: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO.
 
 use super::{Args, CommandError, CommandResult};
+use crate::config::Tunables;
 use crate::server::tracking::{Mode, Tracker, Wishes};
-use crate::server::{Client, ClientKey, Server};
+use crate::server::{Client, ClientKey, Clients, Server};
 
 /// `CLIENT TRACKING ON | OFF [REDIRECT id] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
 pub(super) fn tracking(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -31,7 +32,7 @@ pub(super) fn tracking(server: &mut Server, key: ClientKey, args: Args<'_>) -> C
         index += 1;
     }
     if args.is(2, "off") {
-        server.end_tracking(key);
+        server.tracking.disable(&mut server.clients, &mut server.keyspace, key);
     } else if !args.is(2, "on") {
         return Err(CommandError::Syntax);
     } else if !server.clients.get(key).is_some_and(Client::takes_invalidations) {
@@ -79,9 +80,14 @@ fn mode(before: Option<Mode>, broadcast: bool, opt_in: bool, opt_out: bool) -> R
 }
 
 /// `CLIENT CACHING YES | NO`
-pub(super) fn caching(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    let in_transaction = server.is_executing(key);
-    let tracker = server.clients.get_mut(key).and_then(Client::tracker_mut).ok_or(CommandError::text(
+pub(super) fn caching(
+    clients: &mut Clients,
+    tunables: &Tunables,
+    key: ClientKey,
+    args: Args<'_>,
+) -> CommandResult {
+    let in_transaction = clients.is_executing(key);
+    let tracker = clients.get_mut(key).and_then(Client::tracker_mut).ok_or(CommandError::text(
         "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
     ))?;
     let (needed, word, name) = match args.at(2).to_ascii_lowercase().as_slice() {
@@ -95,14 +101,14 @@ pub(super) fn caching(server: &mut Server, key: ClientKey, args: Args<'_>) -> Co
         return Err(CommandError::text(text));
     }
     tracker.make_exception(in_transaction);
-    server.reply(key).ok();
+    clients.reply(tunables, key).ok();
     Ok(())
 }
 
 /// `CLIENT GETREDIR`
-pub(super) fn redirection(server: &mut Server, key: ClientKey) {
-    let id = server.clients.get(key).map_or(-1, Client::redirection);
-    server.reply(key).integer(id);
+pub(super) fn redirection(clients: &mut Clients, tunables: &Tunables, key: ClientKey) {
+    let id = clients.get(key).map_or(-1, Client::redirection);
+    clients.reply(tunables, key).integer(id);
 }
 
 /// `CLIENT TRACKINGINFO`

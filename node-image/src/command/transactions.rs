@@ -4,7 +4,7 @@ use super::{Args, CommandError, CommandResult};
 use crate::server::{ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Transactions;
-    "multi" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => |server, key, _| server.multi(key),
+    "multi" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => |server, key, _| server.clients.multi(&server.tunables, key),
         keys: None, acl: [TRANSACTION], proxy: Local(Multi),
         summary: "Starts a transaction.", usage: "", since: "1.2.0", complexity: "O(1)";
     "exec" 1 [LOADING STALE BRIEF PLAIN NOSCRIPT] => |server, key, _| server.exec(key),
@@ -24,7 +24,7 @@ kv_data::commands! { ServerHandler, Transactions;
 }
 
 fn discard(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
-    if !server.discard(key) {
+    if !server.clients.discard(&mut server.keyspace, key) {
         return Err(CommandError::text("ERR DISCARD without MULTI"));
     }
     server.reply(key).ok();
@@ -32,13 +32,13 @@ fn discard(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
 }
 
 fn watch(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    server.watch(key, args.from(1))?;
+    server.clients.watch(&mut server.keyspace, &server.tunables, key, args.from(1), server.clock)?;
     server.reply(key).ok();
     Ok(())
 }
 
 fn unwatch(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
-    server.unwatch(key);
+    server.clients.unwatch(&mut server.keyspace, key);
     server.reply(key).ok();
     Ok(())
 }

@@ -5,4 +5,5 @@ pub(crate) mod deprecated;
 pub(crate) mod events;
 pub(crate) mod pauses;
 pub(crate) mod sentinel;
+mod server;
 pub(crate) mod slack;

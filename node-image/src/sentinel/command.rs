@@ -109,7 +109,10 @@ const HELP: &[&str] = &[
 ];
 
 fn role(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
-    let name = server.shard_view(Side::Internal, None).map(|view| view.name);
+    let name = server
+        .sentinel
+        .shard_view(&server.routing, &server.shard.lease, Side::Internal, None)
+        .map(|view| view.name);
     let mut reply = server.reply(key);
     reply.array(2);
     reply.bulk(b"sentinel");
@@ -146,8 +149,10 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         }
         b"get-master-addr-by-name" | b"get-primary-addr-by-name" => {
             arity(3)?;
-            let (deposed, elsewhere) =
-                (server.is_deposed(), server.master_elsewhere(args.at(2), server.clients.side(key)));
+            let (deposed, elsewhere) = (
+                server.shard.is_deposed(&server.routing, &server.shared.heartbeats),
+                server.routing.master_elsewhere(args.at(2), server.clients.side(key)),
+            );
             answer(server, key, |view, reply| {
                 let own = view.filter(|view| view.name.as_bytes() == args.at(2) && !deposed);
                 match elsewhere.or_else(|| own.map(|view| view.address.clone())) {
@@ -168,10 +173,18 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         b"failover" => {
             // A running master is always replaced by a switchover, which is what COORDINATED requests.
             arity(if args.is(3, "coordinated") { 4 } else { 3 })?;
-            if server.shard_view(Side::Internal, None).is_none_or(|view| view.name.as_bytes() != args.at(2)) {
+            if server
+                .sentinel
+                .shard_view(&server.routing, &server.shard.lease, Side::Internal, None)
+                .is_none_or(|view| view.name.as_bytes() != args.at(2))
+            {
                 return Err(CommandError::text("ERR No such master with that name"));
             }
-            server.ask_for_another_master()?;
+            server.shard.lease.ask_for_another_master(
+                &server.clients,
+                server.replication.link(),
+                &server.routing,
+            )?;
             server.reply(key).ok();
             Ok(())
         }
@@ -199,7 +212,15 @@ fn answer(
 ) -> CommandResult {
     let mut out = Vec::new();
     let protocol = server.clients.get(key).map(|client| client.protocol).unwrap_or_default();
-    write(server.shard_view(server.clients.side(key), server.report()), &mut Reply::new(&mut out, protocol))?;
+    write(
+        server.sentinel.shard_view(
+            &server.routing,
+            &server.shard.lease,
+            server.clients.side(key),
+            server.report(),
+        ),
+        &mut Reply::new(&mut out, protocol),
+    )?;
     server.reply(key).raw(&out);
     Ok(())
 }
@@ -257,7 +278,7 @@ fn is_master_down(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comman
 }
 
 fn reset(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    let view = server.shard_view(Side::Internal, None);
+    let view = server.sentinel.shard_view(&server.routing, &server.shard.lease, Side::Internal, None);
     let matches = view.is_some_and(|view| glob_match(args.at(2), view.name.as_bytes()));
     if matches {
         server.tell_of_master("+reset-master");

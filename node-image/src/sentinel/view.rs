@@ -8,9 +8,13 @@ use kv_core::id::NodeId;
 use kv_core::shard::{Role, ShardConfig};
 use kv_core::slot::SLOT_COUNT;
 
+use super::Sentinel;
 use super::state::{Address, Known};
+use crate::heartbeat::Heartbeats;
 use crate::peers::clock_ms;
-use crate::server::{Server, Side};
+use crate::server::shard::Shard;
+use crate::server::shard::lease::Lease;
+use crate::server::{Routing, Server, Side};
 
 /// Sentinel's view of this node's shard.
 pub(super) struct View<'a> {
@@ -66,29 +70,56 @@ pub(super) fn joined((host, port): &Address) -> String {
     kv_core::host::with_port(host, *port)
 }
 
-impl Server {
+impl Routing {
+    /// Address of the master that owns all slots, if it is in another shard. Clients may query any node, even
+    /// one whose shard has no slots.
+    pub(super) fn master_elsewhere(&self, name: &[u8], side: Side) -> Option<Address> {
+        let identity = self.identity()?;
+        let cluster = identity.name.rsplitn(3, '-').nth(2)?;
+        let has_all = |config: &&ShardConfig| self.shown(config.shard).len() == usize::from(SLOT_COUNT);
+        let config = self.shards().find(has_all).filter(|config| config.shard != identity.shard)?;
+        self.client_address(config.master, side).filter(|_| cluster.as_bytes() == name)
+    }
+}
+
+impl Shard {
+    /// Whether this node is the configured master but is not allowed to serve. Another node may have been
+    /// elected, so clients should try the next Sentinel.
+    pub(super) fn is_deposed(&self, routing: &Routing, heartbeats: &Heartbeats) -> bool {
+        routing.role() == Some(Role::Master)
+            && !serves(routing.state(), self.isolated() || self.lease.has_expired(routing, heartbeats))
+    }
+}
+
+impl Sentinel {
     /// Builds the view of this node's shard. Returns `None` if this node is not a member, or does not know
     /// the master and its address. `own` is this node's report, if it should be included. Nodes without an
     /// address on `side` are omitted.
-    pub(super) fn shard_view(&self, side: Side, mut own: Option<NodeReport>) -> Option<View<'_>> {
-        let identity = self.routing.identity()?;
-        let (config, map, me) = (self.routing.newest_own()?, self.routing.map()?, self.routing.id());
+    pub(super) fn shard_view(
+        &self,
+        routing: &Routing,
+        lease: &Lease,
+        side: Side,
+        mut own: Option<NodeReport>,
+    ) -> Option<View<'_>> {
+        let identity = routing.identity()?;
+        let (config, map, me) = (routing.newest_own()?, routing.map()?, routing.id());
         config.member(me)?;
         let now = clock_ms();
         let instances: Vec<_> = config
             .members
             .iter()
             .filter_map(|member| {
-                let known = self.sentinel.known(member.id).cloned().unwrap_or_else(|| Known::new(now));
+                let known = self.known(member.id).cloned().unwrap_or_else(|| Known::new(now));
                 let report = match member.id == me {
                     true => own.take().map(Cow::Owned),
-                    false => self.heard_of(member.id).map(|(report, _)| Cow::Borrowed(report)),
+                    false => lease.report_of(member.id).map(|(report, _)| Cow::Borrowed(report)),
                 };
-                let address = self.routing.client_address(member.id, side);
+                let address = routing.client_address(member.id, side);
                 let (address, sentinel_port) = match side {
                     Side::Internal => (address.or_else(|| known.address.clone())?, known.sentinel_port),
                     Side::External => {
-                        (address?, self.routing.address(member.id)?.external.as_ref()?.sentinel_port)
+                        (address?, routing.address(member.id)?.external.as_ref()?.sentinel_port)
                     }
                 };
                 Some(Instance {
@@ -104,33 +135,14 @@ impl Server {
             .collect();
         let master = instances.iter().find(|instance| instance.id == config.master)?;
         Some(View {
-            name: master_name(&identity.name, map.shards.len() <= 1 || self.routing.has_all_slots())
-                .to_owned(),
+            name: master_name(&identity.name, map.shards.len() <= 1 || routing.has_all_slots()).to_owned(),
             config,
             address: master.address.clone(),
             instances,
             now,
-            odown_since: self.sentinel.odown_since,
-            since: self.sentinel.since,
+            odown_since: self.odown_since,
+            since: self.since,
         })
-    }
-
-    /// Address of the master that owns all slots, if it is in another shard. Clients may query any node, even
-    /// one whose shard has no slots.
-    pub(super) fn master_elsewhere(&self, name: &[u8], side: Side) -> Option<Address> {
-        let identity = self.routing.identity()?;
-        let cluster = identity.name.rsplitn(3, '-').nth(2)?;
-        let has_all =
-            |config: &&ShardConfig| self.routing.shown(config.shard).len() == usize::from(SLOT_COUNT);
-        let config = self.routing.shards().find(has_all).filter(|config| config.shard != identity.shard)?;
-        self.routing.client_address(config.master, side).filter(|_| cluster.as_bytes() == name)
-    }
-
-    /// Whether this node is the configured master but is not allowed to serve. Another node may have been
-    /// elected, so clients should try the next Sentinel.
-    pub(super) fn is_deposed(&self) -> bool {
-        self.routing.role() == Some(Role::Master)
-            && !serves(self.routing.state(), self.shard.isolated() || self.lease_is_over())
     }
 }
 
@@ -305,7 +317,7 @@ impl View<'_> {
 
 /// Writes the `Sentinel` section of INFO.
 pub fn info(server: &Server, side: Side, text: &mut String) {
-    let view = server.shard_view(side, None);
+    let view = server.sentinel.shard_view(&server.routing, &server.shard.lease, side, None);
     let _ = write!(
         text,
         "sentinel_masters:{}\r\nsentinel_tilt:0\r\nsentinel_tilt_since_seconds:-1\r\nsentinel_running_scripts:0\r\n\

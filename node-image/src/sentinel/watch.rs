@@ -5,10 +5,14 @@ use std::collections::BTreeSet;
 use kv_core::id::NodeId;
 use kv_core::opinion;
 
+use super::Sentinel;
 use super::state::{Known, Shown};
 use super::view::{Instance, View, serves};
+use crate::config::Tunables;
+use crate::heartbeat::Heartbeats;
 use crate::peers::clock_ms;
-use crate::server::{Server, Side};
+use crate::server::shard::Shard;
+use crate::server::{Routing, Server, Side};
 
 /// The events that Sentinel publishes during a failover, in order. The flag is true if the event refers to
 /// the promoted replica, and false for the old master. Our nodes perform these steps together, so the
@@ -52,11 +56,52 @@ impl Subject {
     }
 }
 
+impl Sentinel {
+    fn note_members(
+        &mut self,
+        routing: &Routing,
+        shard: &Shard,
+        heartbeats: &Heartbeats,
+        tunables: &Tunables,
+    ) {
+        let (now, me) = (clock_ms(), routing.id());
+        // Time during which this node itself was stalled does not count towards its peers' downtime.
+        let slept = now.saturating_sub(std::mem::replace(&mut self.looked, now));
+        if slept > 3000 / tunables.hz.max(1) {
+            for known in self.members.values_mut() {
+                (known.heard, known.answered) = (known.heard + slept, known.answered + slept);
+            }
+        }
+        let serving = serves(routing.state(), shard.isolated());
+        let Some(config) = routing.newest_own().cloned() else { return };
+        self.members.retain(|id, _| config.member(*id).is_some());
+        for id in config.members.iter().map(|member| member.id) {
+            let address = routing.client_address(id, Side::Internal);
+            let news = match shard.lease.report_of(id) {
+                _ if id == me => Some((self.port, now, serving)),
+                Some((report, asked)) => {
+                    let answered = heartbeats.heard(id).alive.max(*asked);
+                    Some((report.sentinel_port, answered, serves(report.state, report.isolated)))
+                }
+                None => None,
+            };
+            let known = self.members.entry(id).or_insert_with(|| Known::new(now));
+            known.address = address.or(known.address.take());
+            let Some((port, answered, serves)) = news else { continue };
+            known.sentinel_port = port;
+            known.answered = known.answered.max(answered);
+            if id != config.master || serves {
+                known.heard = known.heard.max(answered);
+            }
+        }
+    }
+}
+
 impl Server {
     /// Checks the shard and publishes any changes. The current state is compared with the last published
     /// state, so no change can be missed.
     pub(crate) fn tend_sentinel(&mut self) {
-        self.note_members();
+        self.sentinel.note_members(&self.routing, &self.shard, &self.shared.heartbeats, &self.tunables);
         Side::ALL.into_iter().for_each(|side| self.tell_changes(side));
         self.tell_opinions();
     }
@@ -77,48 +122,21 @@ impl Server {
 
     fn tell_of(&mut self, channel: &str, subject: Subject) {
         for side in Side::ALL {
-            if let Some(text) = self.shard_view(side, None).and_then(|view| subject.text(&view)) {
+            if let Some(text) = self
+                .sentinel
+                .shard_view(&self.routing, &self.shard.lease, side, None)
+                .and_then(|view| subject.text(&view))
+            {
                 self.announce(side, channel, &text);
-            }
-        }
-    }
-
-    fn note_members(&mut self) {
-        let (now, me) = (clock_ms(), self.routing.id());
-        // Time during which this node itself was stalled does not count towards its peers' downtime.
-        let slept = now.saturating_sub(std::mem::replace(&mut self.sentinel.looked, now));
-        if slept > 3000 / self.tunables.hz.max(1) {
-            for known in self.sentinel.members.values_mut() {
-                (known.heard, known.answered) = (known.heard + slept, known.answered + slept);
-            }
-        }
-        let serving = serves(self.routing.state(), self.shard.isolated());
-        let Some(config) = self.routing.newest_own().cloned() else { return };
-        self.sentinel.members.retain(|id, _| config.member(*id).is_some());
-        for id in config.members.iter().map(|member| member.id) {
-            let address = self.routing.client_address(id, Side::Internal);
-            let news = match self.heard_of(id) {
-                _ if id == me => Some((self.sentinel.port, now, serving)),
-                Some((report, asked)) => {
-                    let answered = self.shared.heartbeats.heard(id).alive.max(*asked);
-                    Some((report.sentinel_port, answered, serves(report.state, report.isolated)))
-                }
-                None => None,
-            };
-            let known = self.sentinel.members.entry(id).or_insert_with(|| Known::new(now));
-            known.address = address.or(known.address.take());
-            let Some((port, answered, serves)) = news else { continue };
-            known.sentinel_port = port;
-            known.answered = known.answered.max(answered);
-            if id != config.master || serves {
-                known.heard = known.heard.max(answered);
             }
         }
     }
 
     /// Publishes the differences between the current configuration and the last published one.
     fn tell_changes(&mut self, side: Side) {
-        let Some(view) = self.shard_view(side, None) else { return };
+        let Some(view) = self.sentinel.shard_view(&self.routing, &self.shard.lease, side, None) else {
+            return;
+        };
         let shown = Shown {
             master: view.config.master,
             address: view.address.clone(),
@@ -148,7 +166,10 @@ impl Server {
 
     /// Publishes changes in which nodes are considered down by this node (SDOWN) and by a quorum (ODOWN).
     fn tell_opinions(&mut self) {
-        let Some(view) = self.shard_view(Side::Internal, None) else { return };
+        let Some(view) = self.sentinel.shard_view(&self.routing, &self.shard.lease, Side::Internal, None)
+        else {
+            return;
+        };
         let (now, limit) = (view.now, view.config.failover.down_after_ms);
         let (mut opinions, mut events) = (Vec::new(), Vec::new());
         let mut turn = |since: Option<u64>, last: u64, subject: Subject| {

@@ -7,16 +7,16 @@ use super::{ClientKey, Ending, Kind, PauseReason, Server};
 impl Server {
     /// Whether there is background work that should not wait for the next event.
     pub(super) fn has_background_work(&self) -> bool {
-        self.sync_job_can_step()
-            || self.storage.persistence().can_step()
+        self.replication.sync_job_can_step(&self.clients)
+            || self.storage.persistence.can_step()
             || self.log.file().can_step()
-            || self.is_evicting()
-            || self.has_tiering_work()
-            || self.can_compact()
+            || self.storage.eviction.is_running()
+            || self.storage.has_tiering_work(&self.clients, self.clock.instant)
+            || self.storage.compaction.can_step(self.clock.instant)
             || self.is_expiring()
             || self.is_moving()
-            || self.has_group_work()
-            || self.tracks_too_many()
+            || self.shard.has_group_work(&self.keyspace)
+            || self.tracking.is_over_limit(&self.tunables)
             || self.connections.accepting()
             || self.clients.has_queued()
     }
@@ -24,11 +24,11 @@ impl Server {
     /// Whether background work may resume shortly without an event, because a pause expires or the file
     /// writer threads can accept more data.
     pub(super) fn has_work_soon(&self) -> bool {
-        self.throttles_streams()
-            || self.storage.persistence().walking()
+        self.storage.throttles_streams()
+            || self.storage.persistence.walking()
             || self.log.file().is_walking()
-            || self.is_compacting()
-            || self.is_relocating()
+            || self.storage.compaction.has_job()
+            || self.storage.is_relocating()
     }
 
     /// Advances incremental background work.
@@ -36,19 +36,19 @@ impl Server {
         if self.pauses.is_overdue(PauseReason::BackupMark, self.clock.instant) {
             self.resume(PauseReason::BackupMark);
         }
-        if self.is_tiered() {
+        if self.storage.is_tiered() {
             self.step_tiering();
         }
         self.tend_sync();
         self.step_persistence();
-        if self.is_evicting() {
+        if self.storage.eviction.is_running() {
             self.make_room();
         }
         self.step_compaction();
         self.expire_slice();
         self.step_moves();
-        if self.has_group_work() {
-            self.step_groups();
+        if self.shard.has_group_work(&self.keyspace) {
+            self.shard.step_groups(&mut self.keyspace, &self.log, &self.routing, self.clock);
         }
         if self.connections.accepting() {
             self.accept();
@@ -58,7 +58,7 @@ impl Server {
     /// Runs `hz` times per second.
     pub(super) fn cron(&mut self) {
         self.next_cron = self.clock.instant + Duration::from_millis(1000 / self.tunables.hz.max(1));
-        if self.is_cron_paused() {
+        if self.process.is_cron_paused(&self.ending) {
             return;
         }
         let began = Instant::now();
@@ -67,21 +67,21 @@ impl Server {
         if self.may_originate() {
             self.beat();
         }
-        self.keep_waiting_replicas();
+        self.feeder().keep_waiting_replicas();
         self.clients.peaks.turn(self.clock.unix_ms / 1000);
-        self.trim_buffers();
+        self.execution.trim_buffers(&mut self.log);
         self.clients.trim_spares();
         self.accept(); // connections left pending when file descriptors ran out
         self.tend_tls();
-        self.tend_oom_score();
+        self.process.tend_oom_score(&self.config, self.replication.link());
         self.tend_fault();
         self.tend_link();
-        self.tend_adoption();
+        self.replication.tend_adoption(&self.config, &self.keyspace, &self.routing, self.clock);
         self.tend_site();
         self.tend_active_site();
-        self.drop_silent_replicas();
+        self.feeder().drop_silent_replicas();
         self.tend_clients();
-        self.close_misdirected();
+        self.connections.close_misdirected(&mut self.clients, self.clock.instant);
         self.answer_waits();
         self.tend_lease();
         self.tend_usage();
@@ -95,7 +95,7 @@ impl Server {
         self.tend_unmanaged();
         self.tend_tiering();
         self.tend_persistence();
-        self.tend_users();
+        self.accounts.save_if_due(&self.config, self.clock.instant);
         self.routing.tend(self.clock.instant);
         match self.ending {
             Ending::Leaving { leave, save } => self.leave_if_done(leave, save),

@@ -4,15 +4,15 @@
 //! once to each connection. With `io-threads`, other threads do the reading and writing. Everything else,
 //! such as signals and the results of handshakes and snapshots, arrives as an [`Event`].
 
-mod connections;
-mod counters;
+pub(crate) mod connections;
+pub(crate) mod counters;
 mod cron;
 mod execution;
-mod gate;
+pub(crate) mod gate;
 mod process;
-mod replication;
-mod shard;
-mod storage;
+pub(crate) mod replication;
+pub(crate) mod shard;
+pub(crate) mod storage;
 pub mod tracking;
 mod waiting;
 mod write_log;
@@ -39,16 +39,21 @@ pub use counters::stats::Stats;
 pub use counters::tally::Tally;
 pub use counters::watching::Excess;
 pub use execution::handler::{ServerCommand, ServerHandler};
-pub use execution::pubsub::{PubSub, Scope};
+pub use execution::pubsub::PubSub;
+pub use execution::subscriptions::Scope;
 pub use execution::transactions::{Session, Transaction};
+pub(crate) use gate::accounts::Accounts;
 pub(crate) use gate::pauses::{PauseReason, PauseScope, Pauses};
 pub(crate) use process::leaving::NO_SHUTDOWN;
 pub use process::leaving::{Leave, Patience};
 pub use process::service::is_supervised;
 pub use process::start::StartError;
 pub use replication::failover;
+pub(crate) use replication::reader::Purpose;
 pub(crate) use shard::migrate::Migrate;
-pub(crate) use shard::moves::{Import, Part as MovePart, Partner, Record as MoveRecord, State as MoveState};
+pub(crate) use shard::moves::{
+    Direction as MoveDirection, Import, Partner, Record as MoveRecord, State as MoveState,
+};
 pub(crate) use shard::routing::Route;
 pub use shard::routing::{EndpointType, Refusal, Routing};
 pub use storage::loading::{LoadError, Loading};
@@ -149,8 +154,8 @@ pub enum Ending {
     },
 }
 
-/// The state of the data thread. Each subdirectory of this module keeps its state in one struct with private
-/// fields, which the others access only through methods.
+/// The state of the data thread. Each component owns its state and the logic on it, and receives the other
+/// components that it needs as arguments. Methods of `Server` sequence work that spans many components.
 pub struct Server {
     /// The certificates, and which connections use them.
     pub(crate) tls: connections::secure::Tls,
@@ -227,9 +232,9 @@ pub struct Server {
     /// Rates, latencies, the slow log and MONITOR clients.
     pub(crate) counters: counters::Counters,
     /// Process-level state that has changed since startup.
-    process: process::Process,
+    pub(crate) process: process::Process,
     next_cron: Instant,
-    io_threads: connections::io_threads::IoThreads,
+    pub(crate) io_threads: connections::io_threads::IoThreads,
     poll: Poll,
     mailbox: Mailbox,
     events: Receiver<Event>,
@@ -250,12 +255,12 @@ impl Server {
             let idle = self.clients.ready.is_empty() && !self.has_background_work();
             let began = self.clock.instant;
             let timeout = if idle && self.io_threads.may_sleep() {
-                let next = self.waits.queues().next_deadline().unwrap_or(self.next_cron).min(self.next_cron);
+                let next = self.waits.queues.next_deadline().unwrap_or(self.next_cron).min(self.next_cron);
                 let next =
                     self.pauses.deadline(PauseReason::BackupMark).map_or(next, |until| until.min(next));
                 let now = Instant::now();
                 let next = if self.has_work_soon() { next.min(now + Duration::from_millis(1)) } else { next };
-                self.end_turn(now.saturating_duration_since(began));
+                self.counters.end_turn(&mut self.stats, now.saturating_duration_since(began));
                 Some(next.saturating_duration_since(now))
             } else {
                 None
@@ -268,10 +273,14 @@ impl Server {
             self.clock = Clock::now();
             heartbeats.activity.begin_tick(self.clock.instant);
             if self.clock.instant > self.next_cron {
-                self.note_lateness(self.millis_since(self.next_cron));
+                self.shard.lease.note_lateness(
+                    &self.routing,
+                    &self.shared.heartbeats,
+                    self.clock.millis_since(self.next_cron),
+                );
             }
             if timeout.is_none() {
-                self.end_turn(self.clock.instant.saturating_duration_since(began));
+                self.counters.end_turn(&mut self.stats, self.clock.instant.saturating_duration_since(began));
             }
             self.stats.turns += 1;
             self.shared.beat();
@@ -281,7 +290,7 @@ impl Server {
             while let Some(event) = self.next_event() {
                 self.on_event(event);
             }
-            if self.is_tiered() {
+            if self.storage.is_tiered() {
                 self.accept_fetched();
             }
             self.execute_hauls();
@@ -294,7 +303,7 @@ impl Server {
                 self.io_threads.check()?;
             }
             self.flush();
-            if self.is_tiered() {
+            if self.storage.is_tiered() {
                 self.end_tiered_tick();
             }
             if let Ending::Now { save } = self.ending {
@@ -309,18 +318,23 @@ impl Server {
     /// sends replies. Replies that must wait for other nodes are held back.
     fn flush(&mut self) {
         self.flush_aof();
-        self.note_flushed();
+        self.execution.interlude.note_flushed(&self.log);
         self.acknowledge_stream();
         self.answer_offsets();
         self.feed_replicas();
-        if self.is_tiered() {
+        if self.storage.is_tiered() {
             self.send_warm_keys();
         }
         if self.tracking.is_used() {
             self.send_invalidations();
         }
         self.hold_replies();
-        self.tend_publishers();
+        self.gate.publishers.tick(
+            &mut self.clients,
+            &mut self.execution.bus,
+            &self.mailbox,
+            self.clock.instant,
+        );
         self.write_clients();
         self.evict_clients();
         if self.connections.has_heartbeats() {
@@ -335,8 +349,8 @@ impl Server {
             Event::Attached(generation, outcome) => self.on_attached(generation, outcome),
             Event::Peer(answer) => self.on_peer(answer),
             Event::Proposed(outcome, election) => self.on_proposed(outcome, election),
-            Event::Source(of, news) => self.on_source(&of, news),
-            Event::Told(epoch, ids) => self.on_notified(epoch, ids),
+            Event::Source(of, news) => self.replication.on_source(&of, news, self.clock.instant),
+            Event::Told(epoch, ids) => self.shard.herald.on_notified(epoch, ids, self.clock.instant),
             Event::Import(generation, arrival) => self.on_import(generation, arrival),
             Event::Heard(heard) => self.on_heard(heard),
             Event::Migrated(receipt) => self.on_migrated(receipt),
@@ -350,7 +364,7 @@ impl Server {
     /// The milliseconds between `instant` and the time of this tick.
     #[must_use]
     pub fn millis_since(&self, instant: Instant) -> u64 {
-        u64::try_from(self.clock.instant.saturating_duration_since(instant).as_millis()).unwrap_or(u64::MAX)
+        self.clock.millis_since(instant)
     }
 
     /// A handle for sending events to the data thread.

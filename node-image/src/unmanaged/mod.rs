@@ -9,7 +9,7 @@
 //!
 //! | Used for | Calls |
 //! |---|---|
-//! | the event loop | `begin_unmanaged`, `retune_unmanaged`, `tend_unmanaged`, `on_heard`, `login` |
+//! | the event loop | `begin_unmanaged`, `retune_unmanaged`, `tend_unmanaged`, `on_heard`, `peer_login` |
 //! | `CLUSTER` and `DEBUG` | [`run_command`], `answer_setslot`, `stall_moves`, `keep_slots` |
 //! | command admission | `may_be_replaced`, `is_strict`, `is_cluster_down`, `refusal_while_down`, `route_open` |
 //! | client-visible state | `liveness`, `links`, `failure_reports`, `is_loading`, and the accessors in `routing.rs` |
@@ -37,8 +37,8 @@ pub(crate) use routing::{Found, StoredRoster};
 /// State of unmanaged mode, apart from the roster.
 #[derive(Debug, Default)]
 pub(crate) struct Unmanaged {
-    neighbours: neighbours::Neighbours,
-    vigil: vigil::Vigil,
-    switchover: switchover::Switchover,
-    orders: moves::Orders,
+    pub(crate) neighbours: neighbours::Neighbours,
+    pub(crate) vigil: vigil::Vigil,
+    pub(crate) switchover: switchover::Switchover,
+    pub(crate) orders: moves::Orders,
 }

@@ -14,14 +14,15 @@ use super::roster::{MOST_NODES, NodeRecord, Roster};
 use super::switchover::Switchover;
 use super::vigil::Vigil;
 use crate::command::{CommandError, CommandResult};
+use crate::config::{Config, Tunables};
 use crate::outside::{Address, Login};
 use crate::persist::{StateError, random_node_id};
-use crate::server::{Blocked, Cause, ClientKey, Event, Server};
+use crate::server::{Blocked, Cause, ClientKey, Clients, Clock, Event, Routing, Server};
 use crate::{notice, warning};
 
 /// Peer state that is not part of the roster.
 #[derive(Debug, Default)]
-pub(super) struct Neighbours {
+pub(crate) struct Neighbours {
     exchange: Exchange,
     /// Connected peers and their connection times in Unix milliseconds.
     linked: BTreeMap<NodeId, u64>,
@@ -49,6 +50,50 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 impl From<StateError> for CommandError {
     fn from(error: StateError) -> Self {
         Self::text(format!("ERR {error}"))
+    }
+}
+
+impl Config {
+    /// Credentials for the other nodes in an unmanaged cluster, or `None` if none are needed.
+    pub(crate) fn peer_login(&self, tunables: &Tunables) -> Option<Login> {
+        let password = tunables.requirepass.as_bytes();
+        let same_as_here = || Login { user: None, password: password.to_vec() };
+        let login =
+            Login::configured(&self.settings).or_else(|| (!password.is_empty()).then(same_as_here))?;
+        // A node without a password yet accepts any password, but only if a username is given.
+        Some(Login { user: login.user.or_else(|| Some(b"default".to_vec())), ..login })
+    }
+}
+
+impl Neighbours {
+    /// Whether this master must not accept writes yet, because it may have been replaced while it was down.
+    pub(crate) fn may_be_replaced(&self) -> bool {
+        self.unheard_until.is_some() && !self.unheard.is_empty()
+    }
+
+    /// Connected peers and their connection times in Unix milliseconds.
+    pub(crate) fn links(&self) -> Vec<(NodeId, u64)> {
+        self.linked.iter().map(|(id, since)| (*id, *since)).collect()
+    }
+
+    /// Whether all online replicas have this revision of this node's record. Replicas that did not answer the
+    /// last gossip message are ignored unless `insists` is set.
+    fn replicas_know(&self, clients: &Clients, routing: &Routing, revision: u64, insists: bool) -> bool {
+        let Some(roster) = routing.roster() else { return true };
+        let Neighbours { echoes, linked, .. } = self;
+        let follows =
+            |record: &NodeRecord| clients.find_replica(&record.place()).is_some_and(|feed| feed.online());
+        !roster.replicas().any(|(id, record)| {
+            echoes.at(*id).revision < revision && (insists || linked.contains_key(id)) && follows(record)
+        })
+    }
+}
+
+impl Vigil {
+    /// Time since a peer was last heard from.
+    pub(super) fn silence_of(&self, id: NodeId, clock: Clock) -> Duration {
+        let heard = self.liveness().heard_ms(id);
+        Duration::from_millis(heard.map_or(0, |heard| clock.unix_ms.saturating_sub(heard)))
     }
 }
 
@@ -82,11 +127,6 @@ impl Server {
         self.after_revision();
     }
 
-    /// Whether this master must not accept writes yet, because it may have been replaced while it was down.
-    pub(crate) fn may_be_replaced(&self) -> bool {
-        self.unmanaged.neighbours.unheard_until.is_some() && !self.unmanaged.neighbours.unheard.is_empty()
-    }
-
     /// Called after a roster change. Updates the role, re-evaluates waiting clients and notifies peers.
     fn after_revision(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
@@ -104,36 +144,34 @@ impl Server {
             None if own.master.is_none() && self.replication.failover().is_none() => self.follow_nobody(),
             None => {}
         }
-        self.hide_passing_keys();
-        self.drop_foreign_channels();
+        self.shard.moves.hide_keys_in_transit(&mut self.keyspace, &self.routing);
+        self.registrar().drop_foreign_channels();
         self.invalidate_foreign_keys();
-        self.forget_foreign_costs();
+        self.counters.forget_foreign_costs(&self.routing);
         self.execution.outdate_bus();
         self.judge_cluster();
         self.retry_held();
         self.notify_neighbours();
     }
 
-    /// Credentials for the other nodes in an unmanaged cluster, or `None` if none are needed.
-    pub(crate) fn login(&self) -> Option<Login> {
-        let password = self.tunables.requirepass.as_bytes();
-        let same_as_here = || Login { user: None, password: password.to_vec() };
-        let login =
-            Login::configured(&self.config.settings).or_else(|| (!password.is_empty()).then(same_as_here))?;
-        // A node without a password yet accepts any password, but only if a username is given.
-        Some(Login { user: login.user.or_else(|| Some(b"default".to_vec())), ..login })
-    }
-
     /// Updates the outgoing gossip message. Changes to this node's own record are sent immediately, and other
     /// changes with the next exchange. `SETSLOT` marks are urgent only for replicas.
     fn notify_neighbours(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
-        let login = self.login();
+        let login = self.config.peer_login(&self.tunables);
         let known = roster.others().map(|id| (Whom::Node(id), self.routing.addresses(id)));
         let met = self.unmanaged.neighbours.meeting.keys();
         let met = met.map(|(host, port)| (Whom::Address(host.clone(), *port), vec![(host.clone(), *port)]));
-        let address =
-            |(whom, hosts)| (whom, Address { hosts, login: login.clone(), tls: self.peer_identity() });
+        let address = |(whom, hosts)| {
+            (
+                whom,
+                Address {
+                    hosts,
+                    login: login.clone(),
+                    tls: self.tls.peer_identity(&self.config, &self.routing),
+                },
+            )
+        };
         let addresses = known.chain(met).map(address).collect();
         let before = self.unmanaged.neighbours.letter.take();
         let (own, sent) = (roster.own(), before.as_ref().and_then(|letter| letter.cards.get(&roster.me())));
@@ -163,7 +201,7 @@ impl Server {
                 "ERR too many CLUSTER MEET handshakes are in progress: try again later",
             ));
         }
-        let until = self.clock.instant + self.node_timeout();
+        let until = self.clock.instant + self.config.node_timeout();
         self.unmanaged.neighbours.meeting.insert(address, until);
         self.notify_neighbours();
         Ok(())
@@ -202,22 +240,19 @@ impl Server {
         }
     }
 
-    /// Connected peers and their connection times in Unix milliseconds.
-    pub(crate) fn links(&self) -> Vec<(NodeId, u64)> {
-        self.unmanaged.neighbours.linked.iter().map(|(id, since)| (*id, *since)).collect()
-    }
-
     /// Replies `OK` once the replicas have this node's current record, or after [`CONFIRM_MS`]. If the client
     /// specified a timeout (0 for no limit), it gets an error when that timeout expires.
     pub(super) fn confirm_record(&mut self, key: ClientKey, timeout_ms: Option<u64>) {
         let revision = self.routing.roster().map_or(0, |roster| roster.own().revision);
         let insists = timeout_ms.is_some();
-        if self.is_executing(key) || self.replicas_know(revision, insists) {
+        if self.clients.is_executing(key)
+            || self.unmanaged.neighbours.replicas_know(&self.clients, &self.routing, revision, insists)
+        {
             return self.reply(key).ok();
         }
         let time = Some(timeout_ms.unwrap_or(CONFIRM_MS)).filter(|millis| *millis > 0);
         let deadline = time.and_then(|millis| self.clock.instant.checked_add(Duration::from_millis(millis)));
-        self.wait(key, Blocked::Card { revision, insists, deadline });
+        self.waits.block(&mut self.clients, key, Blocked::Card { revision, insists, deadline });
     }
 
     /// Replies to `CLUSTER SETSLOT` if the replicas have the change or the wait has timed out (`over`).
@@ -229,33 +264,15 @@ impl Server {
         insists: bool,
         over: bool,
     ) -> bool {
-        let known = self.replicas_know(revision, insists);
+        let known = self.unmanaged.neighbours.replicas_know(&self.clients, &self.routing, revision, insists);
         if known || over {
-            self.unblock(key);
+            self.clients.unblock(key);
             match known || !insists {
                 true => self.reply(key).ok(),
                 false => self.reply(key).error("NOREPLICAS Not enough good replicas to write."),
             }
         }
         known || over
-    }
-
-    /// Whether all online replicas have this revision of this node's record. Replicas that did not answer the
-    /// last gossip message are ignored unless `insists` is set.
-    fn replicas_know(&self, revision: u64, insists: bool) -> bool {
-        let Some(roster) = self.routing.roster() else { return true };
-        let Neighbours { echoes, linked, .. } = &self.unmanaged.neighbours;
-        let follows =
-            |record: &NodeRecord| self.find_replica(&record.place()).is_some_and(|feed| feed.online());
-        !roster.replicas().any(|(id, record)| {
-            echoes.at(*id).revision < revision && (insists || linked.contains_key(id)) && follows(record)
-        })
-    }
-
-    /// Time since a peer was last heard from.
-    pub(super) fn silence_of(&self, id: NodeId) -> Duration {
-        let heard = self.liveness().heard_ms(id);
-        Duration::from_millis(heard.map_or(0, |heard| self.clock.unix_ms.saturating_sub(heard)))
     }
 
     /// Applies changed directives, provided that gossip has started.
@@ -280,7 +297,7 @@ impl Server {
             }
         }
         if let (Whom::Node(id), Err(error)) = (&whom, &answer) {
-            self.note_unreachable(*id, error);
+            self.unmanaged.orders.note_unreachable(*id, error, self.clock.instant);
         }
         let Ok(letter) = answer else { return };
         match &whom {
@@ -379,9 +396,9 @@ impl Server {
         self.heed_replicas();
         let Some(roster) = self.routing.roster() else { return };
         let now = self.clock.instant;
-        self.unmanaged.neighbours.exchange.pace(self.node_timeout());
+        self.unmanaged.neighbours.exchange.pace(self.config.node_timeout());
         self.unmanaged.neighbours.linked.retain(|id, _| roster.records().contains_key(id));
-        let down = self.find_down();
+        let down = self.unmanaged.vigil.find_down(&self.config, &self.routing, self.clock);
         if down != self.unmanaged.neighbours.down {
             self.unmanaged.neighbours.down = down;
             self.routing.show_roster(&self.unmanaged.neighbours.down);

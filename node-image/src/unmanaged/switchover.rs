@@ -8,7 +8,8 @@ use kv_core::id::NodeId;
 
 use super::roster::{NodeRecord, Roster, majority};
 use crate::command::{CommandError, CommandResult};
-use crate::server::Server;
+use crate::config::Config;
+use crate::server::{Routing, Server};
 use crate::{notice, warning};
 
 /// Maximum lifetime of a replica's switchover request. Same as in Redis.
@@ -19,7 +20,7 @@ const CHANGE_MARGIN: Duration = Duration::from_secs(1);
 
 /// Switchover requests that this node has made or accepted.
 #[derive(Debug, Default)]
-pub(super) struct Switchover {
+pub(crate) struct Switchover {
     /// When this replica's switchover request expires.
     asks_until: Option<Instant>,
     /// The last request that this master accepted, as replica ID and request number. Each request is
@@ -34,21 +35,43 @@ fn offer(run_id: &str, to: NodeId) -> String {
     format!("kv-lead:{run_id}:{to}")
 }
 
+impl Config {
+    /// Lifetime of a switchover request: `cluster-manual-failover-timeout`, capped at [`CHANGE_TIMEOUT`]
+    /// because the master relies on that bound.
+    pub(super) fn switchover_timeout(&self) -> Duration {
+        Duration::from_millis(self.settings.number("cluster-manual-failover-timeout")).min(CHANGE_TIMEOUT)
+    }
+}
+
+impl Switchover {
+    /// Whether this replica may take over when its master tells it to. In a cluster, its own switchover
+    /// request must still be pending.
+    pub(crate) fn may_take_over(&self, routing: &Routing, now: Instant) -> bool {
+        let asks = |own: NodeRecord| own.asks.is_some() && own.asks.map(|(master, _)| master) == own.master;
+        let in_time = self.asks_until.is_some_and(|until| now < until);
+        routing.roster().is_none_or(|roster| in_time && asks(roster.own()))
+    }
+}
+
 impl Server {
     /// Invites the most up-to-date replica to take over. Returns whether there is such a replica.
     pub(crate) fn offer_place(&mut self) -> bool {
         let Some(roster) = self.routing.roster().filter(|_| self.replication.link().is_none()) else {
             return false;
         };
-        let fed =
-            roster.replicas().filter_map(|(id, record)| Some((*id, self.find_replica(&record.place())?)));
+        let fed = roster
+            .replicas()
+            .filter_map(|(id, record)| Some((*id, self.clients.find_replica(&record.place())?)));
         let best = fed.filter(|(_, feed)| feed.online()).max_by_key(|(_, feed)| (feed.acked, feed.acked_at));
         let Some((successor, _)) = best else {
             notice!("No connected replica can take over before the shutdown");
             return false;
         };
         notice!("Asking {successor} to take over as master");
-        self.append_beat(&[b"REPLCONF", b"GETACK", offer(&self.run_id, successor).as_bytes()]);
+        self.log.append_signal(
+            &self.routing,
+            &[b"REPLCONF", b"GETACK", offer(&self.run_id, successor).as_bytes()],
+        );
         true
     }
 
@@ -75,7 +98,7 @@ impl Server {
             ));
         }
         self.revise(|roster| roster.ask(true))?;
-        self.unmanaged.switchover.asks_until = Some(self.clock.instant + self.change_timeout());
+        self.unmanaged.switchover.asks_until = Some(self.clock.instant + self.config.switchover_timeout());
         Ok(())
     }
 
@@ -83,7 +106,7 @@ impl Server {
     /// majority. Fails if too few masters are reachable, or if the bid cannot be persisted.
     pub(super) fn ask_voters(&mut self) -> CommandResult {
         let voters = self.routing.roster().map(Roster::voters).unwrap_or_default();
-        let heard = voters.iter().filter(|id| !self.liveness().silent().contains(id)).count();
+        let heard = voters.iter().filter(|id| !self.unmanaged.vigil.liveness().silent().contains(id)).count();
         if heard < majority(voters.len()) {
             return Err(CommandError::text(format!(
                 "ERR FORCE needs the votes of a majority of the masters with slots, but this replica can \
@@ -92,30 +115,15 @@ impl Server {
             )));
         }
         self.revise(Roster::bid)?;
-        self.unmanaged.switchover.asks_until = Some(self.clock.instant + self.change_timeout());
+        self.unmanaged.switchover.asks_until = Some(self.clock.instant + self.config.switchover_timeout());
         Ok(())
-    }
-
-    /// Whether this replica may take over when its master tells it to. In a cluster, its own switchover
-    /// request must still be pending.
-    pub(crate) fn may_take_over(&self) -> bool {
-        let asks = |own: NodeRecord| own.asks.is_some() && own.asks.map(|(master, _)| master) == own.master;
-        let in_time = self.unmanaged.switchover.asks_until.is_some_and(|until| self.clock.instant < until);
-        self.routing.roster().is_none_or(|roster| in_time && asks(roster.own()))
-    }
-
-    /// Lifetime of a switchover request: `cluster-manual-failover-timeout`, capped at [`CHANGE_TIMEOUT`]
-    /// because the master relies on that bound.
-    pub(super) fn change_timeout(&self) -> Duration {
-        Duration::from_millis(self.config.settings.number("cluster-manual-failover-timeout"))
-            .min(CHANGE_TIMEOUT)
     }
 
     /// Accepts switchover requests from replicas. A request is deferred during `MIGRATE`, during the final
     /// steps of a slot migration, and until the replica knows about the migrations that it will have to
     /// continue or clean up.
     pub(crate) fn heed_replicas(&mut self) {
-        let rests = |roster: &&Roster| !roster.is_finishing_move() && self.shard.migrations().is_idle();
+        let rests = |roster: &&Roster| !roster.is_finishing_move() && self.shard.migrations.is_idle();
         let Some(roster) = self.routing.roster().filter(rests) else { return };
         let is_informed = |id: NodeId| {
             let echo = self.unmanaged.neighbours.echoes.at(id);

@@ -35,6 +35,7 @@ mod single_server;
 mod snapshots;
 mod stopping;
 mod streams;
+mod structure;
 #[path = "../support/mod.rs"]
 mod support;
 mod tiering;

@@ -29,7 +29,7 @@ pub(super) fn config(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
             server.refusals.reset_counts();
             server.tally = Tally::default();
             server.keyspace.reset_lazyfreed();
-            server.reset_slot_costs();
+            server.counters.reset_slot_costs();
             server.log.file_mut().reset_stats();
             server.reply(key).ok();
             Ok(())
@@ -115,7 +115,7 @@ fn set_by_user(server: &mut Server, key: ClientKey, pairs: &[(&str, &str)]) -> C
             ));
         }
         let is_protected = PROTECTED.contains(&directive.name) && server.config.settings.text(name) != *text;
-        if is_protected && !server.enables("enable-protected-configs", key) {
+        if is_protected && !server.config.enables(&server.clients, "enable-protected-configs", key) {
             return Err(failed(name, "can't set protected config"));
         }
     }
@@ -172,7 +172,7 @@ pub(crate) fn set_directives<'a>(
         server.config.settings.set(directive, value);
     }
     server.apply_settings();
-    if named.contains(&"appendonly") && !server.settle_appendonly() {
+    if named.contains(&"appendonly") && !server.log.settle_appendonly(&mut server.config, &server.storage) {
         return Err(failed("appendonly", "Unable to turn on AOF. Check server logs."));
     }
     Ok(())
@@ -215,23 +215,29 @@ fn prepare(server: &mut Server, changes: &[(&'static Directive, Value)]) -> Comm
     let first = |is: fn(&str) -> bool| changes.iter().map(|(one, _)| one.name).find(|name| is(name));
     let refused = |name: &str, error: &dyn std::error::Error| failed(name, &error.to_string());
     let file = first(|name| PROTECTED.contains(&name));
-    let lock =
-        file.map(|name| server.lock_snapshot(&wanted).map_err(|error| refused(name, &error))).transpose()?;
+    let lock = file
+        .map(|name| {
+            server.process.lock_snapshot(&server.tunables, &wanted).map_err(|error| refused(name, &error))
+        })
+        .transpose()?;
     if let Some(name) = first(|name| name == "kv-tiering") {
         server.prepare_tiering(&wanted).map_err(|error| refused(name, &error))?;
     }
     if let Some(name) = first(|name| name == "io-threads") {
-        server.start_io_threads(&wanted).map_err(|error| refused(name, &error))?;
+        server.io_threads.start_threads(&wanted).map_err(|error| refused(name, &error))?;
     }
     if let Some(name) = first(|name| name.starts_with("oom-score-adj")) {
-        server.set_oom_score(&wanted).map_err(|error| refused(name, &error))?;
+        server
+            .process
+            .set_oom_score(server.replication.link(), &wanted)
+            .map_err(|error| refused(name, &error))?;
     }
     if let Some(name) = first(|name| name == "bind" || name == "port" || name.starts_with("tls-"))
         && let Err(error) = server.change_ports(&wanted)
     {
-        server.restore_oom_score();
+        server.process.restore_oom_score(&server.config, server.replication.link());
         return Err(refused(name, &error));
     }
-    lock.into_iter().for_each(|lock| server.keep_snapshot_lock(lock));
+    lock.into_iter().for_each(|lock| server.process.keep_snapshot_lock(lock));
     Ok(())
 }

@@ -71,8 +71,8 @@ pub(super) fn memory(server: &Server, text: &mut String) {
     line!(text, "rss_overhead_bytes:{}", difference(resident, active));
     line!(text, "mem_fragmentation_ratio:{:.2}", memory.fragmentation());
     line!(text, "mem_fragmentation_bytes:{}", difference(resident, used));
-    line!(text, "mem_not_counted_for_evict:{}", server.uncounted_memory());
-    let for_replicas = server.backlog_for_replicas();
+    line!(text, "mem_not_counted_for_evict:{}", server.footprint().uncounted());
+    let for_replicas = server.clients.backlog_for_replicas(&server.log);
     line!(text, "mem_replication_backlog:{}", backlog.memory() - for_replicas);
     line!(text, "mem_total_replication_buffers:{}", backlog.memory());
     line!(text, "mem_replicas_repl_buffer:0");
@@ -84,9 +84,9 @@ pub(super) fn memory(server: &Server, text: &mut String) {
     line!(text, "mem_aof_buffer:{}", server.log.file().buffered());
     line!(text, "mem_allocator:kv-heap");
     line!(text, "mem_overhead_db_hashtable_rehashing:0");
-    let compaction = server.storage.compaction();
+    let compaction = &server.storage.compaction;
     line!(text, "active_defrag_running:{}", u8::from(compaction.is_running()));
-    line!(text, "kv_memory_limit:{}", server.memory_limit().unwrap_or(0));
+    line!(text, "kv_memory_limit:{}", server.storage.memory_limit(&server.tunables).unwrap_or(0));
     line!(text, "kv_memory_exhausted:{}", u8::from(compaction.is_exhausted));
     line!(text, "kv_container_free:{}", compaction.container_free().map_or(-1, u64::cast_signed));
     for (kind, bytes) in memory.by_kind(server) {

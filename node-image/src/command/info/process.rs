@@ -35,7 +35,7 @@ fn first_line(path: &str) -> String {
 }
 
 fn describe(server: &Server, mode: &str, port: u16, text: &mut String) {
-    let uptime = server.millis_since(server.started.instant) / 1000;
+    let uptime = server.clock.millis_since(server.started.instant) / 1000;
     line!(text, "redis_version:{}", kv_core::REDIS_VERSION);
     line!(text, "server_name:kv-node");
     line!(text, "valkey_version:{VALKEY_VERSION}");
@@ -58,7 +58,7 @@ fn describe(server: &Server, mode: &str, port: u16, text: &mut String) {
     line!(text, "run_id:{}", server.run_id);
     line!(text, "tcp_port:{port}");
     line!(text, "server_time_usec:{}", server.clock.unix_ms.saturating_mul(1000));
-    if let Some(millis) = server.ends_in() {
+    if let Some(millis) = server.ending.ends_in(server.clock.instant) {
         line!(text, "shutdown_in_milliseconds:{millis}");
     }
     line!(text, "uptime_in_seconds:{uptime}");

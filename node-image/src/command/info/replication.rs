@@ -21,7 +21,7 @@ pub(super) fn replication(server: &Server, text: &mut String) {
             line!(
                 text,
                 "master_last_io_seconds_ago:{}",
-                if up { (server.millis_since(link.heard) / 1000) as i64 } else { -1 }
+                if up { (server.clock.millis_since(link.heard) / 1000) as i64 } else { -1 }
             );
             line!(text, "master_sync_in_progress:{}", u8::from(link.state() == LinkState::Syncing));
             if let Stage::Syncing(attach) = &link.stage {
@@ -31,21 +31,33 @@ pub(super) fn replication(server: &Server, text: &mut String) {
                 line!(text, "master_sync_read_bytes:{read}");
                 line!(text, "master_sync_left_bytes:{left}");
                 line!(text, "master_sync_perc:{:.2}", read as f64 * 100.0 / total.max(1) as f64);
-                line!(text, "master_sync_last_io_seconds_ago:{}", server.millis_since(link.heard) / 1000);
+                line!(
+                    text,
+                    "master_sync_last_io_seconds_ago:{}",
+                    server.clock.millis_since(link.heard) / 1000
+                );
             }
             line!(text, "slave_read_repl_offset:{}", server.log.offset());
             line!(text, "slave_repl_offset:{}", server.log.offset());
-            if let Some(age) = server.data_age_ms().filter(|age| *age < u64::MAX) {
+            if let Some(age) = server
+                .replication
+                .data_age_ms(&server.log, &server.routing, server.clock)
+                .filter(|age| *age < u64::MAX)
+            {
                 line!(text, "kv_data_age_ms:{age}");
             }
             if let Some(since) = link.down_since {
-                line!(text, "master_link_down_since_seconds:{}", server.millis_since(since) / 1000);
+                line!(text, "master_link_down_since_seconds:{}", server.clock.millis_since(since) / 1000);
             }
             // While a snapshot loads, the replication stream is buffered on the upstream.
             line!(text, "replicas_repl_buffer_size:0");
             line!(text, "replicas_repl_buffer_peak:0");
             line!(text, "kv_link_error:{}", server.stats.last_link_error.replace(['\r', '\n'], " "));
-            line!(text, "kv_follows_source:{}", u8::from(server.source().is_some()));
+            line!(
+                text,
+                "kv_follows_source:{}",
+                u8::from(server.replication.source(&server.routing).is_some())
+            );
             line!(text, "kv_stream_refused:{}", server.stats.stream_refused);
             line!(text, "kv_stream_left_out:{}", server.stats.stream_left_out);
             // A managed node may be migrating data from a server monitored by Sentinels. Priority 0 keeps
@@ -56,20 +68,21 @@ pub(super) fn replication(server: &Server, text: &mut String) {
             line!(text, "replica_announced:{}", u8::from(server.config.settings.bool("replica-announced")));
         }
     }
-    if let Some(record) = server.site_record() {
+    if let Some(record) = server.replication.site.record() {
         line!(text, "kv_site_role:{}", format!("{:?}", record.stage.role).to_lowercase());
         line!(text, "kv_site_epoch:{}", record.stage.epoch);
     }
     if server.keyspace.is_active() {
         line!(text, "kv_site_role:active");
         line!(text, "kv_site_conflicts:{}", kv_data::active::conflicts_total(&server.keyspace));
-        line!(text, "kv_site_merged_slots:{}", server.merged_slots());
+        line!(text, "kv_site_merged_slots:{}", server.replication.active.merged_slots());
         line!(text, "kv_site_deletion_records_bytes:{}", kv_data::active::resets_memory(&server.keyspace));
         line!(text, "kv_site_tombstones_bytes:{}", kv_data::active::tombstones_memory(&server.keyspace));
     }
     let replicas: Vec<_> = server.clients.feeds().collect();
     line!(text, "connected_slaves:{}", replicas.len());
-    if let Some((good, _)) = server.good_replicas() {
+    if let Some((good, _)) = server.replication.good_replicas(&server.clients, &server.tunables, server.clock)
+    {
         line!(text, "min_slaves_good_slaves:{good}");
     }
     for (index, (client, feed)) in replicas.into_iter().enumerate() {
@@ -80,7 +93,7 @@ pub(super) fn replication(server: &Server, text: &mut String) {
             feed.port,
             feed.state_name(),
             feed.acked,
-            server.millis_since(feed.acked_at) / 1000
+            server.clock.millis_since(feed.acked_at) / 1000
         );
     }
     let waiting = server.clients.feeds().filter(|(_, feed)| feed.is_waiting()).count();
@@ -98,15 +111,15 @@ pub(super) fn replication(server: &Server, text: &mut String) {
     for (cause, bytes) in server.log.bytes_by_cause() {
         line!(text, "kv_stream_bytes_{cause}:{bytes}");
     }
-    let durability = server.durability_report();
+    let durability = server.gate.durability.report(&server.routing);
     let acknowledge = server.routing.config().map(|config| config.acknowledge).unwrap_or_default();
     line!(text, "kv_acknowledge:{acknowledge}");
     line!(text, "kv_durable_offset:{}", durability.map_or(history.offset(), |known| known.durable));
     line!(text, "kv_degraded:{}", u8::from(durability.is_some_and(|known| known.degraded)));
     line!(text, "kv_isolated:{}", u8::from(server.shard.isolated()));
-    line!(text, "kv_held_clients:{}", server.gate.durability().held_clients());
-    line!(text, "kv_degradations:{}", server.gate.durability().degradations);
-    line!(text, "kv_uncertain_replies:{}", server.gate.durability().uncertain);
+    line!(text, "kv_held_clients:{}", server.gate.durability.held_clients());
+    line!(text, "kv_degradations:{}", server.gate.durability.degradations);
+    line!(text, "kv_uncertain_replies:{}", server.gate.durability.uncertain);
     line!(text, "repl_backlog_active:{}", u8::from(history.is_recorded()));
     line!(text, "repl_backlog_size:{}", server.tunables.backlog);
     let first = if history.is_recorded() { history.backlog.start() + 1 } else { 0 };

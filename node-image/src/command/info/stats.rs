@@ -39,12 +39,12 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "expired_keys_with_volatile_items_stale_perc:0.00");
     line!(text, "expired_time_cap_reached_count:{}", stats.expiry_cut_short);
     line!(text, "expire_cycle_cpu_milliseconds:{}", stats.expiry_time.as_millis());
-    line!(text, "slave_expires_tracked_keys:{}", server.local_expiring_keys());
-    line!(text, "migrate_cached_sockets:{}", server.migration_targets());
+    line!(text, "slave_expires_tracked_keys:{}", server.storage.local_keys.count());
+    line!(text, "migrate_cached_sockets:{}", server.shard.migrations.target_count());
     line!(text, "evicted_keys:{}", stats.evicted);
     line!(text, "evicted_clients:{}", stats.evicted_clients);
     line!(text, "evicted_scripts:{}", server.stats.evicted_scripts);
-    let exceeded = server.over_maxmemory_for();
+    let exceeded = server.storage.eviction.over_maxmemory_for(server.clock.instant);
     line!(text, "total_eviction_exceeded_time:{}", (stats.over_maxmemory + exceeded).as_millis());
     line!(text, "current_eviction_exceeded_time:{}", exceeded.as_millis());
     line!(text, "keyspace_hits:{}", stats.lookups.hits);
@@ -56,7 +56,7 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "tracking_total_keys:{keys}");
     line!(text, "tracking_total_items:{items}");
     line!(text, "tracking_total_prefixes:{prefixes}");
-    let compaction = server.storage.compaction();
+    let compaction = &server.storage.compaction;
     line!(text, "active_defrag_hits:{}", compaction.moved);
     line!(text, "total_active_defrag_time:{}", compaction.time.as_millis());
     // These are always 0: the node does not fork, keeps no further defragmentation counters, uses I/O threads

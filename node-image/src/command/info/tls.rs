@@ -22,6 +22,6 @@ pub(super) fn tls(server: &Server, text: &mut String) {
         );
     }
     if context.certificate.is_some() {
-        line!(text, "kv_plaintext_connections:{}", server.plaintext_clients().count());
+        line!(text, "kv_plaintext_connections:{}", server.clients.plaintext().count());
     }
 }

@@ -3,8 +3,9 @@
 use std::fmt::Write as _;
 
 use crate::command::{Args, CommandError, CommandResult, help};
+use crate::resp::Reply;
 
-use crate::server::{ClientKey, Samples, Server};
+use crate::server::{ClientKey, Samples, Server, Tally};
 
 pub(super) fn latency(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     match args.at(1).to_ascii_lowercase().as_slice() {
@@ -37,7 +38,7 @@ pub(super) fn latency(server: &mut Server, key: ClientKey, args: Args<'_>) -> Co
                 [seconds, millis].into_iter().for_each(|number| reply.unsigned(number));
             }
         }
-        b"histogram" => histogram(server, key, args),
+        b"histogram" => histogram(&mut server.clients.reply(&server.tunables, key), &server.tally, args),
         b"graph" => {
             let found = samples(server, args).filter(|(_, history)| !history.kept.is_empty());
             let (event, history) = found.ok_or_else(|| {
@@ -67,15 +68,14 @@ fn samples<'s>(server: &'s Server, args: Args<'_>) -> Option<(&'static str, &'s 
 }
 
 /// `LATENCY HISTOGRAM [command ...]`. The name of a command includes all its subcommands.
-fn histogram(server: &mut Server, key: ClientKey, args: Args<'_>) {
+fn histogram(reply: &mut Reply<'_>, tally: &Tally, args: Args<'_>) {
     let wanted = |name: &str| {
         let command = name.split('|').next().unwrap_or_default();
         args.len() == 2 || (2..args.len()).any(|index| args.is(index, name) || args.is(index, command))
     };
-    let commands = server.tally.commands().filter(|(name, _)| wanted(name));
+    let commands = tally.commands().filter(|(name, _)| wanted(name));
     let commands = commands.map(|(name, calls)| (name, calls.ran, calls.histogram()));
     let commands: Vec<_> = commands.filter(|(_, _, steps)| !steps.is_empty()).collect();
-    let mut reply = server.reply(key);
     reply.map(commands.len());
     for (name, ran, steps) in commands {
         reply.field(name).map(2);

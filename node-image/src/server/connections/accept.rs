@@ -6,26 +6,29 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
+use std::time::Instant;
 
 use kv_core::directive::Settings;
 use kv_tls::Mode;
 use mio::net::{TcpListener, TcpStream};
-use mio::{Interest, Registry, Token};
+use mio::{Interest, Poll, Registry, Token};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, SockRef, Type};
 
 use self::socket::UnixSocket;
+use super::Connections;
 use super::entrance::{Entrance, Newcomer};
-use super::io_threads::Lent;
+use super::io_threads::{IoThreads, Lent};
 use super::socket::Stream;
-use crate::config::Config;
-use crate::server::{Client, ClientKey, Event, Server, User};
+use crate::acl::Users;
+use crate::config::{Config, Tunables};
+use crate::server::{Client, ClientKey, Clients, Event, Server, User};
 use crate::sockets::{self, GREETED};
 use crate::tls::{Guest, Socket, TlsError};
 use crate::{verbose, warning};
 
 /// The poll token shared by all listeners. Client tokens are lower.
-const LISTENER: Token = Token(usize::MAX - 2);
+pub(super) const LISTENER: Token = Token(usize::MAX - 2);
 
 /// Connections reserved above `maxclients` on a managed node, for the operator and replicas. Without them, a
 /// connection flood could make the node look dead.
@@ -259,12 +262,80 @@ fn listen_on(address: SocketAddr, backlog: i32) -> io::Result<std::net::TcpListe
     Ok(socket.into())
 }
 
-impl Server {
-    /// Whether a token belongs to a listener.
-    pub(super) fn is_listener(token: Token) -> bool {
-        token == LISTENER
+impl Clients {
+    /// Registers a connection for events, and turns it into a client.
+    pub(in crate::server) fn register(
+        &mut self,
+        poll: &Poll,
+        tunables: &Tunables,
+        mut stream: Socket,
+        peer: SocketAddr,
+        user: User,
+        now: Instant,
+    ) -> Option<ClientKey> {
+        sockets::tune(&SockRef::from(&stream.tcp), tunables.keepalive);
+        let token = Token(self.vacant_key().0);
+        if let Err(error) = poll.registry().register(&mut stream.tcp, token, Interest::READABLE) {
+            verbose!("Error registering the connection of {peer}: {error}");
+            return None;
+        }
+        let local = stream.tcp.local_addr().unwrap_or(peer);
+        let id = self.next_id();
+        let socket = Stream::Own(stream);
+        let key = self.insert(Client::new(id, socket, peer, local, user, now));
+        self.wake(key);
+        Some(key)
     }
+}
 
+impl Connections {
+    /// Opens newly configured ports, and then closes ports that are no longer configured.
+    fn open_other_ports(
+        &mut self,
+        config: &Config,
+        poll: &Poll,
+        settings: &Settings,
+    ) -> Result<(), ListenError> {
+        let (present, wanted) = (ports(&config.settings), ports(settings));
+        let mut opened = Vec::new();
+        for port in wanted.iter().filter(|port| !present.contains(port)) {
+            opened.extend(listen(settings, *port, poll.registry())?);
+        }
+        self.listeners.retain(|listener| listener.port().is_none_or(|port| wanted.contains(&port)));
+        self.listeners.extend(opened);
+        Ok(())
+    }
+}
+
+impl IoThreads {
+    /// Turns a connection into a client that an I/O thread serves.
+    fn add_lent(
+        &mut self,
+        clients: &mut Clients,
+        tunables: &Tunables,
+        stream: Socket,
+        lent: Lent,
+        peer: SocketAddr,
+        user: User,
+        now: Instant,
+    ) -> ClientKey {
+        sockets::tune(&SockRef::from(&stream.tcp), tunables.keepalive);
+        let local = stream.tcp.local_addr().unwrap_or(peer);
+        let id = clients.next_id();
+        self.lend(&lent, clients.vacant_key(), id, stream);
+        let socket = Stream::Lent(lent);
+        let key = clients.insert(Client::new(id, socket, peer, local, user, now));
+        clients.queue_write(key); // allows the I/O thread to start reading
+        key
+    }
+}
+
+/// Protected mode: without a password, only loopback clients may connect, regardless of `bind`.
+fn protected_from(config: &Config, users: &Users, peer: SocketAddr) -> bool {
+    config.settings.bool("protected-mode") && users.are_open() && !peer.ip().to_canonical().is_loopback()
+}
+
+impl Server {
     /// Accepts pending connections in batches, so that existing clients are not starved.
     pub(in crate::server) fn accept(&mut self) {
         let mut taken = 0;
@@ -311,7 +382,7 @@ impl Server {
     pub(crate) fn change_ports(&mut self, settings: &Settings) -> Result<(), ChangeError> {
         let tls = self.tls.changed(settings, self.clock.unix_seconds())?;
         if settings.words("bind") == self.config.settings.words("bind") {
-            self.open_other_ports(settings)?;
+            self.connections.open_other_ports(&self.config, &self.poll, settings)?;
         } else {
             self.bind_anew(settings).map_err(ChangeError::Bind)?;
         }
@@ -320,20 +391,6 @@ impl Server {
             let before = std::mem::replace(&mut self.tls, tls).mode();
             self.follow_tls(before);
         }
-        Ok(())
-    }
-
-    /// Opens newly configured ports, and then closes ports that are no longer configured.
-    fn open_other_ports(&mut self, settings: &Settings) -> Result<(), ListenError> {
-        let (present, wanted) = (ports(&self.config.settings), ports(settings));
-        let mut opened = Vec::new();
-        for port in wanted.iter().filter(|port| !present.contains(port)) {
-            opened.extend(listen(settings, *port, self.poll.registry())?);
-        }
-        self.connections
-            .listeners
-            .retain(|listener| listener.port().is_none_or(|port| wanted.contains(&port)));
-        self.connections.listeners.extend(opened);
         Ok(())
     }
 
@@ -401,7 +458,7 @@ impl Server {
         } else if full || (reserved && !self.routing.is_managed()) {
             Some("-ERR max number of clients reached\r\n")
         } else {
-            self.protected_from(peer).then_some(PROTECTED)
+            protected_from(&self.config, &self.users, peer).then_some(PROTECTED)
         };
         if let Some(refusal) = refusal {
             self.stats.rejected_connections += 1;
@@ -410,8 +467,16 @@ impl Server {
         }
         let user = if self.users.are_open() { User::Default } else { User::Nobody };
         let key = match self.io_threads.choose(stream.tcp.as_raw_fd()) {
-            None => self.add_client(stream, peer, user),
-            Some(lent) => Some(self.add_lent(stream, lent, peer, user)),
+            None => self.clients.register(&self.poll, &self.tunables, stream, peer, user, self.clock.instant),
+            Some(lent) => Some(self.io_threads.add_lent(
+                &mut self.clients,
+                &self.tunables,
+                stream,
+                lent,
+                peer,
+                user,
+                self.clock.instant,
+            )),
         };
         let Some(key) = key else { return };
         if let Some(client) = self.clients.get_mut(key) {
@@ -425,50 +490,6 @@ impl Server {
         if let Some(name) = users.iter().find(exists).or(users.first()) {
             self.log_in_by_certificate(key, name.as_bytes());
         }
-    }
-
-    /// Registers a connection for events, and turns it into a client.
-    pub(in crate::server) fn add_client(
-        &mut self,
-        mut stream: Socket,
-        peer: SocketAddr,
-        user: User,
-    ) -> Option<ClientKey> {
-        self.tune(&stream.tcp);
-        let token = Token(self.clients.vacant_key().0);
-        if let Err(error) = self.poll.registry().register(&mut stream.tcp, token, Interest::READABLE) {
-            verbose!("Error registering the connection of {peer}: {error}");
-            return None;
-        }
-        let local = stream.tcp.local_addr().unwrap_or(peer);
-        let id = self.clients.next_id();
-        let socket = Stream::Own(stream);
-        let key = self.clients.insert(Client::new(id, socket, peer, local, user, self.clock.instant));
-        self.clients.wake(key);
-        Some(key)
-    }
-
-    /// Turns a connection into a client that an I/O thread serves.
-    fn add_lent(&mut self, stream: Socket, lent: Lent, peer: SocketAddr, user: User) -> ClientKey {
-        self.tune(&stream.tcp);
-        let local = stream.tcp.local_addr().unwrap_or(peer);
-        let id = self.clients.next_id();
-        self.io_threads.lend(&lent, self.clients.vacant_key(), id, stream);
-        let socket = Stream::Lent(lent);
-        let key = self.clients.insert(Client::new(id, socket, peer, local, user, self.clock.instant));
-        self.clients.queue_write(key); // allows the I/O thread to start reading
-        key
-    }
-
-    fn tune(&self, stream: &TcpStream) {
-        sockets::tune(&SockRef::from(stream), self.tunables.keepalive);
-    }
-
-    /// Protected mode: without a password, only loopback clients may connect, regardless of `bind`.
-    fn protected_from(&self, peer: SocketAddr) -> bool {
-        self.config.settings.bool("protected-mode")
-            && self.users.are_open()
-            && !peer.ip().to_canonical().is_loopback()
     }
 }
 

@@ -7,7 +7,9 @@ use slab::Slab;
 use super::client::{Client, ClientKey, IDLE_BUFFER, Kind};
 use super::memory::{Peaks, Totals};
 use super::spares::Spares;
+use crate::config::Tunables;
 use crate::replication::{Feed, FeedState};
+use crate::resp::Reply;
 
 /// All connected clients, with the read and write queues.
 #[derive(Debug, Default)]
@@ -24,6 +26,8 @@ pub struct Clients {
     pub peaks: Peaks,
     totals: Totals,
     spares: Spares,
+    /// Receives the replies to clients that are muted or gone.
+    discarded: Vec<u8>,
     next_id: u64,
     /// Where the next sweep begins.
     swept: usize,
@@ -34,6 +38,20 @@ impl Clients {
     #[must_use]
     pub fn side(&self, key: ClientKey) -> crate::server::Side {
         self.get(key).map(|client| client.side).unwrap_or_default()
+    }
+
+    /// A writer for the client's output. If the client has gone or wants no reply, the output is dropped.
+    #[inline]
+    pub(crate) fn reply(&mut self, tunables: &Tunables, key: ClientKey) -> Reply<'_> {
+        self.queue_write(key);
+        match self.slab.get_mut(key.0) {
+            Some(client) if !client.replies.are_muted() => client.reply(tunables),
+            muted => {
+                self.discarded.clear();
+                Reply::new(&mut self.discarded, muted.map(|client| client.protocol).unwrap_or_default())
+                    .limited(0)
+            }
+        }
     }
 
     /// Number of clients.
@@ -96,6 +114,7 @@ impl Clients {
     /// Frees the large output buffers that no client has needed since the last call.
     pub(in crate::server) fn trim_spares(&mut self) {
         self.spares.trim();
+        self.discarded = Vec::new();
     }
 
     /// The memory of all clients, as last counted.

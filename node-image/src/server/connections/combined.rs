@@ -11,6 +11,7 @@ use kv_data::command::row::Handling;
 
 use crate::command::table::details;
 use crate::command::{Args, CommandSpec, Flags};
+use crate::keyspace::Keyspace;
 use crate::server::{Client, Server};
 
 /// Maximum number of combinations tracked.
@@ -22,7 +23,7 @@ const REPLACED: Duration = Duration::from_secs(600);
 
 /// The combinations that clients have used.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Combined {
+pub(crate) struct Combined {
     uses: RefCell<Vec<Use>>,
     /// The time of the last cross-slot use that is not recorded in `uses`.
     unlisted: Cell<Option<Instant>>,
@@ -172,6 +173,16 @@ impl Combined {
         list.sort();
         list
     }
+
+    /// Drops the combinations that the current key groups cover.
+    pub(in crate::server) fn review_across_slots(&self, keyspace: &Keyspace) {
+        self.forget_grouped(keyspace.groups());
+    }
+
+    /// `KV COMBINED`: the key prefixes that clients have recently used together.
+    pub(crate) fn combinations(&self, now: Instant) -> Vec<Combination> {
+        self.list(now)
+    }
 }
 
 impl Server {
@@ -188,7 +199,7 @@ impl Server {
         client: &Client,
         commands: impl Iterator<Item = (&'a CommandSpec, Args<'a>)> + Clone,
     ) {
-        if self.is_one_server_for(client)
+        if self.routing.is_one_server_for(&self.shard.moves, client)
             && Way::of_transaction(commands.clone().map(|(spec, _)| spec.name)) == Way::Atomic
         {
             self.note_combination(keys_of(client, commands), Way::Atomic, false);
@@ -226,16 +237,6 @@ impl Server {
         if !self.note_keys(keys_of(client, commands), way) && self.replication.link().is_none() {
             self.connections.combined.note_unlisted(Some(self.clock.instant));
         }
-    }
-
-    /// Drops the combinations that the current key groups cover.
-    pub(in crate::server) fn review_across_slots(&mut self) {
-        self.connections.combined.forget_grouped(self.keyspace.groups());
-    }
-
-    /// `KV COMBINED`: the key prefixes that clients have recently used together.
-    pub(crate) fn combinations(&self) -> Vec<Combination> {
-        self.connections.combined.list(self.clock.instant)
     }
 }
 

@@ -1,19 +1,22 @@
 //! Hands connections that sent `KV HEARTBEAT` over to dedicated threads.
 
+use super::Connections;
 use super::socket::Stream;
-use crate::server::{ClientKey, Server};
+use crate::server::{ClientKey, Clients, Server};
 use crate::warning;
 
-impl Server {
+impl Connections {
     /// `KV HEARTBEAT`: the connection moves off the data thread at the end of the tick, and is answered from
     /// its new thread.
-    pub(crate) fn begin_heartbeats(&mut self, key: ClientKey) {
-        if let Some(client) = self.clients.get(key) {
-            self.connections.heartbeats.insert(client.id, key);
-            self.clients.queue_write(key);
+    pub(crate) fn begin_heartbeats(&mut self, clients: &mut Clients, key: ClientKey) {
+        if let Some(client) = clients.get(key) {
+            self.heartbeats.insert(client.id, key);
+            clients.queue_write(key);
         }
     }
+}
 
+impl Server {
     /// Hands over the heartbeat connections that the data thread owns. Sockets lent to I/O threads must be
     /// returned first.
     #[cold]

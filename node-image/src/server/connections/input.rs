@@ -8,14 +8,17 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use super::Connections;
 use super::lookahead::{self, Parsing, first_key};
 use super::read::{GATHERED, LINE, READ_CHUNK, ReadResult, read_once};
 use crate::command::{Args, CommandSpec, Flags};
+use crate::config::Tunables;
 use crate::heartbeat::Running;
 use crate::names;
 use crate::resp::{ParseError, Parsed, Reply};
+use crate::server::counters::Counters;
 use crate::server::execution::busy::Behind;
-use crate::server::{Client, ClientKey, Excess, Server, User};
+use crate::server::{Client, ClientKey, Clients, Clock, Excess, Server, User};
 
 /// Maximum bytes per read from the upstream or a slot migration source.
 const NODE_CHUNK: usize = 2 * READ_CHUNK;
@@ -159,10 +162,83 @@ impl Client {
     }
 }
 
+impl Clients {
+    /// Whether the client's next request may run now.
+    fn can_continue(&self, key: ClientKey) -> bool {
+        self.get(key).is_some_and(|client| {
+            !client.doomed && !client.closing && client.blocked.is_none() && !client.is_full()
+        })
+    }
+
+    /// Stops before the request at `used`. It is parsed again when it may run.
+    fn stop_at(&mut self, key: ClientKey, used: usize) -> usize {
+        if let Some(client) = self.get_mut(key) {
+            client.parser.restart();
+            client.stopped = true;
+        }
+        used
+    }
+
+    fn protocol_error(&mut self, key: ClientKey, text: &str) {
+        if let Some(client) = self.get_mut(key) {
+            client.parser.restart(); // discard the partially parsed invalid request
+            crate::verbose!("{text} from {}", client.peer);
+            if client.is_applied() {
+                client.doomed = true;
+            } else {
+                Reply::new(&mut client.output, client.protocol).error(text);
+                client.closing = true;
+            }
+        }
+        self.queue_write(key);
+    }
+}
+
+impl Connections {
+    /// Undoes [`Server::interrupt_requests`].
+    pub(in crate::server) fn resume_requests(&mut self) {
+        self.batch.recent = Recent::default();
+    }
+
+    /// Takes the shared buffer, which the caller must put back. Allocates a new one if it is already in use,
+    /// which happens when a request triggers a read from the upstream.
+    fn take_read_buffer(&mut self) -> Vec<u8> {
+        let mut buffer = std::mem::take(&mut self.read_buffer);
+        buffer.resize(READ_BUFFER, 0);
+        buffer
+    }
+}
+
+impl Counters {
+    #[cold]
+    fn log_large_request(
+        &mut self,
+        clients: &Clients,
+        tunables: &Tunables,
+        key: ClientKey,
+        spec: Option<&CommandSpec>,
+        args: &[&[u8]],
+        bytes: usize,
+        clock: Clock,
+    ) {
+        if let Some(spec) = spec.filter(|_| clients.get(key).is_some_and(|client| !client.is_applied())) {
+            self.log_command(
+                clients,
+                tunables,
+                Excess::Request,
+                key,
+                (spec, Args::new(args)),
+                bytes as u64,
+                clock,
+            );
+        }
+    }
+}
+
 impl Server {
     /// Reads from all clients that may have sent something, and runs their requests.
     pub(in crate::server) fn read_clients(&mut self) {
-        let mut buffer = self.take_read_buffer();
+        let mut buffer = self.connections.take_read_buffer();
         let mut group = std::mem::take(&mut self.connections.gathered);
         let mut end = 0;
         let began = self.is_walking().then(Instant::now);
@@ -235,7 +311,7 @@ impl Server {
     /// Whether to read from this client into the shared buffer. Clients with a long incomplete request are served here
     /// instead.
     fn is_to_be_read(&mut self, key: ClientKey) -> bool {
-        let throttles = self.throttles_streams();
+        let throttles = self.storage.throttles_streams();
         let Some(client) = self.clients.get_mut(key) else { return false };
         if !std::mem::take(&mut client.woken) || client.doomed || client.closing {
             return false; // if not woken, the key was reused after a disconnect
@@ -314,11 +390,6 @@ impl Server {
         }
     }
 
-    /// Undoes [`Server::interrupt_requests`].
-    pub(in crate::server) fn resume_requests(&mut self) {
-        self.connections.batch.recent = Recent::default();
-    }
-
     /// Schedules another read for the next tick if more data may be available. For a lent socket, the read
     /// order is sent at the end of this tick.
     pub(super) fn read_on(&mut self, key: ClientKey) {
@@ -326,7 +397,7 @@ impl Server {
             // A blocked client that has disconnected cannot receive its result, so its remaining requests are
             // dropped.
             Some(client) if client.blocked.is_some() && client.hung_up => {
-                let goes_on = self.end_fetch_wait(key);
+                let goes_on = self.clients.end_fetch_wait(key);
                 if !goes_on {
                     return self.end_input(key);
                 }
@@ -336,14 +407,6 @@ impl Server {
             _ => {}
         }
         self.settle_memory(key);
-    }
-
-    /// Takes the shared buffer, which the caller must put back. Allocates a new one if it is already in use,
-    /// which happens when a request triggers a read from the upstream.
-    fn take_read_buffer(&mut self) -> Vec<u8> {
-        let mut buffer = std::mem::take(&mut self.connections.read_buffer);
-        buffer.resize(READ_BUFFER, 0);
-        buffer
     }
 
     /// Reads once from the socket into the client's own input buffer. Returns whether anything was read.
@@ -361,7 +424,7 @@ impl Server {
             }
             count
         } else {
-            let mut buffer = self.take_read_buffer();
+            let mut buffer = self.connections.take_read_buffer();
             let count = self.read_some(key, buffer.get_mut(..READ_CHUNK).unwrap_or_default());
             if let Some(client) = self.clients.get_mut(key) {
                 client.input.extend_from_slice(buffer.get(..count.unwrap_or(0)).unwrap_or_default());
@@ -379,7 +442,7 @@ impl Server {
     pub(super) fn bound_input(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get(key) else { return };
         let most = client
-            .copy_limits(self.is_active_site())
+            .copy_limits(self.replication.active.is_enabled())
             .map_or_else(|| client.most_input(&self.tunables), |(most, _)| most);
         if client.input.len() + client.request.memory() > most {
             crate::warning!("Closing client that reached max query buffer length: {}", client.peer);
@@ -434,7 +497,7 @@ impl Server {
 
     /// Called when a client has closed its connection. Its earlier requests still run.
     pub(super) fn end_input(&mut self, key: ClientKey) {
-        self.end_fetch_wait(key);
+        self.clients.end_fetch_wait(key);
         if self.clients.get(key).is_some_and(|client| client.blocked.is_none()) {
             self.execute_input(key);
         }
@@ -474,14 +537,14 @@ impl Server {
             if let Some(client) = self.clients.get(key) {
                 lookahead::warm(&mut self.keyspace, client.db, input, requests);
             }
-            if self.is_tiered() {
+            if self.storage.is_tiered() {
                 let ready = self.fetch_values(key, requests.iter().map(|parsing| parsing.words(input)));
                 stop = if ready < count { Stop::Cold } else { stop };
                 requests = requests.get_mut(..ready).unwrap_or_default();
             }
             for Parsing { request, spec } in requests {
-                if !self.goes_on(key) {
-                    break 'all self.stop_at(key, used);
+                if !self.clients.can_continue(key) {
+                    break 'all self.clients.stop_at(key, used);
                 }
                 let mut args = recycle(std::mem::take(&mut spare));
                 for range in &request.args {
@@ -503,25 +566,33 @@ impl Server {
                     self.shared.heartbeats.activity.set_running(outer);
                 }
                 if bytes.len() > self.tunables.large_requests.above && done {
-                    self.log_large_request(key, *spec, &args, bytes.len());
+                    self.counters.log_large_request(
+                        &self.clients,
+                        &self.tunables,
+                        key,
+                        *spec,
+                        &args,
+                        bytes.len(),
+                        self.clock,
+                    );
                 }
                 words += args.len().max(1);
                 spare = recycle(args);
                 if !done {
-                    break 'all self.stop_at(key, used); // paused: the request is retried later
+                    break 'all self.clients.stop_at(key, used); // paused: the request is retried later
                 }
                 used = request.end;
             }
             match stop {
                 Stop::Full => {}
                 Stop::Incomplete => break used,
-                Stop::Cold if self.goes_on(key) => {
+                Stop::Cold if self.clients.can_continue(key) => {
                     self.clients.get_mut(key).into_iter().for_each(|client| client.parser.restart())
                 }
-                Stop::Cold => break self.stop_at(key, used),
-                Stop::Error(_) if !self.goes_on(key) => break self.stop_at(key, used),
+                Stop::Cold => break self.clients.stop_at(key, used),
+                Stop::Error(_) if !self.clients.can_continue(key) => break self.clients.stop_at(key, used),
                 Stop::Error(error) => {
-                    self.protocol_error(key, &error.to_string());
+                    self.clients.protocol_error(key, &error.to_string());
                     break input.len();
                 }
             }
@@ -548,36 +619,6 @@ impl Server {
         self.shared.heartbeats.activity.set_running(Some(running))
     }
 
-    #[cold]
-    fn log_large_request(
-        &mut self,
-        key: ClientKey,
-        spec: Option<&CommandSpec>,
-        args: &[&[u8]],
-        bytes: usize,
-    ) {
-        if let Some(spec) = spec.filter(|_| self.clients.get(key).is_some_and(|client| !client.is_applied()))
-        {
-            self.log_command(Excess::Request, key, (spec, Args::new(args)), bytes as u64);
-        }
-    }
-
-    /// Whether the client's next request may run now.
-    fn goes_on(&self, key: ClientKey) -> bool {
-        self.clients.get(key).is_some_and(|client| {
-            !client.doomed && !client.closing && client.blocked.is_none() && !client.is_full()
-        })
-    }
-
-    /// Stops before the request at `used`. It is parsed again when it may run.
-    fn stop_at(&mut self, key: ClientKey, used: usize) -> usize {
-        if let Some(client) = self.clients.get_mut(key) {
-            client.parser.restart();
-            client.stopped = true;
-        }
-        used
-    }
-
     /// Parses complete requests from `start` on. Returns their number, and why parsing stopped.
     fn parse_batch(
         &mut self,
@@ -586,7 +627,7 @@ impl Server {
         mut start: usize,
         batch: &mut Batch,
     ) -> (usize, Stop) {
-        let is_active_site = self.is_active_site();
+        let is_active_site = self.replication.active.is_enabled();
         let Some(client) = self.clients.get_mut(key) else { return (0, Stop::Incomplete) };
         let limits = client
             .copy_limits(is_active_site)
@@ -624,20 +665,6 @@ impl Server {
             });
         }
         (most, Stop::Full)
-    }
-
-    fn protocol_error(&mut self, key: ClientKey, text: &str) {
-        if let Some(client) = self.clients.get_mut(key) {
-            client.parser.restart(); // discard the partially parsed invalid request
-            crate::verbose!("{text} from {}", client.peer);
-            if client.is_applied() {
-                client.doomed = true;
-            } else {
-                Reply::new(&mut client.output, client.protocol).error(text);
-                client.closing = true;
-            }
-        }
-        self.clients.queue_write(key);
     }
 }
 

@@ -1,14 +1,15 @@
 //! Handles socket readiness events and writes output.
 
 use std::io::{self, Write};
+use std::time::Instant;
 
 use mio::event::Event as Readiness;
-use mio::{Interest, Token};
+use mio::{Interest, Poll, Token};
 
 use super::io_threads::{WAKER, WRITE_BUDGET};
 use super::read::hung_up;
 use super::socket::Stream;
-use crate::server::{ClientKey, Kind, Server};
+use crate::server::{ClientKey, Clients, Kind, Server, Stats};
 
 /// Maximum bytes written per tick to a replica or slot migration target, so that bulk transfers do not starve
 /// other clients.
@@ -23,13 +24,62 @@ pub(in crate::server) struct Sent {
     pub(in crate::server) blocked: bool,
 }
 
+impl Clients {
+    /// Writes to a client's socket as much as it accepts, up to a limit.
+    fn send(&mut self, stats: &mut Stats, key: ClientKey, now: Instant) -> Sent {
+        let mut sent = Sent::default();
+        let Some(client) = self.get_mut(key) else { return sent };
+        let is_fed = matches!(client.kind, Kind::Replica(_) | Kind::Export);
+        let mut budget = if is_fed { REPLICA_BUDGET } else { WRITE_BUDGET };
+        while !sent.broken && client.sendable() > 0 && budget > 0 {
+            let rest = client.output.get(client.written..).unwrap_or_default();
+            let rest = rest.get(..budget.min(client.sendable())).unwrap_or(rest);
+            match client.stream.write(rest) {
+                Ok(0) => sent.broken = true,
+                Ok(count) => {
+                    client.wrote(count);
+                    budget = budget.saturating_sub(count);
+                    client.active = now;
+                    if let Kind::Replica(feed) = &mut client.kind
+                        && !feed.online()
+                    {
+                        feed.acked_at = now; // the snapshot transfer is making progress
+                    }
+                    stats.output_bytes += count as u64;
+                    stats.writes += 1;
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    sent.blocked = true;
+                    break;
+                }
+                Err(_) => sent.broken = true,
+            }
+        }
+        sent
+    }
+
+    /// Registers or clears interest in writable events. I/O threads manage this for their own sockets.
+    pub(in crate::server) fn watch_write(&mut self, poll: &Poll, key: ClientKey, wanted: bool) {
+        let Some(client) = self.get_mut(key) else { return };
+        if client.wants_write == wanted {
+            return;
+        }
+        let Stream::Own(stream) = &mut client.stream else { return };
+        let interest = if wanted { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+        if poll.registry().reregister(&mut stream.tcp, Token(key.0), interest).is_ok() {
+            client.wants_write = wanted;
+        }
+    }
+}
+
 impl Server {
     pub(in crate::server) fn on_ready(&mut self, event: &Readiness) {
         let token = event.token();
         if token == WAKER {
             return;
         }
-        if Self::is_listener(token) {
+        if token == super::accept::LISTENER {
             return self.accept();
         }
         let key = ClientKey(token.0);
@@ -73,7 +123,7 @@ impl Server {
         }
         let sent = match (client.doomed, &client.stream) {
             (true, _) => Sent { broken: true, blocked: false },
-            (false, Stream::Own(_)) => self.send(key),
+            (false, Stream::Own(_)) => self.clients.send(&mut self.stats, key, self.clock.instant),
             (false, Stream::Lent(_)) => self.hand_over(key),
         };
         let Some(client) = self.clients.get_mut(key) else { return };
@@ -92,44 +142,10 @@ impl Server {
         }
         self.clients.reclaim_output(key);
         self.clients.account(key);
-        self.watch_write(key, sent.blocked);
+        self.clients.watch_write(&self.poll, key, sent.blocked);
         if resumed || replica {
             self.clients.wake(key);
         }
-    }
-
-    /// Writes to a client's socket as much as it accepts, up to a limit.
-    fn send(&mut self, key: ClientKey) -> Sent {
-        let mut sent = Sent::default();
-        let Some(client) = self.clients.get_mut(key) else { return sent };
-        let is_fed = matches!(client.kind, Kind::Replica(_) | Kind::Export);
-        let mut budget = if is_fed { REPLICA_BUDGET } else { WRITE_BUDGET };
-        while !sent.broken && client.sendable() > 0 && budget > 0 {
-            let rest = client.output.get(client.written..).unwrap_or_default();
-            let rest = rest.get(..budget.min(client.sendable())).unwrap_or(rest);
-            match client.stream.write(rest) {
-                Ok(0) => sent.broken = true,
-                Ok(count) => {
-                    client.wrote(count);
-                    budget = budget.saturating_sub(count);
-                    client.active = self.clock.instant;
-                    if let Kind::Replica(feed) = &mut client.kind
-                        && !feed.online()
-                    {
-                        feed.acked_at = self.clock.instant; // the snapshot transfer is making progress
-                    }
-                    self.stats.output_bytes += count as u64;
-                    self.stats.writes += 1;
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    sent.blocked = true;
-                    break;
-                }
-                Err(_) => sent.broken = true,
-            }
-        }
-        sent
     }
 
     /// Closes a client that does not read its replies.
@@ -144,19 +160,6 @@ impl Server {
         self.close(key);
     }
 
-    /// Registers or clears interest in writable events. I/O threads manage this for their own sockets.
-    pub(in crate::server) fn watch_write(&mut self, key: ClientKey, wanted: bool) {
-        let Some(client) = self.clients.get_mut(key) else { return };
-        if client.wants_write == wanted {
-            return;
-        }
-        let Stream::Own(stream) = &mut client.stream else { return };
-        let interest = if wanted { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
-        if self.poll.registry().reregister(&mut stream.tcp, Token(key.0), interest).is_ok() {
-            client.wants_write = wanted;
-        }
-    }
-
     /// Closes a connection immediately.
     pub(in crate::server) fn close(&mut self, key: ClientKey) {
         self.end_session(key);
@@ -166,7 +169,7 @@ impl Server {
             Stream::Lent(lent) => self.io_threads.close(lent, key),
         }
         match client.kind {
-            Kind::Parent => self.on_link_lost("the connection was closed"),
+            Kind::Parent => self.replication.on_link_lost("the connection was closed", self.clock.instant),
             Kind::Export => self.on_export_closed(key),
             Kind::Import => self.on_import_closed(key),
             Kind::Normal | Kind::Replica(_) => {}

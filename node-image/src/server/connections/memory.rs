@@ -1,6 +1,8 @@
 //! Client memory accounting and `maxmemory-clients` enforcement.
 
 use super::client::Account;
+use crate::config::Tunables;
+use crate::server::storage::Storage;
 use crate::server::{ClientKey, HANDSHAKE, Server};
 
 /// On a managed node, new clients below this size are never evicted.
@@ -94,25 +96,27 @@ fn note(peaks: &mut [usize; SECONDS], at: usize, bytes: usize) {
     }
 }
 
+impl Storage {
+    /// `maxmemory-clients`, or less while the container is nearly full.
+    #[inline]
+    fn client_memory_limit(&self, tunables: &Tunables) -> Option<u64> {
+        let set = Some(tunables.maxmemory_clients).filter(|limit| *limit > 0);
+        set.into_iter().chain(self.compaction.room_for_clients).min()
+    }
+}
+
 impl Server {
     /// Updates a client's memory accounting, and evicts clients if the total exceeds the limit.
     pub(super) fn settle_memory(&mut self, key: ClientKey) {
         self.clients.account(key);
-        if self.limit_of_clients().is_some() {
+        if self.storage.client_memory_limit(&self.tunables).is_some() {
             self.evict_clients();
         }
     }
 
-    /// `maxmemory-clients`, or less while the container is nearly full.
-    #[inline]
-    fn limit_of_clients(&self) -> Option<u64> {
-        let set = Some(self.tunables.maxmemory_clients).filter(|limit| *limit > 0);
-        set.into_iter().chain(self.storage.compaction().room_for_clients).min()
-    }
-
     /// Evicts the largest clients until the total is within the limit.
     pub(in crate::server) fn evict_clients(&mut self) {
-        let Some(limit) = self.limit_of_clients() else { return };
+        let Some(limit) = self.storage.client_memory_limit(&self.tunables) else { return };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let totals = self.clients.totals();
         if totals.bounded() <= limit || totals.evictable == 0 {
@@ -133,7 +137,7 @@ impl Server {
             }
             // The client of a running script cannot be evicted until the script finishes. Do not evict others
             // in its place.
-            if self.awaits_script(key) {
+            if self.execution.interlude.awaits_script(key) {
                 limit = limit.saturating_add(bytes);
                 continue;
             }

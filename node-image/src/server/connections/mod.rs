@@ -4,7 +4,7 @@
 pub(super) mod accept;
 pub(super) mod client;
 pub(super) mod clients;
-pub(super) mod combined;
+pub(crate) mod combined;
 pub(super) mod entrance;
 mod heartbeats;
 mod input;
@@ -37,9 +37,9 @@ pub(crate) struct Connections {
     batch: input::Batch,
     /// Clients that were sent a redirect but may not understand it.
     misdirected: Vec<ClientKey>,
-    combined: combined::Combined,
+    pub(crate) combined: combined::Combined,
     /// New clients that are being forwarded to the new master.
-    passages: passage::Passages,
+    pub(crate) passages: passage::Passages,
     /// Clients that sent a heartbeat and are about to move off the data thread, keyed by ID.
     heartbeats: BTreeMap<u64, ClientKey>,
 }

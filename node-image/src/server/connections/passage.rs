@@ -32,7 +32,7 @@ const IDLE: Duration = Duration::from_millis(50);
 
 /// All forwarded connections.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Passages {
+pub(crate) struct Passages {
     /// Whether another node has taken over as master from this one.
     was_master: bool,
     open: Arc<Open>,
@@ -44,6 +44,11 @@ impl Passages {
         let mut state = self.open.state();
         state.is_ending = true;
         let _ended = self.open.changed.wait_timeout_while(state, patience, |state| state.count > 0);
+    }
+
+    /// Records that another node has taken over as master.
+    pub(crate) fn note_demotion(&mut self) {
+        self.was_master = true;
     }
 }
 
@@ -86,18 +91,14 @@ impl Drop for Place {
 }
 
 impl Server {
-    /// Records that another node has taken over as master.
-    pub(crate) fn note_relief(&mut self) {
-        self.connections.passages.was_master = true;
-    }
-
     /// The address of the master to forward new clients to, or `None` if they should not be forwarded.
     fn successor(&self) -> Option<Address> {
         // The operator and nodes are recognised by their AUTH command, so this requires a control password.
         let knows_peers = self.config.control_password.is_some();
         let leaves = matches!(self.ending, Ending::Leaving { .. });
         let lingers = leaves && !self.tunables.patience.linger.is_zero();
-        let may = lingers && self.connections.passages.was_master && knows_peers && self.is_single_shard();
+        let may =
+            lingers && self.connections.passages.was_master && knows_peers && self.routing.has_all_slots();
         let master = self.routing.config()?.master;
         let passes = may && master != self.routing.id();
         passes.then(|| Address { hosts: self.routing.addresses(master), ..Address::default() })

@@ -17,97 +17,64 @@ use std::time::{Duration, Instant};
 
 use kv_core::control::SingleServerUse;
 
+use super::Connections;
+use super::combined::Combined;
 use crate::command::CommandError;
-use crate::server::{Client, ClientKey, Kind, Server};
+use crate::server::shard::lease::Lease;
+use crate::server::shard::moves::Moves;
+use crate::server::{Client, ClientKey, Clients, Clock, Kind, Routing};
 
 /// How long a redirected client stays connected.
 const GRACE: Duration = Duration::from_millis(100);
 
-impl Server {
-    /// Whether one shard owns all slots, so that non-cluster-aware clients can use it.
-    pub(in crate::server) fn is_single_shard(&self) -> bool {
-        self.routing.has_all_slots()
-    }
-
+impl Routing {
     /// Whether a client gets standalone semantics. Cluster-aware clients never do, so they see the same
     /// behaviour with any number of shards. No client does during an outgoing slot migration, because changes
     /// are forwarded per slot and each command must stay within one slot.
-    pub(crate) fn is_one_server_for(&self, client: &Client) -> bool {
-        !client.knows_cluster && self.is_single_shard() && !self.is_exporting()
+    pub(crate) fn is_one_server_for(&self, moves: &Moves, client: &Client) -> bool {
+        !client.knows_cluster && self.has_all_slots() && !moves.is_exporting()
     }
+}
 
-    /// Called on promotion. Inherits the previous master's record of cross-slot use.
-    pub(in crate::server) fn inherit_across_slots(&mut self) {
-        let told = self.reported_across_slots_ms().map(Duration::from_millis);
-        let last = told.and_then(|ago| self.clock.instant.checked_sub(ago));
-        self.connections.combined.note_unlisted(last);
-    }
-
-    /// Reports client usage of this master that would not work with multiple shards.
-    pub(in crate::server) fn single_server_use(&self) -> Option<SingleServerUse> {
-        let id = self.routing.id();
-        // This must also be reported during a switchover, because the next master asks for it.
-        let leads = self.routing.config().is_some_and(|config| config.master == id);
-        if !leads || !self.is_single_shard() {
-            return None;
-        }
-        let combined = &self.connections.combined;
-        let across_slots_ms = combined.last().map(|last| self.millis_since(last));
-        (across_slots_ms.is_some() || combined.has_list())
-            .then_some(SingleServerUse { across_slots_ms, database: None })
-    }
-
-    /// Called when another node becomes the master. If clients used this node as a standalone server, closes
-    /// all non-cluster-aware clients, as Sentinel does. Their libraries reconnect to the new master and retry
-    /// requests, none of which ran here. A redirect would surface as an error and could crash a worker.
-    /// Clients that connect later get MOVED.
-    pub(in crate::server) fn part_with_plain_clients(&mut self) {
-        let used = std::mem::take(&mut self.connections.combined).last().is_some();
-        if !used || !self.is_single_shard() {
-            return;
-        }
-        // Subscribers can stay, because they get all messages here, too.
-        let plain = self.clients.keys_where(|client| {
-            matches!(client.kind, Kind::Normal)
-                && !client.user.is_peer()
-                && !client.can_be_redirected()
-                && !client.is_subscriber()
-        });
-        for key in plain {
-            self.close_when_answered(key);
-        }
-    }
-
+impl Clients {
     /// Closes a client once its remaining output has been sent.
     pub(in crate::server) fn close_when_answered(&mut self, key: ClientKey) {
-        if let Some(client) = self.clients.get_mut(key) {
+        if let Some(client) = self.get_mut(key) {
             client.closing = true;
         }
-        self.clients.queue_write(key);
+        self.queue_write(key);
     }
+}
 
+impl Connections {
     /// Called when a client gets an error. If the error is a redirection, the client may have to be closed later.
-    pub(in crate::server) fn note_refusal(&mut self, key: ClientKey, error: &CommandError) {
+    pub(in crate::server) fn note_refusal(
+        &mut self,
+        clients: &mut Clients,
+        routing: &Routing,
+        key: ClientKey,
+        error: &CommandError,
+        now: Instant,
+    ) {
         let CommandError::Text(text) = error else { return };
         let elsewhere = text.starts_with("MOVED ") || text.starts_with("CLUSTERDOWN ");
         if elsewhere
-            && self.is_single_shard()
-            && let Some(client) = self.clients.get_mut(key)
+            && routing.has_all_slots()
+            && let Some(client) = clients.get_mut(key)
             && client.misdirected.is_none()
         {
-            client.misdirected = Some(self.clock.instant);
-            self.connections.misdirected.push(key);
+            client.misdirected = Some(now);
+            self.misdirected.push(key);
         }
     }
 
     /// Closes redirected clients that have not used any cluster command.
-    pub(in crate::server) fn close_misdirected(&mut self) {
-        let now = self.clock.instant;
+    pub(in crate::server) fn close_misdirected(&mut self, clients: &mut Clients, now: Instant) {
         let is_due = |told: Instant| now.saturating_duration_since(told) >= GRACE;
         let (mut lost, mut later) = (Vec::new(), Vec::new());
-        for key in std::mem::take(&mut self.connections.misdirected) {
+        for key in std::mem::take(&mut self.misdirected) {
             // The key may belong to another client by now.
-            let Some(client) = self.clients.get(key).filter(|client| !client.can_be_redirected()) else {
+            let Some(client) = clients.get(key).filter(|client| !client.can_be_redirected()) else {
                 continue;
             };
             match client.misdirected {
@@ -116,9 +83,56 @@ impl Server {
                 None => {}
             }
         }
-        self.connections.misdirected = later;
+        self.misdirected = later;
         for key in lost {
-            self.close_when_answered(key);
+            clients.close_when_answered(key);
+        }
+    }
+}
+
+impl Combined {
+    /// Called on promotion. Inherits the previous master's record of cross-slot use.
+    pub(in crate::server) fn inherit_across_slots(&self, lease: &Lease, now: Instant) {
+        let told = lease.reported_across_slots_ms().map(Duration::from_millis);
+        let last = told.and_then(|ago| now.checked_sub(ago));
+        self.note_unlisted(last);
+    }
+
+    /// Reports client usage of this master that would not work with multiple shards.
+    pub(in crate::server) fn single_server_use(
+        &self,
+        routing: &Routing,
+        clock: Clock,
+    ) -> Option<SingleServerUse> {
+        let id = routing.id();
+        // This must also be reported during a switchover, because the next master asks for it.
+        let leads = routing.config().is_some_and(|config| config.master == id);
+        if !leads || !routing.has_all_slots() {
+            return None;
+        }
+        let across_slots_ms = self.last().map(|last| clock.millis_since(last));
+        (across_slots_ms.is_some() || self.has_list())
+            .then_some(SingleServerUse { across_slots_ms, database: None })
+    }
+
+    /// Called when another node becomes the master. If clients used this node as a standalone server, closes
+    /// all non-cluster-aware clients, as Sentinel does. Their libraries reconnect to the new master and retry
+    /// requests, none of which ran here. A redirect would surface as an error and could crash a worker.
+    /// Clients that connect later get MOVED.
+    pub(in crate::server) fn close_non_cluster_clients(&mut self, clients: &mut Clients, routing: &Routing) {
+        let used = std::mem::take(self).last().is_some();
+        if !used || !routing.has_all_slots() {
+            return;
+        }
+        // Subscribers can stay, because they get all messages here, too.
+        let plain = clients.keys_where(|client| {
+            matches!(client.kind, Kind::Normal)
+                && !client.user.is_peer()
+                && !client.can_be_redirected()
+                && !client.is_subscriber()
+        });
+        for key in plain {
+            clients.close_when_answered(key);
         }
     }
 }

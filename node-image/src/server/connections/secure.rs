@@ -6,7 +6,9 @@ use kv_core::control::TlsReport;
 use kv_core::directive::Settings;
 use kv_tls::Mode;
 
-use crate::server::{ClientKey, Kind, Server};
+use super::Connections;
+use crate::config::Config;
+use crate::server::{ClientKey, Clients, Kind, Routing, Server};
 use crate::tls::{Context, Greeter, Guest, Identity, Member, Renewal, Setup, TlsError};
 use crate::{notice, sockets, warning};
 
@@ -81,35 +83,33 @@ impl Tls {
         let refuses_plaintext = cluster.mode == Mode::Require;
         Some(TlsReport { digest: cluster.digest.clone(), refuses_plaintext, error: self.error.clone() })
     }
+
+    /// The TLS identity for connections to other cluster nodes, or `None` for plaintext.
+    pub(crate) fn peer_identity(&self, config: &Config, routing: &Routing) -> Option<Identity> {
+        if !routing.is_managed() {
+            return config.settings.bool("tls-cluster").then(|| Identity::to_parent(&config.settings));
+        }
+        (self.mode() >= Some(Mode::Prefer))
+            .then(|| Identity { member: self.member.clone(), ..Identity::default() })
+    }
+}
+
+impl Clients {
+    /// The connections that came over the network without TLS.
+    pub(crate) fn plaintext(&self) -> impl Iterator<Item = ClientKey> {
+        self.iter().filter(|(_, client)| client.is_plaintext).map(|(key, _)| key)
+    }
+}
+
+impl Connections {
+    /// The port to advertise to other servers: `tls-port` if `directive` enables TLS for them.
+    pub(crate) fn port_for(&self, config: &Config, directive: &str) -> u16 {
+        let secured = u16::try_from(config.settings.number("tls-port")).ok();
+        secured.filter(|port| *port > 0 && config.settings.bool(directive)).unwrap_or(self.port)
+    }
 }
 
 impl Server {
-    /// The TLS identity for connections to other cluster nodes, or `None` for plaintext.
-    pub(crate) fn peer_identity(&self) -> Option<Identity> {
-        if !self.routing.is_managed() {
-            return self
-                .config
-                .settings
-                .bool("tls-cluster")
-                .then(|| Identity::to_parent(&self.config.settings));
-        }
-        (self.tls.mode() >= Some(Mode::Prefer))
-            .then(|| Identity { member: self.tls.member.clone(), ..Identity::default() })
-    }
-
-    /// The port to advertise to other servers: `tls-port` if `directive` enables TLS for them.
-    pub(crate) fn port_for(&self, directive: &str) -> u16 {
-        let secured = u16::try_from(self.config.settings.number("tls-port")).ok();
-        secured
-            .filter(|port| *port > 0 && self.config.settings.bool(directive))
-            .unwrap_or(self.connections.port)
-    }
-
-    /// The connections that came over the network without TLS.
-    pub(crate) fn plaintext_clients(&self) -> impl Iterator<Item = ClientKey> {
-        self.clients.iter().filter(|(_, client)| client.is_plaintext).map(|(key, _)| key)
-    }
-
     /// Switches to renewed certificates. Existing connections keep the old ones.
     pub(in crate::server) fn tend_tls(&mut self) {
         match self.tls.renewal.as_ref().and_then(Renewal::news) {
@@ -156,7 +156,7 @@ impl Server {
             self.clients.doom(key);
         }
         if mode == Mode::Require {
-            for key in self.plaintext_clients().collect::<Vec<_>>() {
+            for key in self.clients.plaintext().collect::<Vec<_>>() {
                 match self.clients.get_mut(key) {
                     Some(client) if matches!(client.kind, Kind::Normal) => client.closing = true,
                     _ => self.clients.doom(key),

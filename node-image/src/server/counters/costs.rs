@@ -4,8 +4,12 @@ use std::time::Instant;
 
 use kv_core::slot::{SLOT_COUNT, Slot};
 
+use super::Counters;
 use crate::command::{Args, CommandSpec};
-use crate::server::{Blocked, ClientKey, Server};
+use crate::config::{Config, Tunables};
+use crate::server::shard::groups::slot_of;
+use crate::server::write_log::Log;
+use crate::server::{Blocked, ClientKey, Clients, Routing, Server};
 
 /// Totals for one slot.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,6 +43,61 @@ pub(in crate::server) struct Meter {
     began: Instant,
 }
 
+impl Counters {
+    /// Whether per-slot statistics are enabled.
+    #[inline]
+    pub(in crate::server) fn counts_costs(&self) -> bool {
+        !self.costs.is_empty()
+    }
+
+    /// Charges the cost incurred since `meter` was created to its slot.
+    #[cold]
+    pub(in crate::server) fn charge(&mut self, clients: &Clients, log: &Log, key: ClientKey, meter: Meter) {
+        let nanos = u64::try_from(meter.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        // A `SELECT` inserted into the stream before the command is not charged to any slot.
+        let has_selected = log.history().stream_db != meter.stream_db;
+        let select = if has_selected { encoded_len(Args::new(&[b"SELECT", b"0"])) } else { 0 };
+        let replicated = log.offset().saturating_sub(meter.offset + select) * clients.feeds().count() as u64;
+        let bytes_out = output_len(clients, key).saturating_sub(meter.output) as u64 + replicated;
+        if let Some(costs) = self.costs.get_mut(usize::from(meter.slot)) {
+            costs.nanos = costs.nanos.saturating_add(nanos);
+            costs.bytes_in = costs.bytes_in.saturating_add(meter.bytes_in);
+            costs.bytes_out = costs.bytes_out.saturating_add(bytes_out);
+        }
+    }
+
+    /// Totals per slot. Empty if per-slot statistics are disabled.
+    pub(crate) fn slot_costs(&self) -> &[Costs] {
+        &self.costs
+    }
+
+    /// Applies `cluster-slot-stats-enabled`.
+    pub(in crate::server) fn apply_slot_stats(&mut self, config: &Config, tunables: &Tunables) {
+        let measures = tunables.cluster_enabled && config.settings.bool("cluster-slot-stats-enabled");
+        self.costs.resize(if measures { usize::from(SLOT_COUNT) } else { 0 }, Costs::default());
+        self.demand.set_measured(measures);
+    }
+
+    /// `CONFIG RESETSTAT`
+    pub(crate) fn reset_slot_costs(&mut self) {
+        self.costs.fill(Costs::default());
+    }
+
+    /// Resets the totals for slots that this shard does not own.
+    pub(crate) fn forget_foreign_costs(&mut self, routing: &Routing) {
+        if self.costs.is_empty() {
+            return;
+        }
+        let own = routing.shard_slots();
+        let foreign = self.costs.iter_mut().zip(0..).filter(|(_, slot)| !own.contains(*slot));
+        foreign.for_each(|(costs, _)| *costs = Costs::default());
+    }
+}
+
+fn output_len(clients: &Clients, key: ClientKey) -> usize {
+    clients.get(key).map_or(0, |client| client.output.len())
+}
+
 impl Server {
     /// Runs a command and charges its cost to `slot`. A command that blocks on a key is charged when it
     /// unblocks.
@@ -58,14 +117,8 @@ impl Server {
         }
         self.run_command(key, spec, args);
         if self.clients.get(key).is_none_or(|client| client.blocked != Some(Blocked::Keys)) {
-            self.charge(key, meter);
+            self.counters.charge(&self.clients, &self.log, key, meter);
         }
-    }
-
-    /// Whether per-slot statistics are enabled.
-    #[inline]
-    pub(in crate::server) fn counts_costs(&self) -> bool {
-        !self.counters.costs.is_empty()
     }
 
     /// Starts measuring a command that has been unblocked or replicated from the master. Returns `None` if it
@@ -78,66 +131,17 @@ impl Server {
         args: Args<'_>,
     ) -> Option<Meter> {
         let first = spec.keys.indices(args).next()?;
-        Some(self.meter(self.slot_of(spec, args.at(first)), key, args))
+        Some(self.meter(slot_of(&self.keyspace, spec, args.at(first)), key, args))
     }
 
     fn meter(&self, slot: Slot, key: ClientKey, args: Args<'_>) -> Meter {
         Meter {
             slot,
             bytes_in: encoded_len(args),
-            output: self.output_len(key),
+            output: output_len(&self.clients, key),
             offset: self.log.offset(),
             stream_db: self.log.history().stream_db,
             began: Instant::now(),
         }
-    }
-
-    fn output_len(&self, key: ClientKey) -> usize {
-        self.clients.get(key).map_or(0, |client| client.output.len())
-    }
-
-    /// Charges the cost incurred since `meter` was created to its slot.
-    #[cold]
-    pub(in crate::server) fn charge(&mut self, key: ClientKey, meter: Meter) {
-        let nanos = u64::try_from(meter.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        // A `SELECT` inserted into the stream before the command is not charged to any slot.
-        let has_selected = self.log.history().stream_db != meter.stream_db;
-        let select = if has_selected { encoded_len(Args::new(&[b"SELECT", b"0"])) } else { 0 };
-        let replicated =
-            self.log.offset().saturating_sub(meter.offset + select) * self.clients.feeds().count() as u64;
-        let bytes_out = self.output_len(key).saturating_sub(meter.output) as u64 + replicated;
-        if let Some(costs) = self.counters.costs.get_mut(usize::from(meter.slot)) {
-            costs.nanos = costs.nanos.saturating_add(nanos);
-            costs.bytes_in = costs.bytes_in.saturating_add(meter.bytes_in);
-            costs.bytes_out = costs.bytes_out.saturating_add(bytes_out);
-        }
-    }
-
-    /// Totals per slot. Empty if per-slot statistics are disabled.
-    pub(crate) fn slot_costs(&self) -> &[Costs] {
-        &self.counters.costs
-    }
-
-    /// Applies `cluster-slot-stats-enabled`.
-    pub(in crate::server) fn apply_slot_stats(&mut self) {
-        let measures =
-            self.tunables.cluster_enabled && self.config.settings.bool("cluster-slot-stats-enabled");
-        self.counters.costs.resize(if measures { usize::from(SLOT_COUNT) } else { 0 }, Costs::default());
-        self.counters.demand.set_measured(measures);
-    }
-
-    /// `CONFIG RESETSTAT`
-    pub(crate) fn reset_slot_costs(&mut self) {
-        self.counters.costs.fill(Costs::default());
-    }
-
-    /// Resets the totals for slots that this shard does not own.
-    pub(crate) fn forget_foreign_costs(&mut self) {
-        if self.counters.costs.is_empty() {
-            return;
-        }
-        let own = self.routing.shard_slots();
-        let foreign = self.counters.costs.iter_mut().zip(0..).filter(|(_, slot)| !own.contains(*slot));
-        foreign.for_each(|(costs, _)| *costs = Costs::default());
     }
 }

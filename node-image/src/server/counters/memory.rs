@@ -27,7 +27,7 @@ pub(crate) struct Memory {
 
 impl Memory {
     pub(crate) fn of(server: &Server) -> Self {
-        let used = server.used_memory();
+        let used = server.footprint().used();
         let eval = server.execution.scripts().map_or(0, Scripts::memory) as u64;
         let functions = server.functions.memory() as u64;
         let resident = resident();

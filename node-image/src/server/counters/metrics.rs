@@ -4,6 +4,7 @@ use kv_core::control::{DataState, LinkState, NodeState};
 
 use super::memory::Memory;
 use crate::health::{Metric, Status};
+use crate::server::storage::eviction::has_evictable_keys;
 use crate::server::{PauseReason, Server};
 
 impl Server {
@@ -15,11 +16,11 @@ impl Server {
 
     /// The reason why this node should not receive client traffic, or `None` if it is ready.
     fn not_ready(&self) -> Option<String> {
-        if self.turns_away() {
+        if self.ending.rejects_connections() {
             return Some("asked to stop: clients should connect elsewhere".to_owned());
         }
         if self.replication.link().is_none()
-            && let Some(error) = self.disk_error()
+            && let Some(error) = self.storage.disk_error(&self.log, &self.tunables)
         {
             return Some(error);
         }
@@ -54,8 +55,9 @@ impl Server {
             value: value as f64,
         };
         let master = self.replication.link().is_none() && self.routing.may_write();
-        let durability = self.durability_report();
-        let age = self.data_age_ms().filter(|age| *age < u64::MAX);
+        let durability = self.gate.durability.report(&self.routing);
+        let age =
+            self.replication.data_age_ms(&self.log, &self.routing, self.clock).filter(|age| *age < u64::MAX);
         let link_up = self.replication.link().is_none_or(|link| link.client().is_some());
         let memory = Memory::of(self);
         let mut metrics = vec![
@@ -71,30 +73,30 @@ impl Server {
             gauge(
                 "kv_memory_used_bytes",
                 "Memory counted towards maxmemory: data, client buffers and the backlog.",
-                self.used_memory() as f64,
+                self.footprint().used() as f64,
             ),
             gauge("kv_memory_max_bytes", "maxmemory; 0 for no limit.", self.tunables.maxmemory as f64),
             gauge(
                 "kv_memory_evicts",
                 "Whether there are keys that maxmemory-policy may evict.",
-                f64::from(u8::from(self.has_evictable_keys())),
+                f64::from(u8::from(has_evictable_keys(&self.keyspace, &self.tunables))),
             ),
             gauge(
                 "kv_disk_failing",
                 "Whether the last write of the append-only file, a snapshot or the node's state failed.",
-                f64::from(u8::from(self.is_disk_failing())),
+                f64::from(u8::from(self.storage.is_disk_failing(&self.log, &self.routing))),
             ),
             gauge("kv_memory_resident_bytes", "Resident set size of the process.", memory.resident as f64),
             gauge(
                 "kv_memory_limit_bytes",
                 "Effective memory limit: maxmemory, or less if the process would grow too large; 0 for no \
                  limit.",
-                self.memory_limit().unwrap_or(0) as f64,
+                self.storage.memory_limit(&self.tunables).unwrap_or(0) as f64,
             ),
             counter(
                 "kv_compaction_moved_blocks_total",
                 "Memory blocks moved by defragmentation.",
-                self.storage.compaction().moved,
+                self.storage.compaction.moved,
             ),
             gauge("kv_connected_clients", "Connected clients.", self.clients.normal(parents) as f64),
             gauge("kv_max_clients", "maxclients.", self.tunables.maxclients as f64),
@@ -128,7 +130,7 @@ impl Server {
             gauge(
                 "kv_uptime_seconds",
                 "Time since the process started.",
-                self.millis_since(self.started.instant) as f64 / 1000.0,
+                self.clock.millis_since(self.started.instant) as f64 / 1000.0,
             ),
             counter("kv_commands_total", "Commands executed.", stats.commands),
             counter(
@@ -183,17 +185,17 @@ impl Server {
             gauge(
                 "kv_move_pause_seconds",
                 "How long writes were paused during the last outgoing slot migration.",
-                self.moved_report().map_or(0.0, |moved| moved.progress.pause_ms as f64 / 1000.0),
+                self.shard.moves.moved_report().map_or(0.0, |moved| moved.progress.pause_ms as f64 / 1000.0),
             ),
             counter("kv_full_syncs_served_total", "Full resyncs served to replicas.", stats.sync_full),
         ];
-        metrics.extend(self.tiering_metrics());
+        metrics.extend(self.storage.tiering_metrics(&self.clients, &self.keyspace));
         metrics.extend(memory.by_kind(self).map(|(kind, bytes)| Metric {
             labels: vec![("kind", kind.to_owned())],
             ..gauge("kv_memory_bytes", "Resident memory by category.", bytes as f64)
         }));
         if let Some(certificate) = &self.tls.context().certificate {
-            let (ends, plain) = (certificate.ends as f64, self.plaintext_clients().count() as f64);
+            let (ends, plain) = (certificate.ends as f64, self.clients.plaintext().count() as f64);
             metrics.extend([
                 gauge(
                     "kv_tls_certificate_expiry_timestamp_seconds",

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::server::Server;
+use super::Counters;
+use crate::server::Stats;
 
 /// Event loop statistics since the last `CONFIG RESETSTAT`.
 #[derive(Debug, Default)]
@@ -19,14 +20,14 @@ pub(crate) struct Turns {
     commands: u64,
 }
 
-impl Server {
+impl Counters {
     /// Records an event loop iteration that has just finished.
     #[inline]
-    pub(in crate::server) fn end_turn(&mut self, took: Duration) {
-        self.stats.busy += took;
-        let turns = &mut self.counters.turns;
+    pub(in crate::server) fn end_turn(&mut self, stats: &mut Stats, took: Duration) {
+        stats.busy += took;
+        let turns = &mut self.turns;
         turns.longest = turns.longest.max(took);
-        turns.most_commands = turns.most_commands.max(self.stats.commands.saturating_sub(turns.commands));
-        turns.commands = self.stats.commands;
+        turns.most_commands = turns.most_commands.max(stats.commands.saturating_sub(turns.commands));
+        turns.commands = stats.commands;
     }
 }

@@ -7,7 +7,9 @@ use kv_core::id::Epoch;
 use kv_core::load::SlotLoads;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
-use crate::server::{Server, Stats};
+use super::Counters;
+use crate::keyspace::Keyspace;
+use crate::server::{Routing, Server, Stats};
 
 /// The period over which rates are measured.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -96,12 +98,38 @@ pub(in crate::server) struct Loads {
     commands: Option<SlotLoads>,
 }
 
+impl Counters {
+    /// The average number of commands per minute for a slot.
+    pub(crate) fn commands_per_minute(&self, slot: Slot) -> u64 {
+        self.demand.of(slot)
+    }
+
+    /// The size of each slot in bytes, and its commands per minute, for reports.
+    pub(in crate::server) fn loads_report(
+        &self,
+        routing: &Routing,
+    ) -> (Option<SlotLoads>, Option<SlotLoads>) {
+        let epoch = routing.config().map(|config| config.epoch);
+        let current = self.loads.as_ref().filter(|loads| Some(loads.epoch) == epoch);
+        (current.map(|loads| loads.bytes.clone()), current.and_then(|loads| loads.commands.clone()))
+    }
+}
+
+/// Total size of the local keys in slots that other shards serve.
+fn foreign_bytes(keyspace: &Keyspace, routing: &Routing) -> u64 {
+    let Some(config) = routing.config() else { return 0 };
+    let given = config.given.iter().flat_map(|given| given.slots.iter());
+    let foreign = config.left.iter().filter(|slot| !config.slots.contains(*slot)).chain(given);
+    let sizes = keyspace.slot_sizes();
+    foreign.map(|slot| sizes.memory(slot) as u64).sum()
+}
+
 impl Server {
     /// Called periodically to refresh the usage statistics.
     pub(in crate::server) fn tend_usage(&mut self) {
         let now = self.clock.instant;
         self.counters.rates.count(&self.stats, now);
-        self.stats.peak_memory = self.stats.peak_memory.max(self.used_memory());
+        self.stats.peak_memory = self.stats.peak_memory.max(self.footprint().used());
         self.time_excess();
         let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master);
         self.counters.demand.tend(config.map(|config| config.slots.len()), now);
@@ -123,34 +151,13 @@ impl Server {
         }
     }
 
-    /// The average number of commands per minute for a slot.
-    pub(crate) fn commands_per_minute(&self, slot: Slot) -> u64 {
-        self.counters.demand.of(slot)
-    }
-
-    /// The size of each slot in bytes, and its commands per minute, for reports.
-    pub(in crate::server) fn loads_report(&self) -> (Option<SlotLoads>, Option<SlotLoads>) {
-        let epoch = self.routing.config().map(|config| config.epoch);
-        let current = self.counters.loads.as_ref().filter(|loads| Some(loads.epoch) == epoch);
-        (current.map(|loads| loads.bytes.clone()), current.and_then(|loads| loads.commands.clone()))
-    }
-
-    /// Total size of the local keys in slots that other shards serve.
-    fn foreign_bytes(&self) -> u64 {
-        let Some(config) = self.routing.config() else { return 0 };
-        let given = config.given.iter().flat_map(|given| given.slots.iter());
-        let foreign = config.left.iter().filter(|slot| !config.slots.contains(*slot)).chain(given);
-        let sizes = self.keyspace.slot_sizes();
-        foreign.map(|slot| sizes.memory(slot) as u64).sum()
-    }
-
     /// Dataset size and load, for the node report.
     pub(in crate::server) fn usage(&self) -> Usage {
         Usage {
             data_bytes: self.keyspace.data_bytes() as u64,
-            foreign_bytes: self.foreign_bytes(),
-            used_bytes: self.counted_memory() + self.keyspace.cold().bytes as u64,
-            max_bytes: self.capacity(),
+            foreign_bytes: foreign_bytes(&self.keyspace, &self.routing),
+            used_bytes: self.footprint().counted() + self.keyspace.cold().bytes as u64,
+            max_bytes: self.storage.capacity(&self.tunables),
             evicts: self.tunables.eviction_policy.is_some_and(|policy| !policy.volatile),
             commands_per_second: self.counters.rates.commands.per_second,
         }

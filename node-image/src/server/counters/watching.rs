@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use kv_core::directive::{self, Directive, Kind};
 
+use super::Counters;
 use crate::command::{Args, CommandSpec, Flags};
-use crate::server::{Client, ClientKey, Server};
+use crate::config::Tunables;
+use crate::server::{Client, ClientKey, Clients, Clock, Server, Tally};
 
 /// How many arguments of a command the log stores, and how many bytes of each.
 const MOST_ARGS: usize = 32;
@@ -130,14 +132,110 @@ fn line(unix_micros: u128, client: &Client, args: &[&[u8]]) -> String {
     line
 }
 
-impl Server {
-    /// Counts a command before it runs. Returns the current time if the command should be timed.
-    #[inline]
-    pub(in crate::server) fn begin_timing(&mut self, spec: &CommandSpec) -> Option<Instant> {
-        let stands_for_others = self.tally.begin(spec);
-        (stands_for_others || self.tunables.slow.covers(spec)).then(Instant::now)
+impl Counters {
+    /// Records a stall of the data thread for `LATENCY` if it lasted at least `latency-monitor-threshold`.
+    pub(in crate::server) fn note_delay(
+        &mut self,
+        tunables: &Tunables,
+        event: &'static str,
+        took: Duration,
+        clock: Clock,
+    ) {
+        if tunables.slow.held_up.is_some_and(|threshold| took >= threshold) {
+            self.latency.note(event, clock.unix_ms / 1000, took);
+        }
     }
 
+    /// Adds a command to a log. `amount` is its duration in microseconds or its size in bytes.
+    #[cold]
+    pub(in crate::server) fn log_command(
+        &mut self,
+        clients: &Clients,
+        tunables: &Tunables,
+        excess: Excess,
+        key: ClientKey,
+        (spec, args): (&CommandSpec, Args<'_>),
+        amount: u64,
+        clock: Clock,
+    ) {
+        let most = match excess {
+            Excess::Time => tunables.slow.entries,
+            Excess::Request => tunables.large_requests.entries,
+            Excess::Reply => tunables.large_replies.entries,
+        };
+        let client = clients.get(key);
+        // The maps and reports exchanged with the operator are expected to be large.
+        if excess != Excess::Time && client.is_some_and(|client| client.user.is_peer()) {
+            return;
+        }
+        let log = self.log_mut(excess);
+        if most == 0 {
+            return log.entries.clear();
+        }
+        log.entries.push_front(Slow {
+            id: log.next_id,
+            unix_seconds: clock.unix_ms / 1000,
+            amount,
+            args: shortened(&shown(spec, args)),
+            address: client.map(Client::address).unwrap_or_default(),
+            name: client.map(|client| client.name.clone()).unwrap_or_default(),
+        });
+        log.next_id += 1;
+        log.entries.truncate(most);
+    }
+
+    /// `MONITOR`: streams other clients' commands to this client until it disconnects or sends RESET.
+    pub(crate) fn add_monitor(&mut self, clients: &mut Clients, key: ClientKey) {
+        let Some(client) = clients.get_mut(key) else { return };
+        let session = client.session.get_or_insert_default();
+        if !std::mem::replace(&mut session.monitors, true) {
+            self.monitors.push(key);
+        }
+    }
+
+    /// Sends a command to all MONITOR clients.
+    #[cold]
+    pub(in crate::server) fn feed_monitors(
+        &self,
+        clients: &mut Clients,
+        tunables: &Tunables,
+        key: ClientKey,
+        spec: &CommandSpec,
+        args: Args<'_>,
+    ) {
+        let Some(client) = clients.get(key) else { return };
+        if spec.flags.contains(Flags::ADMIN)
+            || (client.user.is_peer() && !client.is_parent())
+            || client.sentinel
+        {
+            return;
+        }
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+        let line = line(now.as_micros(), client, &shown(spec, args));
+        for monitor in self.monitors.clone() {
+            let start = clients.get(monitor).map_or(0, |client| client.output.len());
+            clients.reply(tunables, monitor).simple(&line);
+            if let Some(client) = clients.get_mut(monitor) {
+                client.note_plain(start);
+            }
+        }
+    }
+}
+
+impl Tally {
+    /// Counts a command before it runs. Returns the current time if the command should be timed.
+    #[inline]
+    pub(in crate::server) fn begin_timing(
+        &mut self,
+        tunables: &Tunables,
+        spec: &CommandSpec,
+    ) -> Option<Instant> {
+        let stands_for_others = self.begin(spec);
+        (stands_for_others || tunables.slow.covers(spec)).then(Instant::now)
+    }
+}
+
+impl Server {
     /// Records the duration of a command, and logs it if it was slow.
     pub(in crate::server) fn end_timing(
         &mut self,
@@ -156,7 +254,12 @@ impl Server {
             }
         }
         if slow.held_up.is_some() && spec.name != "exec" {
-            self.note_delay(if spec.flags.contains(Flags::FAST) { "fast-command" } else { "command" }, took);
+            self.counters.note_delay(
+                &self.tunables,
+                if spec.flags.contains(Flags::FAST) { "fast-command" } else { "command" },
+                took,
+                self.clock,
+            );
         }
         if slow.entries == 0 || slow.above.is_none_or(|above| took < above) || spec.name == "exec" {
             return; // a transaction's commands are logged individually
@@ -164,84 +267,15 @@ impl Server {
         if waits {
             return; // a blocked command is logged once it completes
         }
-        self.log_command(
+        self.counters.log_command(
+            &self.clients,
+            &self.tunables,
             Excess::Time,
             key,
             (spec, args),
             u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+            self.clock,
         );
-    }
-
-    /// Records a stall of the data thread for `LATENCY` if it lasted at least `latency-monitor-threshold`.
-    pub(in crate::server) fn note_delay(&mut self, event: &'static str, took: Duration) {
-        if self.tunables.slow.held_up.is_some_and(|threshold| took >= threshold) {
-            self.counters.latency.note(event, self.clock.unix_ms / 1000, took);
-        }
-    }
-
-    /// Adds a command to a log. `amount` is its duration in microseconds or its size in bytes.
-    #[cold]
-    pub(in crate::server) fn log_command(
-        &mut self,
-        excess: Excess,
-        key: ClientKey,
-        (spec, args): (&CommandSpec, Args<'_>),
-        amount: u64,
-    ) {
-        let most = match excess {
-            Excess::Time => self.tunables.slow.entries,
-            Excess::Request => self.tunables.large_requests.entries,
-            Excess::Reply => self.tunables.large_replies.entries,
-        };
-        let client = self.clients.get(key);
-        // The maps and reports exchanged with the operator are expected to be large.
-        if excess != Excess::Time && client.is_some_and(|client| client.user.is_peer()) {
-            return;
-        }
-        let log = self.counters.log_mut(excess);
-        if most == 0 {
-            return log.entries.clear();
-        }
-        log.entries.push_front(Slow {
-            id: log.next_id,
-            unix_seconds: self.clock.unix_ms / 1000,
-            amount,
-            args: shortened(&shown(spec, args)),
-            address: client.map(Client::address).unwrap_or_default(),
-            name: client.map(|client| client.name.clone()).unwrap_or_default(),
-        });
-        log.next_id += 1;
-        log.entries.truncate(most);
-    }
-
-    /// `MONITOR`: streams other clients' commands to this client until it disconnects or sends RESET.
-    pub(crate) fn monitor(&mut self, key: ClientKey) {
-        let Some(client) = self.clients.get_mut(key) else { return };
-        let session = client.session.get_or_insert_default();
-        if !std::mem::replace(&mut session.monitors, true) {
-            self.counters.monitors.push(key);
-        }
-    }
-
-    /// Sends a command to all MONITOR clients.
-    #[cold]
-    pub(in crate::server) fn show_command(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) {
-        let Some(client) = self.clients.get(key) else { return };
-        if spec.flags.contains(Flags::ADMIN)
-            || (client.user.is_peer() && !client.is_parent())
-            || client.sentinel
-        {
-            return;
-        }
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-        let line = line(now.as_micros(), client, &shown(spec, args));
-        for monitor in self.counters.monitors.clone() {
-            let start = self.clients.get(monitor).map_or(0, |client| client.output.len());
-            self.reply(monitor).simple(&line);
-            if let Some(client) = self.clients.get_mut(monitor) {
-                client.note_plain(start);
-            }
-        }
     }
 }
 

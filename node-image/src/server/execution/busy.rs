@@ -13,10 +13,13 @@ use std::time::Duration;
 use mio::Events;
 
 use crate::command::{Args, CommandError, CommandResult, as_asked};
+use crate::config::Tunables;
+use crate::heartbeat::Heartbeats;
 use crate::resp::Reply;
 use crate::server::gate::verdict::Verdict;
 use crate::server::process::service;
-use crate::server::{Blocked, Client, ClientKey, Entrance, Event, Kind, Server};
+use crate::server::write_log::Log;
+use crate::server::{Blocked, Client, ClientKey, Clients, Entrance, Event, Kind, Routing, Server};
 use crate::{names, notice, warning};
 
 /// How often a busy script yields to other clients.
@@ -53,7 +56,7 @@ const ALLOWED: [&str; 22] = [
 
 /// Server state for long-running scripts.
 #[derive(Default)]
-pub(super) struct Interlude {
+pub(crate) struct Interlude {
     busy: Option<Box<Busy>>,
     /// Events that arrived during a busy script, deferred until the event loop resumes.
     events: VecDeque<Event>,
@@ -107,64 +110,119 @@ impl Busy {
     }
 }
 
-impl Server {
+impl Interlude {
     /// Whether a script has run for longer than the threshold, and has not ended.
     #[inline]
     pub(in crate::server) fn is_busy(&self) -> bool {
-        self.execution.interlude.busy.is_some()
+        self.busy.is_some()
     }
 
     /// Whether a client is suspended until a script ends. It must not be closed before then.
     pub(in crate::server) fn awaits_script(&self, key: ClientKey) -> bool {
-        let busy = self.execution.interlude.busy.as_ref();
+        let busy = self.busy.as_ref();
         busy.is_some_and(|busy| busy.aside.binary_search_by_key(&key.0, |(key, _)| key.0).is_ok())
     }
 
     /// Called once the whole replication stream has been written to the AOF.
     #[inline]
-    pub(in crate::server) fn note_flushed(&mut self) {
-        self.execution.interlude.flushed = self.log.offset();
-    }
-
-    /// The next event from another thread.
-    #[inline]
-    pub(in crate::server) fn next_event(&mut self) -> Option<Event> {
-        self.execution.interlude.events.pop_front().or_else(|| self.events.try_recv().ok())
-    }
-
-    /// Returns a reason if the running script must be stopped even though it may have written. If another
-    /// master was elected, the writes are discarded with the rest of this node's divergent stream. If none
-    /// can be elected, they are kept, as after any script error.
-    pub(super) fn overdue_script(&self, ran: Duration) -> Option<&'static str> {
-        let (config, heartbeats) = (self.routing.config()?, &self.shared.heartbeats);
-        let busy_after = heartbeats.activity.busy_after();
-        heartbeats.activity.tick_length().filter(|tick| *tick >= busy_after)?;
-        let is_alone = config.voters().all(|voter| voter.id == self.routing.id());
-        let election = Duration::from_millis(config.failover.down_after_ms) + ELECTION;
-        // When partial writes would be kept, count only the script's own running time, not earlier work in
-        // this tick.
-        let longest = if is_alone { busy_after } else { busy_after + election };
-        let why = if heartbeats.is_replaced() {
-            "the script ran for longer than spec.failover.busyAfter, and was stopped since this master was replaced"
-        } else if ran >= longest {
-            "the script ran for longer than spec.failover.busyAfter, and was stopped since no other node took over"
-        } else {
-            return None;
-        };
-        warning!("Aborting a script: {why}");
-        Some(why)
+    pub(in crate::server) fn note_flushed(&mut self, log: &Log) {
+        self.flushed = log.offset();
     }
 
     /// Whether a client must wait until the script ends.
-    fn must_wait(&self, client: &Client) -> bool {
+    fn must_wait(&self, log: &Log, routing: &Routing, client: &Client) -> bool {
         let carries_data = matches!(client.kind, Kind::Parent | Kind::Import | Kind::Export);
         // This tick's replies may be sent only after the AOF write and the lease check.
-        let is_new = client.write_offset.max(client.read_offset) > self.execution.interlude.flushed;
-        let is_unsafe = self.routing.config().is_some() || (is_new && self.log.file().is_open());
+        let is_new = client.write_offset.max(client.read_offset) > self.flushed;
+        let is_unsafe = routing.config().is_some() || (is_new && log.file().is_open());
         carries_data
             || client.is_subscriber()
             || client.monitors()
             || (is_unsafe && client.queued && client.pending() > 0)
+    }
+
+    /// `SCRIPT KILL`, or `FUNCTION KILL` if `function` is set. Fails if no such script is running, or if it
+    /// has written.
+    pub(crate) fn kill_script(
+        &mut self,
+        clients: &mut Clients,
+        tunables: &Tunables,
+        key: ClientKey,
+        function: bool,
+    ) -> CommandResult {
+        let Some(busy) = &mut self.busy else {
+            return Err(CommandError::text("NOTBUSY No scripts in execution right now."));
+        };
+        if busy.has_written {
+            return Err(CommandError::text(
+                "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait \
+                 the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.",
+            ));
+        }
+        if busy.is_function != function {
+            return Err(busy.error());
+        }
+        let why = match function {
+            true => "Script killed by user with FUNCTION KILL.",
+            false => "Script killed by user with SCRIPT KILL.",
+        };
+        notice!("{why}");
+        busy.stop = Some(why);
+        clients.reply(tunables, key).ok();
+        Ok(())
+    }
+
+    /// Encodes the running function for `FUNCTION STATS`, in the client's protocol. Fails if an `EVAL` script
+    /// is running.
+    pub(crate) fn running_function(
+        &self,
+        clients: &Clients,
+        key: ClientKey,
+    ) -> Result<Vec<u8>, CommandError> {
+        let mut out = Vec::new();
+        let mut reply =
+            Reply::new(&mut out, clients.get(key).map(|client| client.protocol).unwrap_or_default());
+        match &self.busy {
+            None => reply.nil(),
+            Some(busy) if busy.is_function => busy.describe(&mut reply),
+            Some(busy) => return Err(busy.error()),
+        }
+        Ok(out)
+    }
+}
+
+/// Returns a reason if the running script must be stopped even though it may have written. If another
+/// master was elected, the writes are discarded with the rest of this node's divergent stream. If none
+/// can be elected, they are kept, as after any script error.
+pub(super) fn overdue_script(
+    routing: &Routing,
+    heartbeats: &Heartbeats,
+    ran: Duration,
+) -> Option<&'static str> {
+    let config = routing.config()?;
+    let busy_after = heartbeats.activity.busy_after();
+    heartbeats.activity.tick_length().filter(|tick| *tick >= busy_after)?;
+    let is_alone = config.voters().all(|voter| voter.id == routing.id());
+    let election = Duration::from_millis(config.failover.down_after_ms) + ELECTION;
+    // When partial writes would be kept, count only the script's own running time, not earlier work in
+    // this tick.
+    let longest = if is_alone { busy_after } else { busy_after + election };
+    let why = if heartbeats.is_replaced() {
+        "the script ran for longer than spec.failover.busyAfter, and was stopped since this master was replaced"
+    } else if ran >= longest {
+        "the script ran for longer than spec.failover.busyAfter, and was stopped since no other node took over"
+    } else {
+        return None;
+    };
+    warning!("Aborting a script: {why}");
+    Some(why)
+}
+
+impl Server {
+    /// The next event from another thread.
+    #[inline]
+    pub(in crate::server) fn next_event(&mut self) -> Option<Event> {
+        self.execution.interlude.events.pop_front().or_else(|| self.events.try_recv().ok())
     }
 
     /// Prepares to serve other clients while the request of client `key` is still running.
@@ -177,7 +235,9 @@ impl Server {
             ran.as_millis()
         );
         self.interrupt_requests();
-        let waits = |(other, client): &(ClientKey, &Client)| *other == key || self.must_wait(client);
+        let waits = |(other, client): &(ClientKey, &Client)| {
+            *other == key || self.execution.interlude.must_wait(&self.log, &self.routing, client)
+        };
         busy.aside = self.clients.iter().filter(waits).map(|(key, client)| (key, client.blocked)).collect();
         // Rebuild the read and write queues, excluding suspended clients and including those that the
         // interrupted tick had dequeued.
@@ -207,7 +267,7 @@ impl Server {
     #[cold]
     pub(super) fn end_busy(&mut self) -> u64 {
         let Some(busy) = self.execution.interlude.busy.take() else { return 0 };
-        self.resume_requests();
+        self.connections.resume_requests();
         for (key, blocked) in busy.aside {
             let Some(client) = self.clients.get_mut(key) else { continue };
             (client.woken, client.queued) = (false, false);
@@ -218,7 +278,7 @@ impl Server {
             self.clients.queue_write(key);
         }
         for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Pause)) {
-            self.unblock(key);
+            self.clients.unblock(key);
         }
         busy.errors
     }
@@ -302,44 +362,5 @@ impl Server {
         notice!("kv-node is now ready to exit, bye bye...");
         crate::log::flush();
         std::process::exit(0)
-    }
-
-    /// `SCRIPT KILL`, or `FUNCTION KILL` if `function` is set. Fails if no such script is running, or if it
-    /// has written.
-    pub(crate) fn kill_script(&mut self, key: ClientKey, function: bool) -> CommandResult {
-        let Some(busy) = &mut self.execution.interlude.busy else {
-            return Err(CommandError::text("NOTBUSY No scripts in execution right now."));
-        };
-        if busy.has_written {
-            return Err(CommandError::text(
-                "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait \
-                 the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.",
-            ));
-        }
-        if busy.is_function != function {
-            return Err(busy.error());
-        }
-        let why = match function {
-            true => "Script killed by user with FUNCTION KILL.",
-            false => "Script killed by user with SCRIPT KILL.",
-        };
-        notice!("{why}");
-        busy.stop = Some(why);
-        self.reply(key).ok();
-        Ok(())
-    }
-
-    /// Encodes the running function for `FUNCTION STATS`, in the client's protocol. Fails if an `EVAL` script
-    /// is running.
-    pub(crate) fn running_function(&self, key: ClientKey) -> Result<Vec<u8>, CommandError> {
-        let mut out = Vec::new();
-        let mut reply =
-            Reply::new(&mut out, self.clients.get(key).map(|client| client.protocol).unwrap_or_default());
-        match &self.execution.interlude.busy {
-            None => reply.nil(),
-            Some(busy) if busy.is_function => busy.describe(&mut reply),
-            Some(busy) => return Err(busy.error()),
-        }
-        Ok(out)
     }
 }

@@ -10,12 +10,14 @@ use kv_core::key_groups::advice::{Way, remedy};
 use kv_core::slot::{SLOT_COUNT, Slot};
 
 use crate::command::{Args, CommandError, CommandResult, CommandSpec};
+use crate::keyspace::Keyspace;
+use crate::server::shard::groups::slot_of;
 use crate::server::shard::routing::Route;
-use crate::server::{ClientKey, Server};
+use crate::server::{ClientKey, Clients, Routing, Server};
 
 /// Confinement state of the running script.
 #[derive(Debug, Default)]
-pub(super) struct Confinement {
+pub(crate) struct Confinement {
     applies: bool,
     /// Whether the script can still be redirected to another node.
     may_move: bool,
@@ -85,18 +87,6 @@ impl Confinement {
         self.has_moved = true;
         Some(Ok(()))
     }
-}
-
-impl Server {
-    /// Resets the confinement state for a script with the given declared keys.
-    pub(super) fn confine(&mut self, key: ClientKey, declared: &[&[u8]]) {
-        let applies = self.tunables.cluster_enabled
-            && self.clients.get(key).is_some_and(|client| client.is_proxy && !self.is_one_server_for(client));
-        let may_move = applies
-            && declared.iter().all(|key| key.is_empty())
-            && (self.execution.confinement.leads_transaction || !self.is_executing(key));
-        self.execution.confinement = Confinement { applies, may_move, ..Confinement::default() };
-    }
 
     /// Builds the error for a script command whose keys this node does not currently serve. `scripts_key` is
     /// the script's first key. `is_held` means that the command would merely have to wait, as writes do at
@@ -104,6 +94,8 @@ impl Server {
     #[cold]
     pub(super) fn miss_keys(
         &mut self,
+        keyspace: &Keyspace,
+        routing: &Routing,
         (spec, args): (&CommandSpec, Args<'_>),
         scripts_key: Option<&[u8]>,
         wrote: bool,
@@ -111,16 +103,16 @@ impl Server {
     ) -> CommandError {
         const NOT_HERE: &str = "ERR Script attempted to access a non local key in a cluster node";
         let keys = || spec.keys.indices(args).map(|index| args.at(index));
-        let Some(first) = keys().next().filter(|_| self.execution.confinement.applies) else {
+        let Some(first) = keys().next().filter(|_| self.applies) else {
             return CommandError::text(NOT_HERE);
         };
-        let slot = self.slot_of(spec, first);
-        let stray = keys().find(|key| self.slot_of(spec, key) != slot);
-        let groups = self.keyspace.groups();
+        let slot = slot_of(keyspace, spec, first);
+        let stray = keys().find(|key| slot_of(keyspace, spec, key) != slot);
+        let groups = keyspace.groups();
         let is_across = stray.is_some() || scripts_key.is_some_and(|key| groups.slot(key) != slot);
         let all = || scripts_key.into_iter().chain(keys());
         // Key groups do not apply to shard channels.
-        let groups = (self.routing.is_managed() && spec.has_keys()).then_some(groups);
+        let groups = (routing.is_managed() && spec.has_keys()).then_some(groups);
         let why = if is_across && all().any(<[u8]>::is_empty) {
             let or = if groups.is_some() { r#", or put them into a key group with hashTag: """# } else { "" };
             format!(
@@ -132,31 +124,32 @@ impl Server {
         } else {
             format!("{NOT_HERE}: the key's slot is being migrated, or the script has not declared the key")
         };
-        let confinement = &mut self.execution.confinement;
         if is_held {
             // The script's earlier reads were not held. No other shard can redirect it back, so those reads
             // need not prevent a retry.
-            confinement.uses = 1;
+            self.uses = 1;
         }
-        confinement.stop(stray.is_none().then_some(slot), wrote, &why)
+        self.stop(stray.is_none().then_some(slot), wrote, &why)
     }
 
     /// Rejects a script command whose reply or effect would cover only one of several shards.
     pub(super) fn check_confined(
         &mut self,
+        clients: &Clients,
+        keyspace: &Keyspace,
+        routing: &Routing,
         key: ClientKey,
         (spec, args): (&CommandSpec, Args<'_>),
         wrote: bool,
     ) -> CommandResult {
-        let confinement = &mut self.execution.confinement;
-        if !confinement.applies {
+        if !self.applies {
             return Ok(());
         }
-        if let Some(stop) = &confinement.stop {
+        if let Some(stop) = &self.stop {
             return Err(stop.error());
         }
         if spec.keys.indices(args).next().is_some() {
-            confinement.uses += 1;
+            self.uses += 1;
             return Ok(());
         }
         let (pattern, remedy) = match spec.full_name {
@@ -178,11 +171,11 @@ impl Server {
             name if name.starts_with("cluster|") => (None, ", to a node"),
             _ => return Ok(()),
         };
-        confinement.uses += 1;
-        let slot = pattern.and_then(|pattern| slot_of_pattern(pattern, self.keyspace.groups()));
-        let is_here = match (slot, self.clients.get(key)) {
-            (Some(slot), Some(client)) => self.routing.route(slot, false, false, client.side) == Route::Here,
-            _ => self.routing.shard_slots().len() == usize::from(SLOT_COUNT),
+        self.uses += 1;
+        let slot = pattern.and_then(|pattern| slot_of_pattern(pattern, keyspace.groups()));
+        let is_here = match (slot, clients.get(key)) {
+            (Some(slot), Some(client)) => routing.route(slot, false, false, client.side) == Route::Here,
+            _ => routing.shard_slots().len() == usize::from(SLOT_COUNT),
         };
         if is_here {
             return Ok(());
@@ -191,7 +184,21 @@ impl Server {
             "ERR {} in a script would see only one of several shards. Send it outside the script{remedy}",
             spec.full_name.replace('|', " ").to_ascii_uppercase()
         );
-        Err(self.execution.confinement.stop(slot, wrote, &why))
+        Err(self.stop(slot, wrote, &why))
+    }
+}
+
+impl Server {
+    /// Resets the confinement state for a script with the given declared keys.
+    pub(super) fn confine(&mut self, key: ClientKey, declared: &[&[u8]]) {
+        let applies = self.tunables.cluster_enabled
+            && self.clients.get(key).is_some_and(|client| {
+                client.is_proxy && !self.routing.is_one_server_for(&self.shard.moves, client)
+            });
+        let may_move = applies
+            && declared.iter().all(|key| key.is_empty())
+            && (self.execution.confinement.leads_transaction || !self.clients.is_executing(key));
+        self.execution.confinement = Confinement { applies, may_move, ..Confinement::default() };
     }
 }
 

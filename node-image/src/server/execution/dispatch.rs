@@ -2,12 +2,89 @@
 
 use kv_data::command::bloom_info::Form;
 
-use super::run::{Origin, unheard};
+use super::Execution;
+use super::run::Origin;
 use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, as_asked};
+use crate::config::Tunables;
 use crate::keyspace::ExpiryMode;
 use crate::resp::Reply;
 use crate::server::gate::verdict::{Verdict, not_logged_in};
-use crate::server::{Blocked, ClientKey, Excess, Server, User};
+use crate::server::write_log::Log;
+use crate::server::{Blocked, ClientKey, Clients, Excess, Server, User};
+
+impl Clients {
+    /// Prepares for the reply to the command `name`. Returns the length of the output before the reply.
+    fn begin_reply(&mut self, key: ClientKey, name: &str) -> usize {
+        let Some(client) = self.get_mut(key) else { return 0 };
+        client.replies = client.replies.of_next_command();
+        client.tells = false;
+        if let Some(session) = &mut client.session
+            && let (Some(tracker), None) = (&mut session.tracker, &session.transaction)
+        {
+            tracker.begin_request(name);
+        }
+        client.output.len()
+    }
+
+    /// Finishes the reply that begins at `start`. Marks it if it reveals no data, and returns its length.
+    fn end_reply(&mut self, key: ClientKey, start: usize) -> usize {
+        let Some(client) = self.get_mut(key) else { return 0 };
+        if !client.tells {
+            client.note_plain(start);
+        }
+        client.output.len().saturating_sub(start)
+    }
+
+    /// If the command wrote to the replication stream, makes its reply wait for the new offset. `before` is
+    /// the offset before the command.
+    #[inline]
+    pub(super) fn note_written(&mut self, log: &Log, key: ClientKey, before: u64) {
+        let after = log.offset();
+        if after != before
+            && let Some(client) = self.get_mut(key)
+        {
+            client.tells = true;
+            client.write_offset = after;
+        }
+    }
+
+    /// Marks the reply as revealing data, so that it is held until that data is confirmed.
+    pub(in crate::server) fn note_read(&mut self, log: &Log, tunables: &Tunables, key: ClientKey) {
+        if let Some(client) = self.get_mut(key) {
+            client.note_read(log.data_offset(), !client.takes_stale_reads(tunables));
+        }
+    }
+}
+
+impl Execution {
+    /// Frees shared buffers that have grown too large.
+    pub(in crate::server) fn trim_buffers(&mut self, log: &mut Log) {
+        const KEPT: usize = 1024 * 1024;
+        for buffer in [&mut self.scratch, &mut self.void] {
+            if buffer.capacity() > KEPT {
+                *buffer = Vec::new();
+            }
+        }
+        log.trim_buffer(KEPT);
+    }
+}
+
+/// Converts the `BF.INFO` reply at `start` to the format that the client library expects.
+#[cold]
+fn adapt_bloom_info(
+    clients: &mut Clients,
+    key: ClientKey,
+    (spec, args): (&CommandSpec, Args<'_>),
+    start: usize,
+) {
+    if let Some(client) = clients.get_mut(key).filter(|_| spec.name == "bf.info")
+        && let Some(form) = Form::of(&client.lib_name, args)
+        && let Some(reply) = client.output.get(start..).and_then(|reply| form.apply(reply, client.protocol))
+    {
+        client.output.truncate(start);
+        client.output.extend(reply);
+    }
+}
 
 impl Server {
     /// Runs a client's request. `spec` is its command table entry, if any. Returns false if the request is
@@ -24,21 +101,21 @@ impl Server {
                 return self.close_browser(key);
             }
             // While a script is busy, command lookup is disabled, so every request ends up here.
-            if self.is_busy()
+            if self.execution.interlude.is_busy()
                 && let Some(is_done) = self.dispatch_while_busy(key, args)
             {
                 return is_done;
             }
-            let start = self.begin_reply(key, "");
-            self.abort_transaction(key);
+            let start = self.clients.begin_reply(key, "");
+            self.clients.abort_transaction(key);
             // Do not reveal to unauthenticated clients which commands exist.
             let is_stranger = self.clients.get(key).is_some_and(|client| client.user == User::Nobody);
             self.refuse(key, &if is_stranger { not_logged_in() } else { unknown_command(args) });
-            self.end_reply(key, start);
+            self.clients.end_reply(key, start);
             return true;
         };
         let spec = as_asked(spec, args);
-        if self.memory_limit().is_some() {
+        if self.storage.memory_limit(&self.tunables).is_some() {
             self.make_room();
         }
         self.counters.demand().look(None);
@@ -65,7 +142,7 @@ impl Server {
             }
             return false;
         }
-        let start = self.begin_reply(key, spec.name);
+        let start = self.clients.begin_reply(key, spec.name);
         match verdict {
             Verdict::Run => match self.counters.demand().note() {
                 None => self.run_command(key, spec, args),
@@ -75,29 +152,24 @@ impl Server {
             refused => self.reject(key, spec, refused),
         }
         if spec.group == Group::Bloom {
-            self.adapt_bloom_info(key, (spec, args), start);
+            adapt_bloom_info(&mut self.clients, key, (spec, args), start);
         }
-        let bytes = self.end_reply(key, start);
+        let bytes = self.clients.end_reply(key, start);
         if bytes > self.tunables.large_replies.above {
-            self.log_command(Excess::Reply, key, (spec, args), bytes as u64);
+            self.counters.log_command(
+                &self.clients,
+                &self.tunables,
+                Excess::Reply,
+                key,
+                (spec, args),
+                bytes as u64,
+                self.clock,
+            );
         }
         if spec.name != "asking" {
-            self.end_asking(key);
+            self.clients.end_asking(key);
         }
         true
-    }
-
-    /// Converts the `BF.INFO` reply at `start` to the format that the client library expects.
-    #[cold]
-    fn adapt_bloom_info(&mut self, key: ClientKey, (spec, args): (&CommandSpec, Args<'_>), start: usize) {
-        if let Some(client) = self.clients.get_mut(key).filter(|_| spec.name == "bf.info")
-            && let Some(form) = Form::of(&client.lib_name, args)
-            && let Some(reply) =
-                client.output.get(start..).and_then(|reply| form.apply(reply, client.protocol))
-        {
-            client.output.truncate(start);
-            client.output.extend(reply);
-        }
     }
 
     /// Closes a client that sends an HTTP request. A web page can make a browser send commands in the body of a
@@ -115,46 +187,24 @@ impl Server {
         true
     }
 
-    /// Prepares for the reply to the command `name`. Returns the length of the output before the reply.
-    fn begin_reply(&mut self, key: ClientKey, name: &str) -> usize {
-        let Some(client) = self.clients.get_mut(key) else { return 0 };
-        client.replies = client.replies.of_next_command();
-        client.tells = false;
-        if let Some(session) = &mut client.session
-            && let (Some(tracker), None) = (&mut session.tracker, &session.transaction)
-        {
-            tracker.begin_request(name);
-        }
-        client.output.len()
-    }
-
-    /// Finishes the reply that begins at `start`. Marks it if it reveals no data, and returns its length.
-    fn end_reply(&mut self, key: ClientKey, start: usize) -> usize {
-        let Some(client) = self.clients.get_mut(key) else { return 0 };
-        if !client.tells {
-            client.note_plain(start);
-        }
-        client.output.len().saturating_sub(start)
-    }
-
     /// Replies with the error for a rejected command, and aborts the enclosing transaction, if any.
     fn reject(&mut self, key: ClientKey, spec: &CommandSpec, verdict: Verdict) {
         let exec = spec.name == "exec";
         let error = match verdict {
-            Verdict::Refuse(error) if exec => self.abort_exec(key, &error),
+            Verdict::Refuse(error) if exec => self.clients.abort_exec(&mut self.keyspace, key, &error),
             Verdict::Redirect(error) if exec => {
-                self.discard(key);
+                self.clients.discard(&mut self.keyspace, key);
                 error
             }
             Verdict::Refuse(error) | Verdict::Redirect(error) => {
-                self.abort_transaction(key);
+                self.clients.abort_transaction(key);
                 error
             }
             Verdict::Run | Verdict::Queue | Verdict::Hold => return,
         };
         self.stats.rejected_commands += 1;
         self.tally.rejected(spec);
-        self.note_refusal(key, &error);
+        self.connections.note_refusal(&mut self.clients, &self.routing, key, &error, self.clock.instant);
         self.refuse(key, &error);
     }
 
@@ -177,13 +227,13 @@ impl Server {
             client.commands += 1;
         }
         if self.counters.has_monitors() && spec.runs_script() {
-            self.show_command(key, spec, args); // before the commands that the script runs
+            self.counters.feed_monitors(&mut self.clients, &self.tunables, key, spec, args); // before the commands that the script runs
         }
         let tracks = self.tracking.is_used();
         if tracks {
             self.invalidate_changed(None);
         }
-        let began = self.begin_timing(spec);
+        let began = self.tally.begin_timing(&self.tunables, spec);
         let result = match spec.handler {
             Handler::Data(handler) => {
                 self.set_expiry_mode();
@@ -194,7 +244,14 @@ impl Server {
                 if self.keyspace.expiry_mode() == ExpiryMode::Hide {
                     is_local = spec.flags.contains(Flags::WRITE);
                     if is_local {
-                        self.begin_local_write(key, spec, args);
+                        self.storage.local_keys.begin_write(
+                            &self.clients,
+                            &self.keyspace,
+                            self.replication.link(),
+                            key,
+                            spec,
+                            args,
+                        );
                     } else {
                         self.note_uses(key, spec, args);
                     }
@@ -209,23 +266,33 @@ impl Server {
                 }
                 self.keyspace.set_untouched(false);
                 if is_local {
-                    self.end_local_write();
+                    self.storage.local_keys.end_write(&mut self.keyspace);
                 }
                 result.map(|wait| {
                     if let Some(wait) = wait {
-                        self.wait_for_keys(key, (spec, handler), args, *wait);
+                        self.waits.queues.wait_for_keys(
+                            &mut self.clients,
+                            &mut self.keyspace,
+                            key,
+                            (spec, handler),
+                            args,
+                            *wait,
+                            self.clock.instant,
+                        );
                     }
                 })
             }
             Handler::Server(place) => {
                 if !spec.flags.contains(Flags::PLAIN) {
-                    self.note_read(key);
+                    self.clients.note_read(&self.log, &self.tunables, key);
                 }
                 self.log.release_group();
                 match self.execution.handlers.get(place).copied() {
-                    Some(handler) if spec.flags.contains(Flags::WRITE) && self.keyspace.is_active() => {
-                        self.check_merge(spec, args).and_then(|()| handler(self, key, args))
-                    }
+                    Some(handler) if spec.flags.contains(Flags::WRITE) && self.keyspace.is_active() => self
+                        .replication
+                        .active
+                        .check_merge(spec, args)
+                        .and_then(|()| handler(self, key, args)),
                     Some(handler) => handler(self, key, args),
                     None => Err(unknown_command(args)),
                 }
@@ -243,27 +310,7 @@ impl Server {
             self.track_command(key, spec, args);
         }
         if self.counters.has_monitors() && !spec.runs_script() {
-            self.show_command(key, spec, args);
-        }
-    }
-
-    /// If the command wrote to the replication stream, makes its reply wait for the new offset. `before` is
-    /// the offset before the command.
-    #[inline]
-    pub(super) fn note_written(&mut self, key: ClientKey, before: u64) {
-        let after = self.log.offset();
-        if after != before
-            && let Some(client) = self.clients.get_mut(key)
-        {
-            client.tells = true;
-            client.write_offset = after;
-        }
-    }
-
-    /// Marks the reply as revealing data, so that it is held until that data is confirmed.
-    pub(in crate::server) fn note_read(&mut self, key: ClientKey) {
-        if let Some(client) = self.clients.get_mut(key) {
-            client.note_read(self.log.data_offset(), !client.takes_stale_reads(&self.tunables));
+            self.counters.feed_monitors(&mut self.clients, &self.tunables, key, spec, args);
         }
     }
 
@@ -277,24 +324,7 @@ impl Server {
     /// A writer for the client's output. The output is discarded if the client has disconnected or disabled
     /// replies.
     pub fn reply(&mut self, key: ClientKey) -> Reply<'_> {
-        self.clients.queue_write(key);
-        match self.clients.get_mut(key) {
-            Some(client) if !client.replies.are_muted() => client.reply(&self.tunables),
-            muted => {
-                unheard(&mut self.execution.void, muted.map(|client| client.protocol).unwrap_or_default())
-            }
-        }
-    }
-
-    /// Frees shared buffers that have grown too large.
-    pub(in crate::server) fn trim_buffers(&mut self) {
-        const KEPT: usize = 1024 * 1024;
-        for buffer in [&mut self.execution.scratch, &mut self.execution.void] {
-            if buffer.capacity() > KEPT {
-                *buffer = Vec::new();
-            }
-        }
-        self.log.trim_buffer(KEPT);
+        self.clients.reply(&self.tunables, key)
     }
 }
 

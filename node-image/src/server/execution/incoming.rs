@@ -96,7 +96,7 @@ impl Server {
         self.log.pass_on(&pieces.next().unwrap_or_default());
         for piece in pieces {
             self.log.pass_on_rest(&piece);
-            if self.is_tiered() {
+            if self.storage.is_tiered() {
                 self.spill_if_behind();
             }
             self.watch_memory();

@@ -3,14 +3,42 @@
 
 use std::time::{Duration, Instant};
 
+use super::scripting::longest_script;
 use crate::command::{Args, CommandError, change_libraries};
 use crate::persist::rdb::SITE_RECORD;
 use crate::script::{Functions, Text};
-use crate::server::{Cause, ClientKey, Server};
+use crate::server::{Cause, ClientKey, Server, Stats};
 use crate::{notice, warning};
 
 /// Time limit for a library to register its functions, the same as in Redis.
 const LONGEST_LOAD: Duration = Duration::from_millis(500);
+
+impl Stats {
+    /// Counts and logs a replicated item, other than key data, that had to be skipped.
+    pub(super) fn note_left_out(&mut self, what: &str, why: &str) {
+        self.stream_left_out += 1;
+        warning!("{what} was skipped: {why}");
+    }
+}
+
+impl Functions {
+    /// Runs a FUNCTION command from the replication stream or the AOF.
+    pub(in crate::server) fn apply_replicated(&mut self, stats: &mut Stats, args: Args<'_>) {
+        if let Err(error) = change_libraries(self, args, None) {
+            stats.note_left_out(&format!("FUNCTION {}", args.at(1).escape_ascii()), &error.to_string());
+        }
+    }
+
+    /// Runs a FUNCTION command from a slot migration source. A library is skipped if its name or one of its
+    /// functions already exists. Returns whether the command succeeded.
+    pub(in crate::server) fn import(&mut self, args: Args<'_>) -> bool {
+        let taken = change_libraries(self, args, None);
+        if let Err(error) = &taken {
+            notice!("Skipped a function library from the slot migration source: {error}");
+        }
+        taken.is_ok()
+    }
+}
 
 impl Server {
     /// Runs and replicates a client's FUNCTION command. Returns the name of the loaded library, if any. On
@@ -20,47 +48,25 @@ impl Server {
         key: ClientKey,
         args: Args<'_>,
     ) -> Result<Option<String>, CommandError> {
-        let most = self.longest_script().map_or(LONGEST_LOAD, |most| most.min(LONGEST_LOAD));
+        let most = longest_script(&self.routing, &self.shared.heartbeats, &self.tunables)
+            .map_or(LONGEST_LOAD, |most| most.min(LONGEST_LOAD));
         let loaded = change_libraries(&mut self.functions, args, Some(Instant::now() + most))?;
         let before = self.log.offset();
         self.stats.dirty += 1;
         self.replicate(Cause::Client, self.clients.get(key).map_or(0, |client| client.db), args.all());
-        self.note_written(key, before);
+        self.clients.note_written(&self.log, key, before);
         Ok(loaded)
-    }
-
-    /// Runs a FUNCTION command from the replication stream or the AOF.
-    pub(in crate::server) fn apply_library(&mut self, args: Args<'_>) {
-        if let Err(error) = change_libraries(&mut self.functions, args, None) {
-            self.note_left_out(&format!("FUNCTION {}", args.at(1).escape_ascii()), &error.to_string());
-        }
     }
 
     /// Replaces all libraries with those from a snapshot. Also restores the site record, which is stored
     /// alongside them.
     pub(in crate::server) fn take_libraries(&mut self, texts: &[Text]) {
         self.functions = Functions::default();
-        self.take_site_record(texts);
+        self.replication.site.load_record(&self.routing, texts);
         for text in texts.iter().filter(|text| !text.starts_with(SITE_RECORD)) {
             if let Err(error) = self.functions.load(Text::clone(text), false, None) {
-                self.note_left_out("A function library in a snapshot", &error.to_string());
+                self.stats.note_left_out("A function library in a snapshot", &error.to_string());
             }
         }
-    }
-
-    /// Runs a FUNCTION command from a slot migration source. A library is skipped if its name or one of its
-    /// functions already exists. Returns whether the command succeeded.
-    pub(in crate::server) fn import_library(&mut self, args: Args<'_>) -> bool {
-        let taken = change_libraries(&mut self.functions, args, None);
-        if let Err(error) = &taken {
-            notice!("Skipped a function library from the slot migration source: {error}");
-        }
-        taken.is_ok()
-    }
-
-    /// Counts and logs a replicated item, other than key data, that had to be skipped.
-    pub(super) fn note_left_out(&mut self, what: &str, why: &str) {
-        self.stats.stream_left_out += 1;
-        warning!("{what} was skipped: {why}");
     }
 }

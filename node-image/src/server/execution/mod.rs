@@ -12,6 +12,7 @@ pub(super) mod propagate;
 pub(super) mod pubsub;
 pub(super) mod run;
 mod scripting;
+pub(super) mod subscriptions;
 pub(super) mod transactions;
 
 use handler::ServerHandler;
@@ -32,9 +33,9 @@ pub(crate) struct Execution {
     void: Vec<u8>,
     /// The script cache and Lua VM, created on first use.
     scripts: Option<Box<Scripts>>,
-    scripting: scripting::Scripting,
+    pub(crate) scripting: scripting::Scripting,
     confinement: confinement::Confinement,
-    interlude: busy::Interlude,
+    pub(crate) interlude: busy::Interlude,
     /// The clients in the current read group whose requests have not started yet.
     pub(super) behind: busy::Behind,
     /// Carries messages to the other shards.

@@ -74,7 +74,8 @@ impl Server {
     ) {
         let wanted = self.tunables.events;
         // Migrating a key does not count as changing it.
-        let moves = || self.tunables.cluster_enabled && self.is_passing(self.keyspace.groups().slot(key));
+        let moves =
+            || self.tunables.cluster_enabled && self.routing.is_in_transit(self.keyspace.groups().slot(key));
         if !wanted.contains(class) || moves() {
             return;
         }

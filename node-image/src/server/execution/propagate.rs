@@ -9,7 +9,20 @@ use crate::command::{Args, CommandSpec, DataHandler, Handler, table};
 use crate::keyspace::{ExpiryMode, Lapse};
 use crate::names;
 use crate::resp::encode;
-use crate::server::{Cause, ClientKey, Scope, Server, WARM};
+use crate::server::write_log::Log;
+use crate::server::{Cause, ClientKey, Routing, Scope, Server, WARM};
+
+impl Log {
+    /// Like `replicate_beat`, but appends even while writes are paused.
+    pub(crate) fn append_signal(&mut self, routing: &Routing, args: &[&[u8]]) {
+        if !self.is_recorded(routing.is_managed()) {
+            return;
+        }
+        let mut command = Vec::with_capacity(64);
+        encode(&mut command, args);
+        self.append(Cause::Signal, &command);
+    }
+}
 
 impl Server {
     /// Replicates the changes of a client's command.
@@ -133,18 +146,8 @@ impl Server {
     /// Appends a command that does not modify data, such as PING, REPLCONF GETACK or PUBLISH.
     pub(crate) fn replicate_beat(&mut self, args: &[&[u8]]) {
         if self.may_signal() {
-            self.append_beat(args);
+            self.log.append_signal(&self.routing, args);
         }
-    }
-
-    /// Like `replicate_beat`, but appends even while writes are paused.
-    pub(crate) fn append_beat(&mut self, args: &[&[u8]]) {
-        if !self.log.is_recorded(self.routing.is_managed()) {
-            return;
-        }
-        self.execution.scratch.clear();
-        encode(&mut self.execution.scratch, args);
-        self.log.append(Cause::Signal, &self.execution.scratch);
     }
 
     /// Applies a command from the upstream, and relays its exact bytes.
@@ -159,7 +162,7 @@ impl Server {
             Err(text) => self.refuse_stream(key, &text),
         }
         if args.is(0, "replconf") && args.is(1, "getack") && args.len() > 2 {
-            self.note_barrier(args.at(2));
+            self.routing.note_barrier(&mut self.log, args.at(2));
             self.heed_offer(args.at(2));
         }
         // The acknowledged offset includes the GETACK itself, so a caller waiting for the replica to catch up
@@ -174,20 +177,20 @@ impl Server {
         if self.counters.has_monitors()
             && let Some(spec) = table::lookup(args.at(0))
         {
-            self.show_command(key, spec, args);
+            self.counters.feed_monitors(&mut self.clients, &self.tunables, key, spec, args);
         }
         let databases = self.keyspace.databases();
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let Some(beside) = beside_data(args) else {
             let db = client.db;
-            return if self.counts_costs() {
+            return if self.counters.counts_costs() {
                 self.apply_measured(key, db, args)
             } else {
                 self.execute_silently(db, args)
             };
         };
         match beside {
-            Beside::Nothing => self.note_site_command(args),
+            Beside::Nothing => self.replication.site.apply_command(&self.routing, args),
             Beside::Select => {
                 let db = select(args, databases)?;
                 client.db = db;
@@ -195,9 +198,9 @@ impl Server {
             }
             Beside::Message => self.deliver(Scope::Channel, args.at(1), args.at(2)),
             Beside::ShardMessage => self.deliver(Scope::Shard, args.at(1), args.at(2)),
-            Beside::Function => self.apply_library(args),
+            Beside::Function => self.functions.apply_replicated(&mut self.stats, args),
             Beside::LeftOut => {
-                self.note_left_out(&name_of(args), "the upstream's script cache is not replicated")
+                self.stats.note_left_out(&name_of(args), "the upstream's script cache is not replicated")
             }
         }
         Ok(())
@@ -208,7 +211,7 @@ impl Server {
     fn apply_measured(&mut self, key: ClientKey, db: usize, args: Args<'_>) -> Result<(), String> {
         let meter = self.meter_for(key, data_command(args)?.0, args);
         self.execute_silently(db, args)?;
-        meter.into_iter().for_each(|meter| self.charge(key, meter));
+        meter.into_iter().for_each(|meter| self.counters.charge(&self.clients, &self.log, key, meter));
         Ok(())
     }
 
@@ -217,7 +220,7 @@ impl Server {
     pub(super) fn refuse_stream(&mut self, key: ClientKey, text: &str) {
         self.stats.stream_refused += 1;
         let text = format!("The replication stream contains a command that cannot be applied: {text}");
-        self.refuse_parent(text, false);
+        self.replication.reject_upstream(&mut self.stats, text, false, self.clock.instant);
         self.log.disown();
         self.clients.doom(key);
     }
@@ -227,7 +230,7 @@ impl Server {
         let (spec, handler) = data_command(args)?;
         // Commands replayed from a file do not count in the statistics.
         let counts = self.storage.loading().is_none();
-        let began = if counts { self.begin_timing(spec) } else { None };
+        let began = if counts { self.tally.begin_timing(&self.tunables, spec) } else { None };
         self.keyspace.set_expiry_mode(ExpiryMode::Ignore);
         let result = self.run_data(Origin::Stream { db }, (spec, handler), args).map(drop);
         if let Some(began) = began {

@@ -6,45 +6,18 @@ use std::sync::Arc;
 use kv_core::id::NodeId;
 use kv_core::slot::key_slot;
 
+use super::subscriptions::Scope;
 use crate::command::glob::glob_match;
 use crate::command::{Args, CommandError, CommandResult};
 use crate::config::Tunables;
 use crate::outside::Address;
 use crate::resp::{Protocol, Reply};
+use crate::sentinel::Sentinel;
 use crate::server::shard::routing::Route;
-use crate::server::{ClientKey, Clients, Server, Side};
+use crate::server::{ClientKey, Clients, Routing, Server, Side};
 
 /// Memory overhead per subscription, excluding its name.
 const OVERHEAD: usize = 64;
-
-/// The kind of a subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
-    /// A channel.
-    Channel,
-    /// All channels whose names match a pattern.
-    Pattern,
-    /// A shard channel, served by the shard that owns its slot.
-    Shard,
-}
-
-impl Scope {
-    fn subscribed(self) -> &'static [u8] {
-        match self {
-            Self::Channel => b"subscribe",
-            Self::Pattern => b"psubscribe",
-            Self::Shard => b"ssubscribe",
-        }
-    }
-
-    fn unsubscribed(self) -> &'static [u8] {
-        match self {
-            Self::Channel => b"unsubscribe",
-            Self::Pattern => b"punsubscribe",
-            Self::Shard => b"sunsubscribe",
-        }
-    }
-}
 
 /// The subscribers for each name.
 pub type Subscribers = HashMap<Arc<[u8]>, BTreeSet<ClientKey>, hashbrown::DefaultHashBuilder>;
@@ -104,81 +77,34 @@ impl PubSub {
     }
 }
 
-/// The subscriptions of one client.
-#[derive(Debug, Default)]
-pub struct Subscriptions {
-    channels: BTreeSet<Arc<[u8]>>,
-    patterns: BTreeSet<Arc<[u8]>>,
-    shards: BTreeSet<Arc<[u8]>>,
-    bytes: usize,
-}
-
-impl Subscriptions {
-    /// The subscribed channels or patterns in `scope`.
-    #[must_use]
-    pub fn of(&self, scope: Scope) -> &BTreeSet<Arc<[u8]>> {
-        match scope {
-            Scope::Channel => &self.channels,
-            Scope::Pattern => &self.patterns,
-            Scope::Shard => &self.shards,
+impl Clients {
+    /// Adds the messages that a client published itself to its output, unless a reply is being written.
+    pub(super) fn send_own_messages(&mut self, key: ClientKey) {
+        if let Some(client) = self.get_mut(key)
+            && let Some(session) = client.session.as_mut().filter(|session| !session.executing)
+        {
+            client.output.append(&mut session.own_messages);
         }
-    }
-
-    fn of_mut(&mut self, scope: Scope) -> &mut BTreeSet<Arc<[u8]>> {
-        match scope {
-            Scope::Channel => &mut self.channels,
-            Scope::Pattern => &mut self.patterns,
-            Scope::Shard => &mut self.shards,
-        }
-    }
-
-    /// Whether the client has no subscriptions.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.channels.is_empty() && self.patterns.is_empty() && self.shards.is_empty()
-    }
-
-    /// Memory used by the subscriptions, in bytes.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// The subscription count reported to the client after each change.
-    fn count(&self, scope: Scope) -> usize {
-        match scope {
-            Scope::Channel | Scope::Pattern => self.channels.len() + self.patterns.len(),
-            Scope::Shard => self.shards.len(),
-        }
-    }
-
-    fn add(&mut self, scope: Scope, name: &[u8]) -> Option<Arc<[u8]>> {
-        if self.of(scope).contains(name) {
-            return None;
-        }
-        let name: Arc<[u8]> = name.into();
-        self.bytes += name.len() + OVERHEAD;
-        self.of_mut(scope).insert(Arc::clone(&name));
-        Some(name)
-    }
-
-    fn remove(&mut self, scope: Scope, name: &[u8]) -> bool {
-        let removed = self.of_mut(scope).remove(name);
-        if removed {
-            self.bytes = self.bytes.saturating_sub(name.len() + OVERHEAD);
-        }
-        removed
     }
 }
 
-impl Server {
+/// Keeps each client's subscriptions consistent with the channel tables.
+pub(crate) struct Registrar<'a> {
+    clients: &'a mut Clients,
+    pubsub: &'a mut PubSub,
+    sentinel: &'a mut Sentinel,
+    routing: &'a Routing,
+    tunables: &'a Tunables,
+}
+
+impl Registrar<'_> {
     /// Subscribes a client to these names, and confirms each of them.
     pub(crate) fn subscribe(&mut self, key: ClientKey, scope: Scope, names: &[&[u8]]) -> CommandResult {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let subscriptions = &mut client.session.get_or_insert_default().subscriptions;
         let more = names.iter().map(|name| name.len() + OVERHEAD).sum::<usize>();
         if subscriptions.bytes.saturating_add(more) > self.tunables.query_buffer {
-            self.tidy_session(key);
+            self.clients.tidy_session(key);
             return Err(CommandError::text(
                 "ERR the subscriptions are larger than client-query-buffer-limit",
             ));
@@ -186,8 +112,7 @@ impl Server {
         let mut reply = Reply::new(&mut client.output, client.protocol);
         for name in names {
             if let Some(name) = subscriptions.add(scope, name) {
-                let space =
-                    if client.sentinel { self.sentinel.channels(client.side) } else { &mut self.pubsub };
+                let space = if client.sentinel { self.sentinel.channels(client.side) } else { self.pubsub };
                 space.add(scope, &name, key);
             }
             confirm(&mut reply, scope.subscribed(), Some(name), subscriptions.count(scope));
@@ -205,7 +130,7 @@ impl Server {
         let all: Vec<_> = subscriptions.of(scope).iter().cloned().collect();
         let all: Vec<&[u8]> =
             if names.is_empty() { all.iter().map(AsRef::as_ref).collect() } else { names.to_vec() };
-        let space = if client.sentinel { self.sentinel.channels(client.side) } else { &mut self.pubsub };
+        let space = if client.sentinel { self.sentinel.channels(client.side) } else { self.pubsub };
         for name in &all {
             if subscriptions.remove(scope, name) {
                 space.remove(scope, name, key);
@@ -216,7 +141,7 @@ impl Server {
             confirm(&mut reply, scope.unsubscribed(), None, subscriptions.count(scope));
         }
         self.clients.queue_write(key);
-        self.tidy_session(key);
+        self.clients.tidy_session(key);
     }
 
     /// Removes all of a client's subscriptions without replying.
@@ -224,9 +149,35 @@ impl Server {
         let Some(client) = self.clients.get_mut(key) else { return };
         let Some(session) = client.session.as_mut() else { return };
         let gone = std::mem::take(&mut session.subscriptions);
-        let space = if client.sentinel { self.sentinel.channels(client.side) } else { &mut self.pubsub };
+        let space = if client.sentinel { self.sentinel.channels(client.side) } else { self.pubsub };
         for scope in [Scope::Channel, Scope::Pattern, Scope::Shard] {
             gone.of(scope).iter().for_each(|name| space.remove(scope, name, key));
+        }
+    }
+
+    /// Called when slot ownership changes. Unsubscribes clients from shard channels that are now served
+    /// elsewhere.
+    pub(crate) fn drop_foreign_channels(&mut self) {
+        let foreign = |name: &&Arc<[u8]>| {
+            matches!(self.routing.route(key_slot(name), false, true, Side::Internal), Route::Elsewhere(_))
+        };
+        let gone: Vec<_> = self.pubsub.shards.keys().filter(foreign).cloned().collect();
+        for name in gone {
+            for key in self.pubsub.shards.get(&name).cloned().unwrap_or_default() {
+                self.unsubscribe(key, Scope::Shard, &[&*name]);
+            }
+        }
+    }
+}
+
+impl Server {
+    pub(crate) fn registrar(&mut self) -> Registrar<'_> {
+        Registrar {
+            clients: &mut self.clients,
+            pubsub: &mut self.pubsub,
+            sentinel: &mut self.sentinel,
+            routing: &self.routing,
+            tunables: &self.tunables,
         }
     }
 
@@ -269,7 +220,7 @@ impl Server {
                     Some(key),
                 );
                 if is_sent && receivers.are_elsewhere {
-                    self.hold_publisher(key);
+                    self.gate.publishers.hold(&mut self.clients, key);
                 }
                 receivers.count
             }
@@ -277,9 +228,9 @@ impl Server {
         let name: &[u8] = if scope == Scope::Shard { b"SPUBLISH" } else { b"PUBLISH" };
         let before = self.log.offset();
         self.replicate_beat(&[name, channel, message]);
-        self.note_written(key, before);
+        self.clients.note_written(&self.log, key, before);
         self.reply(key).count(receivers);
-        self.send_own_messages(key);
+        self.clients.send_own_messages(key);
     }
 
     /// Whether this node replicates from its shard's master.
@@ -318,9 +269,11 @@ impl Server {
         let knows_peers = self.config.control_password.is_some() && self.routing.is_managed();
         let address = |id| match knows_peers {
             true => self.address(id),
-            false => {
-                Address { hosts: self.routing.addresses(id), login: self.login(), tls: self.peer_identity() }
-            }
+            false => Address {
+                hosts: self.routing.addresses(id),
+                login: self.config.peer_login(&self.tunables),
+                tls: self.tls.peer_identity(&self.config, &self.routing),
+            },
         };
         let masters = self.routing.shards().map(|config| config.master).filter(|id| *id != self.routing.id());
         masters.map(|id| (id, address(id))).collect()
@@ -337,29 +290,6 @@ impl Server {
         if master.is_none_or(|master| !self.send_message(Some(master), channel, message)) {
             self.deliver(Scope::Channel, channel, message);
             self.replicate_beat(&[b"PUBLISH", channel, message]);
-        }
-    }
-
-    /// Adds the messages that a client published itself to its output, unless a reply is being written.
-    pub(super) fn send_own_messages(&mut self, key: ClientKey) {
-        if let Some(client) = self.clients.get_mut(key)
-            && let Some(session) = client.session.as_mut().filter(|session| !session.executing)
-        {
-            client.output.append(&mut session.own_messages);
-        }
-    }
-
-    /// Called when slot ownership changes. Unsubscribes clients from shard channels that are now served
-    /// elsewhere.
-    pub(crate) fn drop_foreign_channels(&mut self) {
-        let foreign = |name: &&Arc<[u8]>| {
-            matches!(self.routing.route(key_slot(name), false, true, Side::Internal), Route::Elsewhere(_))
-        };
-        let gone: Vec<_> = self.pubsub.shards.keys().filter(foreign).cloned().collect();
-        for name in gone {
-            for key in self.pubsub.shards.get(&name).cloned().unwrap_or_default() {
-                self.unsubscribe(key, Scope::Shard, &[&*name]);
-            }
         }
     }
 }

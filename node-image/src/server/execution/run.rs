@@ -25,7 +25,7 @@ impl Server {
         (spec, handler): (&'static CommandSpec, DataHandler),
         args: Args<'_>,
     ) -> Result<Option<Box<Wait>>, CommandError> {
-        let is_tiered = self.is_tiered();
+        let is_tiered = self.storage.is_tiered();
         if is_tiered {
             let db = match origin {
                 Origin::Client(key) => self.clients.get(key).map_or(0, |client| client.db),
@@ -62,7 +62,7 @@ impl Server {
             settings: &settings,
         };
         let mut result = if is_merged && spec.flags.contains(Flags::WRITE) {
-            self.replication.sites.write(ctx, spec, handler, args)
+            self.replication.active.write(ctx, spec, handler, args)
         } else {
             handler(ctx, args)
         };
@@ -99,11 +99,11 @@ impl Server {
             } else if dirty > 0 {
                 self.replicate_effects(db, args.all());
             }
-            self.note_written(key, before);
+            self.clients.note_written(&self.log, key, before);
         }
         self.execution.effects.clear();
         if is_tiered {
-            self.spill_if_all_cold(db, spec, args);
+            self.storage.spill_if_all_cold(&mut self.keyspace, db, spec, args);
         }
         self.watch_memory();
         result.map(|()| wait)
@@ -114,8 +114,11 @@ impl Server {
         let settings = self.settings.clone();
         match origin {
             Origin::Client(key) => {
-                let is_one_server =
-                    || self.clients.get(key).is_some_and(|client| self.is_one_server_for(client));
+                let is_one_server = || {
+                    self.clients
+                        .get(key)
+                        .is_some_and(|client| self.routing.is_one_server_for(&self.shard.moves, client))
+                };
                 Settings { cluster_enabled: settings.cluster_enabled && !is_one_server(), ..settings }
             }
             // A write that was already accepted must be applied regardless of this node's current limits.
@@ -151,7 +154,7 @@ fn discard_reply(client: &mut Client, start: usize) {
 }
 
 /// A writer that discards the reply.
-pub(super) fn unheard(void: &mut Vec<u8>, protocol: Protocol) -> Reply<'_> {
+fn unheard(void: &mut Vec<u8>, protocol: Protocol) -> Reply<'_> {
     void.clear();
     Reply::new(void, protocol).limited(0)
 }

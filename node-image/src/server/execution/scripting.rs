@@ -7,19 +7,24 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use kv_core::key_groups::advice::{Way, prefix};
 use kv_core::slot::Slot;
 
-use super::busy::Busy;
+use super::Execution;
+use super::busy::{Busy, overdue_script};
 use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
+use crate::config::Tunables;
+use crate::heartbeat::Heartbeats;
 use crate::memory::budget;
 use crate::names;
 use crate::resp::Protocol;
 use crate::script::{
-    Digest, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, asked_to_end, heed_signals,
+    Digest, Functions, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, asked_to_end,
+    heed_signals,
 };
 use crate::server::connections::combined::keys_of;
-use crate::server::gate::rights::Moment;
+use crate::server::gate::rights::{Moment, objection};
 use crate::server::gate::verdict::Verdict;
-use crate::server::{Client, ClientKey, Replies, Server};
+use crate::server::shard::groups::slot_of;
+use crate::server::{Client, ClientKey, Clients, Replies, Routing, Server};
 
 /// Maximum buffer capacity retained between scripts.
 const KEPT: usize = 64 * 1024;
@@ -29,7 +34,7 @@ const SCRIPT_ERROR: &[u8] = b"|1\r\n+script\r\n#t\r\n";
 
 /// State shared across script runs.
 #[derive(Default)]
-pub(super) struct Scripting {
+pub(crate) struct Scripting {
     /// Buffer for the replies to a script's commands.
     replies: Vec<u8>,
     /// Buffer for the script's own reply.
@@ -139,10 +144,10 @@ struct Run<'a> {
     noted: Option<usize>,
 }
 
-impl Server {
+impl Execution {
     /// The script cache. Fails if there is not enough memory to create the Lua VM.
-    pub(crate) fn scripts(&mut self) -> Result<&mut Scripts, CommandError> {
-        Ok(match &mut self.execution.scripts {
+    pub(crate) fn scripts_mut(&mut self) -> Result<&mut Scripts, CommandError> {
+        Ok(match &mut self.scripts {
             Some(scripts) => scripts,
             none => none.insert(Box::new(Scripts::new()?)),
         })
@@ -150,35 +155,21 @@ impl Server {
 
     /// Deletes all scripts.
     pub(crate) fn forget_scripts(&mut self) {
-        self.execution.scripts = None;
-    }
-
-    /// Sets whether scripts may call `DEBUG` and the `CLIENT` introspection subcommands. Needed by scripting
-    /// tests.
-    pub(crate) fn let_scripts_inspect(&mut self, may: bool) {
-        self.execution.scripting.may_inspect = may;
-    }
-
-    /// The Unix time for `TIME`. Like the expiry clock, it is frozen during a short script. In a longer
-    /// script it advances every hundred commands or so, so that a script polling the time terminates.
-    pub(crate) fn time_for(&mut self, key: ClientKey) -> Duration {
-        let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let session = self.clients.get(key).and_then(|client| client.session.as_ref());
-        match session.is_some_and(|session| session.speaks.is_some()) {
-            true => *self.execution.scripting.time.get_or_insert_with(now),
-            false => now(),
-        }
+        self.scripts = None;
     }
 
     /// The effective flags of a request. A script or function that declares `no-writes` replicates nothing,
     /// so it can run while writes are paused. One that declares flags without `no-writes` counts as a write.
-    pub(in crate::server) fn flags_of(&self, spec: &CommandSpec, args: Args<'_>) -> Flags {
+    pub(in crate::server) fn flags_of(
+        &self,
+        functions: &Functions,
+        spec: &CommandSpec,
+        args: Args<'_>,
+    ) -> Flags {
         let said = match spec.name {
             "eval" => ScriptFlags::of(args.at(1)),
-            "evalsha" => {
-                Digest::parse(args.at(1)).and_then(|digest| self.execution.scripts()?.flags(&digest))
-            }
-            "fcall" => self.functions.flags(args.at(1)).ok(),
+            "evalsha" => Digest::parse(args.at(1)).and_then(|digest| self.scripts()?.flags(&digest)),
+            "fcall" => functions.flags(args.at(1)).ok(),
             _ => None,
         };
         match said {
@@ -189,7 +180,40 @@ impl Server {
             Some(_) => spec.flags.union(Flags::WRITE),
         }
     }
+}
 
+impl Scripting {
+    /// Sets whether scripts may call `DEBUG` and the `CLIENT` introspection subcommands. Needed by scripting
+    /// tests.
+    pub(crate) fn allow_inspection(&mut self, may: bool) {
+        self.may_inspect = may;
+    }
+
+    /// The Unix time for `TIME`. Like the expiry clock, it is frozen during a short script. In a longer
+    /// script it advances every hundred commands or so, so that a script polling the time terminates.
+    pub(crate) fn time_for(&mut self, clients: &Clients, key: ClientKey) -> Duration {
+        let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let session = clients.get(key).and_then(|client| client.session.as_ref());
+        match session.is_some_and(|session| session.speaks.is_some()) {
+            true => *self.time.get_or_insert_with(now),
+            false => now(),
+        }
+    }
+}
+
+/// The time limit for a script that has not written, chosen so that the script is stopped before it
+/// triggers a failover. `None` outside a cluster.
+pub(super) fn longest_script(
+    routing: &Routing,
+    heartbeats: &Heartbeats,
+    tunables: &Tunables,
+) -> Option<Duration> {
+    let bound = routing.config().map(|_| heartbeats.activity.busy_after() * 2 / 3);
+    let threshold = tunables.longest_script.filter(|_| tunables.cluster_enabled || bound.is_some());
+    threshold.into_iter().chain(bound).min()
+}
+
+impl Server {
     /// Determines the restrictions on a script. Fails if its declared flags prevent it from running on this
     /// node right now. Without flags, each command is checked when the script calls it.
     fn rules(&self, said: Option<ScriptFlags>, reads_only: bool) -> Result<Rules, CommandError> {
@@ -218,7 +242,7 @@ impl Server {
                 "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'",
             );
         }
-        let one_slot = self.is_strict() && !said.contains(ScriptFlags::ALLOW_CROSS_SLOT_KEYS);
+        let one_slot = self.unmanaged.vigil.is_strict() && !said.contains(ScriptFlags::ALLOW_CROSS_SLOT_KEYS);
         Ok(Rules { reads_only: !writes, roomy, allows_stale, one_slot })
     }
 
@@ -246,7 +270,7 @@ impl Server {
         let rules = self.rules(script.flags, reads_only)?;
         heed_signals();
         self.confine(key, given.0);
-        let most = self.longest_script();
+        let most = longest_script(&self.routing, &self.shared.heartbeats, &self.tunables);
         let (before, errors) = (self.log.offset(), self.tally.total_errors());
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let most_output = match client.most_output(&self.tunables) {
@@ -292,11 +316,11 @@ impl Server {
         if wrote {
             outcome = outcome.map_err(after_writes);
         }
-        self.note_written(key, before);
-        let others = if self.is_busy() { self.end_busy() } else { 0 };
+        self.clients.note_written(&self.log, key, before);
+        let others = if self.execution.interlude.is_busy() { self.end_busy() } else { 0 };
         self.tally.script(errors + others, outcome.is_ok().then_some(result.as_slice()));
         if outcome.is_err() {
-            self.send_own_messages(key); // nothing may come between the attribute and the error, which the caller writes
+            self.clients.send_own_messages(key); // nothing may come between the attribute and the error, which the caller writes
         }
         if is_marked && is_own_error(&outcome, &result, refusal.as_deref()) {
             self.reply(key).raw(SCRIPT_ERROR);
@@ -305,18 +329,9 @@ impl Server {
             self.reply(key).raw(&result);
         }
         self.execution.scripting.result = emptied(result);
-        self.send_own_messages(key);
-        self.tidy_session(key);
+        self.clients.send_own_messages(key);
+        self.clients.tidy_session(key);
         outcome
-    }
-
-    /// The time limit for a script that has not written, chosen so that the script is stopped before it
-    /// triggers a failover. `None` outside a cluster.
-    pub(super) fn longest_script(&self) -> Option<Duration> {
-        let bound = self.routing.config().map(|_| self.shared.heartbeats.activity.busy_after() * 2 / 3);
-        let threshold =
-            self.tunables.longest_script.filter(|_| self.tunables.cluster_enabled || bound.is_some());
-        threshold.into_iter().chain(bound).min()
     }
 }
 
@@ -352,11 +367,11 @@ impl Host for Run<'_> {
         if self.server.execution.confinement.has_stopped() {
             return Some("the script needs keys from another shard");
         }
-        if let Some(why) = self.server.overdue_script(ran) {
+        if let Some(why) = overdue_script(&self.server.routing, &self.server.shared.heartbeats, ran) {
             return Some(why);
         }
         self.server.tunables.longest_script.filter(|threshold| ran >= *threshold)?;
-        if !self.server.is_busy() {
+        if !self.server.execution.interlude.is_busy() {
             self.server.begin_busy(self.key, Busy::new(self.request, self.is_function), ran);
         }
         asked_to_end().or_else(|| self.server.serve_while_busy(ran, self.wrote))
@@ -374,7 +389,7 @@ impl Run<'_> {
             return Err(CommandError::text("ERR Invalid command passed to server.acl_check_cmd()"));
         };
         let client = self.server.clients.get(self.key);
-        let may = client.is_some_and(|client| self.server.objection(client, spec, args).is_none());
+        let may = client.is_some_and(|client| objection(&self.server.settings, client, spec, args).is_none());
         Ok(if may { b"#t\r\n" } else { b"#f\r\n" })
     }
 
@@ -388,7 +403,7 @@ impl Run<'_> {
         }
         let Some(first) = self.first_key.as_deref() else { return };
         let noted = self.noted.and_then(|length| first.get(..length));
-        if self.server.is_one_server_for(client)
+        if self.server.routing.is_one_server_for(&self.server.shard.moves, client)
             && !noted.is_some_and(|noted| keys().all(|key| key.starts_with(noted)))
             && self.server.note_keys([first].into_iter().chain(keys()), Way::Atomic)
         {
@@ -412,20 +427,34 @@ impl Run<'_> {
         if args.all().iter().any(|word| word.len() > server.settings.max_bulk) {
             return refuse("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
         }
-        server.permit(self.key, (asked, args), Moment::Script)?;
+        server.authorizer().permit(self.key, (asked, args), Moment::Script)?;
         let writes = spec.flags.intersects(Flags::WRITE.union(Flags::MAY_REPLICATE));
         if writes && self.rules.reads_only {
             return refuse("ERR Write commands are not allowed from read-only scripts.");
         }
-        server.check_confined(self.key, (asked, args), self.wrote)?;
+        server.execution.confinement.check_confined(
+            &server.clients,
+            &server.keyspace,
+            &server.routing,
+            self.key,
+            (asked, args),
+            self.wrote,
+        )?;
         let Some(client) = server.clients.get(self.key) else {
             return refuse("ERR the client has disconnected");
         };
         // The script may use undeclared keys, which could be on another node or about to migrate.
         let route = server.check_route(client, spec.flags, std::iter::once((spec, args)));
-        let is_held = matches!(route, Verdict::Hold) || server.shard.migrations().hold(spec, args);
+        let is_held = matches!(route, Verdict::Hold) || server.shard.migrations.hold(spec, args);
         if is_held || !matches!(route, Verdict::Run) {
-            return Err(server.miss_keys((spec, args), self.first_key.as_deref(), self.wrote, is_held));
+            return Err(server.execution.confinement.miss_keys(
+                &server.keyspace,
+                &server.routing,
+                (spec, args),
+                self.first_key.as_deref(),
+                self.wrote,
+                is_held,
+            ));
         }
         if self.rules.one_slot {
             keep_to_slot(server, &mut self.slot, self.first_key.as_deref(), spec, args)?;
@@ -484,7 +513,9 @@ fn keep_to_slot(
     spec: &CommandSpec,
     args: Args<'_>,
 ) -> CommandResult {
-    let Some(used) = spec.keys.indices(args).next().map(|index| server.slot_of(spec, args.at(index))) else {
+    let Some(used) =
+        spec.keys.indices(args).next().map(|index| slot_of(&server.keyspace, spec, args.at(index)))
+    else {
         return Ok(());
     };
     match *slot.get_or_insert_with(|| first_key.map_or(used, |key| server.keyspace.groups().slot(key)))

@@ -6,16 +6,17 @@ use std::collections::btree_map::Entry;
 use kv_core::key_groups::advice::Way;
 
 use super::incoming::Incoming;
-use super::pubsub::Subscriptions;
+use super::subscriptions::Subscriptions;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
-use crate::keyspace::{At, Ticket};
+use crate::config::Tunables;
+use crate::keyspace::{At, Keyspace, Ticket};
 use crate::resp::Protocol;
 use crate::server::connections::combined::keys_of;
 use crate::server::gate::rights::Moment;
 use crate::server::gate::verdict::Verdict;
 use crate::server::tracking::Tracker;
 use crate::server::waiting::blocking::Waiting;
-use crate::server::{Client, ClientKey, Server};
+use crate::server::{Client, ClientKey, Clients, Clock, Server};
 
 /// Memory overhead per queued argument.
 const ARGUMENT_OVERHEAD: usize = 32;
@@ -77,6 +78,14 @@ impl Session {
         let idle = self.transaction.is_none() && !self.executing && self.watched.is_empty();
         let blocked = self.waiting.is_some() || self.incoming.is_some();
         quiet && idle && !blocked && !self.monitors && !self.asking && self.tracker.is_none()
+    }
+
+    /// Whether a watched key of this session has changed.
+    pub(crate) fn is_dirty(&self, keyspace: &Keyspace, clock: Clock) -> bool {
+        self.watched.iter().any(|((db, name), ticket)| {
+            let at = At { db: *db, now: clock.unix_ms };
+            keyspace.changed_since(at, name, *ticket)
+        })
     }
 }
 
@@ -188,6 +197,125 @@ impl Transaction {
     }
 }
 
+impl Clients {
+    /// Marks a client's transaction as failed after a command was rejected.
+    pub(super) fn abort_transaction(&mut self, key: ClientKey) {
+        if let Some(open) = self.open_transaction(key) {
+            open.abort();
+        }
+    }
+
+    /// Discards the transaction after EXEC was rejected. Returns the error for the client.
+    pub(super) fn abort_exec(
+        &mut self,
+        keyspace: &mut Keyspace,
+        key: ClientKey,
+        error: &CommandError,
+    ) -> CommandError {
+        self.end_transaction(keyspace, key);
+        let error = error.to_string();
+        let error = error.strip_prefix("ERR ").unwrap_or(&error);
+        CommandError::text(format!("EXECABORT Transaction discarded because of: {error}"))
+    }
+
+    fn open_transaction(&mut self, key: ClientKey) -> Option<&mut Transaction> {
+        self.get_mut(key)?.session.as_mut()?.transaction.as_mut()
+    }
+
+    pub(crate) fn multi(&mut self, tunables: &Tunables, key: ClientKey) -> CommandResult {
+        let Some(client) = self.get_mut(key) else { return Ok(()) };
+        client.session.get_or_insert_default().transaction = Some(Transaction::new());
+        self.reply(tunables, key).ok();
+        Ok(())
+    }
+
+    /// Whether the client's EXEC is running, so that its commands must not block.
+    pub(crate) fn is_executing(&self, key: ClientKey) -> bool {
+        self.get(key).and_then(|client| client.session.as_ref()).is_some_and(|session| session.executing)
+    }
+
+    pub(super) fn set_executing(&mut self, key: ClientKey, executing: bool) {
+        if let Some(client) = self.get_mut(key) {
+            client.session.get_or_insert_default().executing = executing;
+        }
+        self.send_own_messages(key);
+        self.tidy_session(key);
+    }
+
+    /// `DISCARD`. Returns whether there was a transaction.
+    pub(crate) fn discard(&mut self, keyspace: &mut Keyspace, key: ClientKey) -> bool {
+        self.end_transaction(keyspace, key).is_some()
+    }
+
+    /// Takes a client's transaction, and unwatches its keys.
+    fn end_transaction(&mut self, keyspace: &mut Keyspace, key: ClientKey) -> Option<Transaction> {
+        let open = self.get_mut(key)?.session.as_mut()?.transaction.take()?;
+        self.unwatch(keyspace, key);
+        Some(open)
+    }
+
+    pub(crate) fn watch(
+        &mut self,
+        keyspace: &mut Keyspace,
+        tunables: &Tunables,
+        key: ClientKey,
+        names: &[&[u8]],
+        clock: Clock,
+    ) -> CommandResult {
+        let Some(client) = self.get_mut(key) else { return Ok(()) };
+        let at = At { db: client.db, now: clock.unix_ms };
+        let session = client.session.get_or_insert_default();
+        for name in names {
+            let bytes = name.len() + ARGUMENT_OVERHEAD;
+            if session.watched_bytes.saturating_add(bytes) > tunables.query_buffer {
+                return Err(CommandError::text(
+                    "ERR the watched keys are larger than client-query-buffer-limit",
+                ));
+            }
+            if let Entry::Vacant(place) = session.watched.entry((at.db, (*name).into())) {
+                place.insert(keyspace.watch(at, name));
+                session.watched_bytes += bytes;
+            }
+        }
+        Ok(())
+    }
+
+    /// Unwatches all of a client's keys.
+    pub(crate) fn unwatch(&mut self, keyspace: &mut Keyspace, key: ClientKey) {
+        if let Some(session) = self.get_mut(key).and_then(|client| client.session.as_mut()) {
+            session.watched_bytes = 0;
+            for (db, name) in std::mem::take(&mut session.watched).into_keys() {
+                keyspace.unwatch(db, &name);
+            }
+        }
+        self.tidy_session(key);
+    }
+
+    fn watched_changed(&self, keyspace: &Keyspace, key: ClientKey, clock: Clock) -> bool {
+        let session = self.get(key).and_then(|client| client.session.as_ref());
+        session.is_some_and(|session| session.is_dirty(keyspace, clock))
+    }
+
+    /// Called after each command. Clears the ASKING flag, unless a transaction is open.
+    #[inline(always)]
+    pub(super) fn end_asking(&mut self, key: ClientKey) {
+        let session = self.get_mut(key).and_then(|client| client.session.as_mut());
+        if let Some(session) = session.filter(|session| session.asking && session.transaction.is_none()) {
+            session.asking = false;
+            self.tidy_session(key);
+        }
+    }
+
+    /// Frees a session that is empty.
+    pub(in crate::server) fn tidy_session(&mut self, key: ClientKey) {
+        if let Some(client) = self.get_mut(key)
+            && client.session.as_ref().is_some_and(|session| session.is_empty())
+        {
+            client.session = None;
+        }
+    }
+}
+
 impl Server {
     /// Checks a command against the client's session state. Called after all other checks have passed.
     pub(in crate::server) fn check_session(
@@ -218,9 +346,11 @@ impl Server {
             "discard" | "quit" | "reset" => Verdict::Run,
             // Only a master checks memory. A command that makes the node a replica must not be rejected.
             _ if self.may_originate() && self.out_of_memory() => Verdict::Refuse(self.memory_refusal()),
-            _ if self.keyspace.is_active() => {
-                self.check_merge(spec, args).map_or_else(Verdict::Refuse, |()| Verdict::Queue)
-            }
+            _ if self.keyspace.is_active() => self
+                .replication
+                .active
+                .check_merge(spec, args)
+                .map_or_else(Verdict::Refuse, |()| Verdict::Queue),
             _ => Verdict::Queue,
         }
     }
@@ -243,8 +373,10 @@ impl Server {
         let commands: Vec<(&CommandSpec, Vec<&[u8]>)> =
             open.queued.iter().map(|queued| (queued.spec, queued.args())).collect();
         let commands = commands.iter().map(|(spec, args)| (*spec, Args::new(args)));
-        if let Some(session) =
-            client.session.as_ref().filter(|it| it.watched() > 0 && self.is_one_server_for(client))
+        if let Some(session) = client
+            .session
+            .as_ref()
+            .filter(|it| it.watched() > 0 && self.routing.is_one_server_for(&self.shard.moves, client))
         {
             self.note_keys(session.watched_keys().chain(keys_of(client, commands.clone())), Way::Atomic);
         }
@@ -260,30 +392,11 @@ impl Server {
         self.check_node(client, flags, commands)
     }
 
-    /// Marks a client's transaction as failed after a command was rejected.
-    pub(super) fn abort_transaction(&mut self, key: ClientKey) {
-        if let Some(open) = self.open_transaction(key) {
-            open.abort();
-        }
-    }
-
-    /// Discards the transaction after EXEC was rejected. Returns the error for the client.
-    pub(super) fn abort_exec(&mut self, key: ClientKey, error: &CommandError) -> CommandError {
-        self.end_transaction(key);
-        let error = error.to_string();
-        let error = error.strip_prefix("ERR ").unwrap_or(&error);
-        CommandError::text(format!("EXECABORT Transaction discarded because of: {error}"))
-    }
-
-    fn open_transaction(&mut self, key: ClientKey) -> Option<&mut Transaction> {
-        self.clients.get_mut(key)?.session.as_mut()?.transaction.as_mut()
-    }
-
     /// Queues a command for EXEC.
     pub(in crate::server) fn queue(&mut self, key: ClientKey, spec: &'static CommandSpec, args: Args<'_>) {
         let (limit, databases) = (self.tunables.query_buffer, self.settings.databases);
-        let flags = self.flags_of(spec, args);
-        let Some(open) = self.open_transaction(key) else { return };
+        let flags = self.execution.flags_of(&self.functions, spec, args);
+        let Some(open) = self.clients.open_transaction(key) else { return };
         if spec.name == "select" {
             let db = args.integer(1).ok().and_then(|db| usize::try_from(db).ok());
             open.selected = db.filter(|db| *db < databases).or(open.selected);
@@ -295,25 +408,18 @@ impl Server {
         self.reply(key).error("ERR the transaction is larger than client-query-buffer-limit");
     }
 
-    pub(crate) fn multi(&mut self, key: ClientKey) -> CommandResult {
-        let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
-        client.session.get_or_insert_default().transaction = Some(Transaction::new());
-        self.reply(key).ok();
-        Ok(())
-    }
-
     pub(crate) fn exec(&mut self, key: ClientKey) -> CommandResult {
-        let changed = self.watched_changed(key);
+        let changed = self.clients.watched_changed(&self.keyspace, key, self.clock);
         let session = self.clients.get(key).and_then(|client| client.session.as_ref());
         let watches = session.is_some_and(|session| session.watched() > 0);
-        let Some(open) = self.end_transaction(key) else {
+        let Some(open) = self.clients.end_transaction(&mut self.keyspace, key) else {
             return Err(CommandError::text("ERR EXEC without MULTI"));
         };
         if open.aborted {
             return Err(CommandError::text("EXECABORT Transaction discarded because of previous errors."));
         }
         if watches {
-            self.note_read(key); // the reply shows whether the watched keys have changed
+            self.clients.note_read(&self.log, &self.tunables, key); // the reply shows whether the watched keys have changed
         }
         if changed {
             self.reply(key).nil_array();
@@ -324,14 +430,14 @@ impl Server {
         self.reply(key).array(open.len());
         let header = start..written(self);
         let mut may_move = !watches && open.can_move();
-        self.set_executing(key, true);
+        self.clients.set_executing(key, true);
         let before = self.log.offset();
         self.atomically(|server| {
             for queued in open.queued {
                 let args = queued.args();
                 let args = Args::new(&args);
                 server.execution.confinement.begin_command(std::mem::take(&mut may_move));
-                match server.permit(key, (queued.spec, args), Moment::Exec) {
+                match server.authorizer().permit(key, (queued.spec, args), Moment::Exec) {
                     Ok(()) => server.run_command(key, queued.spec, args),
                     Err(error) => server.refuse(key, &error),
                 }
@@ -346,111 +452,21 @@ impl Server {
                 }
             }
         });
-        self.set_executing(key, false);
+        self.clients.set_executing(key, false);
         self.switch_aof_if_due();
         if let Some(client) = self.clients.get_mut(key) {
             client.last_command = "exec";
         }
-        self.note_written(key, before);
+        self.clients.note_written(&self.log, key, before);
         Ok(())
-    }
-
-    /// Whether the client's EXEC is running, so that its commands must not block.
-    pub(crate) fn is_executing(&self, key: ClientKey) -> bool {
-        self.clients
-            .get(key)
-            .and_then(|client| client.session.as_ref())
-            .is_some_and(|session| session.executing)
-    }
-
-    pub(super) fn set_executing(&mut self, key: ClientKey, executing: bool) {
-        if let Some(client) = self.clients.get_mut(key) {
-            client.session.get_or_insert_default().executing = executing;
-        }
-        self.send_own_messages(key);
-        self.tidy_session(key);
-    }
-
-    /// `DISCARD`. Returns whether there was a transaction.
-    pub(crate) fn discard(&mut self, key: ClientKey) -> bool {
-        self.end_transaction(key).is_some()
-    }
-
-    /// Takes a client's transaction, and unwatches its keys.
-    fn end_transaction(&mut self, key: ClientKey) -> Option<Transaction> {
-        let open = self.clients.get_mut(key)?.session.as_mut()?.transaction.take()?;
-        self.unwatch(key);
-        Some(open)
-    }
-
-    pub(crate) fn watch(&mut self, key: ClientKey, names: &[&[u8]]) -> CommandResult {
-        let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
-        let at = At { db: client.db, now: self.clock.unix_ms };
-        let session = client.session.get_or_insert_default();
-        for name in names {
-            let bytes = name.len() + ARGUMENT_OVERHEAD;
-            if session.watched_bytes.saturating_add(bytes) > self.tunables.query_buffer {
-                return Err(CommandError::text(
-                    "ERR the watched keys are larger than client-query-buffer-limit",
-                ));
-            }
-            if let Entry::Vacant(place) = session.watched.entry((at.db, (*name).into())) {
-                place.insert(self.keyspace.watch(at, name));
-                session.watched_bytes += bytes;
-            }
-        }
-        Ok(())
-    }
-
-    /// Unwatches all of a client's keys.
-    pub(crate) fn unwatch(&mut self, key: ClientKey) {
-        if let Some(session) = self.clients.get_mut(key).and_then(|client| client.session.as_mut()) {
-            session.watched_bytes = 0;
-            for (db, name) in std::mem::take(&mut session.watched).into_keys() {
-                self.keyspace.unwatch(db, &name);
-            }
-        }
-        self.tidy_session(key);
-    }
-
-    fn watched_changed(&self, key: ClientKey) -> bool {
-        let session = self.clients.get(key).and_then(|client| client.session.as_ref());
-        session.is_some_and(|session| self.session_is_dirty(session))
-    }
-
-    /// Whether a watched key of this session has changed.
-    pub(crate) fn session_is_dirty(&self, session: &Session) -> bool {
-        session.watched.iter().any(|((db, name), ticket)| {
-            let at = At { db: *db, now: self.clock.unix_ms };
-            self.keyspace.changed_since(at, name, *ticket)
-        })
-    }
-
-    /// Called after each command. Clears the ASKING flag, unless a transaction is open.
-    #[inline(always)]
-    pub(super) fn end_asking(&mut self, key: ClientKey) {
-        let session = self.clients.get_mut(key).and_then(|client| client.session.as_mut());
-        if let Some(session) = session.filter(|session| session.asking && session.transaction.is_none()) {
-            session.asking = false;
-            self.tidy_session(key);
-        }
-    }
-
-    /// Frees a session that is empty.
-    pub(in crate::server) fn tidy_session(&mut self, key: ClientKey) {
-        if let Some(client) = self.clients.get_mut(key)
-            && client.session.as_ref().is_some_and(|session| session.is_empty())
-        {
-            client.session = None;
-        }
     }
 
     /// Clears all session state, on disconnect or RESET.
     pub(crate) fn end_session(&mut self, key: ClientKey) {
-        self.unwatch(key);
-        self.end_key_wait(key);
-        self.forget_subscriptions(key);
-        self.end_tracking(key);
+        self.clients.unwatch(&mut self.keyspace, key);
+        self.waits.queues.end_wait(&mut self.clients, &mut self.keyspace, key);
+        self.registrar().forget_subscriptions(key);
+        self.tracking.disable(&mut self.clients, &mut self.keyspace, key);
         self.counters.forget_monitor(key);
         if let Some(client) = self.clients.get_mut(key) {
             client.session = None;

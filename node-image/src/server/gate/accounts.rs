@@ -11,7 +11,7 @@ use kv_core::users::{DEFAULT, Full, Table};
 use crate::acl::{self, UserError, Users};
 use crate::config::Config;
 use crate::persist::users as file;
-use crate::server::Server;
+use crate::server::{Clients, Clock, Routing};
 
 /// Delay before the full table is written, after a change was logged or a write failed.
 const DELAY: Duration = Duration::from_secs(1);
@@ -39,6 +39,12 @@ pub enum ShareError {
 }
 
 impl Accounts {
+    /// Validates the users' rules and returns the errors by user name.
+    pub(crate) fn check_users(table: &Table) -> BTreeMap<String, String> {
+        let wrong = |(name, rules)| Some((str::to_owned(name), read(name, rules).err()?.to_string()));
+        table.rules().filter_map(wrong).collect()
+    }
+
     /// On a managed node, loads the table and adds its users to the configured ones.
     pub(in crate::server) fn open(config: &Config, users: &mut Users) -> Self {
         if !config.is_managed() {
@@ -73,6 +79,102 @@ impl Accounts {
     pub(crate) const fn table(&self) -> &Table {
         &self.table
     }
+
+    /// Merges and applies the newer entries from `table`.
+    pub(crate) fn merge(
+        &mut self,
+        clients: &mut Clients,
+        users: &mut Users,
+        config: &Config,
+        table: Table,
+        now: Instant,
+    ) {
+        let before = self.table.clone();
+        self.table.merge(table);
+        if self.table == before {
+            return;
+        }
+        for (name, rules) in self.table.changes(&before) {
+            match rules {
+                Some(rules) => define(users, &name, &rules),
+                None => _ = users.remove(&name),
+            }
+        }
+        clients.refresh_permissions(users, None);
+        (self.digest, self.unwritten) = (OnceCell::new(), true);
+        self.save(config, now);
+    }
+
+    /// Adds or replaces a user and records the change for the other nodes. Call `Clients::refresh_permissions`
+    /// afterwards to update the user's clients. Fails without changing anything if the user cannot be shared.
+    pub(crate) fn put(
+        &mut self,
+        users: &mut Users,
+        config: &Config,
+        routing: &Routing,
+        user: acl::User,
+        clock: Clock,
+    ) -> Result<(), ShareError> {
+        if routing.is_managed() {
+            let rules = String::from_utf8(user.definition()).map_err(|_| ShareError::Binary)?;
+            self.table.change(user.name(), Some(rules), clock.unix_ms)?;
+            self.persist_change(config, user.name(), clock.instant);
+        }
+        users.put(user);
+        Ok(())
+    }
+
+    /// Deletes users and records the change for the other nodes. Returns how many existed. Call
+    /// `Clients::refresh_permissions` afterwards to update their clients.
+    pub(crate) fn delete<'a>(
+        &mut self,
+        users: &mut Users,
+        config: &Config,
+        names: impl Iterator<Item = &'a str>,
+        clock: Clock,
+    ) -> usize {
+        let mut deleted = 0;
+        for name in names {
+            deleted += usize::from(users.remove(name));
+            if self.table.rules_of(name).is_some() {
+                // A deletion needs no space in the table, so it cannot fail.
+                let _ = self.table.change(name, None, clock.unix_ms);
+                self.persist_change(config, name, clock.instant);
+            }
+        }
+        deleted
+    }
+
+    /// Appends a change to one user to the log. The cost is independent of the number of users.
+    fn persist_change(&mut self, config: &Config, name: &str, now: Instant) {
+        self.digest = OnceCell::new();
+        // On failure, fall back to writing the full table, which reports the error.
+        self.unwritten |= file::append(&config.dir(), &self.table.only(name)).is_err();
+        let delay = if self.unwritten { Duration::ZERO } else { DELAY };
+        self.write_at.get_or_insert(now + delay);
+    }
+
+    /// Called periodically to write the table when it is due.
+    pub(in crate::server) fn save_if_due(&mut self, config: &Config, now: Instant) {
+        if self.write_at.is_some_and(|at| at <= now) {
+            self.save(config, now);
+        }
+    }
+
+    /// Writes the whole table if it has changed.
+    pub(in crate::server) fn save(&mut self, config: &Config, now: Instant) {
+        if self.write_at.is_none() && self.are_written() {
+            return;
+        }
+        let written = file::write(&config.dir(), &self.table);
+        self.write_at = written.is_err().then(|| now + DELAY);
+        self.unwritten &= written.is_err();
+        if let Err(error) = written {
+            crate::warning!(
+                "Cannot write the users: {error}. The latest changes may be missing after a restart"
+            );
+        }
+    }
 }
 
 /// Builds a user from the rules in a table. `acl-pubsub-default` is ignored, since it may differ between
@@ -93,94 +195,10 @@ fn define(users: &mut Users, name: &str, rules: &str) {
     }
 }
 
-impl Server {
-    /// Merges and applies the newer entries from `table`.
-    pub(crate) fn merge_users(&mut self, table: Table) {
-        let before = self.accounts.table.clone();
-        self.accounts.table.merge(table);
-        if self.accounts.table == before {
-            return;
-        }
-        for (name, rules) in self.accounts.table.changes(&before) {
-            match rules {
-                Some(rules) => define(&mut self.users, &name, &rules),
-                None => _ = self.users.remove(&name),
-            }
-        }
-        self.renew_rights(None);
-        (self.accounts.digest, self.accounts.unwritten) = (OnceCell::new(), true);
-        self.write_users();
-    }
-
-    /// Validates the users' rules and returns the errors by user name.
-    pub(crate) fn check_users(table: &Table) -> BTreeMap<String, String> {
-        let wrong = |(name, rules)| Some((str::to_owned(name), read(name, rules).err()?.to_string()));
-        table.rules().filter_map(wrong).collect()
-    }
-
-    /// Adds or replaces a user and records the change for the other nodes. Call [`Server::renew_rights`]
-    /// afterwards to update the user's clients. Fails without changing anything if the user cannot be shared.
-    pub(crate) fn put_user(&mut self, user: acl::User) -> Result<(), ShareError> {
-        if self.routing.is_managed() {
-            let rules = String::from_utf8(user.definition()).map_err(|_| ShareError::Binary)?;
-            self.accounts.table.change(user.name(), Some(rules), self.clock.unix_ms)?;
-            self.keep_user(user.name());
-        }
-        self.users.put(user);
-        Ok(())
-    }
-
-    /// Deletes users and records the change for the other nodes. Returns how many existed. Call
-    /// [`Server::renew_rights`] afterwards to update their clients.
-    pub(crate) fn delete_users<'a>(&mut self, names: impl Iterator<Item = &'a str>) -> usize {
-        let mut deleted = 0;
-        for name in names {
-            deleted += usize::from(self.users.remove(name));
-            if self.accounts.table.rules_of(name).is_some() {
-                // A deletion needs no space in the table, so it cannot fail.
-                let _ = self.accounts.table.change(name, None, self.clock.unix_ms);
-                self.keep_user(name);
-            }
-        }
-        deleted
-    }
-
+impl Users {
     /// Whether any client might be authenticated as this user. If not, changing the user does not require
-    /// [`Server::renew_rights`].
-    pub(crate) fn is_user_in_use(&self, name: &[u8]) -> bool {
-        name == DEFAULT.as_bytes() || self.users.get(name).is_some_and(|user| Arc::strong_count(user) > 1)
-    }
-
-    /// Appends a change to one user to the log. The cost is independent of the number of users.
-    fn keep_user(&mut self, name: &str) {
-        let accounts = &mut self.accounts;
-        accounts.digest = OnceCell::new();
-        // On failure, fall back to writing the full table, which reports the error.
-        accounts.unwritten |= file::append(&self.config.dir(), &accounts.table.only(name)).is_err();
-        let delay = if accounts.unwritten { Duration::ZERO } else { DELAY };
-        accounts.write_at.get_or_insert(self.clock.instant + delay);
-    }
-
-    /// Called periodically to write the table when it is due.
-    pub(in crate::server) fn tend_users(&mut self) {
-        if self.accounts.write_at.is_some_and(|at| at <= self.clock.instant) {
-            self.write_users();
-        }
-    }
-
-    /// Writes the whole table if it has changed.
-    pub(in crate::server) fn write_users(&mut self) {
-        if self.accounts.write_at.is_none() && self.accounts.are_written() {
-            return;
-        }
-        let now = self.clock.instant;
-        let written = file::write(&self.config.dir(), &self.accounts.table);
-        self.accounts.write_at = written.is_err().then(|| now + DELAY);
-        self.accounts.unwritten &= written.is_err();
-        if let Err(error) = written {
-            crate::warning!(
-                "Cannot write the users: {error}. The latest changes may be missing after a restart"
-            );
-        }
+    /// `Clients::refresh_permissions`.
+    pub(crate) fn is_in_use(&self, name: &[u8]) -> bool {
+        name == DEFAULT.as_bytes() || self.get(name).is_some_and(|user| Arc::strong_count(user) > 1)
     }
 }

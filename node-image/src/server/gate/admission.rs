@@ -5,21 +5,77 @@ use kv_core::backup::orders::is_restore;
 use kv_core::control::DataState;
 
 use super::durability::Prospect;
-use super::rights::{Moment, Objection};
+use super::rights::{Moment, Objection, objection};
 use super::verdict::{Verdict, cluster_down, not_logged_in, out_of_memory};
 use crate::acl::{Denial, Reason};
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, KeySpec};
-use crate::keyspace::At;
-use crate::replication::Feed;
+use crate::config::Tunables;
+use crate::keyspace::{At, Keyspace};
+use crate::replication::{Feed, ParentLink};
+use crate::server::replication::Replication;
 use crate::server::shard::groups::groups_change;
 use crate::server::shard::moves::other_database;
 use crate::server::shard::routing::Route;
-use crate::server::{Client, ClientKey, PauseReason, PauseScope, Server, User};
+use crate::server::{
+    Client, ClientKey, Clients, Clock, PauseReason, PauseScope, Pauses, Routing, Server, User,
+};
 use crate::unmanaged::Found;
 
 /// While a slot is migrating, its keys in other databases may be on either node.
 fn in_other_database(found: Found) -> Found {
     Found { here: true, missing: true, several: true, ..found }
+}
+
+impl Replication {
+    /// Whether this node is a replica that accepts writes from clients.
+    pub(crate) fn is_writable_replica(&self, routing: &Routing, tunables: &Tunables) -> bool {
+        self.link().is_some() && !tunables.replica_read_only && !routing.is_managed()
+    }
+
+    /// Whether this node replicates from an external source but has no readable data yet.
+    fn awaits_source(&self, keyspace: &Keyspace, routing: &Routing) -> bool {
+        self.source(routing).is_some() && routing.data() <= DataState::Syncing && keyspace.is_empty()
+    }
+
+    /// Returns the number of replicas that have acknowledged recently and the number required by
+    /// `min-replicas-to-write`, or `None` if there is no such requirement.
+    pub(crate) fn good_replicas(
+        &self,
+        clients: &Clients,
+        tunables: &Tunables,
+        clock: Clock,
+    ) -> Option<(usize, usize)> {
+        let (wanted, lag) = tunables.min_replicas.filter(|_| self.link().is_none())?;
+        let good = |feed: &Feed| feed.online() && clock.millis_since(feed.acked_at) / 1000 <= lag;
+        Some((clients.feeds().filter(|(_, feed)| good(feed)).count(), wanted))
+    }
+}
+
+/// Whether a keyless command reads the whole keyspace while this node may be missing its shard's keys. A
+/// proxy with a stale map would treat this node as the master and merge its reply with those of the other
+/// shards.
+#[cold]
+fn would_miss_keys(routing: &Routing, spec: &CommandSpec) -> bool {
+    spec.flags.contains(Flags::READONLY)
+        && !spec.flags.contains(Flags::PLAIN)
+        && !routing.may_write()
+        && routing.data() != DataState::Live
+}
+
+/// In standalone mode, a replica redirects clients that sent `CLIENT CAPA redirect` to its upstream. This
+/// applies to writes, and to reads unless the client sent `READONLY`.
+#[cold]
+fn route_to_parent(pauses: &Pauses, upstream: Option<&ParentLink>, client: &Client, any: Flags) -> Verdict {
+    let concerns_parent = any.contains(Flags::WRITE) || (any.contains(Flags::READONLY) && !client.readonly);
+    match upstream.filter(|_| concerns_parent) {
+        None => Verdict::Run,
+        // The upstream is not the master yet and would redirect the client back.
+        Some(_) if pauses.has(PauseReason::Failover) => Verdict::Hold,
+        Some(link) => {
+            let (host, port) = &link.address;
+            Verdict::Redirect(CommandError::text(format!("REDIRECT {host}:{port}")))
+        }
+    }
 }
 
 impl Server {
@@ -47,13 +103,17 @@ impl Server {
             return Verdict::Refuse(error);
         }
         let objection = match permitted(client.user, spec) {
-            true => self.objection(client, spec, args),
+            true => objection(&self.settings, client, spec, args),
             false => Some(Objection::Lacks(Denial { reason: Reason::Command, at: 0 })),
         };
         if let Some(objection) = objection {
-            return Verdict::Refuse(self.deny(key, (spec, args), objection, Moment::Request));
+            return Verdict::Refuse(self.authorizer().deny(key, (spec, args), objection, Moment::Request));
         }
-        let flags = if client_pause.is_some() { self.flags_of(spec, args) } else { spec.flags };
+        let flags = if client_pause.is_some() {
+            self.execution.flags_of(&self.functions, spec, args)
+        } else {
+            spec.flags
+        };
         match self.check_node(client, (flags, flags), std::iter::once((spec, args))) {
             Verdict::Run if client.session.is_some() => self.check_session(client, spec, args),
             other => other,
@@ -80,7 +140,7 @@ impl Server {
             other => other,
         };
         match verdict {
-            Verdict::Run if commands.any(|(spec, args)| self.shard.migrations().hold(spec, args)) => {
+            Verdict::Run if commands.any(|(spec, args)| self.shard.migrations.hold(spec, args)) => {
                 Verdict::Hold
             }
             other => other,
@@ -96,7 +156,11 @@ impl Server {
         commands: impl Iterator<Item = (&'a CommandSpec, Args<'a>)> + Clone,
     ) -> Verdict {
         if !self.tunables.cluster_enabled {
-            return if client.follows_redirects { self.route_to_parent(client, any) } else { Verdict::Run };
+            return if client.follows_redirects {
+                route_to_parent(&self.pauses, self.replication.link(), client, any)
+            } else {
+                Verdict::Run
+            };
         }
         let (mut slot, mut writes, mut readonly) = (None, any.contains(Flags::WRITE), client.readonly);
         let (mut found, at) = (Found::default(), At { db: client.db, now: self.clock.unix_ms });
@@ -109,13 +173,13 @@ impl Server {
                 || spec.flags.contains(Flags::CONTAINER) && spec.subcommand(args.at(1)).is_none();
             if spec.keys == KeySpec::None || is_unknown() {
                 if spec.flags.contains(Flags::WRITE) {
-                    if self.would_miss_shards(client, spec) {
+                    if self.routing.would_miss_shards(client, spec) {
                         return Verdict::Refuse(needs_all_shards(spec));
                     }
-                    if self.would_miss_slots(client, spec) {
+                    if self.routing.would_miss_slots(client, spec) {
                         return Verdict::Redirect(between_shards());
                     }
-                } else if client.is_proxy && self.would_miss_keys(spec) {
+                } else if client.is_proxy && would_miss_keys(&self.routing, spec) {
                     return Verdict::Redirect(cluster_down());
                 }
                 if opens
@@ -138,11 +202,11 @@ impl Server {
                 let this = if is_plain {
                     Some(self.keyspace.key_slot(at.db, key))
                 } else {
-                    self.grouped_slot(spec, key)
+                    self.routing.grouped_slot(&self.keyspace, spec, key)
                 };
                 let Some(this) = this else { return Verdict::Redirect(groups_change()) };
                 if *slot.get_or_insert(this) != this {
-                    if !self.is_one_server_for(client) {
+                    if !self.routing.is_one_server_for(&self.shard.moves, client) {
                         let text = "CROSSSLOT Keys in request don't hash to the same slot";
                         return Verdict::Redirect(CommandError::text(text));
                     }
@@ -165,8 +229,8 @@ impl Server {
             }
         }
         let Some(slot) = slot else { return Verdict::Run };
-        if self.is_cluster_down()
-            && let Some(error) = self.refusal_while_down(slot, any)
+        if self.unmanaged.vigil.is_cluster_down()
+            && let Some(error) = self.routing.refusal_while_down(&self.config, slot, any)
         {
             return Verdict::Redirect(error);
         }
@@ -174,7 +238,7 @@ impl Server {
         if opens && let Some(route) = self.route_open(slot, found, asking, any, readonly && !writes) {
             return route.map_or_else(Verdict::Redirect, |()| Verdict::Run);
         }
-        readonly |= self.tunables.replica_reads && self.is_single_shard();
+        readonly |= self.tunables.replica_reads && self.routing.has_all_slots();
         let route = match self.routing.route(slot, writes, readonly, client.side) {
             Route::Here if !any.contains(Flags::PUBSUB) && self.is_stale() => {
                 self.routing.to_master(slot, client.side)
@@ -182,7 +246,7 @@ impl Server {
             route => route,
         };
         match route {
-            Route::Here if self.awaits_source() => {
+            Route::Here if self.replication.awaits_source(&self.keyspace, &self.routing) => {
                 let text = match self
                     .routing
                     .config()
@@ -199,39 +263,11 @@ impl Server {
                 self.counters.demand().look(Some(slot));
                 Verdict::Run
             }
-            Route::Between if self.awaits_owner() => Verdict::Hold,
+            Route::Between if self.shard.moves.awaits_owner(self.clock.instant) => Verdict::Hold,
             Route::Between => Verdict::Redirect(between_shards()),
             Route::Hold if self.pauses.has(PauseReason::Switchover) => Verdict::Hold,
             Route::Hold => Verdict::Redirect(cluster_down()),
             Route::Elsewhere(text) => Verdict::Redirect(CommandError::text(text)),
-        }
-    }
-
-    /// Whether a keyless command reads the whole keyspace while this node may be missing its shard's keys. A
-    /// proxy with a stale map would treat this node as the master and merge its reply with those of the other
-    /// shards.
-    #[cold]
-    fn would_miss_keys(&self, spec: &CommandSpec) -> bool {
-        spec.flags.contains(Flags::READONLY)
-            && !spec.flags.contains(Flags::PLAIN)
-            && !self.routing.may_write()
-            && self.routing.data() != DataState::Live
-    }
-
-    /// In standalone mode, a replica redirects clients that sent `CLIENT CAPA redirect` to its upstream. This
-    /// applies to writes, and to reads unless the client sent `READONLY`.
-    #[cold]
-    fn route_to_parent(&self, client: &Client, any: Flags) -> Verdict {
-        let concerns_parent =
-            any.contains(Flags::WRITE) || (any.contains(Flags::READONLY) && !client.readonly);
-        match self.replication.link().filter(|_| concerns_parent) {
-            None => Verdict::Run,
-            // The upstream is not the master yet and would redirect the client back.
-            Some(_) if self.pauses.has(PauseReason::Failover) => Verdict::Hold,
-            Some(link) => {
-                let (host, port) = &link.address;
-                Verdict::Redirect(CommandError::text(format!("REDIRECT {host}:{port}")))
-            }
         }
     }
 
@@ -249,7 +285,12 @@ impl Server {
         }
         // A running script cannot be paused, so hold it before it starts.
         let waits = || {
-            self.pauses.blocks_writes() || self.may_be_replaced() || matches!(self.prospect(), Prospect::Soon)
+            self.pauses.blocks_writes()
+                || self.unmanaged.neighbours.may_be_replaced()
+                || matches!(
+                    self.gate.durability.prospect(&self.routing, &self.shard, self.clock),
+                    Prospect::Soon
+                )
         };
         // In the last step of a switchover, the master already replicates from its successor, but writes are
         // still paused.
@@ -279,7 +320,10 @@ impl Server {
         if !shows_data || client.takes_stale_reads(&self.tunables) {
             return Verdict::Run;
         }
-        match (self.is_former_master(), self.reads_lack_lease()) {
+        match (
+            self.gate.durability.is_former_master(&self.routing),
+            self.shard.lease.blocks_reads(&self.routing),
+        ) {
             (true, _) if self.pauses.has(PauseReason::Switchover) => Verdict::Hold,
             (true, _) => Verdict::Redirect(cluster_down()),
             (_, true) if self.shard.isolated() => Verdict::Refuse(isolated()),
@@ -291,11 +335,11 @@ impl Server {
     fn check_write(&self, flags: Flags) -> Verdict {
         let refuse = |text: &'static str| Verdict::Refuse(CommandError::text(text));
         if self.pauses.has(PauseReason::Failover)
-            || (self.replication.link().is_none() && self.may_be_replaced())
+            || (self.replication.link().is_none() && self.unmanaged.neighbours.may_be_replaced())
         {
             return Verdict::Hold;
         }
-        if let Some(source) = self.source() {
+        if let Some(source) = self.replication.source(&self.routing) {
             if is_restore(source) {
                 return refuse(
                     "READONLY This cluster is being restored, and will accept writes once all shards have \
@@ -306,11 +350,13 @@ impl Server {
                 "READONLY This cluster follows {source}, and will accept writes once spec.source is removed"
             )));
         }
-        if self.replication.link().is_some() && !self.is_writable_replica() {
+        if self.replication.link().is_some()
+            && !self.replication.is_writable_replica(&self.routing, &self.tunables)
+        {
             return refuse("READONLY You can't write against a read only replica.");
         }
-        if self.is_standby() {
-            return Verdict::Refuse(self.standby_refusal());
+        if self.replication.site.is_standby() {
+            return Verdict::Refuse(self.replication.site.standby_refusal());
         }
         if self.pauses.blocks_writes() {
             return Verdict::Hold;
@@ -318,27 +364,26 @@ impl Server {
         if !self.routing.may_write() {
             return Verdict::Refuse(cluster_down());
         }
-        match self.prospect() {
+        match self.gate.durability.prospect(&self.routing, &self.shard, self.clock) {
             Prospect::Good => {}
             Prospect::Soon => return Verdict::Hold,
             Prospect::Isolated => return Verdict::Refuse(isolated()),
             Prospect::Bad => return refuse("NOREPLICAS Not enough good replicas to write."),
         }
-        if let Some(error) = self.disk_error() {
+        if let Some(error) = self.storage.disk_error(&self.log, &self.tunables) {
             return Verdict::Refuse(CommandError::text(format!("MISCONF {error}")));
         }
-        if self.good_replicas().is_some_and(|(good, wanted)| good < wanted) {
+        if self
+            .replication
+            .good_replicas(&self.clients, &self.tunables, self.clock)
+            .is_some_and(|(good, wanted)| good < wanted)
+        {
             return refuse("NOREPLICAS Not enough good replicas to write.");
         }
         if flags.contains(Flags::DENYOOM) && self.out_of_memory() {
             return Verdict::Refuse(self.memory_refusal());
         }
         Verdict::Run
-    }
-
-    /// Whether this node is a replica that accepts writes from clients.
-    pub(crate) fn is_writable_replica(&self) -> bool {
-        self.replication.link().is_some() && !self.tunables.replica_read_only && !self.routing.is_managed()
     }
 
     /// Whether this node may append to the replication stream now.
@@ -350,7 +395,7 @@ impl Server {
     /// `MIGRATE`. At an active-active site, every deletion must be a CRDT update.
     #[inline]
     pub(crate) fn may_remove_keys(&self) -> bool {
-        self.may_originate() && !self.is_standby() && !self.keyspace.is_active()
+        self.may_originate() && !self.replication.site.is_standby() && !self.keyspace.is_active()
     }
 
     /// Whether this node may append stream entries that change no data, such as acknowledgement requests.
@@ -366,17 +411,12 @@ impl Server {
     /// another node (`KV PUBLISH`, `CLUSTER KV-PUBLISH`) while nothing can be appended to the stream.
     fn holds_command(&self, client: &Client, spec: &CommandSpec, args: Args<'_>) -> bool {
         let is_message = match spec.name {
-            "watch" => return self.holds_watch(client, args),
+            "watch" => return self.shard.moves.holds_watch(&self.keyspace, &self.routing, client, args),
             "kv" => args.is(1, "publish"),
             "cluster" => args.is(1, "kv-publish"),
             _ => false,
         };
         is_message && self.replication.link().is_none() && !self.may_originate()
-    }
-
-    /// Whether this node replicates from an external source but has no readable data yet.
-    fn awaits_source(&self) -> bool {
-        self.source().is_some() && self.routing.data() <= DataState::Syncing && self.keyspace.is_empty()
     }
 
     /// The error returned for a write when the node is out of memory.
@@ -393,15 +433,9 @@ impl Server {
 
     /// Whether this replica's data is too old for reads.
     pub(crate) fn is_stale(&self) -> bool {
-        self.tunables.max_staleness.is_some_and(|most| self.data_age_ms().is_some_and(|age| age > most))
-    }
-
-    /// Returns the number of replicas that have acknowledged recently and the number required by
-    /// `min-replicas-to-write`, or `None` if there is no such requirement.
-    pub(crate) fn good_replicas(&self) -> Option<(usize, usize)> {
-        let (wanted, lag) = self.tunables.min_replicas.filter(|_| self.replication.link().is_none())?;
-        let good = |feed: &Feed| feed.online() && self.millis_since(feed.acked_at) / 1000 <= lag;
-        Some((self.clients.feeds().filter(|(_, feed)| good(feed)).count(), wanted))
+        self.tunables.max_staleness.is_some_and(|most| {
+            self.replication.data_age_ms(&self.log, &self.routing, self.clock).is_some_and(|age| age > most)
+        })
     }
 }
 

@@ -20,7 +20,10 @@ use kv_core::quorum::{Acknowledge, Electorate};
 use kv_core::shard::{Role, ShardConfig};
 
 use crate::server::connections::client::Held;
-use crate::server::{ClientKey, Server};
+use crate::server::shard::Shard;
+use crate::server::shard::lease::{Lease, patience_with_busy_nodes};
+use crate::server::write_log::Log;
+use crate::server::{ClientKey, Clients, Clock, Routing, Server};
 use crate::{notice, warning};
 
 /// How long a master without a lease holds replies, in milliseconds, if the config sets no timeout.
@@ -74,6 +77,137 @@ impl Durability {
     pub(super) fn admits_reads(&self) -> bool {
         self.admits_reads
     }
+
+    /// Whether reads require a lease and this node has stepped down as master but has not yet received data
+    /// from a successor.
+    pub(in crate::server) fn is_former_master(&self, routing: &Routing) -> bool {
+        routing.config().is_some_and(ShardConfig::holds_replies)
+            && routing.state() != NodeState::Master
+            && (routing.role() == Some(Role::Master) || self.led_under == Some(routing.write_epoch()))
+    }
+
+    /// Durability status for the node report. `None` if replies do not wait for other nodes.
+    #[must_use]
+    pub(crate) fn report(&self, routing: &Routing) -> Option<control::Durability> {
+        routing.acknowledge_mode().map(|_| control::Durability {
+            durable: self.durable,
+            settled: self.durable >= self.settle_at,
+            degraded: self.degraded,
+        })
+    }
+
+    /// Called after accepting a new configuration, whose nodes must receive all earlier writes. `was_master`
+    /// indicates whether this node was previously the serving master.
+    pub(in crate::server) fn begin_settling(
+        &mut self,
+        clients: &mut Clients,
+        log: &Log,
+        routing: &Routing,
+        lease: &Lease,
+        was_master: bool,
+    ) {
+        self.admits_reads = false;
+        if !was_master {
+            self.electorates.clear();
+            self.led_until = 0;
+        }
+        let electorates: Vec<_> = routing.config().into_iter().flat_map(ShardConfig::electorates).collect();
+        if self.electorates != electorates {
+            self.electorates = electorates;
+            self.settle_at = log.offset();
+            self.durable = 0;
+        }
+        self.short_since = None;
+        if !matches!(routing.acknowledge_mode(), Some(Acknowledge::SemiSync { .. })) {
+            // With `Quorum`, replies always wait.
+            self.degraded = false;
+        }
+        if routing.acknowledge_mode().is_none() {
+            let why = "this node is not the master any more";
+            if routing.state() == NodeState::Master {
+                self.release_held(clients, lease, self.led_until);
+            } else {
+                self.fail_held(clients, why);
+            }
+        }
+    }
+
+    /// Whether the replicas are keeping up again: they have either the whole stream, or reached an earlier
+    /// sample offset within the timeout. The latter is needed under continuous writes.
+    fn keeps_up(&mut self, mode: Acknowledge, durable: u64, offset: u64, clock: Clock) -> bool {
+        let now = clock.instant;
+        let (asked, since) = *self.probe.get_or_insert((offset, now));
+        if durable < asked {
+            return false;
+        }
+        self.probe = None;
+        durable >= offset || clock.millis_since(since) < mode.timeout_ms().unwrap_or(0)
+    }
+
+    /// Releases held replies computed at or before offset `durable`, unless they are waiting for the lease.
+    /// They were held before the latest lease check, so that check covers them.
+    fn release_held(&mut self, clients: &mut Clients, lease: &Lease, durable: u64) {
+        let lapsed = lease.lapsed_ms().is_some();
+        let mut waiting = std::mem::take(&mut self.waiting);
+        waiting.retain(|&key| {
+            let Some(client) = clients.get_mut(key) else { return false };
+            let Some(held) = &mut client.held else { return false };
+            held.awaits_lease &= lapsed;
+            let (freed, waits) = (held.release(durable), held.waits());
+            if freed {
+                clients.queue_write(key);
+            }
+            waits
+        });
+        self.waiting = waiting;
+    }
+
+    /// Called when this node steps down as master. Replaces all held replies with errors, because it is
+    /// unknown whether their writes will survive.
+    pub(in crate::server) fn fail_held(&mut self, clients: &mut Clients, why: &str) {
+        self.admits_reads = false;
+        for key in std::mem::take(&mut self.waiting) {
+            self.fail_client(clients, key, why, None);
+        }
+    }
+
+    /// Replaces a client's held replies with errors: those held before `until`, or all of them if it is
+    /// `None`.
+    fn fail_client(&mut self, clients: &mut Clients, key: ClientKey, why: &str, until: Option<Instant>) {
+        let error = format!("UNCERTAIN {why}: what this command wrote or read may be kept or lost");
+        let Some(client) = clients.get_mut(key) else { return };
+        match client.fail_held(&error, until) {
+            Some(count) => self.uncertain += count,
+            None => client.doomed = true, // the replies cannot be separated
+        }
+        clients.queue_write(key);
+        // Requests may have gone unread while the client's output buffer was full. The errors are short, so
+        // reading can resume.
+        clients.wake(key);
+    }
+
+    /// Whether a write executed now could be acknowledged. If not, rejecting it is better than leaving its
+    /// outcome unknown.
+    #[inline]
+    pub(super) fn prospect(&self, routing: &Routing, shard: &Shard, clock: Clock) -> Prospect {
+        if shard.isolated() {
+            return Prospect::Isolated;
+        }
+        match self.short_since {
+            _ if shard.lease.lapsed_ms().is_some() => Prospect::Soon,
+            None => Prospect::Good,
+            Some(since) => {
+                let timeout = routing.acknowledge_mode().and_then(Acknowledge::timeout_ms).unwrap_or(0);
+                if clock.millis_since(since) < timeout { Prospect::Soon } else { Prospect::Bad }
+            }
+        }
+    }
+
+    /// Records that the current epoch's barrier has just been appended to the stream.
+    pub(in crate::server) fn note_own_barrier(&mut self, log: &Log, routing: &Routing) {
+        self.barrier = log.offset();
+        self.led_under = routing.config().map(|config| config.epoch);
+    }
 }
 
 /// Whether a write can be acknowledged.
@@ -89,79 +223,47 @@ pub(in crate::server) enum Prospect {
     Isolated,
 }
 
-impl Server {
+impl Routing {
     /// The `acknowledge` setting, if this node is the master and replies wait for other nodes.
     fn acknowledge_mode(&self) -> Option<Acknowledge> {
-        let config = self.routing.config().filter(|config| config.holds_replies())?;
-        (self.routing.state() == NodeState::Master).then_some(config.acknowledge)
+        let config = self.config().filter(|config| config.holds_replies())?;
+        (self.state() == NodeState::Master).then_some(config.acknowledge)
     }
+}
 
+impl Lease {
     /// Whether this node is a master that needs a lease for reads and has detected that its lease has
     /// expired.
-    pub(super) fn reads_lack_lease(&self) -> bool {
-        self.lapsed_ms().is_some() && self.acknowledge_mode().is_some()
+    pub(super) fn blocks_reads(&self, routing: &Routing) -> bool {
+        self.lapsed_ms().is_some() && routing.acknowledge_mode().is_some()
     }
+}
 
-    /// Whether reads require a lease and this node has stepped down as master but has not yet received data
-    /// from a successor.
-    pub(in crate::server) fn is_former_master(&self) -> bool {
-        self.routing.config().is_some_and(ShardConfig::holds_replies)
-            && self.routing.state() != NodeState::Master
-            && (self.routing.role() == Some(Role::Master)
-                || self.gate.durability.led_under == Some(self.routing.write_epoch()))
-    }
+fn durable_offset(clients: &Clients, log: &Log, routing: &Routing) -> u64 {
+    let Some(config) = routing.config() else { return 0 };
+    let (me, offset) = (routing.id(), log.offset());
+    config.durable(|id| {
+        if id == me {
+            return Some(offset);
+        }
+        let mut feeds = clients.feeds().map(|(_, feed)| feed);
+        let feed = feeds.find(|feed| feed.node == Some(id) && feed.online())?;
+        (feed.acked_epoch == config.epoch).then_some(feed.acked)
+    })
+}
 
-    /// Durability status for the node report. `None` if replies do not wait for other nodes.
-    #[must_use]
-    pub fn durability_report(&self) -> Option<control::Durability> {
-        self.acknowledge_mode().map(|_| control::Durability {
-            durable: self.gate.durability.durable,
-            settled: self.gate.durability.durable >= self.gate.durability.settle_at,
-            degraded: self.gate.durability.degraded,
-        })
-    }
-
-    /// Called after accepting a new configuration, whose nodes must receive all earlier writes. `was_master`
-    /// indicates whether this node was previously the serving master.
-    pub(in crate::server) fn begin_settling(&mut self, was_master: bool) {
-        self.gate.durability.admits_reads = false;
-        if !was_master {
-            self.gate.durability.electorates.clear();
-            self.gate.durability.led_until = 0;
-        }
-        let electorates: Vec<_> =
-            self.routing.config().into_iter().flat_map(ShardConfig::electorates).collect();
-        if self.gate.durability.electorates != electorates {
-            self.gate.durability.electorates = electorates;
-            self.gate.durability.settle_at = self.log.offset();
-            self.gate.durability.durable = 0;
-        }
-        self.gate.durability.short_since = None;
-        if !matches!(self.acknowledge_mode(), Some(Acknowledge::SemiSync { .. })) {
-            // With `Quorum`, replies always wait.
-            self.gate.durability.degraded = false;
-        }
-        if self.acknowledge_mode().is_none() {
-            let why = "this node is not the master any more";
-            if self.routing.state() == NodeState::Master {
-                self.release_held(self.gate.durability.led_until);
-            } else {
-                self.fail_held(why);
-            }
-        }
-    }
-
+impl Server {
     /// Updates the durable offset, releases the replies that it covers, and holds this tick's replies that
     /// must wait. The lease is also checked here, immediately before replies are sent: a master without a
     /// lease acknowledges no writes and, under `SemiSync` and `Quorum`, returns no data.
     pub(crate) fn hold_replies(&mut self) {
         if self.routing.state() != NodeState::Master {
-            self.gate.durability.admits_reads = !self.is_former_master();
+            self.gate.durability.admits_reads = !self.gate.durability.is_former_master(&self.routing);
             return;
         }
         self.watch_lease();
-        let lapsed = self.lapsed_ms().is_some();
-        let mode = self.acknowledge_mode();
+        let lapsed = self.shard.lease.lapsed_ms().is_some();
+        let mode = self.routing.acknowledge_mode();
         let offset = self.log.offset();
         let mut durable = match mode {
             Some(mode) => self.durable_now(mode, offset),
@@ -172,7 +274,7 @@ impl Server {
         } else {
             self.gate.durability.led_until = offset;
         }
-        self.release_held(durable);
+        self.gate.durability.release_held(&mut self.clients, &self.shard.lease, durable);
         if durable < offset || lapsed {
             let dirty = mode.is_none() || self.tunables.dirty_reads;
             // Do not use the tick's cached time, or a long command would use up its own reply's timeout.
@@ -189,58 +291,16 @@ impl Server {
     /// The offset up to which the stream is sufficiently replicated.
     fn durable_now(&mut self, mode: Acknowledge, offset: u64) -> u64 {
         // Once an offset is durable it stays durable, whatever happens to the nodes.
-        let reached = Some(self.durable_offset()).filter(|reached| *reached >= self.gate.durability.barrier);
+        let reached = Some(durable_offset(&self.clients, &self.log, &self.routing))
+            .filter(|reached| *reached >= self.gate.durability.barrier);
         let durable = reached.unwrap_or(0).max(self.gate.durability.durable);
         self.gate.durability.durable = durable;
-        if self.gate.durability.degraded && self.keeps_up(mode, durable, offset) {
+        if self.gate.durability.degraded && self.gate.durability.keeps_up(mode, durable, offset, self.clock) {
             self.gate.durability.degraded = false;
             notice!("The replicas have caught up: replies wait for {mode} again");
         }
         self.note_shortage(mode);
         if self.gate.durability.degraded { u64::MAX } else { durable }
-    }
-
-    /// Whether the replicas are keeping up again: they have either the whole stream, or reached an earlier
-    /// sample offset within the timeout. The latter is needed under continuous writes.
-    fn keeps_up(&mut self, mode: Acknowledge, durable: u64, offset: u64) -> bool {
-        let now = self.clock.instant;
-        let (asked, since) = *self.gate.durability.probe.get_or_insert((offset, now));
-        if durable < asked {
-            return false;
-        }
-        self.gate.durability.probe = None;
-        durable >= offset || self.millis_since(since) < mode.timeout_ms().unwrap_or(0)
-    }
-
-    fn durable_offset(&self) -> u64 {
-        let Some(config) = self.routing.config() else { return 0 };
-        let (me, offset) = (self.routing.id(), self.log.offset());
-        config.durable(|id| {
-            if id == me {
-                return Some(offset);
-            }
-            let mut feeds = self.clients.feeds().map(|(_, feed)| feed);
-            let feed = feeds.find(|feed| feed.node == Some(id) && feed.online())?;
-            (feed.acked_epoch == config.epoch).then_some(feed.acked)
-        })
-    }
-
-    /// Releases held replies computed at or before offset `durable`, unless they are waiting for the lease.
-    /// They were held before the latest lease check, so that check covers them.
-    fn release_held(&mut self, durable: u64) {
-        let lapsed = self.lapsed_ms().is_some();
-        let mut waiting = std::mem::take(&mut self.gate.durability.waiting);
-        waiting.retain(|&key| {
-            let Some(client) = self.clients.get_mut(key) else { return false };
-            let Some(held) = &mut client.held else { return false };
-            held.awaits_lease &= lapsed;
-            let (freed, waits) = (held.release(durable), held.waits());
-            if freed {
-                self.clients.queue_write(key);
-            }
-            waits
-        });
-        self.gate.durability.waiting = waiting;
     }
 
     /// Handles held replies that have timed out.
@@ -249,11 +309,11 @@ impl Server {
         if self.gate.durability.waiting.is_empty() {
             return;
         }
-        let mode = self.acknowledge_mode().unwrap_or(Acknowledge::Async);
+        let mode = self.routing.acknowledge_mode().unwrap_or(Acknowledge::Async);
         let timeout = mode.timeout_ms().unwrap_or(ISOLATED_MS);
         let mut timeout = Duration::from_millis(timeout);
         if matches!(mode, Acknowledge::Quorum { .. }) {
-            timeout += self.patience_with_busy_nodes();
+            timeout += patience_with_busy_nodes(&self.routing, &self.shared.heartbeats);
         }
         let now = self.clock.instant;
         let late =
@@ -266,9 +326,11 @@ impl Server {
             return;
         }
         match mode {
-            _ if self.lapsed_ms().is_some() => {
+            _ if self.shard.lease.lapsed_ms().is_some() => {
                 let why = "this master reaches too few nodes of its shard";
-                late.into_iter().for_each(|key| self.fail_client(key, why, Some(now - timeout)));
+                late.into_iter().for_each(|key| {
+                    self.gate.durability.fail_client(&mut self.clients, key, why, Some(now - timeout))
+                });
             }
             Acknowledge::SemiSync { .. } => {
                 warning!(
@@ -278,54 +340,15 @@ impl Server {
                 self.gate.durability.degraded = true;
                 self.gate.durability.probe = None;
                 self.gate.durability.degradations += 1;
-                self.release_held(u64::MAX);
+                self.gate.durability.release_held(&mut self.clients, &self.shard.lease, u64::MAX);
             }
             Acknowledge::Quorum { copies, .. } => {
                 let why = format!("not on {copies} nodes within {} ms", timeout.as_millis());
-                late.into_iter().for_each(|key| self.fail_client(key, &why, Some(now - timeout)));
+                late.into_iter().for_each(|key| {
+                    self.gate.durability.fail_client(&mut self.clients, key, &why, Some(now - timeout))
+                });
             }
             Acknowledge::Async => {}
-        }
-    }
-
-    /// Called when this node steps down as master. Replaces all held replies with errors, because it is
-    /// unknown whether their writes will survive.
-    pub(in crate::server) fn fail_held(&mut self, why: &str) {
-        self.gate.durability.admits_reads = false;
-        for key in std::mem::take(&mut self.gate.durability.waiting) {
-            self.fail_client(key, why, None);
-        }
-    }
-
-    /// Replaces a client's held replies with errors: those held before `until`, or all of them if it is
-    /// `None`.
-    fn fail_client(&mut self, key: ClientKey, why: &str, until: Option<Instant>) {
-        let error = format!("UNCERTAIN {why}: what this command wrote or read may be kept or lost");
-        let Some(client) = self.clients.get_mut(key) else { return };
-        match client.fail_held(&error, until) {
-            Some(count) => self.gate.durability.uncertain += count,
-            None => client.doomed = true, // the replies cannot be separated
-        }
-        self.clients.queue_write(key);
-        // Requests may have gone unread while the client's output buffer was full. The errors are short, so
-        // reading can resume.
-        self.clients.wake(key);
-    }
-
-    /// Whether a write executed now could be acknowledged. If not, rejecting it is better than leaving its
-    /// outcome unknown.
-    #[inline]
-    pub(super) fn prospect(&self) -> Prospect {
-        if self.shard.isolated() {
-            return Prospect::Isolated;
-        }
-        match self.gate.durability.short_since {
-            _ if self.lapsed_ms().is_some() => Prospect::Soon,
-            None => Prospect::Good,
-            Some(since) => {
-                let timeout = self.acknowledge_mode().and_then(Acknowledge::timeout_ms).unwrap_or(0);
-                if self.millis_since(since) < timeout { Prospect::Soon } else { Prospect::Bad }
-            }
         }
     }
 
@@ -346,7 +369,9 @@ impl Server {
 
     /// Rejects writes that have been held for too long because there are too few replicas.
     fn retry_short(&mut self) {
-        if self.gate.durability.short_since.is_some() && self.prospect() == Prospect::Bad {
+        if self.gate.durability.short_since.is_some()
+            && self.gate.durability.prospect(&self.routing, &self.shard, self.clock) == Prospect::Bad
+        {
             self.retry_held();
         }
     }
@@ -358,11 +383,5 @@ impl Server {
         if link.parent == Some(config.master) && self.stats.acked_offset != self.log.offset() {
             self.send_ack();
         }
-    }
-
-    /// Records that the current epoch's barrier has just been appended to the stream.
-    pub(in crate::server) fn note_own_barrier(&mut self) {
-        self.gate.durability.barrier = self.log.offset();
-        self.gate.durability.led_under = self.routing.config().map(|config| config.epoch);
     }
 }

@@ -12,23 +12,23 @@ use crate::{notice, warning};
 /// Maximum duration of a fault.
 pub const LONGEST: Duration = Duration::from_secs(60);
 
+/// Terminates the process like `kill -9`.
+pub(crate) fn crash() -> ! {
+    warning!("A game day is killing this process");
+    crate::log::flush();
+    let _ = kill_process(getpid(), Signal::KILL);
+    // In a container, PID 1 ignores signals that it sends to itself.
+    std::process::abort();
+}
+
+/// Stops the data thread for some time, as if it were stuck.
+pub(crate) fn freeze(time: Duration) {
+    warning!("A game day is freezing the data thread for {} ms", time.as_millis());
+    thread::sleep(time.min(LONGEST));
+    notice!("The data thread has resumed");
+}
+
 impl Server {
-    /// Terminates the process like `kill -9`.
-    pub(crate) fn crash(&self) -> ! {
-        warning!("A game day is killing this process");
-        crate::log::flush();
-        let _ = kill_process(getpid(), Signal::KILL);
-        // In a container, PID 1 ignores signals that it sends to itself.
-        std::process::abort();
-    }
-
-    /// Stops the data thread for some time, as if it were stuck.
-    pub(crate) fn freeze(&self, time: Duration) {
-        warning!("A game day is freezing the data thread for {} ms", time.as_millis());
-        thread::sleep(time.min(LONGEST));
-        notice!("The data thread has resumed");
-    }
-
     /// Partitions this node from the operator and the other nodes, in both directions. Clients can still
     /// reach it.
     pub(crate) fn isolate(&mut self, time: Duration) {
@@ -37,7 +37,7 @@ impl Server {
         self.share_membership();
         self.ask_peers();
         self.drop_link();
-        self.drop_replicas();
+        self.feeder().drop_replicas();
     }
 
     /// Ends the isolation once it expires. Messages sent in the meantime arrive late, as they would after a

@@ -3,12 +3,12 @@
 
 pub(super) mod accounts;
 mod admission;
-mod durability;
-mod fault;
+pub(super) mod durability;
+pub(crate) mod fault;
 pub(super) mod pauses;
 mod publishers;
 mod resume;
-pub(super) mod rights;
+pub(crate) mod rights;
 pub(super) mod verdict;
 
 use std::time::Instant;
@@ -19,17 +19,12 @@ pub(crate) struct Gate {
     /// A game day partitions this node from its shard until this time.
     cut_off_until: Option<Instant>,
     /// Replies waiting for replication.
-    durability: durability::Durability,
+    pub(crate) durability: durability::Durability,
     /// Replies waiting for a published message to reach the other masters.
-    publishers: publishers::Publishers,
+    pub(super) publishers: publishers::Publishers,
 }
 
 impl Gate {
-    #[inline]
-    pub(crate) fn durability(&self) -> &durability::Durability {
-        &self.durability
-    }
-
     /// Whether this node is partitioned from the operator and the other nodes.
     #[inline]
     pub(super) fn is_cut_off(&self) -> bool {

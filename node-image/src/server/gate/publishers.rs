@@ -7,7 +7,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::server::{ClientKey, Server};
+use crate::bus::Bus;
+use crate::server::{ClientKey, Clients, Mailbox};
 
 /// Maximum time a reply waits for another master. After a timeout, replies stop waiting for that master until
 /// it has caught up.
@@ -15,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Clients whose replies are waiting for the bus to confirm delivery.
 #[derive(Debug, Default)]
-pub(super) struct Publishers {
+pub(crate) struct Publishers {
     /// Clients that published during this tick, with their IDs.
     new: Vec<(ClientKey, u64)>,
     /// Clients from earlier ticks, oldest first.
@@ -31,57 +32,60 @@ struct Tick {
     clients: Vec<(ClientKey, u64, u64)>,
 }
 
-impl Server {
+impl Publishers {
     /// Holds the client's replies from this tick until the other masters have received all messages sent to
     /// them so far.
-    pub(in crate::server) fn hold_publisher(&mut self, key: ClientKey) {
-        let Some(client) = self.clients.get_mut(key) else { return };
+    pub(in crate::server) fn hold(&mut self, clients: &mut Clients, key: ClientKey) {
+        let Some(client) = clients.get_mut(key) else { return };
         client.hold_output();
-        if self.gate.publishers.new.last() != Some(&(key, client.id)) {
-            self.gate.publishers.new.push((key, client.id));
+        if self.new.last() != Some(&(key, client.id)) {
+            self.new.push((key, client.id));
         }
     }
 
     /// Called at the end of each tick.
     #[inline]
-    pub(in crate::server) fn tend_publishers(&mut self) {
-        if !self.gate.publishers.new.is_empty() {
-            self.ask_for_receipt();
+    pub(in crate::server) fn tick(
+        &mut self,
+        clients: &mut Clients,
+        bus: &mut Bus,
+        mailbox: &Mailbox,
+        now: Instant,
+    ) {
+        if !self.new.is_empty() {
+            self.ask_for_receipt(clients, bus, mailbox);
         }
-        if !self.gate.publishers.ticks.is_empty() {
-            self.release_publishers();
+        if !self.ticks.is_empty() {
+            self.release(clients, bus, now);
         }
     }
 
-    fn ask_for_receipt(&mut self) {
-        let mut new = std::mem::take(&mut self.gate.publishers.new);
+    fn ask_for_receipt(&mut self, all_clients: &mut Clients, bus: &mut Bus, mailbox: &Mailbox) {
+        let mut new = std::mem::take(&mut self.new);
         new.sort_unstable();
         new.dedup();
         let mut clients = Vec::with_capacity(new.len());
         for (key, id) in new {
-            if let Some(client) = self.clients.get_mut(key).filter(|client| client.id == id) {
+            if let Some(client) = all_clients.get_mut(key).filter(|client| client.id == id) {
                 clients.push((key, id, client.end_held_output()));
             }
         }
-        let receipt = self.execution.bus.ask_for_receipt(&self.mailbox.waker);
-        self.gate.publishers.ticks.push_back(Tick { receipt, since: Instant::now(), clients });
+        let receipt = bus.ask_for_receipt(&mailbox.waker);
+        self.ticks.push_back(Tick { receipt, since: Instant::now(), clients });
     }
 
-    fn release_publishers(&mut self) {
-        let now = self.clock.instant;
-        while let Some(Tick { receipt, since, .. }) = self.gate.publishers.ticks.front() {
+    fn release(&mut self, clients: &mut Clients, bus: &mut Bus, now: Instant) {
+        while let Some(Tick { receipt, since, .. }) = self.ticks.front() {
             if now.saturating_duration_since(*since) >= PATIENCE {
-                self.execution.bus.give_up(*receipt);
+                bus.give_up(*receipt);
             }
-            if !self.execution.bus.has_delivered(*receipt) {
+            if !bus.has_delivered(*receipt) {
                 return;
             }
-            for (key, id, end) in
-                self.gate.publishers.ticks.pop_front().into_iter().flat_map(|tick| tick.clients)
-            {
-                if let Some(client) = self.clients.get_mut(key).filter(|client| client.id == id) {
+            for (key, id, end) in self.ticks.pop_front().into_iter().flat_map(|tick| tick.clients) {
+                if let Some(client) = clients.get_mut(key).filter(|client| client.id == id) {
                     client.release_output(end);
-                    self.clients.queue_write(key);
+                    clients.queue_write(key);
                 }
             }
         }

@@ -13,7 +13,7 @@ impl Server {
     /// Retries held requests. Any that still cannot run are held again.
     pub(crate) fn retry_held(&mut self) {
         for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Pause)) {
-            self.unblock(key);
+            self.clients.unblock(key);
         }
         self.review_waiting();
     }

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::acl::{self, Context, Denial, Reason, Refused, Request};
-use crate::command::{Args, CommandError, CommandSpec, Flags, help};
-use crate::server::{Client, ClientKey, Scope, Server, Transaction, User};
+use crate::acl::{self, Context, Denial, Reason, Refusals, Refused, Request, Users};
+use crate::command::{Args, CommandError, CommandSpec, Flags, Settings, help};
+use crate::config::Config;
+use crate::server::{Client, ClientKey, Clients, Clock, Scope, Server, Transaction, User};
 
 /// Why a client's user may not run a command.
 #[derive(Clone, Copy, Debug)]
@@ -48,36 +49,81 @@ impl Client {
     }
 }
 
-impl Server {
-    /// Returns the reason, if any, why the client's user may not run a command.
-    #[inline]
-    pub(in crate::server) fn objection(
-        &self,
-        client: &Client,
-        spec: &CommandSpec,
-        args: Args<'_>,
-    ) -> Option<Objection> {
-        let user = client.limited_user()?;
-        let request = self.request_of(client, spec, args);
-        match user.check(&request) {
-            Err(denial) => Some(Objection::Lacks(denial)),
-            // A queued SORT fails individually at EXEC, without aborting the rest of the transaction.
-            Ok(()) if client.open_transaction().is_some() => None,
-            Ok(()) => user.check_lookups(&request).err().map(Objection::Lookup),
+impl Clients {
+    /// Refreshes the permissions of all clients. Disconnects clients whose user was deleted or lost access to
+    /// a subscribed channel. `asking` is the client that made the change, which receives its reply before
+    /// being disconnected.
+    pub(crate) fn refresh_permissions(&mut self, users: &Users, asking: Option<ClientKey>) {
+        let is_present =
+            |had: &Arc<acl::User>| users.get(had.name().as_bytes()).is_some_and(|now| Arc::ptr_eq(now, had));
+        let is_behind =
+            |client: &Client| !client.user.is_peer() && !client.account.as_ref().is_none_or(is_present);
+        for key in self.keys_where(is_behind) {
+            let Some(client) = self.get_mut(key) else { continue };
+            let now = users.get(client.user_name().as_bytes()).cloned();
+            let ends = now.as_ref().is_none_or(|now| client.hears_more_than(now));
+            // If a transaction deletes its own user, its remaining commands have no permissions.
+            client.account = now.or_else(|| Some(Arc::new(acl::User::new(client.user_name(), false))));
+            if ends && asking == Some(key) {
+                self.close_when_answered(key);
+            } else if ends {
+                self.doom(key);
+            }
+        }
+        self.admit_if_open(users);
+    }
+
+    /// Admits unauthenticated clients if a password is no longer required.
+    pub(in crate::server) fn admit_if_open(&mut self, users: &Users) {
+        if users.are_open() {
+            for key in self.keys_where(|client| client.user == User::Nobody) {
+                if let Some(client) = self.get_mut(key) {
+                    client.user = User::Default;
+                }
+            }
         }
     }
+}
 
-    /// Describes a command for the ACL check. In a transaction, a queued SELECT determines the database.
-    pub(crate) fn request_of<'a>(
-        &self,
-        client: &Client,
-        spec: &'a CommandSpec,
-        args: Args<'a>,
-    ) -> Request<'a> {
-        let db = client.open_transaction().and_then(Transaction::selected).unwrap_or(client.db);
-        Request { spec, args, db, databases: self.settings.databases }
+/// Returns the reason, if any, why the client's user may not run a command.
+#[inline]
+pub(in crate::server) fn objection(
+    settings: &Settings,
+    client: &Client,
+    spec: &CommandSpec,
+    args: Args<'_>,
+) -> Option<Objection> {
+    let user = client.limited_user()?;
+    let request = request_of(settings, client, spec, args);
+    match user.check(&request) {
+        Err(denial) => Some(Objection::Lacks(denial)),
+        // A queued SORT fails individually at EXEC, without aborting the rest of the transaction.
+        Ok(()) if client.open_transaction().is_some() => None,
+        Ok(()) => user.check_lookups(&request).err().map(Objection::Lookup),
     }
+}
 
+/// Describes a command for the ACL check. In a transaction, a queued SELECT determines the database.
+pub(crate) fn request_of<'a>(
+    settings: &Settings,
+    client: &Client,
+    spec: &'a CommandSpec,
+    args: Args<'a>,
+) -> Request<'a> {
+    let db = client.open_transaction().and_then(Transaction::selected).unwrap_or(client.db);
+    Request { spec, args, db, databases: settings.databases }
+}
+
+/// Enforces permissions and records denials in `ACL LOG`.
+pub(crate) struct Authorizer<'a> {
+    clients: &'a mut Clients,
+    refusals: &'a mut Refusals,
+    config: &'a Config,
+    settings: &'a Settings,
+    clock: Clock,
+}
+
+impl Authorizer<'_> {
     /// Checks that the client's user may run a command. A denial is logged and returned as an error.
     pub(in crate::server) fn permit(
         &mut self,
@@ -85,7 +131,7 @@ impl Server {
         (spec, args): (&CommandSpec, Args<'_>),
         moment: Moment,
     ) -> Result<(), CommandError> {
-        match self.clients.get(key).and_then(|client| self.objection(client, spec, args)) {
+        match self.clients.get(key).and_then(|client| objection(self.settings, client, spec, args)) {
             Some(objection) => Err(self.deny(key, (spec, args), objection, moment)),
             None => Ok(()),
         }
@@ -142,6 +188,18 @@ impl Server {
         let most = usize::try_from(self.config.settings.number("acllog-max-len")).unwrap_or(usize::MAX);
         self.refusals.note(refused, client.unwrap_or_default(), self.clock.unix_ms, most);
     }
+}
+
+impl Server {
+    pub(crate) fn authorizer(&mut self) -> Authorizer<'_> {
+        Authorizer {
+            clients: &mut self.clients,
+            refusals: &mut self.refusals,
+            config: &self.config,
+            settings: &self.settings,
+            clock: self.clock,
+        }
+    }
 
     /// Authenticates a client, without a password, as the user named in its verified certificate. If that
     /// user does not exist or is disabled, returns false, leaves the client unchanged and adds an entry to
@@ -149,46 +207,12 @@ impl Server {
     /// them.
     pub fn log_in_by_certificate(&mut self, key: ClientKey, name: &[u8]) -> bool {
         let Some(user) = self.users.get(name).filter(|user| user.is_on()) else {
-            self.log_refusal(key, Refused::new(Reason::Certificate, Context::TopLevel, b"", name));
+            self.authorizer()
+                .log_refusal(key, Refused::new(Reason::Certificate, Context::TopLevel, b"", name));
             return false;
         };
         let Some(client) = self.clients.get_mut(key) else { return false };
         (client.user, client.account) = (User::Default, Some(Arc::clone(user)));
         true
-    }
-
-    /// Refreshes the permissions of all clients. Disconnects clients whose user was deleted or lost access to
-    /// a subscribed channel. `asking` is the client that made the change, which receives its reply before
-    /// being disconnected.
-    pub(crate) fn renew_rights(&mut self, asking: Option<ClientKey>) {
-        let is_present = |had: &Arc<acl::User>| {
-            self.users.get(had.name().as_bytes()).is_some_and(|now| Arc::ptr_eq(now, had))
-        };
-        let is_behind =
-            |client: &Client| !client.user.is_peer() && !client.account.as_ref().is_none_or(is_present);
-        for key in self.clients.keys_where(is_behind) {
-            let Some(client) = self.clients.get_mut(key) else { continue };
-            let now = self.users.get(client.user_name().as_bytes()).cloned();
-            let ends = now.as_ref().is_none_or(|now| client.hears_more_than(now));
-            // If a transaction deletes its own user, its remaining commands have no permissions.
-            client.account = now.or_else(|| Some(Arc::new(acl::User::new(client.user_name(), false))));
-            if ends && asking == Some(key) {
-                self.close_when_answered(key);
-            } else if ends {
-                self.clients.doom(key);
-            }
-        }
-        self.admit_if_open();
-    }
-
-    /// Admits unauthenticated clients if a password is no longer required.
-    pub(in crate::server) fn admit_if_open(&mut self) {
-        if self.users.are_open() {
-            for key in self.clients.keys_where(|client| client.user == User::Nobody) {
-                if let Some(client) = self.clients.get_mut(key) {
-                    client.user = User::Default;
-                }
-            }
-        }
     }
 }

@@ -1,7 +1,7 @@
 //! Graceful shutdown. Depending on its role, a node first hands over the master role, waits for client
 //! traffic to move elsewhere, or waits for its replicas to catch up.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_core::control::NodeState;
 use kv_core::shard::Role;
@@ -10,8 +10,9 @@ use super::leaving::{Duty, Leave, NO_SHUTDOWN, Patience};
 use super::service;
 use crate::persist::save::SaveError;
 use crate::replication::Feed;
-use crate::server::write_log::Unfinished;
-use crate::server::{Blocked, Client, ClientKey, Ending, PauseReason, PauseScope, Server};
+use crate::server::shard::lease::Lease;
+use crate::server::write_log::{Log, Unfinished};
+use crate::server::{Blocked, Client, ClientKey, Clients, Ending, PauseReason, PauseScope, Routing, Server};
 use crate::{notice, warning};
 
 /// How long clients that are connected through this node may take to finish their requests.
@@ -24,6 +25,71 @@ pub(crate) enum EndError {
     Snapshot(#[from] SaveError),
     #[error(transparent)]
     Log(#[from] Unfinished),
+}
+
+impl Clients {
+    /// Replicas that have not acknowledged the whole stream, with their lag in bytes. Excludes replicas that
+    /// never send acknowledgements.
+    fn lagging_replicas(&self, log: &Log) -> impl Iterator<Item = (&Client, u64)> {
+        let offset = log.offset();
+        let online = self.feeds().filter(|(_, feed)| feed.online() && !feed.silent);
+        online
+            .map(move |(client, feed)| (client, offset.saturating_sub(feed.acked)))
+            .filter(|(_, lag)| *lag > 0)
+    }
+
+    /// Blocks a client until shutdown. It gets a reply only if the shutdown is aborted.
+    pub(crate) fn block_until_shutdown(&mut self, key: ClientKey) {
+        if let Some(client) = self.get_mut(key) {
+            client.blocked = Some(Blocked::Shutdown);
+        }
+    }
+}
+
+impl Ending {
+    /// Whether a shutdown is pending.
+    pub(crate) fn is_pending(&self) -> bool {
+        matches!(*self, Ending::Draining(_) | Ending::Leaving { .. })
+    }
+
+    /// Milliseconds left to wait for replicas, if the shutdown is waiting for them.
+    pub(crate) fn ends_in(&self, now: Instant) -> Option<u128> {
+        let Ending::Draining(until) = *self else { return None };
+        Some(until.saturating_duration_since(now).as_millis())
+    }
+
+    /// Whether this node is shutting down and clients should connect elsewhere. False while it is still the
+    /// master, since clients have no alternative.
+    pub(in crate::server) fn rejects_connections(&self) -> bool {
+        matches!(self, Ending::Leaving { leave, .. } if leave.duty() == Duty::None)
+    }
+}
+
+/// This node's remaining responsibility in its shard. A master in the middle of a switchover still counts
+/// as the master: exiting now would cut off the stream, and paused clients could not be redirected.
+fn duty(clients: &Clients, routing: &Routing, lease: &Lease) -> Duty {
+    let others = routing.config().is_some_and(|config| config.members.len() > 1);
+    match routing.state() {
+        _ if !routing.is_managed() => Duty::None,
+        NodeState::Master if others && has_successor(clients, lease, Feed::online) => Duty::Lead,
+        NodeState::Master if others && has_successor(clients, lease, Feed::is_filled) => Duty::Fill,
+        NodeState::Master => Duty::Alone,
+        NodeState::Fenced if routing.role() == Some(Role::Master) && others => Duty::Lead,
+        NodeState::Fenced | NodeState::Blank | NodeState::Joining | NodeState::Replica => Duty::None,
+    }
+}
+
+/// Whether this node has a replica in its shard that is not shutting down too. `is_fed` selects the
+/// replication states that qualify.
+fn has_successor(clients: &Clients, lease: &Lease, is_fed: impl Fn(&Feed) -> bool) -> bool {
+    let stays = |id| lease.report_of(id).is_none_or(|(report, _)| !report.leaving);
+    clients.feeds().any(|(_, feed)| is_fed(feed) && feed.node.is_some_and(stays))
+}
+
+/// Whether clients may still be routed to this node even though the cluster has other nodes.
+fn is_sought(routing: &Routing) -> bool {
+    let others = routing.map().is_some_and(|map| map.addresses.len() > 1);
+    others && routing.config().is_some() && routing.state() != NodeState::Joining
 }
 
 impl Server {
@@ -99,8 +165,8 @@ impl Server {
     /// Delays the shutdown if there is something to wait for. Returns false if there is not, or if a shutdown
     /// is already in progress.
     fn go_on(&mut self, save: Option<bool>, patience: Patience) -> bool {
-        let duty = self.duty();
-        let lingers = !patience.linger.is_zero() && self.is_sought();
+        let duty = duty(&self.clients, &self.routing, &self.shard.lease);
+        let lingers = !patience.linger.is_zero() && is_sought(&self.routing);
         let text = match duty {
             Duty::Lead => "waiting for a replica to take over",
             Duty::Fill => "waiting for a replica to sync and take over",
@@ -130,42 +196,14 @@ impl Server {
         waits
             && self.replication.link().is_none()
             && !self.routing.is_managed()
-            && self.lagging().next().is_some()
-    }
-
-    /// Replicas that have not acknowledged the whole stream, with their lag in bytes. Excludes replicas that
-    /// never send acknowledgements.
-    fn lagging(&self) -> impl Iterator<Item = (&Client, u64)> {
-        let offset = self.log.offset();
-        let online = self.clients.feeds().filter(|(_, feed)| feed.online() && !feed.silent);
-        online
-            .map(move |(client, feed)| (client, offset.saturating_sub(feed.acked)))
-            .filter(|(_, lag)| *lag > 0)
-    }
-
-    /// Whether a shutdown is pending.
-    pub(crate) fn is_ending(&self) -> bool {
-        matches!(self.ending, Ending::Draining(_) | Ending::Leaving { .. })
-    }
-
-    /// Milliseconds left to wait for replicas, if the shutdown is waiting for them.
-    pub(crate) fn ends_in(&self) -> Option<u128> {
-        let Ending::Draining(until) = self.ending else { return None };
-        Some(until.saturating_duration_since(self.clock.instant).as_millis())
-    }
-
-    /// Blocks a client until shutdown. It gets a reply only if the shutdown is aborted.
-    pub(crate) fn await_end(&mut self, key: ClientKey) {
-        if let Some(client) = self.clients.get_mut(key) {
-            client.blocked = Some(Blocked::Shutdown);
-        }
+            && self.clients.lagging_replicas(&self.log).next().is_some()
     }
 
     /// Shuts down without saving again, and logs how many replicas are in sync.
     pub(crate) fn end_now(&mut self) {
         let all = self.clients.feeds().filter(|(_, feed)| feed.online()).count();
         let mut lagging = 0;
-        for (client, lag) in self.lagging() {
+        for (client, lag) in self.clients.lagging_replicas(&self.log) {
             lagging += 1;
             warning!("Lagging replica {} reported offset {lag} behind master", client.peer);
         }
@@ -188,7 +226,7 @@ impl Server {
     /// Completes the shutdown once all replicas have caught up or the timeout expires.
     pub(crate) fn end_if_drained(&mut self) {
         let Ending::Draining(until) = self.ending else { return };
-        if self.clock.instant >= until || self.lagging().next().is_none() {
+        if self.clock.instant >= until || self.clients.lagging_replicas(&self.log).next().is_none() {
             self.end_now();
         }
     }
@@ -206,58 +244,29 @@ impl Server {
 
     /// `SHUTDOWN ABORT`. Returns whether there was a shutdown to cancel.
     pub(crate) fn abort_ending(&mut self) -> bool {
-        let waits = self.is_ending();
+        let waits = self.ending.is_pending();
         if waits {
             notice!("Shutdown manually aborted.");
             crate::script::forget_signals();
             self.set_ending(Ending::No);
             for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Shutdown)) {
-                self.unblock(key);
-                self.tell(key, NO_SHUTDOWN);
+                self.clients.unblock(key);
+                self.clients.send_error(&self.tunables, key, NO_SHUTDOWN);
             }
             self.retry_held();
         }
         waits
     }
 
-    /// This node's remaining responsibility in its shard. A master in the middle of a switchover still counts
-    /// as the master: exiting now would cut off the stream, and paused clients could not be redirected.
-    fn duty(&self) -> Duty {
-        let others = self.routing.config().is_some_and(|config| config.members.len() > 1);
-        match self.routing.state() {
-            _ if !self.routing.is_managed() => Duty::None,
-            NodeState::Master if others && self.has_successor(Feed::online) => Duty::Lead,
-            NodeState::Master if others && self.has_successor(Feed::is_filled) => Duty::Fill,
-            NodeState::Master => Duty::Alone,
-            NodeState::Fenced if self.routing.role() == Some(Role::Master) && others => Duty::Lead,
-            NodeState::Fenced | NodeState::Blank | NodeState::Joining | NodeState::Replica => Duty::None,
-        }
-    }
-
-    /// Whether this node has a replica in its shard that is not shutting down too. `is_fed` selects the
-    /// replication states that qualify.
-    fn has_successor(&self, is_fed: impl Fn(&Feed) -> bool) -> bool {
-        let stays = |id| self.heard_of(id).is_none_or(|(report, _)| !report.leaving);
-        self.clients.feeds().any(|(_, feed)| is_fed(feed) && feed.node.is_some_and(stays))
-    }
-
-    /// Whether clients may still be routed to this node even though the cluster has other nodes.
-    fn is_sought(&self) -> bool {
-        let others = self.routing.map().is_some_and(|map| map.addresses.len() > 1);
-        others && self.routing.config().is_some() && self.routing.state() != NodeState::Joining
-    }
-
-    /// Whether this node is shutting down and clients should connect elsewhere. False while it is still the
-    /// master, since clients have no alternative.
-    pub(in crate::server) fn turns_away(&self) -> bool {
-        matches!(&self.ending, Ending::Leaving { leave, .. } if leave.duty() == Duty::None)
-    }
-
     /// Completes the shutdown once this node is no longer needed or the timeout expires.
     pub(in crate::server) fn leave_if_done(&mut self, mut leave: Leave, save: Option<bool>) {
         let is_switching_over = self.replication.link().is_none() || self.replication.failover().is_some();
         let has_offered = self.routing.is_unmanaged() && leave.duty() == Duty::Lead;
-        let duty = if has_offered && is_switching_over { Duty::Lead } else { self.duty() };
+        let duty = if has_offered && is_switching_over {
+            Duty::Lead
+        } else {
+            duty(&self.clients, &self.routing, &self.shard.lease)
+        };
         if duty == Duty::None && leave.duty() != duty {
             notice!("Relieved of the master role");
         }
@@ -277,11 +286,13 @@ impl Server {
     /// contents of its directory.
     pub(crate) fn save_at_the_end(&mut self, asked: Option<bool>) -> Result<(), EndError> {
         // A snapshot that is still running must not replace a newer one.
-        if let Some(job) = self.take_bgsave() {
+        if let Some(job) = self.storage.persistence.take_bgsave(self.clock.instant) {
             job.end(&mut self.keyspace);
         }
-        let wanted = asked.unwrap_or(!self.tunables.save_points.is_empty()) || self.owes_snapshot();
-        let completed = self.complete_first_aof().inspect_err(|error| warning!("{error}"));
+        let wanted = asked.unwrap_or(!self.tunables.save_points.is_empty())
+            || self.storage.hibernation.owes_snapshot(&self.log, &self.storage.persistence);
+        let completed =
+            self.log.complete_first_aof(&mut self.keyspace).inspect_err(|error| warning!("{error}"));
         if wanted && self.storage.loading().is_none() && !self.replication.is_away() {
             self.save_now()?;
         }
@@ -293,11 +304,11 @@ impl Server {
         if let Err(error) = self.save_at_the_end(save) {
             warning!("{error}");
         }
-        self.abort_sync_job();
-        self.write_users();
-        self.mark_persisted();
-        self.close_aof();
-        self.end_term(true);
+        self.feeder().abort_sync_job();
+        self.accounts.save(&self.config, self.clock.instant);
+        self.storage.hibernation.write_marker(&self.config, &self.log);
+        self.log.close_aof(&mut self.keyspace);
+        self.shard.end_term(&self.keyspace, &self.log, &self.routing, true);
         self.connections.close_passages(CLOSING);
         service::end(&self.config.settings);
         notice!("kv-node is now ready to exit, bye bye...");

@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use kv_core::directive::Settings;
 
+use crate::config::{Config, Tunables};
 use crate::persist::StateError;
 use crate::persist::state::hold_shared;
-use crate::server::{ClientKey, Ending, Server};
+use crate::server::{ClientKey, Clients, Ending, Server};
 
 /// Process-level state that can change at runtime.
 #[derive(Default)]
@@ -35,37 +36,53 @@ impl Process {
         let first_snapshot = Path::new(settings.text("dir")).join(settings.text("dbfilename"));
         Self { first_snapshot, ..Self::default() }
     }
-}
-
-impl Server {
-    /// Whether a directive such as `enable-debug-command` enables its feature for this client.
-    pub(crate) fn enables(&self, directive: &str, key: ClientKey) -> bool {
-        match self.config.settings.text(directive) {
-            "yes" => true,
-            "local" => self.clients.get(key).is_some_and(|client| client.peer.ip().is_loopback()),
-            _ => false,
-        }
-    }
 
     /// Locks the snapshot file specified by `settings`. Returns no new locks if the node has held them since
     /// startup. Fails if another node in the same directory uses the file.
-    pub(crate) fn lock_snapshot(&self, settings: &Settings) -> Result<Vec<File>, StateError> {
+    pub(crate) fn lock_snapshot(
+        &self,
+        tunables: &Tunables,
+        settings: &Settings,
+    ) -> Result<Vec<File>, StateError> {
         let (dir, name) = (Path::new(settings.text("dir")), settings.text("dbfilename"));
-        let is_held = self.tunables.cluster_enabled || dir.join(name) == self.process.first_snapshot;
+        let is_held = tunables.cluster_enabled || dir.join(name) == self.first_snapshot;
         if is_held { Ok(Vec::new()) } else { hold_shared(dir, name) }
     }
 
-    /// Stores the locks from [`Server::lock_snapshot`], releasing the previous ones.
+    /// Stores the locks from `Process::lock_snapshot`, releasing the previous ones.
     pub(crate) fn keep_snapshot_lock(&mut self, locks: Vec<File>) {
-        self.process._snapshot_locks = locks;
+        self._snapshot_locks = locks;
     }
 
+    /// Pauses or resumes periodic tasks.
+    pub(crate) fn pause_cron(&mut self, pauses: bool) {
+        self.is_cron_paused = pauses;
+    }
+
+    /// Whether periodic tasks are paused. They always run during shutdown, which depends on them.
+    pub(in crate::server) fn is_cron_paused(&self, ending: &Ending) -> bool {
+        self.is_cron_paused && *ending == Ending::No
+    }
+}
+
+impl Config {
+    /// Whether a directive such as `enable-debug-command` enables its feature for this client.
+    pub(crate) fn enables(&self, clients: &Clients, directive: &str, key: ClientKey) -> bool {
+        match self.settings.text(directive) {
+            "yes" => true,
+            "local" => clients.get(key).is_some_and(|client| client.peer.ip().is_loopback()),
+            _ => false,
+        }
+    }
+}
+
+impl Server {
     /// `DEBUG RESTART`: saves the data like `SHUTDOWN NOW` and shuts down without replying. If the data
     /// cannot be saved, returns an error and the node keeps running.
     pub(crate) fn restart(&mut self, key: ClientKey, delay: Duration) -> Result<(), ending::EndError> {
         self.save_at_the_end(None)?;
         self.process.restarts_after = Some(delay);
-        self.await_end(key);
+        self.clients.block_until_shutdown(key);
         self.end_now();
         Ok(())
     }
@@ -74,15 +91,5 @@ impl Server {
     #[must_use]
     pub fn restarts_after(&self) -> Option<Duration> {
         self.process.restarts_after
-    }
-
-    /// Pauses or resumes periodic tasks.
-    pub(crate) fn pause_cron(&mut self, pauses: bool) {
-        self.process.is_cron_paused = pauses;
-    }
-
-    /// Whether periodic tasks are paused. They always run during shutdown, which depends on them.
-    pub(in crate::server) fn is_cron_paused(&self) -> bool {
-        self.process.is_cron_paused && self.ending == Ending::No
     }
 }

@@ -4,7 +4,9 @@ use std::io;
 
 use kv_core::directive::Settings;
 
-use crate::server::Server;
+use super::Process;
+use crate::config::Config;
+use crate::replication::ParentLink;
 use crate::warning;
 
 const FILE: &str = "/proc/self/oom_score_adj";
@@ -64,25 +66,29 @@ impl Score {
     }
 }
 
-impl Server {
+impl Process {
     /// Applies the score that `settings` specifies for the node's role. Fails if the values are invalid or
     /// the kernel rejects the score.
-    pub(crate) fn set_oom_score(&mut self, settings: &Settings) -> Result<(), ScoreError> {
-        self.process.score.set(settings, self.replication.link().is_some())
+    pub(crate) fn set_oom_score(
+        &mut self,
+        upstream: Option<&ParentLink>,
+        settings: &Settings,
+    ) -> Result<(), ScoreError> {
+        self.score.set(settings, upstream.is_some())
     }
 
     /// Applies the score from the current settings. Failures are only logged.
-    pub(crate) fn restore_oom_score(&mut self) {
-        if let Err(error) = self.process.score.set(&self.config.settings, self.replication.link().is_some()) {
+    pub(crate) fn restore_oom_score(&mut self, config: &Config, upstream: Option<&ParentLink>) {
+        if let Err(error) = self.score.set(&config.settings, upstream.is_some()) {
             warning!("{error}");
         }
     }
 
     /// Called periodically to update the score after a role change.
-    pub(in crate::server) fn tend_oom_score(&mut self) {
-        let score = &self.process.score;
-        if score.original.is_some() && score.as_replica != self.replication.link().is_some() {
-            self.restore_oom_score();
+    pub(in crate::server) fn tend_oom_score(&mut self, config: &Config, upstream: Option<&ParentLink>) {
+        let score = &self.score;
+        if score.original.is_some() && score.as_replica != upstream.is_some() {
+            self.restore_oom_score(config, upstream);
         }
     }
 }

@@ -175,15 +175,15 @@ impl Server {
         server.start_tiering().map_err(io::Error::other)?;
         notice!("Server initialized");
         service::write_pid(&server.config.settings);
-        server.replication.sites.writer.awaits_primary = server.config.is_managed();
+        server.replication.active.writer.awaits_primary = server.config.is_managed();
         server.load_or_set_aside().inspect_err(|_| service::end(&server.config.settings))?;
         if server.routing.is_managed() {
-            server.open_terms();
+            server.shard.open_terms(&server.config, &server.routing);
             crate::command::restore_shared_directives(&mut server);
         }
         server.retune_eviction();
         server.take_first_role();
-        server.restore_oom_score();
+        server.process.restore_oom_score(&server.config, server.replication.link());
         server.cron();
         notice!("Ready to accept connections tcp");
         if !server.config.settings.text("unixsocket").is_empty() {
@@ -236,14 +236,14 @@ impl Server {
         self.routing.set_endpoint_type(self.tunables.endpoint_type);
         self.shared.heartbeats.activity.set_busy_after(self.config.settings.number(BUSY_AFTER));
         self.retune_unmanaged();
-        self.apply_slot_stats();
+        self.counters.apply_slot_stats(&self.config, &self.tunables);
         self.log.resize(self.tunables.backlog);
         self.apply_persistence_settings();
         log::set_level(Level::named(self.config.settings.text("loglevel")));
         log::set_form(&self.config.settings);
         self.users.set_channels(crate::acl::gives_channels(&self.config));
-        self.admit_if_open();
-        self.spread_clients();
+        self.clients.admit_if_open(&self.users);
+        self.io_threads.spread_clients(&mut self.clients, &self.config, &self.poll);
         if self.tunables.slow.tracks && !before.slow.tracks {
             self.tally.sample_next();
         }

@@ -10,12 +10,15 @@ use kv_crdt::protocol::{COMMAND, Heard};
 use kv_data::active::{self, Site, Updates};
 use kv_data::command::row::Details;
 
+use super::Replication;
 use super::reader::Purpose;
 use crate::command::{Args, CommandResult, CommandSpec, Ctx, DataHandler, table};
-use crate::keyspace::ExpirySearch;
+use crate::keyspace::{ExpirySearch, Keyspace};
 use crate::notice;
 use crate::resp::{Protocol, Reply};
-use crate::server::{Cause, Server};
+use crate::server::storage::Storage;
+use crate::server::write_log::Log;
+use crate::server::{Cause, Routing, Server};
 
 /// How long expired keys, tombstones and removal records are retained for an unreachable site, in
 /// milliseconds.
@@ -42,7 +45,7 @@ const URGENT_SWEEP_TIME: Duration = Duration::from_millis(25);
 
 /// A node's view of the active-active sites.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Sites {
+pub(crate) struct ActiveActive {
     pub(in crate::server) writer: Site,
     /// The operator has configured this site as active-active.
     pub(super) is_wished: bool,
@@ -53,7 +56,7 @@ pub(in crate::server) struct Sites {
     last: Option<(&'static CommandSpec, &'static Details)>,
 }
 
-impl Sites {
+impl ActiveActive {
     /// Runs a client's write: see [`Site::write`].
     pub(in crate::server) fn write(
         &mut self,
@@ -91,86 +94,96 @@ impl Sites {
         let times = self.peers.iter().map(|peer| self.heard.sites.get(peer).copied().unwrap_or(0));
         times.min().unwrap_or(if self.writer.awaits_primary { 0 } else { now })
     }
-}
 
-impl Server {
     /// Whether the operator has configured this node as part of an active-active site.
-    pub(crate) fn is_active_site(&self) -> bool {
-        self.replication.sites.is_wished
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_wished
     }
 
     /// Number of slots merged from another site's copy since the node started.
     pub(crate) fn merged_slots(&self) -> u64 {
-        self.replication.sites.merged_slots
+        self.merged_slots
     }
 
-    /// Applies the operator's active-active directives.
-    pub(super) fn take_active_wish(&mut self) {
-        // Data written while the site had no peers does not depend on the new peers.
-        self.mark_caught_up();
-        self.replication.sites.take_wish(&self.config.settings);
-        self.replication.reader.peers.retain(|peer, _| self.replication.sites.peers.contains(peer));
-        self.activate();
-        self.review_caught_up();
-    }
-
-    /// The slots of this shard, unless they have all [caught up](kv_crdt::Update::CaughtUp).
-    fn slots_to_catch_up(&self) -> Option<&SlotSet> {
-        let slots = &self.routing.config()?.slots;
-        (self.keyspace.is_active() && !active::have_caught_up(&self.keyspace, slots)).then_some(slots)
-    }
-
-    fn review_caught_up(&mut self) {
-        self.replication.sites.writer.awaits_peers =
-            !self.replication.sites.peers.is_empty() && self.slots_to_catch_up().is_some();
-    }
-
-    /// If this shard has caught up with all sites, records that in the data itself, so that it survives
-    /// failovers, restarts and slot migrations.
-    pub(super) fn mark_caught_up(&mut self) {
-        let has_all = self.replication.sites.has_heard_all(!self.keyspace.is_empty());
-        if let Some(slots) = self.slots_to_catch_up().filter(|_| has_all && self.may_originate()) {
-            let mut updates = Updates::default();
-            updates.push_caught_up(slots);
-            self.take_updates(Cause::Client, &updates);
-        }
-        self.review_caught_up();
-    }
-
-    /// Switches an empty keyspace to active-active mode if the site is configured for it. Replicas switch
-    /// through the replication stream.
-    fn activate(&mut self) {
-        let leads = self.replication.link.is_none() && self.storage.loading().is_none();
-        if self.is_active_site() && leads && !self.keyspace.is_active() && self.keyspace.is_empty() {
-            notice!("This node belongs to an active-active site");
-            self.keyspace.activate();
-        }
-    }
-
-    /// Called when this node is the master in a new configuration.
-    pub(super) fn lead_active_site(&mut self) {
-        self.activate();
-        // Earlier progress may refer to other slots, or to data lost in a failover.
-        self.replication.sites.heard = Heard::default();
-        self.review_caught_up();
-        if self.is_active_site() && self.replication.reader.peers.is_empty() {
-            // After a failover the peers need a moment to find this node.
-            self.keep_stream_for(Purpose::Site, self.log.history().backlog.start());
-        }
+    fn review_caught_up(&mut self, keyspace: &Keyspace, routing: &Routing) {
+        self.writer.awaits_peers = !self.peers.is_empty() && slots_to_catch_up(keyspace, routing).is_some();
     }
 
     /// Fails if this write is not allowed at this active-active site, regardless of what its keys contain.
     #[cold]
     pub(in crate::server) fn check_merge(&self, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
-        self.replication.sites.writer.check(table::details(spec), args)
+        self.writer.check(table::details(spec), args)
+    }
+}
+
+impl Replication {
+    /// Switches an empty keyspace to active-active mode if the site is configured for it. Replicas switch
+    /// through the replication stream.
+    fn activate_keyspace(&self, keyspace: &mut Keyspace, storage: &Storage) {
+        let leads = self.link.is_none() && storage.loading().is_none();
+        if self.active.is_enabled() && leads && !keyspace.is_active() && keyspace.is_empty() {
+            notice!("This node belongs to an active-active site");
+            keyspace.activate();
+        }
+    }
+
+    /// Called when this node is the master in a new configuration.
+    pub(in crate::server) fn lead_active_site(
+        &mut self,
+        keyspace: &mut Keyspace,
+        log: &Log,
+        routing: &Routing,
+        storage: &Storage,
+        now: Instant,
+    ) {
+        self.activate_keyspace(keyspace, storage);
+        // Earlier progress may refer to other slots, or to data lost in a failover.
+        self.active.heard = Heard::default();
+        self.active.review_caught_up(keyspace, routing);
+        if self.active.is_enabled() && self.reader.peers.is_empty() {
+            // After a failover the peers need a moment to find this node.
+            self.reader.keep(Purpose::Site, log.history().backlog.start(), now);
+        }
+    }
+}
+
+/// The slots of this shard, unless they have all [caught up](kv_crdt::Update::CaughtUp).
+fn slots_to_catch_up(keyspace: &Keyspace, routing: &Routing) -> Option<&SlotSet> {
+    let slots = &routing.config()?.slots;
+    (keyspace.is_active() && !active::have_caught_up(keyspace, slots)).then_some(slots)
+}
+
+impl Server {
+    /// Applies the operator's active-active directives.
+    pub(super) fn take_active_wish(&mut self) {
+        // Data written while the site had no peers does not depend on the new peers.
+        self.mark_caught_up();
+        self.replication.active.take_wish(&self.config.settings);
+        self.replication.reader.peers.retain(|peer, _| self.replication.active.peers.contains(peer));
+        self.replication.activate_keyspace(&mut self.keyspace, &self.storage);
+        self.replication.active.review_caught_up(&self.keyspace, &self.routing);
+    }
+
+    /// If this shard has caught up with all sites, records that in the data itself, so that it survives
+    /// failovers, restarts and slot migrations.
+    pub(super) fn mark_caught_up(&mut self) {
+        let has_all = self.replication.active.has_heard_all(!self.keyspace.is_empty());
+        if let Some(slots) =
+            slots_to_catch_up(&self.keyspace, &self.routing).filter(|_| has_all && self.may_originate())
+        {
+            let mut updates = Updates::default();
+            updates.push_caught_up(slots);
+            self.take_updates(Cause::Client, &updates);
+        }
+        self.replication.active.review_caught_up(&self.keyspace, &self.routing);
     }
 
     /// Appends the updates produced by this master's writes to the replication stream.
     pub(in crate::server) fn replicate_written(&mut self, cause: Cause) {
-        if self.replication.sites.writer.written.is_empty() {
+        if self.replication.active.writer.written.is_empty() {
             return;
         }
-        let written = std::mem::take(&mut self.replication.sites.writer.written);
+        let written = std::mem::take(&mut self.replication.active.writer.written);
         let replicate = |server: &mut Self| {
             for (key, update) in written.iter() {
                 server.replicate(cause, 0, &[COMMAND.as_bytes(), key, update]);
@@ -182,8 +195,8 @@ impl Server {
             replicate(self)
         }
         self.stats.dirty += u64::from(self.execution.effects().dirty() == 0);
-        self.replication.sites.writer.written = written;
-        self.replication.sites.writer.written.clear();
+        self.replication.active.writer.written = written;
+        self.replication.active.writer.written.clear();
     }
 
     /// Applies an update, and adds it to the stream.
@@ -197,7 +210,7 @@ impl Server {
     /// Evicts a key that another site has written, and that [may have lost](active::may_have_lost) against an evicted value.
     pub(super) fn evict_again(&mut self, db: usize, key: &[u8]) {
         if let Some(policy) = self.tunables.eviction_policy
-            && self.replication.sites.writer.evict_key(&mut self.keyspace, policy, db, key)
+            && self.replication.active.writer.evict_key(&mut self.keyspace, policy, db, key)
         {
             self.note_eviction(db, key);
         }
@@ -216,7 +229,7 @@ impl Server {
         // An unmanaged node may have loaded a file written by an active-active site.
         let all = (!self.routing.is_managed()).then(SlotSet::all);
         let slots = all.as_ref().or_else(|| Some(&self.routing.config()?.slots))?;
-        let (sites, now) = (&mut self.replication.sites, self.clock.unix_ms);
+        let (sites, now) = (&mut self.replication.active, self.clock.unix_ms);
         sites.writer.heard_ms = sites.heard_ms(now).max(now.saturating_sub(LONGEST_WAIT_MS));
         let (mut void, mut effects) = Default::default();
         let ctx = &mut Ctx {
@@ -228,7 +241,7 @@ impl Server {
             random: &mut self.random,
             settings: &self.settings,
         };
-        let result = work(&mut self.replication.sites.writer, ctx, slots);
+        let result = work(&mut self.replication.active.writer, ctx, slots);
         self.keyspace.settle_touched(true);
         self.replicate_written(Cause::Expiry);
         self.replicate_expired(None);
@@ -238,8 +251,10 @@ impl Server {
     /// Removes a batch of expired keys. Another site may have extended a key's TTL, so the key is only hidden
     /// until the writes of all sites have been received up to its expiry time.
     pub(in crate::server) fn expire_with_sites(&mut self, budget: usize) -> ExpirySearch {
-        let is_short =
-            self.memory_limit().is_some_and(|limit| self.counted_memory() > limit - limit / PART_FOR_RESETS);
+        let is_short = self
+            .storage
+            .memory_limit(&self.tunables)
+            .is_some_and(|limit| self.footprint().counted() > limit - limit / PART_FOR_RESETS);
         let least = if is_short { self.clock.unix_ms.saturating_sub(SHORT_WAIT_MS) } else { 0 };
         let found = self.upkeep(|site, ctx, slots| site.expire(ctx, slots, site.heard_ms.max(least), budget));
         found.unwrap_or(ExpirySearch { round: true, ..ExpirySearch::default() })
@@ -248,19 +263,23 @@ impl Server {
     /// Called periodically to discard removal records that no site needs, or that exceed the age or memory
     /// limit.
     pub(in crate::server) fn tend_active_site(&mut self) {
-        self.activate();
+        self.replication.activate_keyspace(&mut self.keyspace, &self.storage);
         if !self.keyspace.is_active() {
             return;
         }
         self.mark_caught_up();
         let oldest = self.clock.unix_ms.saturating_sub(LONGEST_WAIT_MS);
-        let room = self.memory_limit().and_then(|limit| usize::try_from(limit / PART_FOR_TOMBSTONES).ok());
+        let room = self
+            .storage
+            .memory_limit(&self.tunables)
+            .and_then(|limit| usize::try_from(limit / PART_FOR_TOMBSTONES).ok());
         active::forget_tombstones(
             &mut self.keyspace,
             oldest - oldest % TOMBSTONES_PERIOD_MS,
             room.unwrap_or(usize::MAX),
         );
-        let most = self.memory_limit().map_or(MOST_RESETS, |limit| limit / PART_FOR_RESETS);
+        let most =
+            self.storage.memory_limit(&self.tunables).map_or(MOST_RESETS, |limit| limit / PART_FOR_RESETS);
         let began = Instant::now();
         loop {
             let is_urgent = active::resets_memory(&self.keyspace) as u64 > most;

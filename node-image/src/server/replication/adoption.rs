@@ -12,8 +12,12 @@ use kv_core::shard::ShardConfig;
 use kv_core::slot::SlotSet;
 use kv_core::source::{Following, Source};
 
+use super::Replication;
+use crate::config::Config;
+use crate::keyspace::Keyspace;
 use crate::outside::{Address, Login};
-use crate::server::{Event, Refusal, Server};
+use crate::server::write_log::Log;
+use crate::server::{Clock, Event, Mailbox, Refusal, Routing, Server};
 use crate::source::{HELD, News, Seen, Watch, Watched};
 use crate::tls::Identity;
 use crate::{notice, warning};
@@ -64,23 +68,28 @@ impl Adoption {
     }
 }
 
-impl Server {
-    /// Starts replicating from a source.
-    pub(in crate::server) fn follow_source(&mut self, source: Source) {
-        let address = (source.host.clone(), source.port);
-        if self.replication.adoption.as_ref().is_none_or(|adoption| adoption.source != source) {
-            self.watch_source(source);
-        }
-        self.follow(address, None);
+impl Config {
+    /// The TLS identity that this node presents to the source, if the source uses TLS.
+    pub(super) fn source_identity(&self, source: &Source) -> Option<Identity> {
+        source.tls.as_ref().map(|_| Identity::to_source(&self.settings))
     }
+}
 
-    fn watch_source(&mut self, source: Source) {
-        let (watched, mailbox, of) = (self.watched(&source), self.mailbox(), source.clone());
+impl Replication {
+    fn watch_source(
+        &mut self,
+        config: &Config,
+        mailbox: &Mailbox,
+        routing: &Routing,
+        source: Source,
+        now: Instant,
+    ) {
+        let (watched, mailbox, of) = (watched(config, routing, &source), mailbox.clone(), source.clone());
         let tell = move |news| mailbox.send(Event::Source(of.clone(), news));
         match Watch::start(watched.clone(), tell) {
             Ok(watch) => {
-                let retry_at = self.clock.instant;
-                self.replication.adoption = Some(Adoption {
+                let retry_at = now;
+                self.adoption = Some(Adoption {
                     source,
                     watched,
                     watch,
@@ -98,39 +107,23 @@ impl Server {
     /// Stops replicating from the source, if any. `complete` means that the cutover succeeded and all of the
     /// source's data has arrived.
     pub(in crate::server) fn leave_source(&mut self, complete: bool) {
-        let Some(adoption) = self.replication.adoption.take() else { return };
+        let Some(adoption) = self.adoption.take() else { return };
         if complete {
             notice!("Cut over from {}: no longer replicating from it", adoption.source);
             adoption.watch.end();
         }
     }
 
-    fn watched(&self, source: &Source) -> Watched {
-        let hosts = vec![(source.host.clone(), source.port)];
-        let login = Login::configured(&self.config.settings);
-        Watched {
-            address: Address { hosts, login, tls: self.source_identity(source) },
-            slots: self.routing.config().map(|config| config.slots.clone()).unwrap_or_default(),
-        }
-    }
-
-    /// The TLS identity that this node presents to the source, if the source uses TLS.
-    pub(super) fn source_identity(&self, source: &Source) -> Option<Identity> {
-        source.tls.as_ref().map(|_| Identity::to_source(&self.config.settings))
-    }
-
     /// The source that this master replicates from, or `None` if the shard is independent.
-    pub(crate) fn source(&self) -> Option<&Source> {
-        self.replication.adoption.as_ref()?;
-        let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master)?;
+    pub(crate) fn source(&self, routing: &Routing) -> Option<&Source> {
+        self.adoption.as_ref()?;
+        let config = routing.config().filter(|_| routing.state() == NodeState::Master)?;
         config.source.as_ref()
     }
 
     /// Handles a report from the thread that monitors the source.
-    pub(in crate::server) fn on_source(&mut self, of: &Source, news: News) {
-        let now = self.clock.instant;
-        let Some(adoption) = self.replication.adoption.as_mut().filter(|adoption| adoption.source == *of)
-        else {
+    pub(in crate::server) fn on_source(&mut self, of: &Source, news: News, now: Instant) {
+        let Some(adoption) = self.adoption.as_mut().filter(|adoption| adoption.source == *of) else {
             return;
         };
         match news.seen {
@@ -147,12 +140,17 @@ impl Server {
 
     /// `KV CUTOVER`: pauses writes on the source and fetches its final offset. [`Server::check_cut_over`]
     /// then verifies that the whole stream has arrived. Fails if this node has no source.
-    pub(crate) fn begin_cut_over(&mut self) -> Result<(), Refusal> {
-        if self.source().is_none() {
+    pub(crate) fn begin_cut_over(
+        &mut self,
+        keyspace: &Keyspace,
+        routing: &Routing,
+        clock: Clock,
+    ) -> Result<(), Refusal> {
+        if self.source(routing).is_none() {
             return Err(Refusal::NoSource);
         }
-        let (now, has_own_keys) = (self.clock.instant, self.has_only_own_keys());
-        if let Some(adoption) = &mut self.replication.adoption
+        let (now, has_own_keys) = (clock.instant, has_only_own_keys(keyspace, routing));
+        if let Some(adoption) = &mut self.adoption
             && has_own_keys
             && adoption.cut_over.is_none()
             && now >= adoption.retry_at
@@ -164,68 +162,35 @@ impl Server {
         Ok(())
     }
 
-    /// Whether all keys are known to be in this shard's slots. This cannot be determined while key groups are
-    /// changing.
-    fn has_only_own_keys(&self) -> bool {
-        self.check_groups_agreed().is_ok() && self.stray_keys().is_none()
-    }
-
-    /// Returns an error message if any keys are outside this shard's slots. No client could read those keys
-    /// after a cutover.
-    fn stray_keys(&self) -> Option<String> {
-        self.check_groups_agreed().ok()?;
-        let slots = &self.routing.config()?.slots;
-        let sizes = self.keyspace.slot_sizes();
-        let count: usize = SlotSet::all().without(slots).iter().map(|slot| sizes.keys(slot)).sum();
-        let (keys, are) = if count == 1 { ("key", "is") } else { ("keys", "are") };
-        (count > 0).then(|| {
-            format!(
-                "{count} {keys} from the source {are} outside the slots {slots} of this shard and would \
-                 be unreachable: if the slots in spec.source.masters are wrong, create a new KvCluster \
-                 with empty volumes, since a shard keeps its initial slots; if the server is wrong, \
-                 specify the correct one; make sure that spec.keyGroups matches the source's key groups; \
-                 otherwise, delete these keys at the source"
-            )
-        })
-    }
-
     /// Whether all of the source's data has arrived and belongs to this shard, and writes on the source are
     /// still paused.
-    fn is_complete(&self) -> bool {
-        let cut_over = self.replication.adoption.as_ref().and_then(|adoption| adoption.cut_over.as_ref());
-        let streams = self.replication.link.as_ref().is_some_and(|link| link.client().is_some());
+    fn is_cutover_complete(&self, keyspace: &Keyspace, log: &Log, routing: &Routing, now: Instant) -> bool {
+        let cut_over = self.adoption.as_ref().and_then(|adoption| adoption.cut_over.as_ref());
+        let streams = self.link.as_ref().is_some_and(|link| link.client().is_some());
         streams
-            && cut_over.filter(|cut_over| self.clock.instant < cut_over.until).is_some_and(|cut_over| {
-                cut_over.end.as_ref().is_some_and(|end| {
-                    end.replid == self.log.history().replid && end.offset <= self.log.offset()
-                })
+            && cut_over.filter(|cut_over| now < cut_over.until).is_some_and(|cut_over| {
+                cut_over
+                    .end
+                    .as_ref()
+                    .is_some_and(|end| end.replid == log.history().replid && end.offset <= log.offset())
             })
-            && self.has_only_own_keys()
-    }
-
-    /// Rejects a configuration that removes the source while some of the source's data is still missing.
-    ///
-    /// # Errors
-    /// [`Refusal::Incomplete`]
-    pub(crate) fn check_cut_over(&mut self, next: &ShardConfig) -> Result<(), Refusal> {
-        if self.source().is_none() || next.source.is_some() || next.master != self.routing.id() {
-            return Ok(());
-        }
-        self.drain_link();
-        match self.source() {
-            Some(source) if !self.is_complete() => Err(Refusal::Incomplete(source.to_string())),
-            _ => Ok(()),
-        }
+            && has_only_own_keys(keyspace, routing)
     }
 
     /// Called periodically to pick up a changed password and to abort a cutover that cannot succeed.
-    pub(in crate::server) fn tend_adoption(&mut self) {
-        let Some(watched) = self.replication.adoption.as_ref().map(|adoption| self.watched(&adoption.source))
+    pub(in crate::server) fn tend_adoption(
+        &mut self,
+        config: &Config,
+        keyspace: &Keyspace,
+        routing: &Routing,
+        clock: Clock,
+    ) {
+        let Some(watched) = self.adoption.as_ref().map(|adoption| watched(config, routing, &adoption.source))
         else {
             return;
         };
-        let (now, strays) = (self.clock.instant, self.stray_keys());
-        let Some(adoption) = &mut self.replication.adoption else { return };
+        let (now, strays) = (clock.instant, stray_keys(keyspace, routing));
+        let Some(adoption) = &mut self.adoption else { return };
         if let Some(problem) = strays.filter(|_| adoption.cut_over.is_some()) {
             adoption.give_up(problem, now);
             adoption.failed = None; // stray keys are reported anyway for as long as they exist
@@ -244,10 +209,88 @@ impl Server {
         let stale = |since: Instant| now.saturating_duration_since(since) > 2 * HELD;
         adoption.failed.take_if(|(_, since)| stale(*since));
     }
+}
+
+fn watched(config: &Config, routing: &Routing, source: &Source) -> Watched {
+    let hosts = vec![(source.host.clone(), source.port)];
+    let login = Login::configured(&config.settings);
+    Watched {
+        address: Address { hosts, login, tls: config.source_identity(source) },
+        slots: routing.config().map(|config| config.slots.clone()).unwrap_or_default(),
+    }
+}
+
+/// Whether all keys are known to be in this shard's slots. This cannot be determined while key groups are
+/// changing.
+fn has_only_own_keys(keyspace: &Keyspace, routing: &Routing) -> bool {
+    routing.check_groups_agreed(keyspace).is_ok() && stray_keys(keyspace, routing).is_none()
+}
+
+/// Returns an error message if any keys are outside this shard's slots. No client could read those keys
+/// after a cutover.
+fn stray_keys(keyspace: &Keyspace, routing: &Routing) -> Option<String> {
+    routing.check_groups_agreed(keyspace).ok()?;
+    let slots = &routing.config()?.slots;
+    let sizes = keyspace.slot_sizes();
+    let count: usize = SlotSet::all().without(slots).iter().map(|slot| sizes.keys(slot)).sum();
+    let (keys, are) = if count == 1 { ("key", "is") } else { ("keys", "are") };
+    (count > 0).then(|| {
+        format!(
+            "{count} {keys} from the source {are} outside the slots {slots} of this shard and would \
+                 be unreachable: if the slots in spec.source.masters are wrong, create a new KvCluster \
+                 with empty volumes, since a shard keeps its initial slots; if the server is wrong, \
+                 specify the correct one; make sure that spec.keyGroups matches the source's key groups; \
+                 otherwise, delete these keys at the source"
+        )
+    })
+}
+
+impl Server {
+    /// Starts replicating from a source.
+    pub(in crate::server) fn follow_source(&mut self, source: Source) {
+        let address = (source.host.clone(), source.port);
+        if self.replication.adoption.as_ref().is_none_or(|adoption| adoption.source != source) {
+            self.replication.watch_source(
+                &self.config,
+                &self.mailbox,
+                &self.routing,
+                source,
+                self.clock.instant,
+            );
+        }
+        self.follow(address, None);
+    }
+
+    /// Rejects a configuration that removes the source while some of the source's data is still missing.
+    ///
+    /// # Errors
+    /// [`Refusal::Incomplete`]
+    pub(crate) fn check_cut_over(&mut self, next: &ShardConfig) -> Result<(), Refusal> {
+        if self.replication.source(&self.routing).is_none()
+            || next.source.is_some()
+            || next.master != self.routing.id()
+        {
+            return Ok(());
+        }
+        self.drain_link();
+        match self.replication.source(&self.routing) {
+            Some(source)
+                if !self.replication.is_cutover_complete(
+                    &self.keyspace,
+                    &self.log,
+                    &self.routing,
+                    self.clock.instant,
+                ) =>
+            {
+                Err(Refusal::Incomplete(source.to_string()))
+            }
+            _ => Ok(()),
+        }
+    }
 
     /// Progress of replication from the source, for the node report. `None` if there is no source.
     pub(in crate::server) fn source_report(&self) -> Option<Following> {
-        self.source()?;
+        self.replication.source(&self.routing)?;
         let adoption = self.replication.adoption.as_ref()?;
         let streams = self.replication.link.as_ref().is_some_and(|link| link.client().is_some());
         let same = adoption.seen.as_ref().filter(|seen| streams && seen.replid == self.log.history().replid);
@@ -256,11 +299,16 @@ impl Server {
         Some(Following {
             lag_bytes: same.map(|seen| seen.offset.saturating_sub(self.log.offset())),
             cutting_over: adoption.cut_over.is_some(),
-            complete: self.is_complete(),
+            complete: self.replication.is_cutover_complete(
+                &self.keyspace,
+                &self.log,
+                &self.routing,
+                self.clock.instant,
+            ),
             problem: of_link
                 .or_else(|| adoption.failed.as_ref().map(|(problem, _)| problem.clone()))
                 .or_else(|| adoption.problem.clone())
-                .or_else(|| self.stray_keys()),
+                .or_else(|| stray_keys(&self.keyspace, &self.routing)),
         })
     }
 }

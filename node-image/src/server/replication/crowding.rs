@@ -16,12 +16,13 @@ impl Server {
             "The upstream's data needs {needed} bytes, but only {free} are free: freeing the old data \
              before loading"
         );
-        self.drop_replicas();
-        self.give_up_saving();
+        self.feeder().drop_replicas();
+        self.storage.persistence.abort_saving(&mut self.keyspace, &mut self.log, self.clock.instant);
         self.routing.lose_data();
         self.replication.is_away = true;
-        if self.spills() && self.log.file().is_open() && !self.has_disk_for(needed) {
-            self.discard_files();
+        if self.storage.spills() && self.log.file().is_open() && !self.storage.has_disk_for(&self.log, needed)
+        {
+            self.storage.discard_files(&mut self.keyspace, &mut self.log, &self.config);
         }
         self.keyspace.take_all()
     }
@@ -34,9 +35,9 @@ impl Server {
         }
         notice!("The upstream's data did not arrive: reloading the previous data from disk");
         memory::give_back();
-        self.close_aof();
+        self.log.close_aof(&mut self.keyspace);
         self.log.adopt(String::new(), 0);
-        self.forget_offsets();
+        self.clients.forget_offsets();
         match self.load_files() {
             Ok(()) => {
                 self.log.resume(self.storage.restored_db());

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, CommandResult};
 use crate::replication::{Feed, PsyncRejection};
-use crate::server::{ClientKey, PauseReason, PauseScope, Server};
+use crate::server::{ClientKey, Clients, PauseReason, PauseScope, Server};
 use crate::{notice, warning};
 
 /// A switchover in progress.
@@ -74,6 +74,18 @@ impl Failover {
     }
 }
 
+impl Clients {
+    /// Finds the connected replica that listens on this address.
+    pub(crate) fn find_replica(&self, (host, port): &(String, u16)) -> Option<&Feed> {
+        let is = |(client, feed): &(&crate::server::Client, &Feed)| {
+            let named = feed.address == *host || client.peer.ip().to_string() == *host;
+            let local = *host == "localhost" && client.peer.ip().is_loopback();
+            feed.port == *port && (named || local)
+        };
+        self.feeds().find(is).map(|(_, feed)| feed)
+    }
+}
+
 impl Server {
     /// `FAILOVER`
     pub(crate) fn begin_failover(&mut self, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -97,7 +109,7 @@ impl Server {
             return refuse("ERR FAILOVER requires connected replicas.");
         }
         if let Some(target) = &failover.target {
-            match self.find_replica(target) {
+            match self.clients.find_replica(target) {
                 None => return refuse("ERR FAILOVER target HOST and PORT is not a replica."),
                 Some(feed) if !feed.online() => return refuse("ERR FAILOVER target replica is not online."),
                 Some(_) => {}
@@ -114,7 +126,7 @@ impl Server {
     /// Called when a replica asks to become master. It is promoted once it has caught up, unless that takes
     /// longer than `time`. Returns whether the switchover was started.
     pub(crate) fn change_places(&mut self, target: (String, u16), time: Duration) -> bool {
-        let feed = self.find_replica(&target).filter(|feed| feed.online());
+        let feed = self.clients.find_replica(&target).filter(|feed| feed.online());
         if self.replication.failover.is_some() || self.replication.link.is_some() || feed.is_none() {
             return false;
         }
@@ -125,16 +137,6 @@ impl Server {
             Some(Failover { target: Some(target), force: false, deadline, asked: false });
         self.pauses.begin(PauseReason::Failover, PauseScope::Stream, None, self.clock.instant);
         true
-    }
-
-    /// Finds the connected replica that listens on this address.
-    pub(crate) fn find_replica(&self, (host, port): &(String, u16)) -> Option<&Feed> {
-        let is = |(client, feed): &(&crate::server::Client, &Feed)| {
-            let named = feed.address == *host || client.peer.ip().to_string() == *host;
-            let local = *host == "localhost" && client.peer.ip().is_loopback();
-            feed.port == *port && (named || local)
-        };
-        self.clients.feeds().find(is).map(|(_, feed)| feed)
     }
 
     /// Advances the switchover, choosing a replica as soon as one has caught up.
@@ -154,8 +156,10 @@ impl Server {
         let offset = self.log.offset();
         let chosen = match &failover.target {
             Some(target) => {
-                let level =
-                    self.find_replica(target).is_some_and(|feed| feed.online() && feed.acked >= offset);
+                let level = self
+                    .clients
+                    .find_replica(target)
+                    .is_some_and(|feed| feed.online() && feed.acked >= offset);
                 (level || over).then(|| target.clone())
             }
             None => self.clients.feeds().find(|(_, feed)| feed.online() && feed.acked >= offset).map(
@@ -238,7 +242,7 @@ impl Server {
         if replid != self.log.history().replid {
             return refuse("ERR PSYNC FAILOVER replid must match my replid.");
         }
-        if !self.may_take_over() {
+        if !self.unmanaged.switchover.may_take_over(&self.routing, self.clock.instant) {
             return refuse(
                 "ERR PSYNC FAILOVER was not requested by CLUSTER FAILOVER, or the request has expired.",
             );

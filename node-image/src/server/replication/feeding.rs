@@ -7,8 +7,12 @@ use std::time::{Duration, Instant};
 use kv_core::directive::OutputLimit;
 use smallvec::SmallVec;
 
+use super::Replication;
+use crate::config::{Config, Tunables};
+use crate::keyspace::Keyspace;
 use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, SyncJob, libraries_alone};
-use crate::server::{ClientKey, Kind, PauseReason, Server};
+use crate::server::write_log::Log;
+use crate::server::{ClientKey, Clients, Clock, Kind, PauseReason, Routing, Server};
 use crate::{notice, warning};
 
 /// Number of snapshot bytes that may be buffered for a replica without counting towards its output limit.
@@ -31,168 +35,73 @@ fn is_node_without_snapshot((_, feed): (&crate::server::Client, &Feed)) -> bool 
     feed.node.is_some() && matches!(feed.state, FeedState::WaitingForSnapshot { .. })
 }
 
-impl Server {
-    /// Answers PSYNC with a partial resync if possible, and otherwise starts a full resync.
-    pub(crate) fn resync(&mut self, key: ClientKey, replid: &str, offset: u64) {
-        if self
-            .clients
-            .get(key)
-            .and_then(|client| client.feed())
-            .is_some_and(|feed| feed.state != FeedState::Handshake)
-        {
-            return; // duplicate request
-        }
-        self.log.record();
-        let deadline = self.clock.instant + self.tunables.resync_wait;
-        let verdict = self.log.history().resync(replid, offset);
-        let now = self.clock.instant;
-        let Some(peer) = self.clients.get(key).map(|client| client.peer) else { return };
-        let Some(feed) = self.clients.make_replica(key, now) else { return };
-        match verdict {
-            ResyncVerdict::Continue(position) => {
-                feed.state = FeedState::Online;
-                feed.position = position;
-                feed.acked = position;
-                feed.acked_at = self.clock.instant;
-                self.stats.sync_partial_ok += 1;
-                let reply = format!("CONTINUE {}", self.log.history().replid);
-                self.reply(key).simple(&reply);
-                notice!("Partial resynchronization request from {peer} accepted, offset {position}.");
-            }
-            // A replica that has switched upstreams may be ahead of this node, which will catch up shortly.
-            ResyncVerdict::Ahead(offset) if self.replication.link.is_some() => {
-                if !matches!(feed.state, FeedState::Ahead { .. }) {
-                    feed.state = FeedState::Ahead { replid: replid.to_owned(), offset, deadline };
-                }
-            }
-            _ if self.replication.link.is_some()
-                && self.replication.link.as_ref().is_some_and(|link| link.client().is_none()) =>
-            {
-                // This node's own data may be about to be replaced or extended. The replica will retry.
-                self.reply(key).error("NOMASTERLINK Can't SYNC while not connected with my master");
-            }
-            _ if feed.libraries_only || feed.stream_only => {
-                let with_libraries = feed.libraries_only;
-                let mut aux = self.snapshot_aux();
-                aux.functions.retain(|_| with_libraries);
-                let snapshot = libraries_alone(&aux);
-                if self.replication.link.is_none() {
-                    self.log.set_stream_db(None); // tools that read the stream ignore the snapshot
-                }
-                self.announce_snapshot(key, FeedState::Snapshot, &format!("${}\r\n", snapshot.len()));
-                self.send_snapshot(key, &snapshot);
-                self.snapshot_sent(key, FeedState::Online);
-                notice!("A snapshot without keys was sent to {peer}");
-            }
-            _ => {
-                feed.state = FeedState::WaitingForSnapshot { since: now };
-                self.stats.sync_full += 1;
-                if replid != "?" {
-                    self.stats.sync_partial_err += 1;
-                }
-                notice!("Full resync requested by replica {peer}");
-            }
-        }
-    }
-
-    /// Answers the pre-2.8 SYNC command: sends a snapshot and then the stream, without a `+FULLRESYNC` line.
-    pub(crate) fn sync_silently(&mut self, key: ClientKey) {
-        if let Some(feed) = self.clients.make_replica(key, self.clock.instant) {
-            feed.silent = true;
-        }
-        self.resync(key, "?", 0);
-    }
-
-    /// Replies to replicas that were ahead of this node, once it has caught up or their deadline has passed.
-    fn answer_ahead(&mut self) {
-        let now = self.clock.instant;
-        let mut answers = Vec::new();
-        for key in self.clients.replicas().to_vec() {
-            let Some(feed) = self.clients.get_mut(key).and_then(crate::server::Client::feed_mut) else {
-                continue;
-            };
-            if let FeedState::Ahead { replid, offset, deadline } = &feed.state {
-                let verdict = self.log.history().resync(replid, *offset);
-                if now >= *deadline || !matches!(verdict, ResyncVerdict::Ahead(_)) {
-                    let over = matches!(verdict, ResyncVerdict::Ahead(_));
-                    answers.push((key, if over { "?".to_owned() } else { replid.clone() }, *offset));
-                    feed.state = FeedState::Handshake;
-                }
-            }
-        }
-        for (key, replid, offset) in answers {
-            self.resync(key, &replid, offset);
-        }
-    }
-
-    /// Sends data to every replica that can receive it, and disconnects replicas that are too far behind.
-    pub(in crate::server) fn feed_replicas(&mut self) {
-        let keys = SmallVec::<[_; 8]>::from_slice(self.clients.replicas());
-        let kept = self.needed_by_nodes(&keys).min(self.needed_by_reader());
-        if keys.is_empty() {
-            return self.trim_unread_backlog(kept);
-        }
-        self.replication.unread_since = None;
-        if self.clients.feeds().any(|(_, feed)| feed.is_waiting()) {
-            self.answer_ahead();
-            self.begin_snapshot(&keys);
-        }
-        let mut needed = kept;
-        for key in keys {
-            self.feed_replica(key);
-            if let Some(feed) = self.clients.get(key).and_then(|client| client.feed())
-                && feed.needs_backlog()
-            {
-                needed = needed.min(feed.position);
-            }
-        }
-        self.log.trim(needed);
-    }
-
+impl Clients {
     /// Backlog memory that the statistics attribute to replica output buffers: the excess over the configured
     /// size, if any replica is connected.
-    pub(crate) fn backlog_for_replicas(&self) -> usize {
-        self.clients.feeds().next().map_or(0, |_| self.log.history().backlog.surplus())
+    pub(crate) fn backlog_for_replicas(&self, log: &Log) -> usize {
+        self.feeds().next().map_or(0, |_| log.history().backlog.surplus())
     }
 
-    /// The oldest stream position that this shard's nodes still need. Recently disconnected nodes are
-    /// included, since they may just be restarting and should not need a full resync. A node that lags by
-    /// more than the replica output limit is ignored, as are all disconnected nodes when memory is low.
-    fn needed_by_nodes(&mut self, replicas: &[ClientKey]) -> u64 {
-        let now = self.clock.instant;
-        let limit = self.tunables.replica_output;
-        let most = [limit.hard, limit.soft].into_iter().filter(|most| *most > 0).min().unwrap_or(MOST_KEPT);
-        let data = self.keyspace.data_bytes() as u64;
-        // The larger the dataset, the more a full resync costs and the longer a restart takes. However, a
-        // replica that lags by more than the hard limit would be disconnected as soon as it returned.
-        let hard = if limit.hard > 0 { limit.hard } else { u64::MAX };
-        let most = most.max(data / PART_KEPT).min(hard);
-        let end = self.log.offset();
-        let is_near = |position: u64| end.saturating_sub(position) <= most;
-        let mut needed = u64::MAX;
-        let feeds = replicas.iter().filter_map(|key| self.clients.get(*key)?.feed());
-        for feed in feeds.filter(|feed| feed.state == FeedState::Online) {
-            if let Some(node) = feed.node {
-                // After a host crash, the replica has only what it had synced to disk. If that offset is too
-                // far behind, use the acknowledged offset instead.
-                let on_disk = feed.synced > 0 && is_near(feed.synced);
-                let kept = if on_disk { feed.synced } else { feed.acked };
-                self.log.absent().note(node, kept, now);
-                // If the replica exits now, the bytes in flight are lost with the connection.
-                needed = needed.min(feed.acked.max(feed.position.saturating_sub(ON_ITS_WAY)));
-            }
-        }
-        let is_wanted = |node, position| self.routing.feeds(node) && is_near(position);
-        needed = self.log.absent().needed(now, data, is_wanted).map_or(needed, |absent| absent.min(needed));
-        if end.saturating_sub(needed) > self.tunables.backlog as u64 && self.is_short_of_memory() {
-            if self.log.absent().give_up(now) {
-                notice!("Memory is low: no longer retaining backlog for disconnected replicas");
-            }
-            return u64::MAX;
-        }
-        needed
+    /// Whether a receiver is keeping up with the snapshot. Buffering is left to the socket: data buffered
+    /// here would be copied again and fall out of the CPU caches.
+    fn has_room(&self, key: ClientKey) -> bool {
+        self.get(key).is_none_or(|client| client.pending() == 0)
+    }
+}
+
+impl Replication {
+    /// Whether this node's data is recent enough for a replica that has been waiting since `since`. A former
+    /// master may discard acknowledged writes in favour of the snapshot, so a relay must have all the data
+    /// that its master had at that time.
+    fn may_copy_to(&self, log: &Log, routing: &Routing, feed: &Feed, since: Instant, clock: Clock) -> bool {
+        feed.node.is_none()
+            || self.data_age_ms(log, routing, clock).is_none_or(|age| age <= clock.millis_since(since))
     }
 
+    /// Whether the snapshot can make progress now, rather than waiting for its receivers or the disk.
+    pub(in crate::server) fn sync_job_can_step(&self, clients: &Clients) -> bool {
+        self.sync_job
+            .as_ref()
+            .is_some_and(|job| job.can_step() && job.sinks.iter().all(|&key| clients.has_room(key)))
+            || self.reader_snapshots.can_step()
+    }
+}
+
+/// How long to wait for more replicas. Unless a replica count is configured, the wait is capped at the
+/// estimated duration of another snapshot.
+fn gathering_time(config: &Config, keyspace: &Keyspace) -> Duration {
+    /// Estimated snapshot speed, in bytes of memory per millisecond.
+    const PACE: u64 = 200_000;
+    let settings = &config.settings;
+    let most = Duration::from_secs(settings.number("repl-diskless-sync-delay"));
+    if settings.number("repl-diskless-sync-max-replicas") > 0 {
+        return most;
+    }
+    most.min(Duration::from_millis(keyspace.used_memory() as u64 / PACE))
+}
+
+/// Whether this replica alone accounts for a lot of memory, or soon will: while it stalls a snapshot,
+/// writes copy the pages that they modify.
+fn lacks_much(log: &Log, tunables: &Tunables, client: &crate::server::Client, feed: &Feed) -> bool {
+    let backlog = &log.history().backlog;
+    let stream = if feed.needs_backlog() { backlog.end().saturating_sub(feed.position) } else { 0 };
+    let holds_snapshot = feed.state == FeedState::Snapshot && feed.file.is_none() && client.wants_write;
+    holds_snapshot
+        || client.pending() >= SNAPSHOT_AHEAD
+        || stream > tunables.backlog.max(SNAPSHOT_AHEAD) as u64
+}
+
+/// Sends snapshots and keepalives to replicas, and disconnects those that do not keep up.
+pub(crate) struct Feeder<'a> {
+    pub(super) clients: &'a mut Clients,
+    pub(super) keyspace: &'a mut Keyspace,
+    pub(super) log: &'a mut Log,
+    pub(super) replication: &'a mut Replication,
+    pub(super) tunables: &'a Tunables,
+    pub(super) clock: Clock,
+}
+
+impl Feeder<'_> {
     /// Trims the backlog while no replica is connected. `kept` is the oldest position that disconnected nodes
     /// need. A master that has had no replicas for `repl-backlog-ttl` frees the whole backlog. A replica
     /// keeps its backlog, because it may be promoted.
@@ -204,155 +113,6 @@ impl Server {
             return self.log.forget_past();
         }
         self.log.trim(kept);
-    }
-
-    fn feed_replica(&mut self, key: ClientKey) {
-        let least = self.tunables.backlog as u64 + self.room_for_replicas();
-        let at_least = |limit: u64| if limit > 0 { limit.max(least) } else { 0 };
-        let limit = self.tunables.replica_output;
-        let limit = OutputLimit { hard: at_least(limit.hard), soft: at_least(limit.soft), ..limit };
-        let Some(client) = self.clients.get_mut(key) else { return };
-        if client.doomed {
-            return; // the history may have changed since the replica attached
-        }
-        let Kind::Replica(feed) = &mut client.kind else { return };
-        // Pages modified by clients are added to the snapshot even if the replica is not reading, so unsent
-        // snapshot bytes also count.
-        let unread = (client.output.len() - client.written).saturating_sub(SNAPSHOT_AHEAD) as u64;
-        let behind = self.log.history().backlog.end().saturating_sub(feed.position) + unread;
-        if feed.needs_backlog() && client.slowness.exceeds(&limit, behind, self.clock.instant) {
-            warning!(
-                "Replica {} is {behind} bytes behind, more than its output limit: closing it.",
-                client.peer
-            );
-            self.stats.output_limit_disconnections += 1;
-            return self.clients.doom(key);
-        }
-        if feed.file.is_some() {
-            return self.feed_file(key);
-        }
-        if feed.state != FeedState::Online || client.output.len() > client.written {
-            return; // replies and the snapshot go out first
-        }
-        let mut blocked = false;
-        while feed.position < self.log.history().backlog.end() {
-            let Some(bytes) = self.log.history().backlog.read(feed.position) else {
-                warning!(
-                    "Replica {} needs bytes that are no longer in the backlog: closing it.",
-                    client.peer
-                );
-                return self.clients.doom(key);
-            };
-            match client.stream.write(bytes) {
-                Ok(count) => {
-                    feed.position += count as u64;
-                    self.stats.replication_bytes += count as u64;
-                }
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    blocked = true;
-                    break;
-                }
-                Err(_) => return self.clients.doom(key),
-            }
-        }
-        self.watch_write(key, blocked);
-    }
-
-    /// Starts a snapshot for all waiting replicas, unless another snapshot is running or more replicas are
-    /// expected.
-    fn begin_snapshot(&mut self, keys: &[ClientKey]) {
-        if self.replication.walks_for_reader() && self.clients.feeds().any(is_node_without_snapshot) {
-            self.give_up_reader_snapshot("a replica needs a snapshot");
-        }
-        if self.is_walking() {
-            return;
-        }
-        let mut sinks = Vec::new();
-        // If any hash fields have a TTL, each RDB dialect needs its own snapshot.
-        let mut dialect = None;
-        let (mut since, mut by_file) = (None, false);
-        for &key in keys {
-            if let Some(feed) = self.clients.get(key).and_then(|client| client.feed())
-                && let FeedState::WaitingForSnapshot { since: this } = feed.state
-                && self.may_copy_to(feed, this)
-                && let read = feed.snapshot_dialect(self.tunables.dialect)
-                && (*dialect.get_or_insert(read) == read || !self.keyspace.has_expiring_fields())
-            {
-                sinks.push(key);
-                since = Some(since.map_or(this, |since: Instant| since.min(this)));
-                by_file |= !feed.eof_capable;
-            }
-        }
-        let Some(since) = since else { return };
-        let most = self.config.settings.number("repl-diskless-sync-max-replicas");
-        let enough = most > 0 && sinks.len() as u64 >= most;
-        if !enough && self.clock.instant.saturating_duration_since(since) < self.gathering_time() {
-            return;
-        }
-        notice!("Starting a snapshot for {} replica(s) at offset {}", sinks.len(), self.log.offset());
-        self.stats.replica_snapshots += 1;
-        // The stream must start with a SELECT for replicas that join here. A relay cannot add to the stream,
-        // so it relies on the selected database recorded in its snapshot.
-        if self.replication.link.is_none() {
-            self.log.set_stream_db(None);
-        }
-        self.keyspace.set_dialect(dialect.unwrap_or_default());
-        if by_file || !self.config.settings.bool("repl-diskless-sync") {
-            self.begin_file(sinks)
-        } else {
-            self.begin_stream(sinks)
-        }
-        self.keyspace.set_dialect(self.tunables.dialect);
-    }
-
-    /// Whether this node's data is recent enough for a replica that has been waiting since `since`. A former
-    /// master may discard acknowledged writes in favour of the snapshot, so a relay must have all the data
-    /// that its master had at that time.
-    fn may_copy_to(&self, feed: &Feed, since: Instant) -> bool {
-        feed.node.is_none() || self.data_age_ms().is_none_or(|age| age <= self.millis_since(since))
-    }
-
-    /// How long to wait for more replicas. Unless a replica count is configured, the wait is capped at the
-    /// estimated duration of another snapshot.
-    fn gathering_time(&self) -> Duration {
-        /// Estimated snapshot speed, in bytes of memory per millisecond.
-        const PACE: u64 = 200_000;
-        let settings = &self.config.settings;
-        let most = Duration::from_secs(settings.number("repl-diskless-sync-delay"));
-        if settings.number("repl-diskless-sync-max-replicas") > 0 {
-            return most;
-        }
-        most.min(Duration::from_millis(self.keyspace.used_memory() as u64 / PACE))
-    }
-
-    /// Starts a diskless snapshot.
-    fn begin_stream(&mut self, sinks: Vec<ClientKey>) {
-        let mark = crate::replication::random_hex(&mut self.random);
-        for &key in &sinks {
-            self.announce_snapshot(key, FeedState::Snapshot, &format!("$EOF:{mark}\r\n"));
-        }
-        let aux = self.snapshot_aux();
-        self.replication.sync_job = Some(SyncJob::stream(&mut self.keyspace, &aux, sinks, mark));
-    }
-
-    /// Starts a disk-based snapshot.
-    fn begin_file(&mut self, sinks: Vec<ClientKey>) {
-        let (aux, options) = (self.snapshot_aux(), self.save_options());
-        let path = self.config.dir().join("replicas.rdb");
-        match SyncJob::file(&mut self.keyspace, &aux, &path, options) {
-            Ok(mut job) => {
-                for &key in &sinks {
-                    self.announce_snapshot(key, FeedState::Saving, "");
-                }
-                job.sinks = sinks;
-                self.replication.sync_job = Some(job);
-            }
-            Err(error) => {
-                warning!("Cannot start a snapshot for replicas: {error}");
-                sinks.into_iter().for_each(|key| self.clients.doom(key));
-            }
-        }
     }
 
     /// Sends a replica the replication ID and offset of its snapshot. `head` is the header line that precedes
@@ -372,42 +132,6 @@ impl Server {
         self.clients.queue_write(key);
     }
 
-    /// Advances the snapshot for replicas and applies backpressure. Writes are paused if memory is low while
-    /// a replica is far behind, because each write would grow the replica's buffers and copy any page that
-    /// the snapshot has not reached yet. Writes are also paused while a snapshot prevents eviction from
-    /// freeing memory, and while the disk cannot keep up with spilling.
-    pub(in crate::server) fn tend_sync(&mut self) {
-        self.step_sync_job();
-        if self.replication.reader_snapshot.is_some() {
-            self.step_reader_snapshot();
-        }
-        let replica_lags = self.clients.feeds().any(|(client, feed)| self.lacks_much(client, feed))
-            && (self.is_short_of_memory() || self.do_replicas_displace_values());
-        let awaits_snapshot = self.eviction_awaits_snapshot();
-        if replica_lags || awaits_snapshot {
-            self.drop_stuck_replicas();
-        }
-        let causes = [
-            (PauseReason::ReplicaLag, replica_lags),
-            (PauseReason::SnapshotMemory, awaits_snapshot),
-            (PauseReason::DiskBacklog, self.awaits_disk()),
-        ];
-        if self.pauses.set_backpressure(&causes, self.clock.instant) {
-            self.retry_held();
-        }
-    }
-
-    /// Whether this replica alone accounts for a lot of memory, or soon will: while it stalls a snapshot,
-    /// writes copy the pages that they modify.
-    fn lacks_much(&self, client: &crate::server::Client, feed: &Feed) -> bool {
-        let backlog = &self.log.history().backlog;
-        let stream = if feed.needs_backlog() { backlog.end().saturating_sub(feed.position) } else { 0 };
-        let holds_snapshot = feed.state == FeedState::Snapshot && feed.file.is_none() && client.wants_write;
-        holds_snapshot
-            || client.pending() >= SNAPSHOT_AHEAD
-            || stream > self.tunables.backlog.max(SNAPSHOT_AHEAD) as u64
-    }
-
     /// Disconnects replicas that have been stalled for too long, so that writes can resume.
     fn drop_stuck_replicas(&mut self) {
         let now = self.clock.instant;
@@ -418,7 +142,7 @@ impl Server {
                 // A SYNC replica sends no acknowledgements, so its progress is only visible during the
                 // snapshot.
                 let is_heard = !feed.silent || feed.state == FeedState::Snapshot;
-                is_heard && silence > STUCK && self.lacks_much(client, feed)
+                is_heard && silence > STUCK && lacks_much(self.log, self.tunables, client, feed)
             })
         };
         let stuck: Vec<_> = self.clients.replicas().iter().copied().filter(is_stuck).collect();
@@ -440,10 +164,10 @@ impl Server {
                 .is_some_and(|feed| matches!(feed.state, FeedState::Snapshot | FeedState::Saving))
         });
         if job.sinks.is_empty() {
-            return job.abort(&mut self.keyspace);
+            return job.abort(self.keyspace);
         }
-        let room = job.sinks.iter().all(|&key| self.has_room(key));
-        match job.step(&mut self.keyspace, room) {
+        let room = job.sinks.iter().all(|&key| self.clients.has_room(key));
+        match job.step(self.keyspace, room) {
             Ok(Progress::Bytes(bytes)) => {
                 job.sinks.iter().for_each(|&key| self.send_snapshot(key, &bytes));
                 self.replication.sync_job = Some(job);
@@ -463,7 +187,7 @@ impl Server {
             Err(error) => {
                 warning!("The snapshot for replicas was aborted: {error}. The replicas will retry.");
                 let sinks = std::mem::take(&mut job.sinks);
-                job.abort(&mut self.keyspace);
+                job.abort(self.keyspace);
                 sinks.into_iter().for_each(|key| self.clients.doom(key));
             }
         }
@@ -519,21 +243,6 @@ impl Server {
         self.clients.queue_write(key);
     }
 
-    /// Whether a receiver is keeping up with the snapshot. Buffering is left to the socket: data buffered
-    /// here would be copied again and fall out of the CPU caches.
-    fn has_room(&self, key: ClientKey) -> bool {
-        self.clients.get(key).is_none_or(|client| client.pending() == 0)
-    }
-
-    /// Whether the snapshot can make progress now, rather than waiting for its receivers or the disk.
-    pub(in crate::server) fn sync_job_can_step(&self) -> bool {
-        self.replication
-            .sync_job
-            .as_ref()
-            .is_some_and(|job| job.can_step() && job.sinks.iter().all(|&key| self.has_room(key)))
-            || self.replication.reader_snapshot.as_ref().is_some_and(|snapshot| snapshot.can_step())
-    }
-
     /// Disconnects all replicas after the history was replaced or its ID changed. They will reconnect.
     pub(crate) fn drop_replicas(&mut self) {
         self.abort_sync_job();
@@ -548,9 +257,346 @@ impl Server {
 
     /// Aborts any snapshot in progress for replicas or for a stream reader.
     pub(in crate::server) fn abort_sync_job(&mut self) {
-        self.give_up_reader_snapshot("the node's role or files have changed");
+        self.replication.reader_snapshots.abort(self.keyspace, "the node's role or files have changed");
         if let Some(job) = self.replication.sync_job.take() {
-            job.abort(&mut self.keyspace);
+            job.abort(self.keyspace);
+        }
+    }
+}
+
+impl Server {
+    pub(crate) fn feeder(&mut self) -> Feeder<'_> {
+        Feeder {
+            clients: &mut self.clients,
+            keyspace: &mut self.keyspace,
+            log: &mut self.log,
+            replication: &mut self.replication,
+            tunables: &self.tunables,
+            clock: self.clock,
+        }
+    }
+
+    /// Answers PSYNC with a partial resync if possible, and otherwise starts a full resync.
+    pub(crate) fn resync(&mut self, key: ClientKey, replid: &str, offset: u64) {
+        if self
+            .clients
+            .get(key)
+            .and_then(|client| client.feed())
+            .is_some_and(|feed| feed.state != FeedState::Handshake)
+        {
+            return; // duplicate request
+        }
+        self.log.record();
+        let deadline = self.clock.instant + self.tunables.resync_wait;
+        let verdict = self.log.history().resync(replid, offset);
+        let now = self.clock.instant;
+        let Some(peer) = self.clients.get(key).map(|client| client.peer) else { return };
+        let Some(feed) = self.clients.make_replica(key, now) else { return };
+        match verdict {
+            ResyncVerdict::Continue(position) => {
+                feed.state = FeedState::Online;
+                feed.position = position;
+                feed.acked = position;
+                feed.acked_at = self.clock.instant;
+                self.stats.sync_partial_ok += 1;
+                let reply = format!("CONTINUE {}", self.log.history().replid);
+                self.reply(key).simple(&reply);
+                notice!("Partial resynchronization request from {peer} accepted, offset {position}.");
+            }
+            // A replica that has switched upstreams may be ahead of this node, which will catch up shortly.
+            ResyncVerdict::Ahead(offset) if self.replication.link.is_some() => {
+                if !matches!(feed.state, FeedState::Ahead { .. }) {
+                    feed.state = FeedState::Ahead { replid: replid.to_owned(), offset, deadline };
+                }
+            }
+            _ if self.replication.link.is_some()
+                && self.replication.link.as_ref().is_some_and(|link| link.client().is_none()) =>
+            {
+                // This node's own data may be about to be replaced or extended. The replica will retry.
+                self.reply(key).error("NOMASTERLINK Can't SYNC while not connected with my master");
+            }
+            _ if feed.libraries_only || feed.stream_only => {
+                let with_libraries = feed.libraries_only;
+                let mut aux = self.snapshot_aux();
+                aux.functions.retain(|_| with_libraries);
+                let snapshot = libraries_alone(&aux);
+                if self.replication.link.is_none() {
+                    self.log.set_stream_db(None); // tools that read the stream ignore the snapshot
+                }
+                self.feeder().announce_snapshot(
+                    key,
+                    FeedState::Snapshot,
+                    &format!("${}\r\n", snapshot.len()),
+                );
+                self.feeder().send_snapshot(key, &snapshot);
+                self.feeder().snapshot_sent(key, FeedState::Online);
+                notice!("A snapshot without keys was sent to {peer}");
+            }
+            _ => {
+                feed.state = FeedState::WaitingForSnapshot { since: now };
+                self.stats.sync_full += 1;
+                if replid != "?" {
+                    self.stats.sync_partial_err += 1;
+                }
+                notice!("Full resync requested by replica {peer}");
+            }
+        }
+    }
+
+    /// Answers the pre-2.8 SYNC command: sends a snapshot and then the stream, without a `+FULLRESYNC` line.
+    pub(crate) fn sync_silently(&mut self, key: ClientKey) {
+        if let Some(feed) = self.clients.make_replica(key, self.clock.instant) {
+            feed.silent = true;
+        }
+        self.resync(key, "?", 0);
+    }
+
+    /// Replies to replicas that were ahead of this node, once it has caught up or their deadline has passed.
+    fn answer_ahead(&mut self) {
+        let now = self.clock.instant;
+        let mut answers = Vec::new();
+        for key in self.clients.replicas().to_vec() {
+            let Some(feed) = self.clients.get_mut(key).and_then(crate::server::Client::feed_mut) else {
+                continue;
+            };
+            if let FeedState::Ahead { replid, offset, deadline } = &feed.state {
+                let verdict = self.log.history().resync(replid, *offset);
+                if now >= *deadline || !matches!(verdict, ResyncVerdict::Ahead(_)) {
+                    let over = matches!(verdict, ResyncVerdict::Ahead(_));
+                    answers.push((key, if over { "?".to_owned() } else { replid.clone() }, *offset));
+                    feed.state = FeedState::Handshake;
+                }
+            }
+        }
+        for (key, replid, offset) in answers {
+            self.resync(key, &replid, offset);
+        }
+    }
+
+    /// Sends data to every replica that can receive it, and disconnects replicas that are too far behind.
+    pub(in crate::server) fn feed_replicas(&mut self) {
+        let keys = SmallVec::<[_; 8]>::from_slice(self.clients.replicas());
+        let kept = self.needed_by_nodes(&keys).min(self.needed_by_reader());
+        if keys.is_empty() {
+            return self.feeder().trim_unread_backlog(kept);
+        }
+        self.replication.unread_since = None;
+        if self.clients.feeds().any(|(_, feed)| feed.is_waiting()) {
+            self.answer_ahead();
+            self.begin_snapshot(&keys);
+        }
+        let mut needed = kept;
+        for key in keys {
+            self.feed_replica(key);
+            if let Some(feed) = self.clients.get(key).and_then(|client| client.feed())
+                && feed.needs_backlog()
+            {
+                needed = needed.min(feed.position);
+            }
+        }
+        self.log.trim(needed);
+    }
+
+    /// The oldest stream position that this shard's nodes still need. Recently disconnected nodes are
+    /// included, since they may just be restarting and should not need a full resync. A node that lags by
+    /// more than the replica output limit is ignored, as are all disconnected nodes when memory is low.
+    fn needed_by_nodes(&mut self, replicas: &[ClientKey]) -> u64 {
+        let now = self.clock.instant;
+        let limit = self.tunables.replica_output;
+        let most = [limit.hard, limit.soft].into_iter().filter(|most| *most > 0).min().unwrap_or(MOST_KEPT);
+        let data = self.keyspace.data_bytes() as u64;
+        // The larger the dataset, the more a full resync costs and the longer a restart takes. However, a
+        // replica that lags by more than the hard limit would be disconnected as soon as it returned.
+        let hard = if limit.hard > 0 { limit.hard } else { u64::MAX };
+        let most = most.max(data / PART_KEPT).min(hard);
+        let end = self.log.offset();
+        let is_near = |position: u64| end.saturating_sub(position) <= most;
+        let mut needed = u64::MAX;
+        let feeds = replicas.iter().filter_map(|key| self.clients.get(*key)?.feed());
+        for feed in feeds.filter(|feed| feed.state == FeedState::Online) {
+            if let Some(node) = feed.node {
+                // After a host crash, the replica has only what it had synced to disk. If that offset is too
+                // far behind, use the acknowledged offset instead.
+                let on_disk = feed.synced > 0 && is_near(feed.synced);
+                let kept = if on_disk { feed.synced } else { feed.acked };
+                self.log.absent().note(node, kept, now);
+                // If the replica exits now, the bytes in flight are lost with the connection.
+                needed = needed.min(feed.acked.max(feed.position.saturating_sub(ON_ITS_WAY)));
+            }
+        }
+        let is_wanted = |node, position| self.routing.feeds(node) && is_near(position);
+        needed = self.log.absent().needed(now, data, is_wanted).map_or(needed, |absent| absent.min(needed));
+        if end.saturating_sub(needed) > self.tunables.backlog as u64
+            && self.storage.shortage.is_low(&self.log, self.clock)
+        {
+            if self.log.absent().give_up(now) {
+                notice!("Memory is low: no longer retaining backlog for disconnected replicas");
+            }
+            return u64::MAX;
+        }
+        needed
+    }
+
+    fn feed_replica(&mut self, key: ClientKey) {
+        let least = self.tunables.backlog as u64 + self.storage.room_for_replicas(&self.tunables);
+        let at_least = |limit: u64| if limit > 0 { limit.max(least) } else { 0 };
+        let limit = self.tunables.replica_output;
+        let limit = OutputLimit { hard: at_least(limit.hard), soft: at_least(limit.soft), ..limit };
+        let Some(client) = self.clients.get_mut(key) else { return };
+        if client.doomed {
+            return; // the history may have changed since the replica attached
+        }
+        let Kind::Replica(feed) = &mut client.kind else { return };
+        // Pages modified by clients are added to the snapshot even if the replica is not reading, so unsent
+        // snapshot bytes also count.
+        let unread = (client.output.len() - client.written).saturating_sub(SNAPSHOT_AHEAD) as u64;
+        let behind = self.log.history().backlog.end().saturating_sub(feed.position) + unread;
+        if feed.needs_backlog() && client.slowness.exceeds(&limit, behind, self.clock.instant) {
+            warning!(
+                "Replica {} is {behind} bytes behind, more than its output limit: closing it.",
+                client.peer
+            );
+            self.stats.output_limit_disconnections += 1;
+            return self.clients.doom(key);
+        }
+        if feed.file.is_some() {
+            return self.feeder().feed_file(key);
+        }
+        if feed.state != FeedState::Online || client.output.len() > client.written {
+            return; // replies and the snapshot go out first
+        }
+        let mut blocked = false;
+        while feed.position < self.log.history().backlog.end() {
+            let Some(bytes) = self.log.history().backlog.read(feed.position) else {
+                warning!(
+                    "Replica {} needs bytes that are no longer in the backlog: closing it.",
+                    client.peer
+                );
+                return self.clients.doom(key);
+            };
+            match client.stream.write(bytes) {
+                Ok(count) => {
+                    feed.position += count as u64;
+                    self.stats.replication_bytes += count as u64;
+                }
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    blocked = true;
+                    break;
+                }
+                Err(_) => return self.clients.doom(key),
+            }
+        }
+        self.clients.watch_write(&self.poll, key, blocked);
+    }
+
+    /// Starts a snapshot for all waiting replicas, unless another snapshot is running or more replicas are
+    /// expected.
+    fn begin_snapshot(&mut self, keys: &[ClientKey]) {
+        if self.replication.walks_for_reader() && self.clients.feeds().any(is_node_without_snapshot) {
+            self.replication.reader_snapshots.abort(&mut self.keyspace, "a replica needs a snapshot");
+        }
+        if self.is_walking() {
+            return;
+        }
+        let mut sinks = Vec::new();
+        // If any hash fields have a TTL, each RDB dialect needs its own snapshot.
+        let mut dialect = None;
+        let (mut since, mut by_file) = (None, false);
+        for &key in keys {
+            if let Some(feed) = self.clients.get(key).and_then(|client| client.feed())
+                && let FeedState::WaitingForSnapshot { since: this } = feed.state
+                && self.replication.may_copy_to(&self.log, &self.routing, feed, this, self.clock)
+                && let read = feed.snapshot_dialect(self.tunables.dialect)
+                && (*dialect.get_or_insert(read) == read || !self.keyspace.has_expiring_fields())
+            {
+                sinks.push(key);
+                since = Some(since.map_or(this, |since: Instant| since.min(this)));
+                by_file |= !feed.eof_capable;
+            }
+        }
+        let Some(since) = since else { return };
+        let most = self.config.settings.number("repl-diskless-sync-max-replicas");
+        let enough = most > 0 && sinks.len() as u64 >= most;
+        if !enough
+            && self.clock.instant.saturating_duration_since(since)
+                < gathering_time(&self.config, &self.keyspace)
+        {
+            return;
+        }
+        notice!("Starting a snapshot for {} replica(s) at offset {}", sinks.len(), self.log.offset());
+        self.stats.replica_snapshots += 1;
+        // The stream must start with a SELECT for replicas that join here. A relay cannot add to the stream,
+        // so it relies on the selected database recorded in its snapshot.
+        if self.replication.link.is_none() {
+            self.log.set_stream_db(None);
+        }
+        self.keyspace.set_dialect(dialect.unwrap_or_default());
+        if by_file || !self.config.settings.bool("repl-diskless-sync") {
+            self.begin_file(sinks)
+        } else {
+            self.begin_stream(sinks)
+        }
+        self.keyspace.set_dialect(self.tunables.dialect);
+    }
+
+    /// Starts a diskless snapshot.
+    fn begin_stream(&mut self, sinks: Vec<ClientKey>) {
+        let mark = crate::replication::random_hex(&mut self.random);
+        for &key in &sinks {
+            self.feeder().announce_snapshot(key, FeedState::Snapshot, &format!("$EOF:{mark}\r\n"));
+        }
+        let aux = self.snapshot_aux();
+        self.replication.sync_job = Some(SyncJob::stream(&mut self.keyspace, &aux, sinks, mark));
+    }
+
+    /// Starts a disk-based snapshot.
+    fn begin_file(&mut self, sinks: Vec<ClientKey>) {
+        let (aux, options) = (self.snapshot_aux(), self.config.rdb_save_options());
+        let path = self.config.dir().join("replicas.rdb");
+        match SyncJob::file(&mut self.keyspace, &aux, &path, options) {
+            Ok(mut job) => {
+                for &key in &sinks {
+                    self.feeder().announce_snapshot(key, FeedState::Saving, "");
+                }
+                job.sinks = sinks;
+                self.replication.sync_job = Some(job);
+            }
+            Err(error) => {
+                warning!("Cannot start a snapshot for replicas: {error}");
+                sinks.into_iter().for_each(|key| self.clients.doom(key));
+            }
+        }
+    }
+
+    /// Advances the snapshot for replicas and applies backpressure. Writes are paused if memory is low while
+    /// a replica is far behind, because each write would grow the replica's buffers and copy any page that
+    /// the snapshot has not reached yet. Writes are also paused while a snapshot prevents eviction from
+    /// freeing memory, and while the disk cannot keep up with spilling.
+    pub(in crate::server) fn tend_sync(&mut self) {
+        self.feeder().step_sync_job();
+        if self.replication.reader_snapshots.step(&mut self.keyspace, self.clock.instant)
+            && (self.storage.shortage.is_low(&self.log, self.clock) || self.eviction_awaits_snapshot())
+        {
+            self.replication
+                .reader_snapshots
+                .abort(&mut self.keyspace, "memory is low and the reader cannot keep up with client writes");
+        }
+        let replica_lags =
+            self.clients.feeds().any(|(client, feed)| lacks_much(&self.log, &self.tunables, client, feed))
+                && (self.storage.shortage.is_low(&self.log, self.clock)
+                    || self.do_replicas_displace_values());
+        let awaits_snapshot = self.eviction_awaits_snapshot();
+        if replica_lags || awaits_snapshot {
+            self.feeder().drop_stuck_replicas();
+        }
+        let causes = [
+            (PauseReason::ReplicaLag, replica_lags),
+            (PauseReason::SnapshotMemory, awaits_snapshot),
+            (PauseReason::DiskBacklog, self.storage.awaits_disk(&self.log, &self.tunables)),
+        ];
+        if self.pauses.set_backpressure(&causes, self.clock.instant) {
+            self.retry_held();
         }
     }
 }

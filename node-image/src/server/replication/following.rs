@@ -2,21 +2,83 @@
 //! and handles disconnections.
 
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_core::control::{DataState, Discarded};
 use kv_core::id::{Epoch, NodeId};
 
+use super::Replication;
+use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::outside::{Address, Login};
 use crate::replication::{Attach, Feed, Outcome, ParentLink, Peer, Stage, Target};
-use crate::server::{Event, Kind, Server, User, WARM};
+use crate::server::{Clients, Event, Kind, Routing, Server, Stats, User, WARM};
 use crate::tls::{Identity, Socket};
 use crate::{notice, verbose, warning};
 
 /// Retry delay after a failed connection attempt.
 const RETRY: Duration = Duration::from_millis(200);
 const ACK_EVERY: Duration = Duration::from_secs(1);
+
+impl Clients {
+    /// Resets the clients' offsets, which refer to the old history and may be beyond the end of the new one.
+    pub(super) fn forget_offsets(&mut self) {
+        self.iter_mut().for_each(|(_, client)| (client.write_offset, client.read_offset) = (0, 0));
+    }
+}
+
+impl Replication {
+    /// Backs off from an upstream whose data this node cannot apply, or which failed to complete a snapshot.
+    /// See [`ParentLink::hold_back`] for `chance`.
+    pub(in crate::server) fn reject_upstream(
+        &mut self,
+        stats: &mut Stats,
+        text: String,
+        chance: bool,
+        now: Instant,
+    ) {
+        if let Some(link) = &mut self.link {
+            let wait = link.hold_back(now, chance).as_secs();
+            warning!("{text}. A full resync will be attempted in {wait} s.");
+        }
+        stats.last_link_error = text;
+    }
+
+    pub(in crate::server) fn on_link_lost(&mut self, why: &str, now: Instant) {
+        warning!("Link to the upstream lost: {why}");
+        let retry_at = now + Duration::from_millis(20);
+        if let Some(link) = &mut self.link {
+            link.stage = Stage::Idle { retry_at };
+            link.down_since.get_or_insert(now);
+        }
+    }
+
+    /// Records how many bytes this node discarded when it attached to its master, or `None` if unknown. The
+    /// first value is reported until the master changes or the node discards more.
+    fn note_discarded(&mut self, stats: &mut Stats, routing: &Routing, bytes: Option<u64>) {
+        if let Some(bytes) = bytes.filter(|bytes| *bytes > 0) {
+            stats.discarded_bytes += bytes;
+            warning!("Discarded {bytes} bytes of the stream that the master never received");
+        }
+        let Some(config) = routing.config() else { return };
+        let present = Discarded { master: config.master, epoch: config.epoch, bytes };
+        if bytes != Some(0) || self.discarded.is_none_or(|before| before.master != present.master) {
+            self.discarded = Some(present);
+        }
+    }
+}
+
+/// Names of the directives that set the client address announced to the upstream. In an unmanaged
+/// cluster, the `cluster-announce-*` directives also apply.
+fn announcements(routing: &Routing, what: &str) -> impl Iterator<Item = String> {
+    let by_cluster = routing.is_unmanaged().then_some("cluster");
+    ["replica"].into_iter().chain(by_cluster).map(move |whose| format!("{whose}-announce-{what}"))
+}
+
+fn announced_ip(config: &Config, routing: &Routing) -> String {
+    let told = announcements(routing, "ip").map(|name| config.settings.text(&name).to_owned());
+    told.into_iter().find(|ip| !ip.is_empty()).unwrap_or_default()
+}
 
 impl Server {
     /// Starts replicating from an upstream.
@@ -54,7 +116,7 @@ impl Server {
         if is_torn {
             self.restart_aof();
         }
-        self.drop_replicas();
+        self.feeder().drop_replicas();
         crate::log::set_role(b'M');
         notice!("Stopped replicating; replication id is now {}", self.log.history().replid);
     }
@@ -82,27 +144,6 @@ impl Server {
                 self.bring_back();
             }
             Stage::Syncing(_) | Stage::Attaching(_) | Stage::Idle { .. } => {}
-        }
-    }
-
-    /// Backs off from an upstream whose data this node cannot apply, or which failed to complete a snapshot.
-    /// See [`ParentLink::hold_back`] for `chance`.
-    pub(in crate::server) fn refuse_parent(&mut self, text: String, chance: bool) {
-        let now = self.clock.instant;
-        if let Some(link) = &mut self.replication.link {
-            let wait = link.hold_back(now, chance).as_secs();
-            warning!("{text}. A full resync will be attempted in {wait} s.");
-        }
-        self.stats.last_link_error = text;
-    }
-
-    pub(in crate::server) fn on_link_lost(&mut self, why: &str) {
-        warning!("Link to the upstream lost: {why}");
-        let retry_at = self.clock.instant + Duration::from_millis(20);
-        let now = self.clock.instant;
-        if let Some(link) = &mut self.replication.link {
-            link.stage = Stage::Idle { retry_at };
-            link.down_since.get_or_insert(now);
         }
     }
 
@@ -141,9 +182,10 @@ impl Server {
         }
         let (generation, target) = (link.generation, self.attach_target(link));
         let mailbox = self.mailbox();
-        let started = Attach::start_into(target, self.blank(), move |outcome| {
-            mailbox.send(Event::Attached(generation, outcome))
-        });
+        let started =
+            Attach::start_into(target, self.storage.blank(&self.keyspace, &self.tunables), move |outcome| {
+                mailbox.send(Event::Attached(generation, outcome))
+            });
         let Some(link) = &mut self.replication.link else { return };
         link.stage = match started {
             Ok(attach) => Stage::Attaching(attach),
@@ -166,10 +208,12 @@ impl Server {
             _ => (vec![link.address.clone()], Login::configured(settings), None),
         };
         let tls = match &self.replication.adoption {
-            Some(adoption) => self.source_identity(adoption.source()),
-            None if peer.is_some() => self.peer_identity(),
+            Some(adoption) => self.config.source_identity(adoption.source()),
+            None if peer.is_some() => self.tls.peer_identity(&self.config, &self.routing),
             None if settings.bool("tls-replication") => Some(Identity::to_parent(settings)),
-            None => self.peer_identity().filter(|_| self.tunables.cluster_enabled),
+            None => {
+                self.tls.peer_identity(&self.config, &self.routing).filter(|_| self.tunables.cluster_enabled)
+            }
         };
         Target {
             parent: Address { hosts, login, tls },
@@ -182,7 +226,7 @@ impl Server {
                 .iter()
                 .any(|key| self.clients.get(*key).is_some_and(|one| one.feed().is_some_and(Feed::online))),
             port: self.announced_port(),
-            announce_ip: self.announced_ip(),
+            announce_ip: announced_ip(&self.config, &self.routing),
             // If the stream was not recorded, the offset does not reflect the data, so a partial resync is
             // impossible.
             history: match self.log.history() {
@@ -197,22 +241,10 @@ impl Server {
         }
     }
 
-    /// Names of the directives that set the client address announced to the upstream. In an unmanaged
-    /// cluster, the `cluster-announce-*` directives also apply.
-    fn announcements(&self, what: &str) -> impl Iterator<Item = String> {
-        let by_cluster = self.routing.is_unmanaged().then_some("cluster");
-        ["replica"].into_iter().chain(by_cluster).map(move |whose| format!("{whose}-announce-{what}"))
-    }
-
-    fn announced_ip(&self) -> String {
-        let told = self.announcements("ip").map(|name| self.config.settings.text(&name).to_owned());
-        told.into_iter().find(|ip| !ip.is_empty()).unwrap_or_default()
-    }
-
     fn announced_port(&self) -> u16 {
-        let told = self.announcements("port").map(|name| self.config.settings.number(&name));
+        let told = announcements(&self.routing, "port").map(|name| self.config.settings.number(&name));
         let told = told.into_iter().filter_map(|port| u16::try_from(port).ok()).find(|port| *port > 0);
-        told.unwrap_or(self.port_for("tls-replication"))
+        told.unwrap_or(self.connections.port_for(&self.config, "tls-replication"))
     }
 
     /// Handles the result of an attempt. Results of earlier attempts are dropped with their sockets.
@@ -242,7 +274,7 @@ impl Server {
                 self.routing.end_sync();
                 link.stage = Stage::Idle { retry_at: self.clock.instant + RETRY };
                 self.bring_back();
-                self.refuse_parent(text, false);
+                self.replication.reject_upstream(&mut self.stats, text, false, self.clock.instant);
             }
             Outcome::Failed(text) => {
                 self.routing.end_sync();
@@ -253,7 +285,7 @@ impl Server {
                 self.bring_back();
                 if syncing {
                     let text = format!("The full resync with the upstream failed: {text}");
-                    return self.refuse_parent(text, true);
+                    return self.replication.reject_upstream(&mut self.stats, text, true, self.clock.instant);
                 }
                 if let Some(rejection) = rejection {
                     self.failover_refused(rejection);
@@ -270,10 +302,10 @@ impl Server {
                     .map_or(self.log.offset(), |(_, switch)| switch);
                 if replid != self.log.history().replid {
                     self.log.rename(replid, switch);
-                    self.drop_replicas();
+                    self.feeder().drop_replicas();
                 }
                 self.stats.partial_syncs += 1;
-                self.note_discarded(Some(0));
+                self.replication.note_discarded(&mut self.stats, &self.routing, Some(0));
                 notice!("Partial resync with the upstream at offset {}", self.log.offset());
                 self.stream_from(stream, leftover);
             }
@@ -290,27 +322,16 @@ impl Server {
             } => {
                 // An external source's epochs belong to a different cluster.
                 let write_epoch = if self.replication.adoption.is_some() { Epoch(0) } else { write_epoch };
-                self.note_discarded(self.log.history().beyond(&replid, offset, previous.as_ref()));
+                self.replication.note_discarded(
+                    &mut self.stats,
+                    &self.routing,
+                    self.log.history().beyond(&replid, offset, previous.as_ref()),
+                );
                 self.take_libraries(&functions);
                 self.load_snapshot(*keyspace, replid, offset, stream_db, write_epoch);
                 self.routing.set_data(DataState::Live);
                 self.stream_from(stream, leftover);
             }
-        }
-    }
-
-    /// Records how many bytes this node discarded when it attached to its master, or `None` if unknown. The
-    /// first value is reported until the master changes or the node discards more.
-    fn note_discarded(&mut self, bytes: Option<u64>) {
-        if let Some(bytes) = bytes.filter(|bytes| *bytes > 0) {
-            self.stats.discarded_bytes += bytes;
-            warning!("Discarded {bytes} bytes of the stream that the master never received");
-        }
-        let Some(config) = self.routing.config() else { return };
-        let present = Discarded { master: config.master, epoch: config.epoch, bytes };
-        if bytes != Some(0) || self.replication.discarded.is_none_or(|before| before.master != present.master)
-        {
-            self.replication.discarded = Some(present);
         }
     }
 
@@ -323,10 +344,10 @@ impl Server {
         write_epoch: Epoch,
     ) {
         notice!("Full resync with the upstream done: {} keys at offset {offset}", keyspace.total());
-        self.drop_replicas();
+        self.feeder().drop_replicas();
         self.keyspace.replace_all(keyspace);
         self.log.adopt(replid, offset);
-        self.forget_offsets();
+        self.clients.forget_offsets();
         self.log.set_stream_db(stream_db);
         self.stats.full_syncs += 1;
         self.replication.freshness = super::staleness::Freshness::default();
@@ -337,20 +358,23 @@ impl Server {
         }
     }
 
-    /// Resets the clients' offsets, which refer to the old history and may be beyond the end of the new one.
-    pub(super) fn forget_offsets(&mut self) {
-        self.clients.iter_mut().for_each(|(_, client)| (client.write_offset, client.read_offset) = (0, 0));
-    }
-
     /// Registers the upstream connection as a client, through which the stream is received.
     fn stream_from(&mut self, stream: TcpStream, leftover: Vec<u8>) {
         let peer = stream.peer_addr().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
         let ready = stream.set_nonblocking(true).is_ok();
         let key = self
-            .add_client(Socket::plain(mio::net::TcpStream::from_std(stream)), peer, User::Replica)
+            .clients
+            .register(
+                &self.poll,
+                &self.tunables,
+                Socket::plain(mio::net::TcpStream::from_std(stream)),
+                peer,
+                User::Replica,
+                self.clock.instant,
+            )
             .filter(|_| ready);
         let Some(client) = key.and_then(|key| self.clients.get_mut(key)) else {
-            return self.on_link_lost("its socket cannot be used");
+            return self.replication.on_link_lost("its socket cannot be used", self.clock.instant);
         };
         client.kind = Kind::Parent;
         client.input = leftover;
@@ -361,7 +385,7 @@ impl Server {
             link.down_since = None;
             link.heard = self.clock.instant;
         }
-        self.begin_catching_up();
+        self.shard.lease.begin_catching_up(&mut self.routing, &self.replication);
         self.send_ack();
         self.complete_failover();
     }
@@ -374,7 +398,7 @@ impl Server {
     /// Like [`Server::send_ack`], with additional name/number pairs.
     pub(super) fn send_ack_with(&mut self, pairs: &[&[u8]]) {
         let Some(key) = self.replication.link.as_ref().and_then(ParentLink::client) else { return };
-        let (offset, spills) = (self.log.offset(), self.spills());
+        let (offset, spills) = (self.log.offset(), self.storage.spills());
         let synced = self.log.file().synced().map(|synced| synced.to_string());
         let managed = self.replication.link.as_ref().is_some_and(|link| link.parent.is_some());
         let epoch = self.routing.config().filter(|_| managed).map(|config| config.epoch.to_string());
@@ -404,12 +428,12 @@ impl Server {
         let Some(key) = link.client() else { return };
         // Do not time out the upstream while this node is waiting for its own disk.
         let silence = self.clock.instant.saturating_duration_since(link.heard);
-        if silence > self.tunables.repl_timeout && !self.awaits_disk() {
+        if silence > self.tunables.repl_timeout && !self.storage.awaits_disk(&self.log, &self.tunables) {
             warning!("MASTER timeout: no data nor PING received...");
             return self.clients.doom(key);
         }
         // Withhold acknowledgements while stalled, so that the upstream notices.
-        let is_stalled = self.throttles_streams() && self.stats.acked_offset == self.log.offset();
+        let is_stalled = self.storage.throttles_streams() && self.stats.acked_offset == self.log.offset();
         if !is_stalled && self.clock.instant.saturating_duration_since(self.stats.last_ack) >= ACK_EVERY {
             self.send_ack();
         }

@@ -2,19 +2,10 @@
 
 use std::time::Duration;
 
+use super::feeding::Feeder;
 use crate::server::{Client, ClientKey, Server};
 
-impl Server {
-    /// Appends a PING to the replication stream if one is due.
-    pub(in crate::server) fn beat(&mut self) {
-        let due = self.clock.instant.saturating_duration_since(self.replication.last_ping)
-            >= self.tunables.ping_period;
-        if due && !self.clients.replicas().is_empty() {
-            self.replication.last_ping = self.clock.instant;
-            self.replicate_beat(&[b"PING"]);
-        }
-    }
-
+impl Feeder<'_> {
     /// Sends a keepalive to replicas that are waiting for a snapshot.
     pub(in crate::server) fn keep_waiting_replicas(&mut self) {
         const EVERY: Duration = Duration::from_secs(1);
@@ -44,6 +35,18 @@ impl Server {
         for key in silent {
             crate::warning!("Disconnecting timedout replica");
             self.clients.doom(key);
+        }
+    }
+}
+
+impl Server {
+    /// Appends a PING to the replication stream if one is due.
+    pub(in crate::server) fn beat(&mut self) {
+        let due = self.clock.instant.saturating_duration_since(self.replication.last_ping)
+            >= self.tunables.ping_period;
+        if due && !self.clients.replicas().is_empty() {
+            self.replication.last_ping = self.clock.instant;
+            self.replicate_beat(&[b"PING"]);
         }
     }
 }

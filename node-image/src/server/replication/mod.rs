@@ -9,8 +9,8 @@ pub mod failover;
 mod feeding;
 mod following;
 mod heartbeat;
-mod peers;
-mod reader;
+pub(crate) mod peers;
+pub(crate) mod reader;
 mod reader_snapshot;
 mod requests;
 mod sites;
@@ -48,12 +48,12 @@ pub(crate) struct Replication {
     unread_since: Option<Instant>,
     uses: uses::Uses,
     /// State of the stream readers (`kv-backup` and cross-site replicators).
-    reader: reader::Reader,
+    pub(crate) reader: reader::Reader,
     /// The snapshot in progress for a stream reader.
-    reader_snapshot: Option<Box<reader_snapshot::ReaderSnapshot>>,
+    pub(crate) reader_snapshots: reader_snapshot::ReaderSnapshots,
     /// The shard's role in cross-site replication.
-    site: sites::Site,
-    pub(super) sites: active::Sites,
+    pub(crate) site: sites::Site,
+    pub(crate) active: active::ActiveActive,
 }
 
 impl Replication {
@@ -72,9 +72,9 @@ impl Replication {
             unread_since: None,
             uses: uses::Uses::default(),
             reader: reader::Reader::default(),
-            reader_snapshot: None,
+            reader_snapshots: reader_snapshot::ReaderSnapshots::default(),
             site: sites::Site::default(),
-            sites: active::Sites::default(),
+            active: active::ActiveActive::default(),
         }
     }
 
@@ -116,7 +116,7 @@ impl Replication {
     /// Whether a snapshot is in progress for a stream reader.
     #[inline]
     pub(super) fn walks_for_reader(&self) -> bool {
-        self.reader_snapshot.as_ref().is_some_and(|snapshot| snapshot.is_walking())
+        self.reader_snapshots.is_walking()
     }
 
     /// Whether the upstream's snapshot is being loaded while clients can still read the old data.

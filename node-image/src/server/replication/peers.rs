@@ -10,9 +10,11 @@ use kv_crdt::{Admission, Context, Reader, SlotCopy, Update, Wire};
 use kv_data::active;
 
 use crate::command::{Args, CommandError, CommandResult, change_libraries};
+use crate::keyspace::Keyspace;
 use crate::resp::encode;
 use crate::server::gate::verdict::out_of_memory;
-use crate::server::{Cause, Refusal, Server};
+use crate::server::write_log::Log;
+use crate::server::{Cause, Pauses, Refusal, Routing, Server};
 use crate::warning;
 
 /// Size and time limits after which no more slots are added to a reply.
@@ -27,12 +29,65 @@ const LONG_COPY: usize = 16 * COPY_BYTES;
 /// in database 0.
 const WARMED: usize = 32;
 
+fn term(log: &Log, routing: &Routing) -> Result<String, Refusal> {
+    let config = routing.config().ok_or(Refusal::NotMaster)?;
+    Ok(digest(format!("{} {} {}", log.history().replid, config.epoch, config.slots).as_bytes()))
+}
+
+/// `SITESYNC CONTEXTS`. Also returns the slot to continue from, unless this is the last page.
+pub(crate) fn context_page(keyspace: &Keyspace, own: &SlotSet, first: u64) -> (Option<Slot>, Vec<u8>) {
+    let (mut next, mut out) = (None, Vec::new());
+    let slots = own.iter().filter(|slot| u64::from(*slot) >= first);
+    for (slot, context) in contexts(keyspace, slots).filter(|(_, context)| !context.is_empty()) {
+        if out.len() >= COPY_BYTES {
+            next = Some(slot);
+            break;
+        }
+        encode(&mut out, &[COMMAND.as_bytes(), b"", &Update::Context(slot, context).encode()]);
+    }
+    (next, out)
+}
+
+fn contexts(keyspace: &Keyspace, slots: impl Iterator<Item = Slot>) -> impl Iterator<Item = (Slot, Context)> {
+    slots.map(|slot| (slot, active::context(keyspace, slot)))
+}
+
+/// `SITESYNC COPY`. Slots for which the other site is up to date count as covered, but are not copied.
+pub(crate) fn copy_slots(
+    keyspace: &Keyspace,
+    own: &SlotSet,
+    wanted: &[u8],
+) -> Result<(SlotSet, Vec<u8>), CommandError> {
+    let (began, mut covered, mut out) = (Instant::now(), SlotSet::default(), Vec::new());
+    for (slot, base) in Vec::<(Slot, Context)>::decode(wanted)? {
+        if !own.contains(slot) {
+            return Err(moved());
+        }
+        let before = out.len();
+        active::copy(keyspace, slot, base).into_iter().for_each(|copy| copy.write(&mut out));
+        if out.len() - before > LONG_COPY && !covered.is_empty() {
+            out.truncate(before);
+            break;
+        }
+        covered.insert(slot);
+        if out.len() >= COPY_BYTES || began.elapsed() >= COPY_TIME {
+            break;
+        }
+    }
+    Ok((covered, out))
+}
+
+fn check_slot(pauses: &Pauses, routing: &Routing, slot: Slot) -> CommandResult {
+    let is_own = routing.config().is_some_and(|config| config.slots.contains(slot));
+    if is_own && !pauses.blocks_slot(slot) && !routing.is_in_transit(slot) { Ok(()) } else { Err(moved()) }
+}
+
 /// Requests from another site's replicator.
 impl Server {
     /// `STATE`, used by both local and remote replicators.
     pub(crate) fn active_state(&mut self) -> Result<State, CommandError> {
-        let (status, term) = (self.site_status()?, self.term()?);
-        let (sites, readers) = (&self.replication.sites, &self.replication.reader.peers);
+        let (status, term) = (self.site_status()?, term(&self.log, &self.routing)?);
+        let (sites, readers) = (&self.replication.active, &self.replication.reader.peers);
         Ok(State {
             status,
             peers: sites.peers.clone(),
@@ -46,14 +101,9 @@ impl Server {
         })
     }
 
-    fn term(&self) -> Result<String, Refusal> {
-        let config = self.routing.config().ok_or(Refusal::NotMaster)?;
-        Ok(digest(format!("{} {} {}", self.log.history().replid, config.epoch, config.slots).as_bytes()))
-    }
-
     /// Returns the state if `peer` is allowed to read from this site.
-    fn state_for(&mut self, peer: &str) -> Result<State, CommandError> {
-        if !self.replication.sites.peers.iter().any(|known| known == peer) {
+    pub(crate) fn state_for(&mut self, peer: &str) -> Result<State, CommandError> {
+        if !self.replication.active.peers.iter().any(|known| known == peer) {
             return Err(CommandError::text(
                 "NOPEER spec.sites.peers of this cluster does not list that site",
             ));
@@ -69,56 +119,16 @@ impl Server {
         kept: u64,
     ) -> Result<(State, Vec<u8>), CommandError> {
         let state = self.state_for(peer)?;
-        let bytes = self.read_for_peer(peer, &state.status.head, from, kept);
+        let bytes = self.replication.reader.read_for_peer(
+            &self.keyspace,
+            &self.log,
+            peer,
+            &state.status.head,
+            from,
+            kept,
+            self.clock.instant,
+        );
         Ok((state, bytes))
-    }
-
-    /// `SITESYNC CONTEXTS`. Also returns the slot to continue from, unless this is the last page.
-    pub(crate) fn contexts_for(
-        &mut self,
-        peer: &str,
-        first: u64,
-    ) -> Result<(State, Option<Slot>, Vec<u8>), CommandError> {
-        let (state, mut next, mut out) = (self.state_for(peer)?, None, Vec::new());
-        let slots = state.status.slots.iter().filter(|slot| u64::from(*slot) >= first);
-        for (slot, context) in self.contexts(slots).filter(|(_, context)| !context.is_empty()) {
-            if out.len() >= COPY_BYTES {
-                next = Some(slot);
-                break;
-            }
-            encode(&mut out, &[COMMAND.as_bytes(), b"", &Update::Context(slot, context).encode()]);
-        }
-        Ok((state, next, out))
-    }
-
-    fn contexts(&self, slots: impl Iterator<Item = Slot>) -> impl Iterator<Item = (Slot, Context)> {
-        slots.map(|slot| (slot, active::context(&self.keyspace, slot)))
-    }
-
-    /// `SITESYNC COPY`. Slots for which the other site is up to date count as covered, but are not copied.
-    pub(crate) fn copies_for(
-        &mut self,
-        peer: &str,
-        wanted: &[u8],
-    ) -> Result<(SlotSet, Vec<u8>), CommandError> {
-        let own = self.state_for(peer)?.status.slots;
-        let (began, mut covered, mut out) = (Instant::now(), SlotSet::default(), Vec::new());
-        for (slot, base) in Vec::<(Slot, Context)>::decode(wanted)? {
-            if !own.contains(slot) {
-                return Err(moved());
-            }
-            let before = out.len();
-            active::copy(&self.keyspace, slot, base).into_iter().for_each(|copy| copy.write(&mut out));
-            if out.len() - before > LONG_COPY && !covered.is_empty() {
-                out.truncate(before);
-                break;
-            }
-            covered.insert(slot);
-            if out.len() >= COPY_BYTES || began.elapsed() >= COPY_TIME {
-                break;
-            }
-        }
-        Ok((covered, out))
     }
 }
 
@@ -132,8 +142,8 @@ impl Server {
     /// expects.
     fn check_term(&mut self, term: &str) -> CommandResult {
         self.stream_head()?;
-        self.check_groups_agreed()?;
-        if self.term()? != term {
+        self.routing.check_groups_agreed(&self.keyspace)?;
+        if term(&self.log, &self.routing)? != term {
             return Err(CommandError::text("STALE this shard's master or slots have changed"));
         }
         if !self.keyspace.is_active() {
@@ -141,15 +151,12 @@ impl Server {
                 "ERR this shard already had keys when active-active mode was enabled",
             ));
         }
-        if !self.may_originate() || self.may_be_replaced() {
+        if !self.may_originate() || self.unmanaged.neighbours.may_be_replaced() {
             return Err(CommandError::text("TRYAGAIN writes are held"));
         }
-        self.disk_error().map_or(Ok(()), |why| Err(CommandError::text(format!("MISCONF {why}"))))
-    }
-
-    fn check_slot(&self, slot: Slot) -> CommandResult {
-        let is_own = self.routing.config().is_some_and(|config| config.slots.contains(slot));
-        if is_own && !self.pauses.blocks_slot(slot) && !self.is_passing(slot) { Ok(()) } else { Err(moved()) }
+        self.storage
+            .disk_error(&self.log, &self.tunables)
+            .map_or(Ok(()), |why| Err(CommandError::text(format!("MISCONF {why}"))))
     }
 
     /// `KV SITE UPDATE`, with alternating keys and updates. Returns the slots that are behind.
@@ -161,7 +168,7 @@ impl Server {
         let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::Syntax) };
         let slots = pairs.iter().map(|[_, update]| Update::slot(update).ok_or(kv_crdt::Malformed));
         let slots = slots.collect::<Result<Vec<_>, _>>()?;
-        slots.iter().try_for_each(|slot| self.check_slot(*slot))?;
+        slots.iter().try_for_each(|slot| check_slot(&self.pauses, &self.routing, *slot))?;
         let mut growing = SlotSet::default();
         if self.is_full_for_sites() {
             for ([key, update], slot) in pairs.iter().zip(&slots) {
@@ -212,8 +219,8 @@ impl Server {
     /// `KV SITE WANTED`.
     pub(crate) fn wanted(&mut self, term: &str, slots: &SlotSet) -> Result<Vec<u8>, CommandError> {
         self.check_term(term)?;
-        slots.iter().try_for_each(|slot| self.check_slot(slot))?;
-        Ok(self.contexts(slots.iter()).collect::<Vec<_>>().encode())
+        slots.iter().try_for_each(|slot| check_slot(&self.pauses, &self.routing, slot))?;
+        Ok(contexts(&self.keyspace, slots.iter()).collect::<Vec<_>>().encode())
     }
 
     /// `KV SITE MERGE`. Each slot is one transaction.
@@ -222,7 +229,7 @@ impl Server {
         let mut rest = Reader(copies);
         while !rest.0.is_empty() {
             let copy: SlotCopy<'_> = rest.read()?;
-            self.check_slot(copy.slot)?;
+            check_slot(&self.pauses, &self.routing, copy.slot)?;
             if self.is_full_for_sites() && active::grows_by_merge(&self.keyspace, &copy) {
                 return Err(out_of_memory());
             }
@@ -232,7 +239,7 @@ impl Server {
                 ));
             }
             let updates = active::merge(&self.keyspace, &copy)?;
-            self.replication.sites.merged_slots += u64::from(!updates.is_empty());
+            self.replication.active.merged_slots += u64::from(!updates.is_empty());
             let doubt = |(key, update)| Some((active::may_have_lost(&self.keyspace, key, update)?, key));
             let doubtful: Vec<_> = updates.iter().filter_map(doubt).collect();
             self.atomically(|server| {
@@ -246,7 +253,7 @@ impl Server {
     /// `KV SITE HEARD`.
     pub(crate) fn note_heard(&mut self, term: &str, heard: Heard) -> CommandResult {
         self.check_term(term)?;
-        self.replication.sites.heard = heard;
+        self.replication.active.heard = heard;
         self.mark_caught_up();
         Ok(())
     }
@@ -254,7 +261,7 @@ impl Server {
     /// `KV SITE FUNCTIONS`.
     pub(crate) fn take_functions(&mut self, term: &str, payload: &[u8]) -> CommandResult {
         self.check_term(term)?;
-        if self.replication.sites.writer.is_primary() {
+        if self.replication.active.writer.is_primary() {
             return Err(CommandError::text(
                 "ERR this site is the primary, so its functions cannot be replaced by another site's",
             ));

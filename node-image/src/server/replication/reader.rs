@@ -12,9 +12,14 @@ use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::sites::PIECE;
 
 use crate::command::CommandError;
+use crate::config::Tunables;
 use crate::keyspace::Keyspace;
 use crate::replication::History;
-use crate::server::{PauseReason, PauseScope, Refusal, Server};
+use crate::server::gate::durability::Durability;
+use crate::server::shard::lease::Lease;
+use crate::server::storage::shortage::Shortage;
+use crate::server::write_log::Log;
+use crate::server::{Clients, Clock, PauseReason, PauseScope, Refusal, Routing, Server};
 
 /// Maximum backlog retained for a reader, unless the dataset is large.
 const MOST_KEPT: u64 = 64 * 1024 * 1024;
@@ -24,7 +29,7 @@ const PART_KEPT: u64 = 16;
 
 /// The kind of reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     Backup,
     Site,
 }
@@ -45,7 +50,7 @@ impl std::fmt::Display for Purpose {
 
 /// A master's state for its stream readers.
 #[derive(Debug, Default)]
-pub(super) struct Reader {
+pub(crate) struct Reader {
     for_backup: Option<Wanted>,
     for_site: Option<Wanted>,
     /// The last request from each active-active peer site.
@@ -82,7 +87,7 @@ impl Reader {
 
     /// Returns confirmed bytes starting at the given replication ID and offset, and retains the backlog from
     /// `kept` onwards.
-    fn read(
+    pub(crate) fn read(
         &mut self,
         purpose: Purpose,
         (history, head): (&History, &Head),
@@ -120,7 +125,7 @@ impl Reader {
 
     /// Retains the backlog from `offset` onwards. Any earlier position that the reader asked to keep is also
     /// retained while it is within the limit.
-    fn keep(&mut self, purpose: Purpose, offset: u64, at: Instant) {
+    pub(super) fn keep(&mut self, purpose: Purpose, offset: u64, at: Instant) {
         let wanted = self.wanted(purpose);
         *wanted = Some(Wanted { kept: wanted.map_or(offset, |wanted| wanted.kept), offset, at });
     }
@@ -136,6 +141,66 @@ impl Reader {
         let Wanted { kept, offset, .. } = (*wanted)?;
         [kept, offset].into_iter().find(|from| *from >= first)
     }
+
+    /// Like [`Reader::read`], for one of several active-active sites.
+    pub(super) fn read_for_peer(
+        &mut self,
+        keyspace: &Keyspace,
+        log: &Log,
+        peer: &str,
+        head: &Head,
+        from: (&str, u64),
+        kept: u64,
+        now: Instant,
+    ) -> Vec<u8> {
+        let bytes = self.read(Purpose::Site, (log.history(), head), from, kept, now);
+        let first = first_to_keep(head.end, keyspace).max(head.start);
+        self.note_peer(peer, first, now);
+        bytes
+    }
+
+    /// The offset up to which the stream would survive a failover. Nothing is confirmed until the current
+    /// epoch's barrier is.
+    fn confirmed_offset(
+        &mut self,
+        clients: &Clients,
+        durability: &Durability,
+        log: &Log,
+        routing: &Routing,
+        members: usize,
+        acknowledge: Acknowledge,
+        clock: Clock,
+    ) -> u64 {
+        if let (Acknowledge::Quorum { .. }, Some(report)) = (acknowledge, durability.report(routing)) {
+            return report.durable;
+        }
+        let feeds = clients.feeds().map(|(_, feed)| feed).filter(|feed| feed.online() && feed.node.is_some());
+        let acked: Vec<_> = feeds
+            .filter(|feed| clock.millis_since(feed.acked_at) < ABSENT_MS)
+            .map(|feed| feed.acked)
+            .collect();
+        let alone_since = &mut self.alone_since;
+        *alone_since = acked.is_empty().then(|| alone_since.unwrap_or(clock.instant));
+        let alone_ms = self.alone_since.map_or(0, |since| clock.millis_since(since));
+        let offset = confirmed(members, log.offset(), acked, alone_ms);
+        if offset < durability.barrier() { 0 } else { offset }
+    }
+
+    fn needed_for(
+        &mut self,
+        shortage: &mut Shortage,
+        keyspace: &Keyspace,
+        log: &Log,
+        tunables: &Tunables,
+        purpose: Purpose,
+        clock: Clock,
+    ) -> u64 {
+        let end = log.offset();
+        let needed = self.needed(purpose, first_to_keep(end, keyspace), clock.instant);
+        let is_extra = |from: &u64| end.saturating_sub(*from) > tunables.backlog as u64;
+        let is_extra = needed.as_ref().is_some_and(is_extra);
+        needed.filter(|_| !is_extra || !shortage.is_low(log, clock)).unwrap_or(u64::MAX)
+    }
 }
 
 /// The earliest offset that may be retained for readers when the stream ends at `end`.
@@ -143,101 +208,57 @@ fn first_to_keep(end: u64, keyspace: &Keyspace) -> u64 {
     end.saturating_sub(MOST_KEPT.max(keyspace.used_memory() as u64 / PART_KEPT))
 }
 
+impl Clients {
+    /// Whether the replicas that are sending acknowledgements either form a majority together with this
+    /// master, or include all of its configured direct replicas.
+    pub(super) fn has_replicas(&self, config: &ShardConfig, clock: Clock) -> bool {
+        let to_feed = config.members.iter().filter(|member| member.parent == Some(config.master)).count();
+        let feeds = self.feeds().filter(|(_, feed)| feed.online() && feed.node.is_some());
+        feeds.filter(|(_, feed)| clock.millis_since(feed.acked_at) < ABSENT_MS).count()
+            >= to_feed.min(config.members.len() / 2)
+    }
+}
+
+/// The cluster map, updated with the configuration that this master has accepted.
+pub(crate) fn map_for_reader(routing: &Routing, lease: &Lease) -> Result<ClusterMap, Refusal> {
+    let leads = routing.state() == NodeState::Master && lease.lapsed_ms().is_none();
+    let map = routing.map().filter(|_| leads).ok_or(Refusal::NotMaster)?;
+    Ok(ClusterMap { shards: routing.shards().cloned().collect(), ..map.clone() })
+}
+
 impl Server {
     /// Returns the shard configuration if this node is a master with a valid lease and is not replicating
     /// from an external source.
     fn config_for_reader(&mut self) -> Result<&ShardConfig, Refusal> {
         self.watch_lease();
-        let leads = self.routing.state() == NodeState::Master && self.lapsed_ms().is_none();
+        let leads = self.routing.state() == NodeState::Master && self.shard.lease.lapsed_ms().is_none();
         self.routing.config().filter(|config| leads && config.source.is_none()).ok_or(Refusal::NotMaster)
     }
 
-    /// The cluster map, updated with the configuration that this master has accepted.
-    pub(crate) fn map_for_reader(&mut self) -> Result<ClusterMap, Refusal> {
-        let leads = self.routing.state() == NodeState::Master && self.lapsed_ms().is_none();
-        let map = self.routing.map().filter(|_| leads).ok_or(Refusal::NotMaster)?;
-        Ok(ClusterMap { shards: self.routing.shards().cloned().collect(), ..map.clone() })
-    }
-
-    /// Returns the stream's state and the confirmed bytes starting at `offset`. No bytes are returned if the
-    /// reader cannot resume from there.
-    pub(crate) fn read_stream(
-        &mut self,
-        replid: &str,
-        offset: u64,
-        kept: u64,
-    ) -> Result<(Head, Vec<u8>), Refusal> {
-        let head = self.stream_head()?;
-        let bytes = self.read_confirmed(Purpose::Backup, &head, (replid, offset), kept);
-        Ok((head, bytes))
-    }
-
     /// Returns the stream's state, and asks replicas to acknowledge any unconfirmed part.
-    pub(super) fn stream_head(&mut self) -> Result<Head, Refusal> {
+    pub(crate) fn stream_head(&mut self) -> Result<Head, Refusal> {
         let config = self.config_for_reader()?;
         let (epoch, members, acknowledge) = (config.epoch, config.members.len(), config.acknowledge);
         self.log.record();
-        let confirmed = self.confirmed_offset(members, acknowledge);
+        let confirmed = self.replication.reader.confirmed_offset(
+            &self.clients,
+            &self.gate.durability,
+            &self.log,
+            &self.routing,
+            members,
+            acknowledge,
+            self.clock,
+        );
         if confirmed < self.log.offset()
             && self.replication.reader.asked != self.log.offset()
             && self.may_signal()
         {
-            self.append_beat(&[b"REPLCONF", b"GETACK", b"*"]);
+            self.log.append_signal(&self.routing, &[b"REPLCONF", b"GETACK", b"*"]);
             self.replication.reader.asked = self.log.offset();
         }
         let history = self.log.history();
         let (previous, start, end) = (history.previous.clone(), history.backlog.start(), history.offset());
         Ok(Head { epoch, replid: history.replid.clone(), previous, start, end, confirmed })
-    }
-
-    pub(super) fn read_confirmed(
-        &mut self,
-        purpose: Purpose,
-        head: &Head,
-        from: (&str, u64),
-        kept: u64,
-    ) -> Vec<u8> {
-        self.replication.reader.read(purpose, (self.log.history(), head), from, kept, self.clock.instant)
-    }
-
-    /// Like [`Reader::read`], for one of several active-active sites.
-    pub(super) fn read_for_peer(&mut self, peer: &str, head: &Head, from: (&str, u64), kept: u64) -> Vec<u8> {
-        let bytes = self.read_confirmed(Purpose::Site, head, from, kept);
-        let first = first_to_keep(head.end, &self.keyspace).max(head.start);
-        self.replication.reader.note_peer(peer, first, self.clock.instant);
-        bytes
-    }
-
-    pub(super) fn keep_stream_for(&mut self, purpose: Purpose, offset: u64) {
-        self.replication.reader.keep(purpose, offset, self.clock.instant);
-    }
-
-    /// The offset up to which the stream would survive a failover. Nothing is confirmed until the current
-    /// epoch's barrier is.
-    fn confirmed_offset(&mut self, members: usize, acknowledge: Acknowledge) -> u64 {
-        if let (Acknowledge::Quorum { .. }, Some(durability)) = (acknowledge, self.durability_report()) {
-            return durability.durable;
-        }
-        let feeds =
-            self.clients.feeds().map(|(_, feed)| feed).filter(|feed| feed.online() && feed.node.is_some());
-        let acked: Vec<_> = feeds
-            .filter(|feed| self.millis_since(feed.acked_at) < ABSENT_MS)
-            .map(|feed| feed.acked)
-            .collect();
-        let alone_since = &mut self.replication.reader.alone_since;
-        *alone_since = acked.is_empty().then(|| alone_since.unwrap_or(self.clock.instant));
-        let alone_ms = self.replication.reader.alone_since.map_or(0, |since| self.millis_since(since));
-        let offset = confirmed(members, self.log.offset(), acked, alone_ms);
-        if offset < self.gate.durability().barrier() { 0 } else { offset }
-    }
-
-    /// Whether the replicas that are sending acknowledgements either form a majority together with this
-    /// master, or include all of its configured direct replicas.
-    pub(super) fn has_replicas(&self, config: &ShardConfig) -> bool {
-        let to_feed = config.members.iter().filter(|member| member.parent == Some(config.master)).count();
-        let feeds = self.clients.feeds().filter(|(_, feed)| feed.online() && feed.node.is_some());
-        feeds.filter(|(_, feed)| self.millis_since(feed.acked_at) < ABSENT_MS).count()
-            >= to_feed.min(config.members.len() / 2)
     }
 
     /// The oldest stream position retained for readers.
@@ -246,7 +267,25 @@ impl Server {
         if !self.replication.reader.is_known() {
             return u64::MAX;
         }
-        let needed = self.needed_for(Purpose::Backup).min(self.needed_for(Purpose::Site));
+        let needed = self
+            .replication
+            .reader
+            .needed_for(
+                &mut self.storage.shortage,
+                &self.keyspace,
+                &self.log,
+                &self.tunables,
+                Purpose::Backup,
+                self.clock,
+            )
+            .min(self.replication.reader.needed_for(
+                &mut self.storage.shortage,
+                &self.keyspace,
+                &self.log,
+                &self.tunables,
+                Purpose::Site,
+                self.clock,
+            ));
         if self.replication.link.is_some() || !self.replication.reader.is_known() {
             self.replication.reader = Reader::default();
             return u64::MAX;
@@ -254,20 +293,11 @@ impl Server {
         needed
     }
 
-    fn needed_for(&mut self, purpose: Purpose) -> u64 {
-        let end = self.log.offset();
-        let needed =
-            self.replication.reader.needed(purpose, first_to_keep(end, &self.keyspace), self.clock.instant);
-        let is_extra = |from: &u64| end.saturating_sub(*from) > self.tunables.backlog as u64;
-        let is_extra = needed.as_ref().is_some_and(is_extra);
-        needed.filter(|_| !is_extra || !self.is_short_of_memory()).unwrap_or(u64::MAX)
-    }
-
     /// Takes a mark: a record of the shard's current state. Writes are paused for `hold` or until
     /// [`Server::release_mark`], so that there is an instant at which all shards are in their marked states.
     pub(crate) fn mark_stream(&mut self, id: u64, hold: Duration) -> Result<Mark, CommandError> {
         let slots = self.config_for_reader()?.slots.clone();
-        self.check_groups_agreed()?;
+        self.routing.check_groups_agreed(&self.keyspace)?;
         self.replicate_expired(None);
         if !hold.is_zero() {
             self.replication.reader.mark = Some((id, self.log.data_offset()));

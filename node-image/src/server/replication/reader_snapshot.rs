@@ -13,6 +13,7 @@ use crate::keyspace::Keyspace;
 use crate::persist::rdb::Aux;
 use crate::replication::{Progress, SyncJob, random_hex};
 use crate::server::Server;
+use crate::server::write_log::Log;
 use crate::{notice, warning};
 
 /// Once this many bytes are buffered for the reader, only pages modified by clients are added.
@@ -29,7 +30,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A snapshot and the bytes that the reader has not fetched yet.
 #[derive(Debug)]
-pub(super) struct ReaderSnapshot {
+struct ReaderSnapshot {
     id: String,
     purpose: Purpose,
     /// `Ok(None)` once the snapshot has been fully generated, or an error if it was aborted.
@@ -39,11 +40,11 @@ pub(super) struct ReaderSnapshot {
 }
 
 impl ReaderSnapshot {
-    pub(super) fn is_walking(&self) -> bool {
+    fn is_walking(&self) -> bool {
         matches!(self.job, Ok(Some(_)))
     }
 
-    pub(super) fn can_step(&self) -> bool {
+    fn can_step(&self) -> bool {
         matches!(&self.job, Ok(Some(job)) if job.can_step()) && self.bytes.len() < AHEAD
     }
 
@@ -60,7 +61,7 @@ impl ReaderSnapshot {
     }
 
     fn step(&mut self, keyspace: &mut Keyspace) {
-        let Ok(Some(job)) = &mut self.job else { return };
+        let Ok(Some(job)) = &mut self.job else { return false };
         match job.step(keyspace, self.bytes.len() < AHEAD) {
             Ok(Progress::Bytes(bytes)) => self.bytes.extend(&bytes),
             Ok(Progress::End(bytes)) => {
@@ -81,25 +82,112 @@ impl ReaderSnapshot {
     }
 }
 
-impl Server {
-    /// Starts a backup snapshot, replacing any earlier reader snapshot. Fails if this node does not have the
-    /// shard's data or is taking another snapshot.
-    pub(crate) fn begin_reader_snapshot(&mut self) -> Result<SnapshotStart, CommandError> {
-        self.begin_snapshot_for(Purpose::Backup, None)
+/// Serves snapshots to stream readers, one at a time.
+#[derive(Debug, Default)]
+pub(crate) struct ReaderSnapshots {
+    current: Option<Box<ReaderSnapshot>>,
+}
+
+impl ReaderSnapshots {
+    #[inline]
+    pub(super) fn is_walking(&self) -> bool {
+        self.current.as_deref().is_some_and(ReaderSnapshot::is_walking)
     }
 
-    /// Starts a snapshot for any kind of reader, optionally restricted to `slots`. A standby site must wait
-    /// for a running backup, or the two would keep aborting each other's snapshots.
-    pub(super) fn begin_snapshot_for(
+    #[inline]
+    pub(super) fn can_step(&self) -> bool {
+        self.current.as_deref().is_some_and(ReaderSnapshot::can_step)
+    }
+
+    /// Aborts the current snapshot in favour of a new one. A standby site must wait for a running backup, or
+    /// the two would keep aborting each other's snapshots.
+    fn preempt(&mut self, keyspace: &mut Keyspace, purpose: Purpose) -> Result<(), CommandError> {
+        let running = self.current.as_ref().filter(|snapshot| snapshot.job.is_ok());
+        if purpose == Purpose::Site && running.is_some_and(|snapshot| snapshot.purpose == Purpose::Backup) {
+            return Err(CommandError::text("TRYAGAIN this node is taking a snapshot for a backup"));
+        }
+        self.abort(keyspace, "another snapshot was requested");
+        Ok(())
+    }
+
+    fn start(
+        &mut self,
+        keyspace: &mut Keyspace,
+        log: &Log,
+        id: String,
+        purpose: Purpose,
+        aux: &Aux,
+        slots: Option<SlotSet>,
+        now: Instant,
+    ) -> SnapshotStart {
+        let job = SyncJob::stream(keyspace, aux, Vec::new(), String::new());
+        slots.into_iter().for_each(|slots| job.restrict(slots));
+        let (bytes, asked_at) = (VecDeque::new(), now);
+        self.current =
+            Some(Box::new(ReaderSnapshot { id: id.clone(), purpose, job: Ok(Some(job)), bytes, asked_at }));
+        notice!("Starting a snapshot for {purpose} at offset {}", log.offset());
+        SnapshotStart {
+            id,
+            replid: log.history().replid.clone(),
+            offset: log.offset(),
+            db: aux.repl_stream_db.map_or(0, |db| db as usize),
+            databases: keyspace.databases(),
+            memory: keyspace.data_bytes() as u64,
+        }
+    }
+
+    /// The [next piece](ReaderSnapshot::next_piece) of the snapshot with this id.
+    pub(crate) fn next_piece(&mut self, id: &str, now: Instant) -> Result<(bool, Vec<u8>), CommandError> {
+        let snapshot = self.current.as_mut().filter(|snapshot| snapshot.id == id);
+        let snapshot =
+            snapshot.ok_or(CommandError::text("ERR this node does not have the snapshot any more"))?;
+        let (is_last, bytes) = snapshot.next_piece(now)?;
+        if is_last {
+            self.current = None;
+        }
+        Ok((is_last, bytes))
+    }
+
+    /// Cancels the snapshot with this ID, if it exists.
+    pub(crate) fn cancel(&mut self, keyspace: &mut Keyspace, id: &str) {
+        let snapshot = self.current.take_if(|snapshot| snapshot.id == id);
+        if let Some(Ok(Some(job))) = snapshot.map(|snapshot| snapshot.job) {
+            job.abort(keyspace);
+        }
+    }
+
+    /// Advances the snapshot. Returns whether its buffer is too large to keep when memory is low.
+    pub(super) fn step(&mut self, keyspace: &mut Keyspace, now: Instant) -> bool {
+        let Some(snapshot) = &mut self.current else { return false };
+        if now.saturating_duration_since(snapshot.asked_at) > PATIENCE {
+            self.abort(keyspace, "the reader stopped fetching it");
+            self.current = None;
+            return false;
+        }
+        if !snapshot.is_walking() {
+            return false;
+        }
+        snapshot.step(keyspace);
+        snapshot.bytes.len() > MOST_WHEN_SHORT
+    }
+
+    /// Aborts the snapshot unless it is complete. The reader receives the reason on its next request.
+    pub(in crate::server) fn abort(&mut self, keyspace: &mut Keyspace, why: &str) {
+        if let Some(snapshot) = self.current.as_mut().filter(|one| one.is_walking()) {
+            snapshot.give_up(keyspace, why);
+        }
+    }
+}
+
+impl Server {
+    /// Starts a snapshot for a reader, optionally restricted to `slots`. Fails if this node does not have the
+    /// shard's data or is taking another snapshot.
+    pub(crate) fn begin_snapshot_for(
         &mut self,
         purpose: Purpose,
         slots: Option<SlotSet>,
     ) -> Result<SnapshotStart, CommandError> {
-        let running = self.replication.reader_snapshot.as_ref().filter(|snapshot| snapshot.job.is_ok());
-        if purpose == Purpose::Site && running.is_some_and(|snapshot| snapshot.purpose == Purpose::Backup) {
-            return Err(CommandError::text("TRYAGAIN this node is taking a snapshot for a backup"));
-        }
-        self.give_up_reader_snapshot("another snapshot was requested");
+        self.replication.reader_snapshots.preempt(&mut self.keyspace, purpose)?;
         if !self.routing.may_feed() || self.log.history().replid.is_empty() {
             return Err(CommandError::text("TRYAGAIN this node does not have the data of its shard"));
         }
@@ -110,64 +198,14 @@ impl Server {
         // Omit the site record, which is of no use to the other clusters that load this data.
         let (id, aux) =
             (random_hex(&mut self.random), Aux { functions: self.functions.texts(), ..self.snapshot_aux() });
-        let job = SyncJob::stream(&mut self.keyspace, &aux, Vec::new(), String::new());
-        slots.into_iter().for_each(|slots| job.restrict(slots));
-        let (bytes, asked_at) = (VecDeque::new(), self.clock.instant);
-        self.replication.reader_snapshot =
-            Some(Box::new(ReaderSnapshot { id: id.clone(), purpose, job: Ok(Some(job)), bytes, asked_at }));
-        notice!("Starting a snapshot for {purpose} at offset {}", self.log.offset());
-        Ok(SnapshotStart {
+        Ok(self.replication.reader_snapshots.start(
+            &mut self.keyspace,
+            &self.log,
             id,
-            replid: self.log.history().replid.clone(),
-            offset: self.log.offset(),
-            db: aux.repl_stream_db.map_or(0, |db| db as usize),
-            databases: self.keyspace.databases(),
-            memory: self.keyspace.data_bytes() as u64,
-        })
-    }
-
-    /// The [next piece](ReaderSnapshot::next_piece) of the snapshot with this id.
-    pub(crate) fn take_reader_snapshot(&mut self, id: &str) -> Result<(bool, Vec<u8>), CommandError> {
-        let snapshot = self.replication.reader_snapshot.as_mut().filter(|snapshot| snapshot.id == id);
-        let snapshot =
-            snapshot.ok_or(CommandError::text("ERR this node does not have the snapshot any more"))?;
-        let (is_last, bytes) = snapshot.next_piece(self.clock.instant)?;
-        if is_last {
-            self.replication.reader_snapshot = None;
-        }
-        Ok((is_last, bytes))
-    }
-
-    /// Cancels the snapshot with this ID, if it exists.
-    pub(crate) fn cancel_reader_snapshot(&mut self, id: &str) {
-        let snapshot = self.replication.reader_snapshot.take_if(|snapshot| snapshot.id == id);
-        if let Some(Ok(Some(job))) = snapshot.map(|snapshot| snapshot.job) {
-            job.abort(&mut self.keyspace);
-        }
-    }
-
-    pub(super) fn step_reader_snapshot(&mut self) {
-        let Some(snapshot) = &mut self.replication.reader_snapshot else { return };
-        if self.clock.instant.saturating_duration_since(snapshot.asked_at) > PATIENCE {
-            self.give_up_reader_snapshot("the reader stopped fetching it");
-            self.replication.reader_snapshot = None;
-            return;
-        }
-        if !snapshot.is_walking() {
-            return;
-        }
-        snapshot.step(&mut self.keyspace);
-        if snapshot.bytes.len() > MOST_WHEN_SHORT
-            && (self.is_short_of_memory() || self.eviction_awaits_snapshot())
-        {
-            self.give_up_reader_snapshot("memory is low and the reader cannot keep up with client writes");
-        }
-    }
-
-    /// Aborts the snapshot unless it is complete. The reader receives the reason on its next request.
-    pub(in crate::server) fn give_up_reader_snapshot(&mut self, why: &str) {
-        if let Some(snapshot) = self.replication.reader_snapshot.as_mut().filter(|one| one.is_walking()) {
-            snapshot.give_up(&mut self.keyspace, why);
-        }
+            purpose,
+            &aux,
+            slots,
+            self.clock.instant,
+        ))
     }
 }

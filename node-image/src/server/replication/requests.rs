@@ -25,7 +25,7 @@ impl Server {
         if !is_fed {
             return self.dispatch(key, spec, &words);
         }
-        if self.is_busy() && spec.is_none() {
+        if self.execution.interlude.is_busy() && spec.is_none() {
             // During a long-running script, requests are dispatched without a `spec`, and requests from
             // replicas wait.
             if client.table().lookup(Args::new(&words).at(0)).is_some() {

@@ -4,6 +4,8 @@
 //! The record is stored in the stream as the argument of a `PING`, which any Redis accepts, and in snapshots
 //! as an auxiliary field. It is therefore always consistent with the data in replicas and files.
 
+use std::time::Instant;
+
 use kv_core::backup::stream::SnapshotStart;
 use kv_core::control::digest;
 use kv_core::directive::Settings;
@@ -12,13 +14,15 @@ use kv_core::sites::{
 };
 use kv_core::slot::SlotSet;
 
-use super::reader::Purpose;
+use super::reader::{Purpose, Reader};
 use crate::command::{Args, CommandError, CommandResult, Flags, change_libraries, table};
+use crate::keyspace::Keyspace;
 use crate::persist::rdb::{SITE_RECORD, Text};
 use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::execution::propagate::select;
 use crate::server::gate::verdict::out_of_memory;
-use crate::server::{Cause, PauseReason, Refusal, Server, Side};
+use crate::server::write_log::Log;
+use crate::server::{Cause, PauseReason, Refusal, Routing, Server, Side};
 use crate::{notice, warning};
 
 /// A standby does not evict and its primary may be full, so it may exceed `maxmemory` by `maxmemory` divided
@@ -30,7 +34,7 @@ const OTHERS: usize = 16;
 
 /// A node's cross-site replication state.
 #[derive(Debug, Default)]
-pub(super) struct Site {
+pub(crate) struct Site {
     wish: Option<Wish>,
     record: Option<Record>,
     /// All sites accept writes (active-active).
@@ -60,6 +64,167 @@ impl Site {
         self.refuses_writes = !self.is_active && !Wish::takes_writes(self.wish.as_ref(), record.as_ref());
         self.record = record;
     }
+
+    /// Whether the shard is a read-only standby: clients cannot write, and keys are neither expired nor
+    /// evicted locally.
+    #[inline(always)]
+    pub(crate) fn is_standby(&self) -> bool {
+        self.refuses_writes
+    }
+
+    /// The error returned for a write on a standby.
+    #[cold]
+    pub(in crate::server) fn standby_refusal(&self) -> CommandError {
+        CommandError::text(match &self.record {
+            Some(record) if record.stage.role == SiteRole::Demoted => {
+                "READONLY This site is switching over and no longer accepts writes: write to the other site"
+            }
+            _ => "READONLY This site is a standby: write to the primary site",
+        })
+    }
+
+    /// The shard's site record.
+    pub(crate) fn record(&self) -> Option<&Record> {
+        self.record.as_ref()
+    }
+
+    /// The record serialised for streams and snapshots, or `None` if there is no record.
+    pub(in crate::server) fn serialized_record(&self) -> Option<Text> {
+        self.record().map(|record| text_of(Some(record)).into())
+    }
+
+    /// Applies the record, if any, carried by a `PING` in the replication stream or the AOF.
+    pub(in crate::server) fn apply_command(&mut self, routing: &Routing, args: Args<'_>) {
+        if args.len() == 2
+            && args.is(0, "ping")
+            && let Some(record) = parse_record(routing, args.at(1))
+        {
+            self.set(record);
+        }
+    }
+
+    /// Replaces the record with the one found among a snapshot's `texts`.
+    pub(in crate::server) fn load_record(&mut self, routing: &Routing, texts: &[Text]) {
+        let record = texts.iter().find_map(|text| parse_record(routing, text));
+        self.set(record.flatten());
+    }
+
+    /// `SITESYNC MASTERS`.
+    pub(crate) fn masters(&self, routing: &Routing, side: Side) -> Result<Masters, CommandError> {
+        self.configured()?;
+        let uid = routing.identity().ok_or(Refusal::Unmanaged)?.uid.clone();
+        let (address, shards) = (|id| routing.client_address(id, side), || routing.shards());
+        let masters = shards().filter_map(|config| Some((config.shard, address(config.master)?))).collect();
+        let replicas =
+            shards().flat_map(|config| config.members.iter().filter(|one| one.id != config.master));
+        Ok(Masters {
+            uid,
+            masters,
+            others: replicas.filter_map(|one| address(one.id)).take(OTHERS).collect(),
+        })
+    }
+
+    fn configured(&self) -> Result<&Wish, CommandError> {
+        let wish = self.wish.as_ref();
+        wish.ok_or(CommandError::text("NOSITES this cluster has no spec.sites"))
+    }
+
+    /// Updates the record locally and appends it to the stream.
+    fn write_record(&mut self, log: &mut Log, routing: &Routing, record: Option<Record>) {
+        log.append_signal(routing, &[b"PING", &text_of(record.as_ref())]);
+        self.set(record);
+    }
+
+    /// Called when this node is the master in a new configuration. Drops the positions of slots that have
+    /// migrated away, because their keys would be newer than those positions if they came back.
+    pub(in crate::server) fn on_promotion(
+        &mut self,
+        log: &mut Log,
+        reader: &mut Reader,
+        routing: &Routing,
+        now: Instant,
+    ) {
+        let slots = routing.config().map(|config| config.slots.clone()).unwrap_or_default();
+        if let Some(record) = self.record().filter(|record| !slots.is_superset(&record.places.slots())) {
+            self.write_record(
+                log,
+                routing,
+                Some(Record { places: record.places.of(&slots), ..record.clone() }),
+            );
+        }
+        if self.record().is_some_and(|record| record.stage.role != SiteRole::Standby) {
+            // After a failover the standby needs a moment to find this node.
+            reader.keep(Purpose::Site, log.history().backlog.start(), now);
+        }
+        (self.staged, self.applied) = (log.offset(), log.offset());
+    }
+
+    /// Returns the record that results from `order`, or `None` if nothing changes. Starts or stops retaining
+    /// the backlog for the other site accordingly.
+    fn prepare_stage(
+        &self,
+        reader: &mut Reader,
+        log: &Log,
+        order: Order,
+        local: &Local,
+        now: Instant,
+    ) -> Result<Option<Record>, CommandError> {
+        let record = Record::enter(self.record(), order, local).map_err(error)?;
+        if self.record() == Some(&record) {
+            return Ok(None);
+        }
+        let (epoch, role) = record.stage.rank();
+        notice!("Site epoch {epoch}: this site is {role:?}");
+        if let Some(discarded) =
+            record.discarded.filter(|one| one.epoch == epoch && role == SiteRole::Standby)
+        {
+            let bytes =
+                discarded.bytes.map_or("an unknown number of".to_owned(), |bytes| format!("up to {bytes}"));
+            warning!("The other site was promoted by force: {bytes} bytes of this stream are discarded");
+        }
+        match role {
+            SiteRole::Primary => reader.keep(Purpose::Site, log.offset(), now),
+            SiteRole::Standby => reader.forget(Purpose::Site),
+            SiteRole::Demoted => {}
+        }
+        Ok(Some(record))
+    }
+
+    /// Fails if a slot migration cannot start now. The standby relies on a demoted shard keeping its slots,
+    /// so that none of them becomes writable again. Also, slots that migrated in now would be assigned the
+    /// failback position regardless of their keys.
+    pub(in crate::server) fn check_migration(&self) -> CommandResult {
+        match self.record().map(|record| record.stage.role) {
+            Some(SiteRole::Demoted) => Err(CommandError::text("TRYAGAIN the sites are switching over")),
+            _ => Ok(()),
+        }
+    }
+
+    /// If `text` is a site record, inherits it from the shard that `slots` are migrating from.
+    pub(in crate::server) fn inherit(
+        &mut self,
+        log: &mut Log,
+        random: &mut fastrand::Rng,
+        routing: &Routing,
+        text: &[u8],
+        slots: &SlotSet,
+    ) {
+        let life = random.u32(1..);
+        let Some((Some(theirs), config)) = parse_record(routing, text).zip(routing.config()) else {
+            return;
+        };
+        let end = Position { life, offset: log.offset(), ..Position::default() };
+        let local = Local { uid: config.uid.clone(), slots: config.slots.clone(), end, ..Local::default() };
+        self.write_record(log, routing, Some(Record::inherit(self.record(), &theirs, slots, &local)));
+        self.staged = log.offset();
+    }
+
+    /// Returns the record if this shard is a standby in the given site epoch.
+    fn standby_record(&self, epoch: u64) -> Result<Record, CommandError> {
+        let record = self.record().ok_or_else(|| error("this shard is not a standby yet"))?;
+        record.check_standby(epoch).map_err(error)?;
+        Ok(record.clone())
+    }
 }
 
 fn error(why: impl std::fmt::Display) -> CommandError {
@@ -84,85 +249,30 @@ fn commands(bytes: &[u8]) -> Result<Vec<Command<'_>>, CommandError> {
     Ok(all)
 }
 
-/// Methods used on all nodes.
+fn may_grow((words, _): &Command<'_>) -> bool {
+    words.first().and_then(|name| table::lookup(name)).is_some_and(|spec| spec.flags.contains(Flags::DENYOOM))
+}
+
+/// Parses a serialised record. Returns `None` unless the text is a record for this cluster, and
+/// `Some(None)` if it removes the record.
+fn parse_record(routing: &Routing, text: &[u8]) -> Option<Option<Record>> {
+    let record = serde_json::from_slice::<Option<Record>>(text.strip_prefix(SITE_RECORD)?);
+    let record = record.inspect_err(|why| warning!("Cannot parse the site record: {why}")).ok()?;
+    let own = &routing.identity()?.uid;
+    record.as_ref().is_none_or(|record| record.uid == *own).then_some(record)
+}
+
+fn spans_slots(keyspace: &Keyspace, args: Args<'_>) -> bool {
+    let keys = table::lookup(args.at(0)).into_iter().flat_map(|spec| spec.keys.indices(args));
+    let mut slots = keys.map(|index| keyspace.groups().slot(args.at(index)));
+    slots.next().is_some_and(|first| slots.any(|slot| slot != first))
+}
+
 impl Server {
-    /// Whether the shard is a read-only standby: clients cannot write, and keys are neither expired nor
-    /// evicted locally.
-    #[inline(always)]
-    pub(crate) fn is_standby(&self) -> bool {
-        self.replication.site.refuses_writes
-    }
-
-    /// The error returned for a write on a standby.
-    #[cold]
-    pub(in crate::server) fn standby_refusal(&self) -> CommandError {
-        CommandError::text(match &self.replication.site.record {
-            Some(record) if record.stage.role == SiteRole::Demoted => {
-                "READONLY This site is switching over and no longer accepts writes: write to the other site"
-            }
-            _ => "READONLY This site is a standby: write to the primary site",
-        })
-    }
-
-    /// The shard's site record.
-    pub(crate) fn site_record(&self) -> Option<&Record> {
-        self.replication.site.record.as_ref()
-    }
-
     /// Applies the operator's site directives. The record is only removed by directives that arrive after it.
     pub(crate) fn take_site_wish(&mut self) {
         self.take_active_wish();
-        self.replication.site.take_wish(&self.config.settings, self.replication.sites.is_wished);
-    }
-
-    /// The record serialised for streams and snapshots, or `None` if there is no record.
-    pub(in crate::server) fn site_text(&self) -> Option<Text> {
-        self.site_record().map(|record| text_of(Some(record)).into())
-    }
-
-    /// Parses a serialised record. Returns `None` unless the text is a record for this cluster, and
-    /// `Some(None)` if it removes the record.
-    fn read_site_text(&self, text: &[u8]) -> Option<Option<Record>> {
-        let record = serde_json::from_slice::<Option<Record>>(text.strip_prefix(SITE_RECORD)?);
-        let record = record.inspect_err(|why| warning!("Cannot parse the site record: {why}")).ok()?;
-        let own = &self.routing.identity()?.uid;
-        record.as_ref().is_none_or(|record| record.uid == *own).then_some(record)
-    }
-
-    /// Applies the record, if any, carried by a `PING` in the replication stream or the AOF.
-    pub(in crate::server) fn note_site_command(&mut self, args: Args<'_>) {
-        if args.len() == 2
-            && args.is(0, "ping")
-            && let Some(record) = self.read_site_text(args.at(1))
-        {
-            self.replication.site.set(record);
-        }
-    }
-
-    /// Replaces the record with the one found among a snapshot's `texts`.
-    pub(in crate::server) fn take_site_record(&mut self, texts: &[Text]) {
-        let record = texts.iter().find_map(|text| self.read_site_text(text));
-        self.replication.site.set(record.flatten());
-    }
-
-    /// `SITESYNC MASTERS`.
-    pub(crate) fn site_masters(&self, side: Side) -> Result<Masters, CommandError> {
-        self.site_wish()?;
-        let uid = self.routing.identity().ok_or(Refusal::Unmanaged)?.uid.clone();
-        let (address, shards) = (|id| self.routing.client_address(id, side), || self.routing.shards());
-        let masters = shards().filter_map(|config| Some((config.shard, address(config.master)?))).collect();
-        let replicas =
-            shards().flat_map(|config| config.members.iter().filter(|one| one.id != config.master));
-        Ok(Masters {
-            uid,
-            masters,
-            others: replicas.filter_map(|one| address(one.id)).take(OTHERS).collect(),
-        })
-    }
-
-    fn site_wish(&self) -> Result<&Wish, CommandError> {
-        let wish = self.replication.site.wish.as_ref();
-        wish.ok_or(CommandError::text("NOSITES this cluster has no spec.sites"))
+        self.replication.site.take_wish(&self.config.settings, self.replication.active.is_wished);
     }
 }
 
@@ -170,35 +280,12 @@ fn text_of(record: Option<&Record>) -> Vec<u8> {
     [SITE_RECORD, &serde_json::to_vec(&record).unwrap_or_default()].concat()
 }
 
-/// Methods used only on a master.
 impl Server {
-    /// Updates the record locally and appends it to the stream.
-    fn write_site_record(&mut self, record: Option<Record>) {
-        self.append_beat(&[b"PING", &text_of(record.as_ref())]);
-        self.replication.site.set(record);
-    }
-
-    /// Called when this node is the master in a new configuration. Drops the positions of slots that have
-    /// migrated away, because their keys would be newer than those positions if they came back.
-    pub(in crate::server) fn lead_site(&mut self) {
-        self.lead_active_site();
-        let slots = self.routing.config().map(|config| config.slots.clone()).unwrap_or_default();
-        if let Some(record) = self.site_record().filter(|record| !slots.is_superset(&record.places.slots())) {
-            self.write_site_record(Some(Record { places: record.places.of(&slots), ..record.clone() }));
-        }
-        if self.site_record().is_some_and(|record| record.stage.role != SiteRole::Standby) {
-            // After a failover the standby needs a moment to find this node.
-            self.keep_stream_for(Purpose::Site, self.log.history().backlog.start());
-        }
-        (self.replication.site.staged, self.replication.site.applied) =
-            (self.log.offset(), self.log.offset());
-    }
-
     /// Called periodically to remove the record once `spec.sites` has been removed.
     pub(in crate::server) fn tend_site(&mut self) {
         if self.replication.site.is_detached && self.may_originate() {
             notice!("spec.sites was removed: this shard accepts writes and no longer belongs to a site");
-            self.write_site_record(None);
+            self.replication.site.write_record(&mut self.log, &self.routing, None);
             self.replication.reader.forget(Purpose::Site);
             self.stats.dirty += 1;
         }
@@ -206,8 +293,8 @@ impl Server {
 
     /// `STATUS`, used by the replicators of both sites.
     pub(crate) fn site_status(&mut self) -> Result<Status, CommandError> {
-        let (wish, head) = (self.site_wish()?.clone(), self.stream_head()?);
-        self.check_groups_agreed()?;
+        let (wish, head) = (self.replication.site.configured()?.clone(), self.stream_head()?);
+        self.routing.check_groups_agreed(&self.keyspace)?;
         let config = self.routing.config().ok_or(Refusal::NotMaster)?;
         let mut libraries: Vec<_> = self.functions.texts().iter().map(|text| digest(text)).collect();
         libraries.sort_unstable();
@@ -223,7 +310,7 @@ impl Server {
             keys: self.keyspace.total() as u64,
             head,
             data_offset: self.log.data_offset(),
-            has_replicas: self.has_replicas(config),
+            has_replicas: self.clients.has_replicas(config, self.clock),
             staged: *staged,
             applied: *applied,
             now_ms: self.clock.unix_ms,
@@ -240,7 +327,13 @@ impl Server {
         kept: u64,
     ) -> Result<(Status, Vec<u8>), CommandError> {
         let status = self.site_status()?;
-        let bytes = self.read_confirmed(Purpose::Site, &status.head, (replid, offset), kept);
+        let bytes = self.replication.reader.read(
+            Purpose::Site,
+            (self.log.history(), &status.head),
+            (replid, offset),
+            kept,
+            self.clock.instant,
+        );
         Ok((status, bytes))
     }
 
@@ -250,7 +343,7 @@ impl Server {
             return Err(CommandError::text("TRYAGAIN these slots have moved"));
         }
         let start = self.begin_snapshot_for(Purpose::Site, Some(slots))?;
-        self.keep_stream_for(Purpose::Site, self.log.offset());
+        self.replication.reader.keep(Purpose::Site, self.log.offset(), self.clock.instant);
         Ok(start)
     }
 
@@ -258,10 +351,10 @@ impl Server {
     /// stream now.
     fn site_local(&mut self) -> Result<Local, CommandError> {
         let status = self.site_status()?;
-        if !self.may_originate() || self.may_be_replaced() {
+        if !self.may_originate() || self.unmanaged.neighbours.may_be_replaced() {
             return Err(CommandError::text("TRYAGAIN writes are held"));
         }
-        if let Some(why) = self.disk_error() {
+        if let Some(why) = self.storage.disk_error(&self.log, &self.tunables) {
             return Err(CommandError::text(format!("MISCONF {why}")));
         }
         let db = self.log.history().stream_db.unwrap_or(0);
@@ -273,27 +366,19 @@ impl Server {
     /// `KV SITE ENTER`.
     pub(crate) fn enter_stage(&mut self, order: Order) -> CommandResult {
         let local = self.site_local()?;
-        let record = Record::enter(self.site_record(), order, &local).map_err(error)?;
-        if self.site_record() == Some(&record) {
+        let Some(record) = self.replication.site.prepare_stage(
+            &mut self.replication.reader,
+            &self.log,
+            order,
+            &local,
+            self.clock.instant,
+        )?
+        else {
             return Ok(());
-        }
-        let (epoch, role) = record.stage.rank();
-        notice!("Site epoch {epoch}: this site is {role:?}");
-        if let Some(discarded) =
-            record.discarded.filter(|one| one.epoch == epoch && role == SiteRole::Standby)
-        {
-            let bytes =
-                discarded.bytes.map_or("an unknown number of".to_owned(), |bytes| format!("up to {bytes}"));
-            warning!("The other site was promoted by force: {bytes} bytes of this stream are discarded");
-        }
-        match role {
-            SiteRole::Primary => self.keep_stream_for(Purpose::Site, self.log.offset()),
-            SiteRole::Standby => self.replication.reader.forget(Purpose::Site),
-            SiteRole::Demoted => {}
-        }
+        };
         // A migration target has already received the old stage and must not take over the slots with it.
         self.drop_exports("the role of the site has changed");
-        self.write_site_record(Some(record));
+        self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
         self.log.note_data();
         self.stats.dirty += 1;
         self.replication.site.staged = self.log.offset();
@@ -307,54 +392,29 @@ impl Server {
         Ok(())
     }
 
-    /// Fails if a slot migration cannot start now. The standby relies on a demoted shard keeping its slots,
-    /// so that none of them becomes writable again. Also, slots that migrated in now would be assigned the
-    /// failback position regardless of their keys.
-    pub(in crate::server) fn check_site_moves(&self) -> CommandResult {
-        match self.site_record().map(|record| record.stage.role) {
-            Some(SiteRole::Demoted) => Err(CommandError::text("TRYAGAIN the sites are switching over")),
-            _ => Ok(()),
-        }
-    }
-
-    /// If `text` is a site record, inherits it from the shard that `slots` are migrating from.
-    pub(in crate::server) fn inherit_site(&mut self, text: &[u8], slots: &SlotSet) {
-        let life = self.random.u32(1..);
-        let Some((Some(theirs), config)) = self.read_site_text(text).zip(self.routing.config()) else {
-            return;
-        };
-        let end = Position { life, offset: self.log.offset(), ..Position::default() };
-        let local = Local { uid: config.uid.clone(), slots: config.slots.clone(), end, ..Local::default() };
-        self.write_site_record(Some(Record::inherit(self.site_record(), &theirs, slots, &local)));
-        self.replication.site.staged = self.log.offset();
-    }
-
-    /// Returns the record if this node is a standby master in the given site epoch and may append to its
-    /// stream now.
-    fn standby_record(&mut self, epoch: u64) -> Result<(Record, Local), CommandError> {
-        let local = self.site_local()?;
-        let record = self.site_record().ok_or_else(|| error("this shard is not a standby yet"))?;
-        record.check_standby(epoch).map_err(error)?;
-        Ok((record.clone(), local))
-    }
-
     /// `KV SITE SYNCED`.
     pub(crate) fn note_synced(&mut self, epoch: u64, time_ms: u64) -> CommandResult {
-        let (record, _) = self.standby_record(epoch)?;
+        self.site_local()?;
+        let record = self.replication.site.standby_record(epoch)?;
         self.stats.dirty += u64::from(record.synced_ms.is_none());
-        self.write_site_record(Some(Record { synced_ms: Some(time_ms), ..record }));
+        self.replication.site.write_record(
+            &mut self.log,
+            &self.routing,
+            Some(Record { synced_ms: Some(time_ms), ..record }),
+        );
         Ok(())
     }
 
     /// `KV SITE LOST`.
     pub(crate) fn note_loss(&mut self, epoch: u64, loss: &Loss) -> CommandResult {
-        let (mut record, _) = self.standby_record(epoch)?;
+        self.site_local()?;
+        let mut record = self.replication.site.standby_record(epoch)?;
         record.note_loss(loss);
-        if self.site_record() != Some(&record) {
+        if self.replication.site.record() != Some(&record) {
             warning!("Shard {} of the primary has lost data: its slots are no longer copied", loss.shard);
             // A migration target has already received the old record.
             self.drop_exports("the primary has lost data");
-            self.write_site_record(Some(record));
+            self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
             self.stats.dirty += 1;
         }
         Ok(())
@@ -362,7 +422,8 @@ impl Server {
 
     /// `KV SITE LIBRARIES`.
     pub(crate) fn replace_libraries(&mut self, epoch: u64, payload: &[u8]) -> CommandResult {
-        self.standby_record(epoch)?;
+        self.site_local()?;
+        self.replication.site.standby_record(epoch)?;
         let words: [&[u8]; 4] = [b"FUNCTION", b"RESTORE", payload, b"FLUSH"];
         change_libraries(&mut self.functions, Args::new(&words), None)?;
         self.stats.dirty += 1;
@@ -374,7 +435,8 @@ impl Server {
     /// `KV SITE APPLY`. If a command fails, the slots are marked as partially copied, and the replicator
     /// copies them again.
     pub(crate) fn apply_batch(&mut self, batch: &Batch, bytes: &[u8]) -> CommandResult {
-        let (mut record, local) = self.standby_record(batch.epoch)?;
+        let local = self.site_local()?;
+        let mut record = self.replication.site.standby_record(batch.epoch)?;
         record.check_batch(batch, &local.slots).map_err(error)?;
         if batch.groups != self.routing.groups().groups {
             return Err(error("this shard has different key groups"));
@@ -385,8 +447,12 @@ impl Server {
             return Err(CommandError::text("TRYAGAIN these slots are moving"));
         }
         let commands = commands(bytes)?;
-        self.check_batch_room(&commands)?;
-        if self.is_exporting() && commands.iter().any(|(words, _)| self.spans_slots(Args::new(words))) {
+        if self.is_full_for_sites() && commands.iter().any(may_grow) {
+            return Err(out_of_memory());
+        }
+        if self.shard.moves.is_exporting()
+            && commands.iter().any(|(words, _)| spans_slots(&self.keyspace, Args::new(words)))
+        {
             self.drop_exports("a command from the primary has keys in several slots");
         }
         let mut outcome = Ok(());
@@ -404,7 +470,7 @@ impl Server {
             });
             let parts = if outcome.is_ok() { batch.to.parts } else { u32::MAX };
             record.places.set(&batch.slots, Position { parts, ..batch.to.clone() });
-            server.write_site_record(Some(record));
+            server.replication.site.write_record(&mut server.log, &server.routing, Some(record));
         });
         if batch.replaces || !commands.is_empty() {
             self.log.note_data();
@@ -421,24 +487,10 @@ impl Server {
     /// Whether memory is too full to accept writes from another site.
     pub(super) fn is_full_for_sites(&mut self) -> bool {
         self.make_room();
-        let most = self.memory_limit().map_or(u64::MAX, |limit| limit.saturating_add(limit / PART_BEYOND));
-        self.out_of_memory() && (self.counted_memory() > most || self.is_memory_exhausted())
-    }
-
-    fn check_batch_room(&mut self, commands: &[Command<'_>]) -> CommandResult {
-        let is_full = self.is_full_for_sites();
-        let grows = |(words, _): &Command<'_>| {
-            words
-                .first()
-                .and_then(|name| table::lookup(name))
-                .is_some_and(|spec| spec.flags.contains(Flags::DENYOOM))
-        };
-        if is_full && commands.iter().any(grows) { Err(out_of_memory()) } else { Ok(()) }
-    }
-
-    fn spans_slots(&self, args: Args<'_>) -> bool {
-        let keys = table::lookup(args.at(0)).into_iter().flat_map(|spec| spec.keys.indices(args));
-        let mut slots = keys.map(|index| self.keyspace.groups().slot(args.at(index)));
-        slots.next().is_some_and(|first| slots.any(|slot| slot != first))
+        let most = self
+            .storage
+            .memory_limit(&self.tunables)
+            .map_or(u64::MAX, |limit| limit.saturating_add(limit / PART_BEYOND));
+        self.out_of_memory() && (self.footprint().counted() > most || self.storage.compaction.is_exhausted)
     }
 }

@@ -10,8 +10,10 @@ use std::collections::VecDeque;
 use kv_core::control::{NodeReport, NodeState};
 use kv_core::shard::Role;
 
+use super::Replication;
 use crate::peers::clock_ms;
-use crate::server::Server;
+use crate::server::write_log::Log;
+use crate::server::{Clock, Routing};
 
 /// Maximum number of retained reports whose offset has not been reached yet.
 const MOST: usize = 64;
@@ -43,25 +45,31 @@ impl Freshness {
     }
 }
 
-impl Server {
+impl Replication {
     /// Handles a report from another node.
-    pub(in crate::server) fn note_freshness(&mut self, report: &NodeReport, asked: u64) {
-        let Some(config) = self.routing.config() else { return };
+    pub(in crate::server) fn note_freshness(
+        &mut self,
+        log: &Log,
+        routing: &Routing,
+        report: &NodeReport,
+        asked: u64,
+    ) {
+        let Some(config) = routing.config() else { return };
         let leads = config.master == report.id && report.state == NodeState::Master;
-        if leads && report.replid == self.log.history().replid {
-            self.replication.freshness.note(asked, report.offset, self.log.offset());
+        if leads && report.replid == log.history().replid {
+            self.freshness.note(asked, report.offset, log.offset());
         }
     }
 
     /// Upper bound on how far this replica lags behind the master, in milliseconds. `None` on a master.
     #[must_use]
-    pub fn data_age_ms(&self) -> Option<u64> {
-        if self.routing.is_managed() {
-            (self.routing.role() == Some(Role::Replica))
-                .then(|| clock_ms().saturating_sub(self.replication.freshness.as_of(self.log.offset())))
+    pub(crate) fn data_age_ms(&self, log: &Log, routing: &Routing, clock: Clock) -> Option<u64> {
+        if routing.is_managed() {
+            (routing.role() == Some(Role::Replica))
+                .then(|| clock_ms().saturating_sub(self.freshness.as_of(log.offset())))
         } else {
-            let link = self.replication.link.as_ref()?;
-            Some(link.streamed.map_or(u64::MAX, |streamed| self.millis_since(streamed)))
+            let link = self.link.as_ref()?;
+            Some(link.streamed.map_or(u64::MAX, |streamed| clock.millis_since(streamed)))
         }
     }
 }

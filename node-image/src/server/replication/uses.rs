@@ -68,7 +68,7 @@ impl Server {
 
     fn note_use(&mut self, db: usize, key: &[u8], count: u8) {
         let has_parent = self.replication.link.as_ref().is_some_and(|link| link.parent.is_some());
-        if has_parent && self.memory_limit().is_some() && key.len() <= MOST_BYTES {
+        if has_parent && self.storage.memory_limit(&self.tunables).is_some() && key.len() <= MOST_BYTES {
             self.replication.uses.add(db, key, count);
             if self.replication.uses.bytes >= MOST_BYTES {
                 self.send_uses();

@@ -9,8 +9,10 @@ use kv_core::control::NodeState;
 use kv_core::id::{Epoch, NodeId};
 use kv_core::shard::ClusterMap;
 
+use super::lease::Lease;
 use crate::outside::{Address, connect};
-use crate::server::{Event, Server};
+use crate::sentinel::Sentinel;
+use crate::server::{Event, Routing, Server};
 use crate::warning;
 
 /// How long to wait for an operator, which would normally notify all nodes within this time.
@@ -25,7 +27,7 @@ const THREADS: usize = 16;
 
 /// Tracks which nodes have been notified of the current configuration.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Herald {
+pub(crate) struct Herald {
     epoch: Epoch,
     /// Start of the current wait, either for an operator or after the last round.
     since: Option<Instant>,
@@ -34,12 +36,46 @@ pub(in crate::server) struct Herald {
     runs: bool,
 }
 
+impl Herald {
+    /// Handles the end of a round. `ids` lists the nodes that received the configuration.
+    pub(in crate::server) fn on_notified(&mut self, epoch: Epoch, ids: Vec<NodeId>, now: Instant) {
+        self.runs = false;
+        if epoch == self.epoch {
+            self.since = Some(now);
+            self.notified.extend(ids);
+        }
+    }
+}
+
+/// The partial map to announce to other shards. Returns `None` if the map already contains the current
+/// configuration, since it then came from an operator, which has notified all nodes.
+fn unannounced(routing: &Routing, sentinel: &Sentinel, lease: &Lease) -> Option<ClusterMap> {
+    let (config, map) = routing.config().zip(routing.map())?;
+    map.shards.iter().find(|known| known.shard == config.shard && known.epoch < config.epoch)?;
+    let members = || config.members.iter().map(|member| member.id);
+    let failed = |id: &NodeId| sentinel.hearing(routing, lease, *id).is_some_and(|hearing| hearing.failed);
+    let mut shown = config.clone();
+    // Hide these slots, as the operator's map still does: the next master might not know that they belong
+    // to its shard.
+    for taken in std::mem::take(&mut shown.taken) {
+        shown.slots = shown.slots.without(&taken.slots);
+    }
+    Some(ClusterMap {
+        uid: map.uid.clone(),
+        shards: vec![shown],
+        addresses: members().filter_map(|id| Some((id, routing.address(id)?.clone()))).collect(),
+        down: members().filter(failed).collect(),
+    })
+}
+
 impl Server {
     /// Called periodically to start an announcement round when one is due.
     pub(in crate::server) fn tend_herald(&mut self) {
         let serves =
             self.routing.state() == NodeState::Master && !self.shard.isolated && self.may_originate();
-        let Some(part) = serves.then(|| self.unannounced()).flatten() else {
+        let Some(part) =
+            serves.then(|| unannounced(&self.routing, &self.sentinel, &self.shard.lease)).flatten()
+        else {
             self.shard.herald.since = None;
             return;
         };
@@ -69,36 +105,6 @@ impl Server {
         match started {
             Ok(_) => self.shard.herald.runs = true,
             Err(error) => warning!("Cannot start a thread to notify other shards of this one: {error}"),
-        }
-    }
-
-    /// The partial map to announce to other shards. Returns `None` if the map already contains the current
-    /// configuration, since it then came from an operator, which has notified all nodes.
-    fn unannounced(&self) -> Option<ClusterMap> {
-        let (config, map) = self.routing.config().zip(self.routing.map())?;
-        map.shards.iter().find(|known| known.shard == config.shard && known.epoch < config.epoch)?;
-        let members = || config.members.iter().map(|member| member.id);
-        let failed = |id: &NodeId| self.hearing(*id).is_some_and(|hearing| hearing.failed);
-        let mut shown = config.clone();
-        // Hide these slots, as the operator's map still does: the next master might not know that they belong
-        // to its shard.
-        for taken in std::mem::take(&mut shown.taken) {
-            shown.slots = shown.slots.without(&taken.slots);
-        }
-        Some(ClusterMap {
-            uid: map.uid.clone(),
-            shards: vec![shown],
-            addresses: members().filter_map(|id| Some((id, self.routing.address(id)?.clone()))).collect(),
-            down: members().filter(failed).collect(),
-        })
-    }
-
-    /// Handles the end of a round. `ids` lists the nodes that received the configuration.
-    pub(in crate::server) fn on_notified(&mut self, epoch: Epoch, ids: Vec<NodeId>) {
-        self.shard.herald.runs = false;
-        if epoch == self.shard.herald.epoch {
-            self.shard.herald.since = Some(self.clock.instant);
-            self.shard.herald.notified.extend(ids);
         }
     }
 }

@@ -12,11 +12,14 @@ use kv_core::opinion::Trouble;
 use kv_core::shard::{Role, ShardConfig};
 
 use crate::command::CommandError;
-use crate::heartbeat::Membership;
+use crate::heartbeat::{Heartbeats, Membership};
 use crate::outside::{Address, Login};
 use crate::peers::{Answer, Peers, Target, clock_ms};
 use crate::propose::{self, Proposal, Proposed};
-use crate::server::{Event, Server};
+use crate::replication::ParentLink;
+use crate::server::replication::Replication;
+use crate::server::write_log::Log;
+use crate::server::{Clients, Event, Routing, Server};
 use crate::{notice, warning};
 
 /// Stagger between the election timeouts of consecutive nodes, in milliseconds.
@@ -77,11 +80,291 @@ impl Lease {
     pub(crate) fn new() -> Self {
         Self { heard_master: clock_ms(), ..Self::default() }
     }
+
+    /// When this node last heard from its master, through a poll, a heartbeat or the replication stream.
+    fn heard_master(&self, upstream: Option<&ParentLink>, routing: &Routing, heartbeats: &Heartbeats) -> u64 {
+        let master = routing.config().map(|config| config.master);
+        let link = upstream.filter(|link| link.parent == master && link.client().is_some());
+        let ago_ms = link.and_then(|link| u64::try_from(link.heard.elapsed().as_millis()).ok());
+        let streamed = ago_ms.map_or(0, |ago_ms| clock_ms().saturating_sub(ago_ms));
+        self.granted_ms(heartbeats).max(streamed)
+    }
+
+    /// When this node last granted its master a lease, or must assume that it did.
+    fn granted_ms(&self, heartbeats: &Heartbeats) -> u64 {
+        self.heard_master.max(heartbeats.granted_ms())
+    }
+
+    /// When the master was last known to be serving, either from contact with this node or from its own
+    /// report.
+    fn master_seen(
+        &self,
+        upstream: Option<&ParentLink>,
+        routing: &Routing,
+        heartbeats: &Heartbeats,
+        master: NodeId,
+    ) -> u64 {
+        let said = self.report_of(master).filter(|(report, _)| report.state == NodeState::Master);
+        self.heard_master(upstream, routing, heartbeats).max(said.map_or(0, |(_, asked)| *asked))
+    }
+
+    /// Called when a tick starts late. A stalled voter may have missed its master's messages, or may have
+    /// been suspended along with the master, so it waits two more polling rounds before voting. This happens
+    /// only once per loss of contact; otherwise a slow node would never vote.
+    pub(in crate::server) fn note_lateness(
+        &mut self,
+        routing: &Routing,
+        heartbeats: &Heartbeats,
+        late_ms: u64,
+    ) {
+        let Some(round_ms) = routing.config().map(|config| config.failover.ask_every_ms()) else {
+            return;
+        };
+        if late_ms > round_ms {
+            let heard = self.granted_ms(heartbeats);
+            if self.overslept.is_none_or(|(before, _)| before != heard) {
+                self.overslept = Some((heard, clock_ms() + 2 * round_ms));
+            }
+        }
+    }
+
+    /// A peer's latest report and the time it was requested.
+    pub(crate) fn report_of(&self, id: NodeId) -> Option<&(NodeReport, u64)> {
+        self.reports.get(&id)
+    }
+
+    /// Why the last poll of a peer failed, or `None` if it succeeded.
+    pub(super) fn trouble(&self, id: NodeId) -> Option<Trouble> {
+        self.troubles.get(&id).copied()
+    }
+
+    /// `CLUSTER FAILOVER`: requests a switchover to this replica. The operator performs it, or the nodes do
+    /// if no operator is running. Fails if this node is not a replica, or if its replication link is down and
+    /// `force` is not set.
+    pub(crate) fn ask_to_lead(
+        &mut self,
+        upstream: Option<&ParentLink>,
+        routing: &Routing,
+        force: bool,
+    ) -> Result<(), CommandError> {
+        if routing.state() != NodeState::Replica {
+            return Err(CommandError::text("ERR You should send CLUSTER FAILOVER to a replica"));
+        }
+        let streams = upstream.is_some_and(|link| link.client().is_some());
+        if !streams && !force {
+            return Err(CommandError::text(
+                "ERR Master is down or failed, please use CLUSTER FAILOVER FORCE",
+            ));
+        }
+        notice!("Asked to take over as master.");
+        self.asked = Some((Role::Replica, clock_ms()));
+        Ok(())
+    }
+
+    /// `SENTINEL FAILOVER`: requests a new master. A replica nominates itself. Fails if no suitable replica
+    /// is known, or if the master changed too recently.
+    pub(crate) fn ask_for_another_master(
+        &mut self,
+        clients: &Clients,
+        upstream: Option<&ParentLink>,
+        routing: &Routing,
+    ) -> Result<(), CommandError> {
+        // Clients have to follow every switchover, so allow only one at a time, and no more often than a
+        // failed master would be replaced.
+        let patience = routing.config().map_or(0, |config| config.failover.down_after_ms);
+        let just_changed = self.changed.is_some_and(|at| clock_ms().saturating_sub(at) < patience);
+        if just_changed || self.asked_to_lead(routing) || self.asked_to_yield(routing) {
+            return Err(CommandError::text("INPROG Failover already in progress"));
+        }
+        if routing.state() != NodeState::Master {
+            return self.ask_to_lead(upstream, routing, true);
+        }
+        if clients.feeds().all(|(_, feed)| !feed.online()) {
+            return Err(CommandError::text("NOGOODSLAVE No suitable replica to promote"));
+        }
+        notice!("Asked to switch over to a replica.");
+        self.asked = Some((Role::Master, clock_ms()));
+        Ok(())
+    }
+
+    /// Whether this replica has a recent, pending request to become master.
+    pub(super) fn asked_to_lead(&self, routing: &Routing) -> bool {
+        self.asked_as(routing, Role::Replica).is_some()
+    }
+
+    /// Whether this master was recently asked to switch over, and has not done so yet.
+    pub(super) fn asked_to_yield(&self, routing: &Routing) -> bool {
+        self.asked_as(routing, Role::Master).is_some()
+    }
+
+    /// When this node was asked to give up `role`. `None` if that was too long ago, or if its role has changed since.
+    fn asked_as(&self, routing: &Routing, role: Role) -> Option<u64> {
+        let (asked, since) = self.asked?;
+        let stands = asked == role && routing.role() == Some(role);
+        (stands && clock_ms().saturating_sub(since) < WISH_STANDS_MS).then_some(since)
+    }
+
+    /// Whether a switchover is needed and the operator has not performed it in time.
+    fn is_left_alone(&self, routing: &Routing, now: u64, rank: usize) -> bool {
+        let after = |since: u64, wait: u64| now.saturating_sub(since) >= ALONE_MS + wait;
+        let asked = self.asked_as(routing, Role::Replica);
+        let turn = TURN_MS * rank as u64;
+        asked.is_some_and(|since| after(since, 0))
+            || self.leaving_since.is_some_and(|since| after(since, turn))
+    }
+
+    /// Records that there is a new master.
+    pub(crate) fn note_new_master(&mut self) {
+        self.changed = Some(clock_ms());
+    }
+
+    /// Called when this node starts receiving the stream. It may have lost acknowledged data in a restart, so
+    /// its data remains `Restored` until it has everything that the master had at some point after that.
+    pub(in crate::server) fn begin_catching_up(&mut self, routing: &mut Routing, replication: &Replication) {
+        // This does not apply to an external source, because the restored data is simply an earlier state of
+        // the source's data.
+        let of_node = routing.is_managed() && replication.adoption().is_none();
+        if of_node && routing.data() == DataState::Restored {
+            self.catching_up = Some(clock_ms());
+        } else {
+            routing.set_data(DataState::Live);
+        }
+    }
+
+    /// Milliseconds since a client last made a cross-slot request, according to the previous master.
+    pub(in crate::server) fn reported_across_slots_ms(&self) -> Option<u64> {
+        let told = self.reports.values().filter_map(|(report, asked_ms)| {
+            let ago_ms = report.single_server?.across_slots_ms?;
+            Some(ago_ms.saturating_add(clock_ms().saturating_sub(*asked_ms)))
+        });
+        told.min()
+    }
+
+    fn note_caught_up(
+        &mut self,
+        routing: &mut Routing,
+        log: &Log,
+        replication: &Replication,
+        report: &NodeReport,
+    ) {
+        let Some(since) = self.catching_up else { return };
+        if routing.data() != DataState::Restored {
+            self.catching_up = None;
+            return;
+        }
+        let of_master = routing.config().is_some_and(|config| {
+            config.master == report.id
+                && report.state == NodeState::Master
+                && config.epoch == report_epoch(report)
+        });
+        let streams = replication.link().is_some_and(|link| link.client().is_some());
+        // Under continuous writes this node never has the very latest offset, so it only needs to reach one
+        // that the master reported after `since`.
+        let has_all = replication.freshness().as_of(log.offset()) >= since;
+        if of_master && streams && has_all {
+            self.catching_up = None;
+            routing.set_data(DataState::Live);
+        }
+    }
+
+    /// Records a failed poll. A peer that has contacted this node is running even if its host refuses
+    /// connections, and that status is kept until the peer replies.
+    fn note_trouble(&mut self, id: NodeId, trouble: Trouble) {
+        let known = self.troubles.entry(id).or_insert(trouble);
+        if (*known, trouble) != (Trouble::Rejected, Trouble::Ended) {
+            *known = trouble;
+        }
+    }
+
+    /// `KV PING`: records that a peer is running. A ping from the current master also counts as contact with
+    /// the master.
+    pub(crate) fn hear_peer(&mut self, routing: &Routing, from: NodeId, epoch: Epoch) {
+        if let Some(trouble) = self.troubles.get_mut(&from).filter(|known| **known == Trouble::Ended) {
+            *trouble = Trouble::Rejected;
+        }
+        let bound = routing.may_grant(epoch);
+        let config = routing.config();
+        if bound && config.is_some_and(|config| config.master == from && config.epoch == epoch) {
+            self.heard_master = clock_ms();
+        }
+    }
+
+    /// Time since this node last heard from its master, if it is still bound by that master's lease. A
+    /// promise to another candidate does not end the lease, because the master relies on it.
+    pub(crate) fn bound_to_master(
+        &self,
+        upstream: Option<&ParentLink>,
+        routing: &Routing,
+        heartbeats: &Heartbeats,
+    ) -> Option<u64> {
+        let config = routing.config()?;
+        let silent = match routing.state() {
+            NodeState::Master => self.is_held(routing, heartbeats).then_some(0)?,
+            NodeState::Fenced if routing.role() != Some(Role::Replica) => return None,
+            NodeState::Replica | NodeState::Fenced => {
+                clock_ms().saturating_sub(self.heard_master(upstream, routing, heartbeats))
+            }
+            NodeState::Joining | NodeState::Blank => return None,
+        };
+        let listens = self.overslept.is_some_and(|(_, until)| clock_ms() < until);
+        (silent < config.failover.lease_ms || listens).then_some(silent)
+    }
+
+    /// Computes the lease expiry from all poll and heartbeat replies so far. `None` unless this node is the
+    /// master.
+    #[cold]
+    fn valid_until(&self, routing: &Routing, heartbeats: &Heartbeats) -> Option<u64> {
+        let config = routing.config().filter(|_| routing.state() == NodeState::Master)?;
+        let granted = |id: NodeId| {
+            let by_heartbeat = heartbeats.heard(id).granted.filter(|(epoch, _)| *epoch == config.epoch);
+            self.granted.get(&id).copied().max(by_heartbeat.map(|(_, asked)| asked))
+        };
+        Some(lease::until(config, routing.id(), granted, self.witness))
+    }
+
+    /// Whether this master may acknowledge writes now.
+    pub(super) fn is_held(&self, routing: &Routing, heartbeats: &Heartbeats) -> bool {
+        let lasts = |until: u64| until == u64::MAX || clock_ms() < until;
+        // Heartbeats may have renewed the lease since its expiry was last computed.
+        lasts(self.until) || self.valid_until(routing, heartbeats).is_some_and(lasts)
+    }
+
+    /// Whether this master held a lease in the current epoch that has since expired.
+    pub(crate) fn has_expired(&self, routing: &Routing, heartbeats: &Heartbeats) -> bool {
+        self.until > 0 && !self.is_held(routing, heartbeats)
+    }
+
+    /// Milliseconds since this master's lease lapsed, or `None` if it holds the lease.
+    pub(in crate::server) fn lapsed_ms(&self) -> Option<u64> {
+        self.lapsed_since.map(|since| clock_ms().saturating_sub(since))
+    }
+
+    /// When this node first accepted writes as the current master, and the last failover or switchover that
+    /// it proposed.
+    pub(super) fn election_report(&self) -> (Option<u64>, Option<Box<Election>>) {
+        (self.serving_since, self.election.clone())
+    }
 }
 
 /// The epoch of the config in a report.
 fn report_epoch(report: &NodeReport) -> Epoch {
     report.config.as_ref().map_or(Epoch(0), |config| config.epoch)
+}
+
+impl Routing {
+    /// Whether this node's promises allow it to grant a lease in `epoch`.
+    fn may_grant(&self, epoch: Epoch) -> bool {
+        self.promised() == epoch || self.is_renewing()
+    }
+}
+
+/// Extra time allowed for peers to acknowledge a write: `kv-busy-after` if any of them is or was recently
+/// busy.
+pub(in crate::server) fn patience_with_busy_nodes(routing: &Routing, heartbeats: &Heartbeats) -> Duration {
+    let Some(config) = routing.config() else { return Duration::ZERO };
+    let mut busy = config.voters().filter_map(|voter| heartbeats.heard(voter.id).busy);
+    let is_recent = |asked: u64| clock_ms().saturating_sub(asked) < config.failover.lease_ms;
+    if busy.any(is_recent) { heartbeats.activity.busy_after() } else { Duration::ZERO }
 }
 
 impl Server {
@@ -120,7 +403,7 @@ impl Server {
         self.shared.heartbeats.set_membership(Membership {
             id: self.routing.id(),
             config,
-            grants: config.is_some_and(|(epoch, _)| self.may_grant(epoch)),
+            grants: config.is_some_and(|(epoch, _)| self.routing.may_grant(epoch)),
             is_cut_off: self.gate.is_cut_off(),
         });
     }
@@ -134,138 +417,15 @@ impl Server {
         outcome
     }
 
-    /// Whether this node's promises allow it to grant a lease in `epoch`.
-    fn may_grant(&self, epoch: Epoch) -> bool {
-        self.routing.promised() == epoch || self.routing.is_renewing()
-    }
-
-    /// When this node last heard from its master, through a poll, a heartbeat or the replication stream.
-    fn heard_master(&self) -> u64 {
-        let master = self.routing.config().map(|config| config.master);
-        let link = self.replication.link().filter(|link| link.parent == master && link.client().is_some());
-        let ago_ms = link.and_then(|link| u64::try_from(link.heard.elapsed().as_millis()).ok());
-        let streamed = ago_ms.map_or(0, |ago_ms| clock_ms().saturating_sub(ago_ms));
-        self.granted_ms().max(streamed)
-    }
-
-    /// When this node last granted its master a lease, or must assume that it did.
-    fn granted_ms(&self) -> u64 {
-        self.shard.lease.heard_master.max(self.shared.heartbeats.granted_ms())
-    }
-
-    /// When the master was last known to be serving, either from contact with this node or from its own
-    /// report.
-    fn master_seen(&self, master: NodeId) -> u64 {
-        let said = self.heard_of(master).filter(|(report, _)| report.state == NodeState::Master);
-        self.heard_master().max(said.map_or(0, |(_, asked)| *asked))
-    }
-
-    /// Called when a tick starts late. A stalled voter may have missed its master's messages, or may have
-    /// been suspended along with the master, so it waits two more polling rounds before voting. This happens
-    /// only once per loss of contact; otherwise a slow node would never vote.
-    pub(in crate::server) fn note_lateness(&mut self, late_ms: u64) {
-        let Some(round_ms) = self.routing.config().map(|config| config.failover.ask_every_ms()) else {
-            return;
-        };
-        if late_ms > round_ms {
-            let heard = self.granted_ms();
-            if self.shard.lease.overslept.is_none_or(|(before, _)| before != heard) {
-                self.shard.lease.overslept = Some((heard, clock_ms() + 2 * round_ms));
-            }
-        }
-    }
-
-    /// Extra time allowed for peers to acknowledge a write: `kv-busy-after` if any of them is or was recently
-    /// busy.
-    pub(in crate::server) fn patience_with_busy_nodes(&self) -> Duration {
-        let Some(config) = self.routing.config() else { return Duration::ZERO };
-        let heartbeats = &self.shared.heartbeats;
-        let mut busy = config.voters().filter_map(|voter| heartbeats.heard(voter.id).busy);
-        let is_recent = |asked: u64| clock_ms().saturating_sub(asked) < config.failover.lease_ms;
-        if busy.any(is_recent) { heartbeats.activity.busy_after() } else { Duration::ZERO }
-    }
-
-    /// A peer's latest report and the time it was requested.
-    pub(crate) fn heard_of(&self, id: NodeId) -> Option<&(NodeReport, u64)> {
-        self.shard.lease.reports.get(&id)
-    }
-
-    /// Why the last poll of a peer failed, or `None` if it succeeded.
-    pub(super) fn trouble(&self, id: NodeId) -> Option<Trouble> {
-        self.shard.lease.troubles.get(&id).copied()
-    }
-
     /// Address of another node in a managed cluster, with the credentials that nodes share with the operator.
     pub(in crate::server) fn address(&self, id: NodeId) -> Address {
         let password = self.config.control_password.clone().unwrap_or_default().into();
         let login = Some(Login { user: Some(control::USER.into()), password });
-        Address { hosts: self.routing.addresses(id), login, tls: self.peer_identity() }
-    }
-
-    /// `CLUSTER FAILOVER`: requests a switchover to this replica. The operator performs it, or the nodes do
-    /// if no operator is running. Fails if this node is not a replica, or if its replication link is down and
-    /// `force` is not set.
-    pub(crate) fn ask_to_lead(&mut self, force: bool) -> Result<(), CommandError> {
-        if self.routing.state() != NodeState::Replica {
-            return Err(CommandError::text("ERR You should send CLUSTER FAILOVER to a replica"));
+        Address {
+            hosts: self.routing.addresses(id),
+            login,
+            tls: self.tls.peer_identity(&self.config, &self.routing),
         }
-        let streams = self.replication.link().is_some_and(|link| link.client().is_some());
-        if !streams && !force {
-            return Err(CommandError::text(
-                "ERR Master is down or failed, please use CLUSTER FAILOVER FORCE",
-            ));
-        }
-        notice!("Asked to take over as master.");
-        self.shard.lease.asked = Some((Role::Replica, clock_ms()));
-        Ok(())
-    }
-
-    /// `SENTINEL FAILOVER`: requests a new master. A replica nominates itself. Fails if no suitable replica
-    /// is known, or if the master changed too recently.
-    pub(crate) fn ask_for_another_master(&mut self) -> Result<(), CommandError> {
-        // Clients have to follow every switchover, so allow only one at a time, and no more often than a
-        // failed master would be replaced.
-        let patience = self.routing.config().map_or(0, |config| config.failover.down_after_ms);
-        let just_changed =
-            self.shard.lease.changed.is_some_and(|at| clock_ms().saturating_sub(at) < patience);
-        if just_changed || self.asked_to_lead() || self.asked_to_yield() {
-            return Err(CommandError::text("INPROG Failover already in progress"));
-        }
-        if self.routing.state() != NodeState::Master {
-            return self.ask_to_lead(true);
-        }
-        if self.clients.feeds().all(|(_, feed)| !feed.online()) {
-            return Err(CommandError::text("NOGOODSLAVE No suitable replica to promote"));
-        }
-        notice!("Asked to switch over to a replica.");
-        self.shard.lease.asked = Some((Role::Master, clock_ms()));
-        Ok(())
-    }
-
-    /// Whether this replica has a recent, pending request to become master.
-    pub(super) fn asked_to_lead(&self) -> bool {
-        self.asked_as(Role::Replica).is_some()
-    }
-
-    /// Whether this master was recently asked to switch over, and has not done so yet.
-    pub(super) fn asked_to_yield(&self) -> bool {
-        self.asked_as(Role::Master).is_some()
-    }
-
-    /// When this node was asked to give up `role`. `None` if that was too long ago, or if its role has changed since.
-    fn asked_as(&self, role: Role) -> Option<u64> {
-        let (asked, since) = self.shard.lease.asked?;
-        let stands = asked == role && self.routing.role() == Some(role);
-        (stands && clock_ms().saturating_sub(since) < WISH_STANDS_MS).then_some(since)
-    }
-
-    /// Whether a switchover is needed and the operator has not performed it in time.
-    fn is_left_alone(&self, now: u64, rank: usize) -> bool {
-        let after = |since: u64, wait: u64| now.saturating_sub(since) >= ALONE_MS + wait;
-        let asked = self.asked_as(Role::Replica);
-        let turn = TURN_MS * rank as u64;
-        asked.is_some_and(|since| after(since, 0))
-            || self.shard.lease.leaving_since.is_some_and(|since| after(since, turn))
     }
 
     /// Starts an election if a peer has a newer configuration (which the election will discover), if the
@@ -288,9 +448,16 @@ impl Server {
             report.config.as_ref().is_some_and(|other| other.epoch > config.epoch)
         };
         let outdated = self.shard.lease.reports.values().any(newer);
-        let unserved_ms = now.saturating_sub(self.master_seen(config.master));
+        let unserved_ms = now.saturating_sub(self.shard.lease.master_seen(
+            self.replication.link(),
+            &self.routing,
+            &self.shared.heartbeats,
+            config.master,
+        ));
         // A master also starts an election if another master was elected while it was frozen or partitioned.
-        let due = outdated || !serves && (unserved_ms >= patience || self.is_left_alone(now, rank));
+        let due = outdated
+            || !serves
+                && (unserved_ms >= patience || self.shard.lease.is_left_alone(&self.routing, now, rank));
         if now < self.shard.lease.propose_at || !due {
             return;
         }
@@ -361,11 +528,6 @@ impl Server {
         self.count_lease();
     }
 
-    /// Records that there is a new master.
-    pub(crate) fn note_new_master(&mut self) {
-        self.shard.lease.changed = Some(clock_ms());
-    }
-
     /// Handles a peer's reply, or its failure to reply.
     pub(in crate::server) fn on_peer(&mut self, answer: Answer) {
         if self.gate.is_cut_off() {
@@ -373,7 +535,7 @@ impl Server {
         }
         let report = match answer.report {
             Ok(report) => report,
-            Err(trouble) => return self.note_trouble(answer.id, trouble),
+            Err(trouble) => return self.shard.lease.note_trouble(answer.id, trouble),
         };
         self.shard.lease.troubles.remove(&answer.id);
         let (Some(config), Some(identity)) = (self.routing.config(), self.routing.identity()) else { return };
@@ -391,77 +553,10 @@ impl Server {
             let since = self.shard.lease.leaving_since.unwrap_or(answer.asked_ms);
             self.shard.lease.leaving_since = leaving.then_some(since);
         }
-        self.note_freshness(&report, answer.asked_ms);
-        self.note_caught_up(&report);
+        self.replication.note_freshness(&self.log, &self.routing, &report, answer.asked_ms);
+        self.shard.lease.note_caught_up(&mut self.routing, &self.log, &self.replication, &report);
         self.shard.lease.reports.insert(answer.id, (*report, answer.asked_ms));
         self.count_lease();
-    }
-
-    /// Called when this node starts receiving the stream. It may have lost acknowledged data in a restart, so
-    /// its data remains `Restored` until it has everything that the master had at some point after that.
-    pub(in crate::server) fn begin_catching_up(&mut self) {
-        // This does not apply to an external source, because the restored data is simply an earlier state of
-        // the source's data.
-        let of_node = self.routing.is_managed() && self.replication.adoption().is_none();
-        if of_node && self.routing.data() == DataState::Restored {
-            self.shard.lease.catching_up = Some(clock_ms());
-        } else {
-            self.routing.set_data(DataState::Live);
-        }
-    }
-
-    /// Milliseconds since a client last made a cross-slot request, according to the previous master.
-    pub(in crate::server) fn reported_across_slots_ms(&self) -> Option<u64> {
-        let told = self.shard.lease.reports.values().filter_map(|(report, asked_ms)| {
-            let ago_ms = report.single_server?.across_slots_ms?;
-            Some(ago_ms.saturating_add(clock_ms().saturating_sub(*asked_ms)))
-        });
-        told.min()
-    }
-
-    fn note_caught_up(&mut self, report: &NodeReport) {
-        let Some(since) = self.shard.lease.catching_up else { return };
-        if self.routing.data() != DataState::Restored {
-            self.shard.lease.catching_up = None;
-            return;
-        }
-        let of_master = self.routing.config().is_some_and(|config| {
-            config.master == report.id
-                && report.state == NodeState::Master
-                && config.epoch == report_epoch(report)
-        });
-        let streams = self.replication.link().is_some_and(|link| link.client().is_some());
-        // Under continuous writes this node never has the very latest offset, so it only needs to reach one
-        // that the master reported after `since`.
-        let has_all = self.replication.freshness().as_of(self.log.offset()) >= since;
-        if of_master && streams && has_all {
-            self.shard.lease.catching_up = None;
-            self.routing.set_data(DataState::Live);
-        }
-    }
-
-    /// Records a failed poll. A peer that has contacted this node is running even if its host refuses
-    /// connections, and that status is kept until the peer replies.
-    fn note_trouble(&mut self, id: NodeId, trouble: Trouble) {
-        let known = self.shard.lease.troubles.entry(id).or_insert(trouble);
-        if (*known, trouble) != (Trouble::Rejected, Trouble::Ended) {
-            *known = trouble;
-        }
-    }
-
-    /// `KV PING`: records that a peer is running. A ping from the current master also counts as contact with
-    /// the master.
-    pub(crate) fn hear_peer(&mut self, from: NodeId, epoch: Epoch) {
-        if let Some(trouble) =
-            self.shard.lease.troubles.get_mut(&from).filter(|known| **known == Trouble::Ended)
-        {
-            *trouble = Trouble::Rejected;
-        }
-        let bound = self.may_grant(epoch);
-        let config = self.routing.config();
-        if bound && config.is_some_and(|config| config.master == from && config.epoch == epoch) {
-            self.shard.lease.heard_master = clock_ms();
-        }
     }
 
     /// `KV REPORT run-id epoch clock`: the operator grants a lease, starting at `clock`, to the master with
@@ -474,55 +569,11 @@ impl Server {
         }
     }
 
-    /// Time since this node last heard from its master, if it is still bound by that master's lease. A
-    /// promise to another candidate does not end the lease, because the master relies on it.
-    pub(crate) fn bound_to_master(&self) -> Option<u64> {
-        let config = self.routing.config()?;
-        let silent = match self.routing.state() {
-            NodeState::Master => self.holds_lease().then_some(0)?,
-            NodeState::Fenced if self.routing.role() != Some(Role::Replica) => return None,
-            NodeState::Replica | NodeState::Fenced => clock_ms().saturating_sub(self.heard_master()),
-            NodeState::Joining | NodeState::Blank => return None,
-        };
-        let listens = self.shard.lease.overslept.is_some_and(|(_, until)| clock_ms() < until);
-        (silent < config.failover.lease_ms || listens).then_some(silent)
-    }
-
     fn count_lease(&mut self) {
-        if let Some(until) = self.lease_until() {
+        if let Some(until) = self.shard.lease.valid_until(&self.routing, &self.shared.heartbeats) {
             self.shard.lease.until = until;
             self.watch_lease();
         }
-    }
-
-    /// Computes the lease expiry from all poll and heartbeat replies so far. `None` unless this node is the
-    /// master.
-    #[cold]
-    fn lease_until(&self) -> Option<u64> {
-        let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master)?;
-        let granted = |id: NodeId| {
-            let by_heartbeat =
-                self.shared.heartbeats.heard(id).granted.filter(|(epoch, _)| *epoch == config.epoch);
-            self.shard.lease.granted.get(&id).copied().max(by_heartbeat.map(|(_, asked)| asked))
-        };
-        Some(lease::until(config, self.routing.id(), granted, self.shard.lease.witness))
-    }
-
-    /// Whether this master may acknowledge writes now.
-    pub(super) fn holds_lease(&self) -> bool {
-        let lasts = |until: u64| until == u64::MAX || clock_ms() < until;
-        // Heartbeats may have renewed the lease since its expiry was last computed.
-        lasts(self.shard.lease.until) || self.lease_until().is_some_and(lasts)
-    }
-
-    /// Whether this master held a lease in the current epoch that has since expired.
-    pub(crate) fn lease_is_over(&self) -> bool {
-        self.shard.lease.until > 0 && !self.holds_lease()
-    }
-
-    /// Milliseconds since this master's lease lapsed, or `None` if it holds the lease.
-    pub(in crate::server) fn lapsed_ms(&self) -> Option<u64> {
-        self.shard.lease.lapsed_since.map(|since| clock_ms().saturating_sub(since))
     }
 
     /// Detects whether the lease has expired or been regained.
@@ -531,7 +582,10 @@ impl Server {
             self.shard.lease.lapsed_since = None;
             return;
         }
-        match (self.holds_lease(), self.shard.lease.lapsed_since) {
+        match (
+            self.shard.lease.is_held(&self.routing, &self.shared.heartbeats),
+            self.shard.lease.lapsed_since,
+        ) {
             (true, Some(_)) => {
                 self.shard.lease.lapsed_since = None;
                 self.retry_held();
@@ -549,12 +603,6 @@ impl Server {
         }
     }
 
-    /// When this node first accepted writes as the current master, and the last failover or switchover that
-    /// it proposed.
-    pub(super) fn election_report(&self) -> (Option<u64>, Option<Box<Election>>) {
-        (self.shard.lease.serving_since, self.shard.lease.election.clone())
-    }
-
     /// Called periodically. Starts elections, and marks this master as isolated if it has been without a
     /// lease for too long.
     pub(in crate::server) fn tend_lease(&mut self) {
@@ -563,7 +611,7 @@ impl Server {
         let before = self.shard.isolated;
         let most = self.routing.config().map_or(0, |config| config.failover.lease_ms);
         self.watch_lease();
-        self.shard.isolated = self.lapsed_ms().is_some_and(|lapsed| lapsed >= most);
+        self.shard.isolated = self.shard.lease.lapsed_ms().is_some_and(|lapsed| lapsed >= most);
         match (before, self.shard.isolated) {
             (false, true) => {
                 warning!(

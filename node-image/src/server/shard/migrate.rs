@@ -11,7 +11,7 @@ use crate::keyspace::{At, ExpiryMode};
 use crate::outside::Login;
 use crate::persist::rdb::dump;
 use crate::resp::encode;
-use crate::server::{Blocked, Cause, ClientKey, Event, Server};
+use crate::server::{Blocked, Cause, ClientKey, Event, Mailbox, Server};
 
 /// Maximum number of concurrent target servers.
 const MOST_TARGETS: usize = 64;
@@ -89,14 +89,42 @@ impl Migrations {
             }
         }
     }
+
+    /// Number of target servers for which MIGRATE has a cached connection.
+    pub(crate) fn target_count(&self) -> usize {
+        self.couriers.len()
+    }
+
+    fn send_parcel(
+        &mut self,
+        mailbox: &Mailbox,
+        target: (String, u16),
+        parcel: Parcel,
+        now: Instant,
+    ) -> CommandResult {
+        if let Some((courier, used)) = self.couriers.get_mut(&target) {
+            *used = now;
+            courier.send(parcel);
+            return Ok(());
+        }
+        if self.couriers.len() >= MOST_TARGETS {
+            return Err(CommandError::text(format!(
+                "ERR keys are already being migrated to {MOST_TARGETS} other servers; try again in {} s",
+                KEPT.as_secs()
+            )));
+        }
+        let mailbox = mailbox.clone();
+        let courier = Courier::start(target.clone(), move |receipt| mailbox.send(Event::Migrated(receipt)))
+            .map_err(|error| {
+            CommandError::text(format!("ERR cannot start a thread for MIGRATE: {error}"))
+        })?;
+        courier.send(parcel);
+        self.couriers.insert(target, (courier, now));
+        Ok(())
+    }
 }
 
 impl Server {
-    /// Number of target servers for which MIGRATE has a cached connection.
-    pub(crate) fn migration_targets(&self) -> usize {
-        self.shard.migrations.couriers.len()
-    }
-
     /// Sends keys to another server and replies to the client once they have arrived. Fails if a thread
     /// cannot be spawned.
     pub(crate) fn migrate(&mut self, key: ClientKey, asked: Migrate<'_>) -> CommandResult {
@@ -126,13 +154,13 @@ impl Server {
         let parcel = Parcel {
             id,
             login: asked.login,
-            tls: self.peer_identity().filter(|_| !self.routing.is_managed()),
+            tls: self.tls.peer_identity(&self.config, &self.routing).filter(|_| !self.routing.is_managed()),
             db: asked.db,
             timeout: asked.timeout,
             requests,
             count: keys.len(),
         };
-        self.send_parcel(asked.target, parcel)?;
+        self.shard.migrations.send_parcel(&self.mailbox, asked.target, parcel, self.clock.instant)?;
         if !asked.copy {
             self.shard.migrations.lock(db, &keys);
         }
@@ -141,29 +169,6 @@ impl Server {
         if let Some(client) = self.clients.get_mut(key) {
             client.blocked = Some(Blocked::Migrate);
         }
-        Ok(())
-    }
-
-    fn send_parcel(&mut self, target: (String, u16), parcel: Parcel) -> CommandResult {
-        let now = self.clock.instant;
-        if let Some((courier, used)) = self.shard.migrations.couriers.get_mut(&target) {
-            *used = now;
-            courier.send(parcel);
-            return Ok(());
-        }
-        if self.shard.migrations.couriers.len() >= MOST_TARGETS {
-            return Err(CommandError::text(format!(
-                "ERR keys are already being migrated to {MOST_TARGETS} other servers; try again in {} s",
-                KEPT.as_secs()
-            )));
-        }
-        let mailbox = self.mailbox();
-        let courier = Courier::start(target.clone(), move |receipt| mailbox.send(Event::Migrated(receipt)))
-            .map_err(|error| {
-            CommandError::text(format!("ERR cannot start a thread for MIGRATE: {error}"))
-        })?;
-        courier.send(parcel);
-        self.shard.migrations.couriers.insert(target, (courier, now));
         Ok(())
     }
 
@@ -215,7 +220,7 @@ impl Server {
         if self.clients.get(client).is_none_or(|found| found.id != client_id) {
             return;
         }
-        self.unblock(client);
+        self.clients.unblock(client);
         let offset = self.log.offset();
         if let Some(client) = self.clients.get_mut(client) {
             client.write_offset = offset;

@@ -1,11 +1,11 @@
 //! This node's membership in its shard and cluster: promises, shard configuration, cluster map, role, lease,
 //! and slot and key migrations. Code that reacts to a new configuration or map belongs here.
 
-pub(super) mod groups;
+pub(crate) mod groups;
 mod herald;
-mod lease;
+pub(crate) mod lease;
 pub(super) mod migrate;
-pub(super) mod moves;
+pub(crate) mod moves;
 mod opinion;
 mod role;
 pub(super) mod routing;
@@ -19,17 +19,17 @@ use crate::persist::terms::TermLog;
 #[derive(Default)]
 pub(crate) struct Shard {
     /// The lease, and the reports of the other nodes in the shard.
-    lease: lease::Lease,
+    pub(crate) lease: lease::Lease,
     /// This master has been without a lease for too long.
     isolated: bool,
-    herald: herald::Herald,
+    pub(super) herald: herald::Herald,
     terms: TermLog,
     /// Counts of the keys that conflict with proposed key groups.
     counts: groups::Counts,
     /// Slot migrations to or from other shards.
-    moves: moves::Moves,
+    pub(crate) moves: moves::Moves,
     /// Keys that are being sent to other servers.
-    migrations: migrate::Migrations,
+    pub(crate) migrations: migrate::Migrations,
 }
 
 impl Shard {
@@ -44,10 +44,5 @@ impl Shard {
     #[inline]
     pub(crate) fn isolated(&self) -> bool {
         self.isolated
-    }
-
-    #[inline]
-    pub(crate) fn migrations(&self) -> &migrate::Migrations {
-        &self.migrations
     }
 }

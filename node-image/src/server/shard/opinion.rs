@@ -4,8 +4,10 @@
 use kv_core::id::NodeId;
 use kv_core::opinion::{Opinion, Trouble};
 
+use super::lease::Lease;
 use crate::peers::clock_ms;
-use crate::server::Server;
+use crate::sentinel::Sentinel;
+use crate::server::Routing;
 
 /// This node's view of a shard peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,23 +22,23 @@ pub struct Hearing {
     pub trouble: Option<Trouble>,
 }
 
-impl Server {
+impl Sentinel {
     /// The state of another node in the shard. `None` for this node, and for nodes of other shards.
-    pub(crate) fn hearing(&self, id: NodeId) -> Option<Hearing> {
-        let known = self.sentinel.known(id).filter(|_| id != self.routing.id())?;
+    pub(crate) fn hearing(&self, routing: &Routing, lease: &Lease, id: NodeId) -> Option<Hearing> {
+        let known = self.known(id).filter(|_| id != routing.id())?;
         Some(Hearing {
             down: known.down_since.is_some(),
             failed: known.failed,
             silent_ms: clock_ms().saturating_sub(known.answered),
-            trouble: self.trouble(id),
+            trouble: lease.trouble(id),
         })
     }
 
     /// What this node reports about each of the others.
-    pub(super) fn opinions(&self) -> Vec<Opinion> {
-        let members = self.routing.config().into_iter().flat_map(|config| &config.members);
+    pub(super) fn opinions(&self, routing: &Routing, lease: &Lease) -> Vec<Opinion> {
+        let members = routing.config().into_iter().flat_map(|config| &config.members);
         let opinion = |id: NodeId| {
-            let Hearing { down, trouble, .. } = self.hearing(id)?;
+            let Hearing { down, trouble, .. } = self.hearing(routing, lease, id)?;
             Some(Opinion { id, down, trouble })
         };
         members.filter_map(|member| opinion(member.id)).collect()

@@ -6,7 +6,8 @@ use kv_core::lease::Failover;
 use kv_core::shard::Role;
 
 use crate::peers::clock_ms;
-use crate::server::{Ending, Kind, PauseReason, Server};
+use crate::server::write_log::Log;
+use crate::server::{Clients, Clock, Ending, Kind, PauseReason, Routing, Server};
 use crate::warning;
 
 /// Prefix of a barrier, which is sent as the argument of GETACK. It is followed by the cluster UID and the
@@ -17,6 +18,56 @@ const BARRIER: &str = "kv-epoch:";
 /// pauses used by failover tools.
 const LONG_PAUSE_MS: u64 = 5000;
 
+impl Routing {
+    /// If `argument` from the replication stream is a barrier, records its epoch.
+    pub(in crate::server) fn note_barrier(&mut self, log: &mut Log, argument: &[u8]) {
+        let text = std::str::from_utf8(argument).unwrap_or_default();
+        let Some((uid, epoch)) = text.strip_prefix(BARRIER).and_then(|barrier| barrier.rsplit_once(':'))
+        else {
+            return;
+        };
+        let ours = self.identity().is_some_and(|identity| identity.uid.0 == uid);
+        if let Some(epoch) = epoch.parse().ok().filter(|_| ours) {
+            self.advance_write_epoch(log, Epoch(epoch));
+        }
+    }
+
+    /// Records the epoch of the latest barrier, both in memory and in the AOF.
+    fn advance_write_epoch(&mut self, log: &mut Log, epoch: Epoch) {
+        if self.note_write_epoch(epoch) {
+            log.note_write_epoch(epoch);
+        }
+    }
+}
+
+impl Clients {
+    /// Disconnects replicas that the current configuration assigns to a different upstream.
+    fn drop_foreign_replicas(&mut self, routing: &Routing) {
+        let (id, config) = (routing.id(), routing.config().cloned());
+        let Some(config) = config else { return };
+        let gone = self.keys_where(|client| {
+            let node = client.feed().and_then(|feed| feed.node);
+            node.is_some_and(|node| config.member(node).is_none_or(|member| member.parent != Some(id)))
+        });
+        gone.into_iter().for_each(|key| self.doom(key));
+    }
+
+    fn fed_replicas(&self, clock: Clock) -> Vec<FedReplica> {
+        let feeds = self.iter().filter_map(|(_, client)| match &client.kind {
+            Kind::Replica(feed) => Some(feed),
+            _ => None,
+        });
+        feeds
+            .map(|feed| FedReplica {
+                id: feed.node,
+                offset: feed.acked,
+                ack_age_ms: clock.millis_since(feed.acked_at),
+                online: feed.online(),
+            })
+            .collect()
+    }
+}
+
 impl Server {
     /// Called after a promise. If the promised epoch may have a different master, the node stops serving and
     /// replicating.
@@ -24,7 +75,7 @@ impl Server {
         if self.routing.is_fenced() {
             // Data already received from the upstream is still applied.
             self.release_waits();
-            self.fail_held("this node stepped down");
+            self.gate.durability.fail_held(&mut self.clients, "this node stepped down");
             self.drain_link();
             self.drop_link();
             self.settle_moves();
@@ -46,16 +97,28 @@ impl Server {
                 self.attach_now();
             }
             Some(Role::Master) => {
-                self.leave_source(true);
+                self.replication.leave_source(true);
                 self.follow_nobody();
                 self.replication.forget_discarded();
                 self.routing.set_data(DataState::Live);
-                self.inherit_across_slots();
+                self.connections.combined.inherit_across_slots(&self.shard.lease, self.clock.instant);
                 self.begin_epoch();
-                self.lead_site();
+                self.replication.lead_active_site(
+                    &mut self.keyspace,
+                    &self.log,
+                    &self.routing,
+                    &self.storage,
+                    self.clock.instant,
+                );
+                self.replication.site.on_promotion(
+                    &mut self.log,
+                    &mut self.replication.reader,
+                    &self.routing,
+                    self.clock.instant,
+                );
             }
             Some(Role::Replica) => {
-                self.leave_source(false);
+                self.replication.leave_source(false);
                 if self.replication.link().is_none() && self.routing.data() == DataState::Restored {
                     self.log.resume(self.storage.restored_db()); // it may have been the master before the restart
                 }
@@ -64,21 +127,27 @@ impl Server {
                 self.send_ack();
             }
             None => {
-                self.leave_source(false);
+                self.replication.leave_source(false);
                 self.forget_parent();
-                self.drop_replicas();
+                self.feeder().drop_replicas();
                 warning!("This node ({id}) is no longer a member of its shard");
             }
         }
-        self.drop_foreign_replicas();
-        self.drop_foreign_channels();
+        self.clients.drop_foreign_replicas(&self.routing);
+        self.registrar().drop_foreign_channels();
         self.invalidate_foreign_keys();
         self.execution.outdate_bus();
         self.renew_lease(was_master, before);
-        self.begin_settling(was_master);
+        self.gate.durability.begin_settling(
+            &mut self.clients,
+            &self.log,
+            &self.routing,
+            &self.shard.lease,
+            was_master,
+        );
         self.settle_moves();
         if role != Some(Role::Master) {
-            self.part_with_plain_clients();
+            self.connections.combined.close_non_cluster_clients(&mut self.clients, &self.routing);
         }
         self.resume(PauseReason::Switchover);
     }
@@ -95,23 +164,10 @@ impl Server {
             return;
         };
         let barrier = format!("{BARRIER}{uid}:{epoch}");
-        self.append_beat(&[b"REPLCONF", b"GETACK", barrier.as_bytes()]);
+        self.log.append_signal(&self.routing, &[b"REPLCONF", b"GETACK", barrier.as_bytes()]);
         self.log.note_data();
-        self.note_own_barrier();
-        self.note_write_epoch(epoch);
-    }
-
-    /// If `argument` from the replication stream is a barrier, records its epoch.
-    pub(in crate::server) fn note_barrier(&mut self, argument: &[u8]) {
-        let text = std::str::from_utf8(argument).unwrap_or_default();
-        let Some((uid, epoch)) = text.strip_prefix(BARRIER).and_then(|barrier| barrier.rsplit_once(':'))
-        else {
-            return;
-        };
-        let ours = self.routing.identity().is_some_and(|identity| identity.uid.0 == uid);
-        if let Some(epoch) = epoch.parse().ok().filter(|_| ours) {
-            self.note_write_epoch(Epoch(epoch));
-        }
+        self.gate.durability.note_own_barrier(&self.log, &self.routing);
+        self.routing.advance_write_epoch(&mut self.log, epoch);
     }
 
     /// Called after receiving a new cluster map, in which the upstream's address may have changed.
@@ -120,32 +176,14 @@ impl Server {
             self.follow_configured_parent();
             self.attach_now();
         }
-        self.drop_foreign_channels();
+        self.registrar().drop_foreign_channels();
         self.invalidate_foreign_keys();
-        self.forget_foreign_costs();
+        self.counters.forget_foreign_costs(&self.routing);
         self.execution.outdate_bus();
         self.settle_moves();
         self.retry_held();
         self.ask_peers();
         self.tend_sentinel();
-    }
-
-    /// Disconnects replicas that the current configuration assigns to a different upstream.
-    fn drop_foreign_replicas(&mut self) {
-        let (id, config) = (self.routing.id(), self.routing.config().cloned());
-        let Some(config) = config else { return };
-        let gone = self.clients.keys_where(|client| {
-            let node = client.feed().and_then(|feed| feed.node);
-            node.is_some_and(|node| config.member(node).is_none_or(|member| member.parent != Some(id)))
-        });
-        gone.into_iter().for_each(|key| self.clients.doom(key));
-    }
-
-    /// Records the epoch of the latest barrier, both in memory and in the AOF.
-    fn note_write_epoch(&mut self, epoch: Epoch) {
-        if self.routing.note_write_epoch(epoch) {
-            self.log.note_write_epoch(epoch);
-        }
     }
 
     /// Whether this node can serve requests for its shard's keys or redirect them to the right node.
@@ -159,8 +197,8 @@ impl Server {
     #[must_use]
     pub fn report(&self) -> Option<NodeReport> {
         let identity = self.routing.identity()?;
-        let (loads, commands) = self.loads_report();
-        let (serving_since_ms, election) = self.election_report();
+        let (loads, commands) = self.counters.loads_report(&self.routing);
+        let (serving_since_ms, election) = self.shard.lease.election_report();
         Some(NodeReport {
             id: self.routing.id(),
             name: identity.name.clone(),
@@ -175,65 +213,55 @@ impl Server {
             link: self.replication.link().map(|link| Link {
                 parent: link.parent,
                 state: link.state(),
-                silent_ms: self.millis_since(link.heard),
+                silent_ms: self.clock.millis_since(link.heard),
             }),
             replid: self.log.history().replid.clone(),
             offset: self.log.offset(),
             data: self.routing.data(),
             write_epoch: self.routing.write_epoch(),
             keys: self.keyspace.total() as u64,
-            replicas: self.fed_replicas(),
+            replicas: self.clients.fed_replicas(self.clock),
             paused: self.pauses.has(PauseReason::Switchover),
             clients_paused: self
                 .pauses
                 .get(PauseReason::Client)
-                .is_some_and(|pause| self.millis_since(pause.since) > LONG_PAUSE_MS),
+                .is_some_and(|pause| self.clock.millis_since(pause.since) > LONG_PAUSE_MS),
             leaving: matches!(self.ending, Ending::Leaving { .. }),
-            asked_to_lead: self.asked_to_lead(),
-            asked_to_yield: self.asked_to_yield(),
+            asked_to_lead: self.shard.lease.asked_to_lead(&self.routing),
+            asked_to_yield: self.shard.lease.asked_to_yield(&self.routing),
             map_digest: self.routing.map_digest().to_owned(),
             config_digest: self.config_digest.clone(),
             users_digest: Some(self.accounts.digest().to_owned()),
             full_syncs: self.stats.full_syncs,
             partial_syncs: self.stats.partial_syncs,
-            uptime_ms: self.millis_since(self.started.instant),
+            uptime_ms: self.clock.millis_since(self.started.instant),
             sentinel_port: self.sentinel.port,
             clock_ms: clock_ms(),
-            bound: self.bound_to_master().is_some(),
+            bound: self
+                .shard
+                .lease
+                .bound_to_master(self.replication.link(), &self.routing, &self.shared.heartbeats)
+                .is_some(),
             isolated: self.shard.isolated,
-            peers: self.opinions(),
-            durability: self.durability_report(),
+            peers: self.sentinel.opinions(&self.routing, &self.shard.lease),
+            durability: self.gate.durability.report(&self.routing),
             discarded: self.replication.discarded(),
             source: self.source_report(),
-            export: self.export_report(),
-            import: self.import_report(),
-            single_server: self.single_server_use(),
-            moved: self.moved_report(),
+            export: self.shard.moves.export_report(&self.clients, self.clock.instant),
+            import: self.shard.moves.import_report(),
+            single_server: self.connections.combined.single_server_use(&self.routing, self.clock),
+            moved: self.shard.moves.moved_report(),
             usage: self.usage(),
             loads,
             commands,
             serving_since_ms,
             election,
             disk_error: self
-                .disk_error()
+                .storage
+                .disk_error(&self.log, &self.tunables)
                 .or(self.routing.disk_error().map(str::to_owned))
-                .or_else(|| self.tiering_damage()),
+                .or_else(|| self.storage.tiering_damage()),
             tls: self.tls.report(),
         })
-    }
-
-    fn fed_replicas(&self) -> Vec<FedReplica> {
-        let feeds = self.clients.iter().filter_map(|(_, client)| match &client.kind {
-            Kind::Replica(feed) => Some(feed),
-            _ => None,
-        });
-        feeds
-            .map(|feed| FedReplica {
-                id: feed.node,
-                offset: feed.acked,
-                ack_age_ms: self.millis_since(feed.acked_at),
-                online: feed.online(),
-            })
-            .collect()
     }
 }

@@ -8,10 +8,15 @@ use std::time::{Duration, Instant};
 use kv_core::control::LinkState;
 use kv_heap::{HEAP, Plan};
 
+use super::footprint::Footprint;
 use super::rest::Rest;
-use crate::keyspace;
+use super::tiering::Tiering;
+use crate::config::Tunables;
+use crate::keyspace::{self, Keyspace};
 use crate::memory::{self, Reading, SpareBuffers, Waste};
-use crate::server::Server;
+use crate::server::counters::Counters;
+use crate::server::write_log::Log;
+use crate::server::{Clients, Clock, Server, Stats};
 
 /// Bytes of data visited between clock checks.
 const STEP: usize = 128 * 1024;
@@ -113,6 +118,180 @@ impl Compaction {
         let seen = *self.container.insert(self.container.filter(holds).unwrap_or_else(read));
         seen.free.map(|free| (free + seen.resident).saturating_sub(resident))
     }
+
+    /// Checks memory usage, starts or accelerates any work that is due, and updates the limits.
+    #[cold]
+    fn check(&mut self, node: &mut Context<'_>) {
+        let mut now = self.read_memory(node);
+        self.limit_spares(node, &now);
+        self.begin_job(node, &now);
+        let growth = HEAP.grown() - self.grown;
+        if self.has_job() && now.is_tight() {
+            // This rate completes a full pass before the heap grows by the tolerance.
+            let bytes = growth.saturating_mul(now.used / now.tolerance() + 1);
+            self.compact(node, bytes.div_ceil(STEP as u64), LONGEST);
+            now = self.read_memory(node);
+        }
+        let (counted, for_replicas) = (
+            node.footprint().counted() + node.footprint().uncounted_clients(),
+            node.footprint().for_replicas(),
+        );
+        self.ceiling = self.waste.ceiling(&now, counted, for_replicas);
+        self.grown = HEAP.grown();
+        let interval = if self.job.is_some() { 0 } else { now.tolerance() / 8 };
+        self.due = if now.can_fill_unseen() { 0 } else { self.grown + interval.clamp(STEP as u64, 4 << 20) };
+    }
+
+    fn limit_spares(&mut self, node: &mut Context<'_>, now: &Reading) {
+        let trimmed = self.trimmed.get_or_insert(node.clock.instant);
+        if node.clock.instant >= *trimmed + SPARED {
+            *trimmed = node.clock.instant;
+            node.log.spares().for_each(SpareBuffers::trim);
+        }
+        node.log.spares().for_each(|spare| spare.limit(now.room_for_spares() as usize));
+    }
+
+    fn read_memory(&mut self, node: &mut Context<'_>) -> Reading {
+        let resident = memory::resident().anonymous;
+        let has_transients =
+            node.is_snapshotting || node.is_migrating || node.keyspace.lazyfree_pending() > 0;
+        let spare: u64 = node.log.spares().map(|spare| spare.bytes() as u64).sum();
+        let (used, maxmemory) = (
+            node.footprint().used()
+                + node.tiering.map_or(0, |tiering| tiering.buffers(node.log.file()))
+                + spare,
+            node.tunables.maxmemory,
+        );
+        let written = self.written.filter(|(changes, _)| *changes == node.stats.dirty);
+        let (_, since) = *self.written.insert(written.unwrap_or((node.stats.dirty, node.clock.instant)));
+        let is_calm = node.clock.instant > since + CALM;
+        let now = Reading {
+            resident,
+            allocated: HEAP.allocated(),
+            used,
+            maxmemory,
+            free: self.free(resident),
+            is_calm,
+            has_transients,
+        };
+        self.waste.note(&now);
+        (self.is_crowded, self.is_exhausted) = (now.is_crowded(), now.is_exhausted());
+        self.room_for_clients = now.room_for_clients();
+        now
+    }
+
+    fn begin_job(&mut self, node: &Context<'_>, now: &Reading) {
+        // Unless memory is tight, do not start a pass during a snapshot: a replica may be waiting for the
+        // snapshot, and its buffers look like fragmentation.
+        let gives_way = node.is_snapshotting && !now.is_tight();
+        if self.job.is_some() {
+            return;
+        }
+        if self.waste.needs_purge(now) {
+            self.job = Some(Job::purge(None));
+        } else if !node.is_syncing && !gives_way && self.waste.needs_compaction(now) {
+            self.job = Some(Job::Compact { plan: HEAP.plan(), pass: keyspace::Compaction::default() });
+        }
+    }
+
+    /// Whether a purge or defragmentation pass is in progress.
+    pub(in crate::server) fn has_job(&self) -> bool {
+        self.job.is_some()
+    }
+
+    /// Whether the current job's next time slice is due.
+    pub(in crate::server) fn can_step(&self, now: Instant) -> bool {
+        self.has_job() && self.rest.is_over(now)
+    }
+
+    /// Runs up to `steps` steps of the current job and any follow-up job.
+    fn compact(&mut self, node: &mut Context<'_>, steps: u64, longest: Duration) {
+        let began = Instant::now();
+        for _ in 0..steps {
+            match &mut self.job {
+                None => break,
+                Some(Job::Compact { plan, pass }) => {
+                    if node.keyspace.compact(pass, STEP, &|address| plan.moves(address)) {
+                        self.moved += pass.moved();
+                        self.job = Some(Job::purge(Some(pass.gained())));
+                    }
+                }
+                Some(Job::Purge { slabs, gained }) => {
+                    if slabs.next().is_none() {
+                        let gained = *gained;
+                        self.trim(node, gained);
+                    }
+                }
+                Some(Job::Trim { thread, .. }) if !thread.is_finished() => break,
+                Some(Job::Trim { gained, .. }) => {
+                    let gained = *gained;
+                    self.end_purge(node, gained);
+                }
+            }
+            if began.elapsed() > longest {
+                break;
+            }
+        }
+        self.time += began.elapsed();
+        node.counters.note_delay(node.tunables, "active-defrag-cycle", began.elapsed(), node.clock);
+    }
+
+    /// Returns the free pages between the largest blocks to the OS, using a separate thread if there are
+    /// many.
+    fn trim(&mut self, node: &mut Context<'_>, gained: Option<u64>) {
+        let now = self.read_memory(node);
+        if self.waste.needs_long_purge(&now)
+            && let Ok(thread) = std::thread::Builder::new().name("kv-give-back".into()).spawn(memory::trim)
+        {
+            self.job = Some(Job::Trim { thread, gained });
+            return;
+        }
+        memory::trim();
+        self.end_purge(node, gained);
+    }
+
+    fn end_purge(&mut self, node: &mut Context<'_>, gained: Option<u64>) {
+        let now = self.read_memory(node);
+        self.job = None;
+        self.waste.purged(&now, gained);
+        // Start immediately. Otherwise, continuous writes would trigger the next purge before defragmentation
+        // could start.
+        self.begin_job(node, &now);
+    }
+
+    /// Runs one time slice of the current job.
+    fn step(&mut self, node: &mut Context<'_>) {
+        let grown = HEAP.grown();
+        self.compact(node, u64::MAX, SLICE);
+        self.rest.begin(node.stats.commands, REST);
+        // Allocations made by defragmentation itself must not make it speed up.
+        self.grown += HEAP.grown() - grown;
+        self.due = self.due.min(self.grown + STEP as u64);
+    }
+}
+
+/// What defragmentation needs from the rest of the node.
+struct Context<'a> {
+    keyspace: &'a mut Keyspace,
+    log: &'a mut Log,
+    counters: &'a mut Counters,
+    clients: &'a Clients,
+    tiering: Option<&'a Tiering>,
+    tunables: &'a Tunables,
+    stats: &'a Stats,
+    clock: Clock,
+    spills: bool,
+    is_snapshotting: bool,
+    is_migrating: bool,
+    /// During a full resync, the incoming data looks like fragmentation, and the old data is about to be
+    /// freed.
+    is_syncing: bool,
+}
+
+impl Context<'_> {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint { keyspace: self.keyspace, clients: self.clients, log: self.log, spills: self.spills }
+    }
 }
 
 impl Server {
@@ -124,159 +303,35 @@ impl Server {
         }
     }
 
-    /// Checks memory usage, starts or accelerates any work that is due, and updates the limits.
+    /// See [`Compaction::check`].
     #[cold]
     pub(in crate::server) fn tend_memory(&mut self) {
-        let mut now = self.read_memory();
-        self.limit_spares(&now);
-        self.begin_job(&now);
-        let growth = HEAP.grown() - self.storage.compaction.grown;
-        if self.is_compacting() && now.is_tight() {
-            // This rate completes a full pass before the heap grows by the tolerance.
-            let bytes = growth.saturating_mul(now.used / now.tolerance() + 1);
-            self.compact(bytes.div_ceil(STEP as u64), LONGEST);
-            now = self.read_memory();
-        }
-        let (counted, for_replicas) =
-            (self.counted_memory() + self.uncounted_clients(), self.memory_for_replicas());
-        let state = &mut self.storage.compaction;
-        state.ceiling = state.waste.ceiling(&now, counted, for_replicas);
-        state.grown = HEAP.grown();
-        let interval = if state.job.is_some() { 0 } else { now.tolerance() / 8 };
-        state.due =
-            if now.can_fill_unseen() { 0 } else { state.grown + interval.clamp(STEP as u64, 4 << 20) };
-    }
-
-    fn limit_spares(&mut self, now: &Reading) {
-        let trimmed = self.storage.compaction.trimmed.get_or_insert(self.clock.instant);
-        if self.clock.instant >= *trimmed + SPARED {
-            *trimmed = self.clock.instant;
-            self.log.spares().for_each(SpareBuffers::trim);
-        }
-        self.log.spares().for_each(|spare| spare.limit(now.room_for_spares() as usize));
-    }
-
-    fn read_memory(&mut self) -> Reading {
-        let resident = memory::resident().anonymous;
-        let has_transients = self.is_walking() || self.is_moving() || self.keyspace.lazyfree_pending() > 0;
-        let spare: u64 = self.log.spares().map(|spare| spare.bytes() as u64).sum();
-        let (used, maxmemory) =
-            (self.used_memory() + self.tiering_buffers() + spare, self.tunables.maxmemory);
-        let state = &mut self.storage.compaction;
-        let written = state.written.filter(|(changes, _)| *changes == self.stats.dirty);
-        let (_, since) = *state.written.insert(written.unwrap_or((self.stats.dirty, self.clock.instant)));
-        let is_calm = self.clock.instant > since + CALM;
-        let now = Reading {
-            resident,
-            allocated: HEAP.allocated(),
-            used,
-            maxmemory,
-            free: state.free(resident),
-            is_calm,
-            has_transients,
-        };
-        state.waste.note(&now);
-        (state.is_crowded, state.is_exhausted) = (now.is_crowded(), now.is_exhausted());
-        state.room_for_clients = now.room_for_clients();
-        now
-    }
-
-    fn begin_job(&mut self, now: &Reading) {
-        // During a full resync, the incoming data looks like fragmentation, and the old data is about to be
-        // freed.
-        let is_syncing = self.replication.link().is_some_and(|link| link.state() == LinkState::Syncing);
-        // Unless memory is tight, do not start a pass during a snapshot: a replica may be waiting for the
-        // snapshot, and its buffers look like fragmentation.
-        let gives_way = self.is_walking() && !now.is_tight();
-        let state = &mut self.storage.compaction;
-        if state.job.is_some() {
-            return;
-        }
-        if state.waste.needs_purge(now) {
-            state.job = Some(Job::purge(None));
-        } else if !is_syncing && !gives_way && state.waste.needs_compaction(now) {
-            state.job = Some(Job::Compact { plan: HEAP.plan(), pass: keyspace::Compaction::default() });
-        }
-    }
-
-    /// Whether a purge or defragmentation pass is in progress.
-    pub(in crate::server) fn is_compacting(&self) -> bool {
-        self.storage.compaction.job.is_some()
-    }
-
-    /// Whether the current job's next time slice is due.
-    pub(in crate::server) fn can_compact(&self) -> bool {
-        self.is_compacting() && self.storage.compaction.rest.is_over(self.clock.instant)
+        self.with_compaction(Compaction::check);
     }
 
     /// Runs one tick's worth of purging or defragmentation.
     pub(in crate::server) fn step_compaction(&mut self) {
         self.watch_memory();
-        if self.can_compact() {
-            let grown = HEAP.grown();
-            self.compact(u64::MAX, SLICE);
-            // Allocations made by defragmentation itself must not make it speed up.
-            let state = &mut self.storage.compaction;
-            state.rest.begin(self.stats.commands, REST);
-            state.grown += HEAP.grown() - grown;
-            state.due = state.due.min(state.grown + STEP as u64);
+        if self.storage.compaction.can_step(self.clock.instant) {
+            self.with_compaction(Compaction::step);
         }
     }
 
-    /// Runs up to `steps` steps of the current job and any follow-up job.
-    fn compact(&mut self, steps: u64, longest: Duration) {
-        let began = Instant::now();
-        for _ in 0..steps {
-            let state = &mut self.storage.compaction;
-            match &mut state.job {
-                None => break,
-                Some(Job::Compact { plan, pass }) => {
-                    if self.keyspace.compact(pass, STEP, &|address| plan.moves(address)) {
-                        state.moved += pass.moved();
-                        state.job = Some(Job::purge(Some(pass.gained())));
-                    }
-                }
-                Some(Job::Purge { slabs, gained }) => {
-                    if slabs.next().is_none() {
-                        let gained = *gained;
-                        self.trim(gained);
-                    }
-                }
-                Some(Job::Trim { thread, .. }) if !thread.is_finished() => break,
-                Some(Job::Trim { gained, .. }) => {
-                    let gained = *gained;
-                    self.end_purge(gained);
-                }
-            }
-            if began.elapsed() > longest {
-                break;
-            }
-        }
-        self.storage.compaction.time += began.elapsed();
-        self.note_delay("active-defrag-cycle", began.elapsed());
-    }
-
-    /// Returns the free pages between the largest blocks to the OS, using a separate thread if there are
-    /// many.
-    fn trim(&mut self, gained: Option<u64>) {
-        let now = self.read_memory();
-        if self.storage.compaction.waste.needs_long_purge(&now)
-            && let Ok(thread) = std::thread::Builder::new().name("kv-give-back".into()).spawn(memory::trim)
-        {
-            self.storage.compaction.job = Some(Job::Trim { thread, gained });
-            return;
-        }
-        memory::trim();
-        self.end_purge(gained);
-    }
-
-    fn end_purge(&mut self, gained: Option<u64>) {
-        let now = self.read_memory();
-        let state = &mut self.storage.compaction;
-        state.job = None;
-        state.waste.purged(&now, gained);
-        // Start immediately. Otherwise, continuous writes would trigger the next purge before defragmentation
-        // could start.
-        self.begin_job(&now);
+    fn with_compaction(&mut self, work: fn(&mut Compaction, &mut Context<'_>)) {
+        let node = &mut Context {
+            spills: self.storage.spills(),
+            is_snapshotting: self.is_walking(),
+            is_migrating: self.is_moving(),
+            is_syncing: self.replication.link().is_some_and(|link| link.state() == LinkState::Syncing),
+            keyspace: &mut self.keyspace,
+            log: &mut self.log,
+            counters: &mut self.counters,
+            clients: &self.clients,
+            tiering: self.storage.tiering.as_deref(),
+            tunables: &self.tunables,
+            stats: &self.stats,
+            clock: self.clock,
+        };
+        work(&mut self.storage.compaction, node);
     }
 }

@@ -97,7 +97,7 @@ impl Server {
         let Some((path, finding)) = finding(&error) else { return Err(error.into()) };
         let state = if finding == Finding::Missing { "missing" } else { "damaged" };
         let what = format!("{} is {state}", path.display());
-        let empty = self.empty_keyspace();
+        let empty = self.storage.empty_keyspace(&self.keyspace, &self.tunables);
         self.keyspace.replace_all(empty);
         self.take_libraries(&[]);
         if finding == Finding::Refused && self.is_log_intact() {
@@ -117,7 +117,7 @@ impl Server {
         };
         // Without the AOF, the next start would load one of the older files, so those go first.
         let location = self.log.file().location();
-        let values = self.is_tiered().then(|| aof::ValuesDir::of(location));
+        let values = self.storage.is_tiered().then(|| aof::ValuesDir::of(location));
         let mut paths =
             vec![self.storage.persistence.dump.clone(), location.single(), location.dir().to_owned()];
         paths.extend(values.iter().flat_map(aof::ValuesDir::segments));
@@ -138,10 +138,15 @@ impl Server {
     fn is_log_intact(&self) -> bool {
         let (databases, tracking) = (self.keyspace.databases(), self.tunables.tracking);
         let options = LoadOptions { databases, tracking, truncate: false };
-        let outcome = aof::load_into(self.log.file().location(), options, &self.blank(), |_| {
-            self.shared.beat();
-            Ok(())
-        });
+        let outcome = aof::load_into(
+            self.log.file().location(),
+            options,
+            &self.storage.blank(&self.keyspace, &self.tunables),
+            |_| {
+                self.shared.beat();
+                Ok(())
+            },
+        );
         matches!(outcome, Ok(_) | Err(aof::LoadError::Commands { source: ReplayError::Torn, .. }))
     }
 

@@ -17,7 +17,7 @@ const STEP: usize = 100;
 
 /// Active expiry state for the current period.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Pace {
+pub(crate) struct Pace {
     /// Remaining time budget for this period.
     left: Duration,
     /// Whether the scan should continue.
@@ -59,6 +59,11 @@ impl Pace {
         self.left = self.left.saturating_sub(clock().saturating_duration_since(began));
         found
     }
+
+    /// Enables or disables active expiry. When it is disabled, expired keys are only removed on access.
+    pub(crate) fn set_enabled(&mut self, looks: bool) {
+        self.off = !looks;
+    }
 }
 
 impl Server {
@@ -70,11 +75,6 @@ impl Server {
         if !self.storage.expiry.off {
             self.expire_local_keys();
         }
-    }
-
-    /// Enables or disables active expiry. When it is disabled, expired keys are only removed on access.
-    pub(crate) fn look_for_expired(&mut self, looks: bool) {
-        self.storage.expiry.off = !looks;
     }
 
     /// Whether active expiry has more to do in this period.
@@ -103,7 +103,7 @@ impl Server {
             found += fields;
             ExpirySearch { round, ..found }
         });
-        self.note_delay("expire-cycle", began.elapsed());
+        self.counters.note_delay(&self.tunables, "expire-cycle", began.elapsed(), self.clock);
         let stats = &mut self.stats;
         stats.expiry_time += before - pace.left;
         stats.expiry_cut_short += u64::from(pace.goes_on && pace.left.is_zero());

@@ -9,7 +9,11 @@ use kv_core::directive::Value;
 use kv_data::command::replicated::{Beside, beside_data};
 use mio::Events;
 
+use super::Storage;
+use super::hibernation::loads_aof;
+use super::persistence::Persistence;
 use crate::command::Args;
+use crate::config::{Config, Tunables};
 use crate::keyspace::{At, ExpiryMode, Keyspace};
 use crate::persist::aof::{self, Aof, AofError, LoadOptions, Step};
 use crate::persist::rdb::{self, RdbError};
@@ -17,7 +21,8 @@ use crate::persist::watched::Watched;
 use crate::persist::{Blank, warn_of_modules};
 use crate::script::{Policy, Text};
 use crate::server::execution::propagate::select;
-use crate::server::{Clock, Ending, Event, Server};
+use crate::server::write_log::Log;
+use crate::server::{Clock, Ending, Event, Routing, Server};
 use crate::{notice, verbose, warning};
 
 /// Why the data cannot be loaded.
@@ -78,18 +83,73 @@ fn put_away(single: &Path) {
     }
 }
 
+impl Storage {
+    pub(super) fn empty_keyspace(&self, keyspace: &Keyspace, tunables: &Tunables) -> Keyspace {
+        self.blank(keyspace, tunables).keyspace(keyspace.databases(), tunables.tracking)
+    }
+
+    pub(in crate::server) fn blank(&self, keyspace: &Keyspace, tunables: &Tunables) -> Blank {
+        // Cold keys must not be added to a keyspace that has no disk tier yet.
+        Blank { groups: keyspace.groups().clone(), tier: keyspace.tier().and(self.tier(tunables)) }
+    }
+
+    /// Reads the keys and function libraries from the RDB file.
+    fn read_snapshot(
+        &self,
+        keyspace: &Keyspace,
+        tunables: &Tunables,
+    ) -> Result<(Keyspace, Vec<Text>), LoadError> {
+        let path = self.persistence.dump.clone();
+        let opened = File::open(&path).map_err(|error| LoadError::Open { path: path.clone(), error })?;
+        let empty = self.empty_keyspace(keyspace, tunables);
+        let loaded = rdb::load(BufReader::new(opened), empty)
+            .map_err(|error| LoadError::Snapshot { path: path.clone(), error })?;
+        warn_of_modules(&loaded.aux);
+        Ok((loaded.keyspace, loaded.aux.functions))
+    }
+}
+
+impl Persistence {
+    /// The size of the files that will be loaded.
+    fn bytes_on_disk(&self, config: &Config, log: &Log) -> u64 {
+        let size = |path: &Path| std::fs::metadata(path).map_or(0, |found| found.len());
+        let (dump, location) = (&self.dump, log.file().location());
+        if !loads_aof(config) {
+            return size(dump);
+        }
+        match std::fs::read_dir(location.dir()) {
+            Ok(entries) => entries.flatten().map(|entry| size(&entry.path())).sum(),
+            Err(_) => match size(&location.single()) {
+                0 => size(dump),
+                single => single,
+            },
+        }
+    }
+}
+
+/// Whether the directives alone make this node a master at startup. A cluster node learns its role later.
+fn starts_as_master(config: &Config, routing: &Routing, tunables: &Tunables) -> bool {
+    let follows = matches!(config.settings.get("replicaof"), Some(Value::HostPort(Some(_))));
+    !tunables.cluster_enabled && !routing.is_managed() && !follows
+}
+
 impl Server {
     /// Loads the data files; see [`Server::load_files`]. Clients receive a LOADING error in the meantime.
     /// Fails if the files cannot be loaded, or if shutdown is requested first.
     pub(in crate::server) fn load(&mut self) -> Result<(), LoadError> {
-        let loads_aof = self.loads_aof();
+        let loads_aof = loads_aof(&self.config);
         if let Some(ownership) = self.storage.value_ownership() {
             ownership.acquire(self.log.file().location(), loads_aof).map_err(aof::LoadError::from)?;
         }
         let began = Clock::now();
-        self.storage.loading = Some(Loading { began, total_bytes: self.bytes_on_disk(), loaded_bytes: 0 });
+        self.storage.loading = Some(Loading {
+            began,
+            total_bytes: self.storage.persistence.bytes_on_disk(&self.config, &self.log),
+            loaded_bytes: 0,
+        });
         // As in Valkey, expired keys in an AOF are left for active expiration to remove and count.
-        let removes = self.starts_as_master() && !self.config.settings.bool("appendonly");
+        let removes = starts_as_master(&self.config, &self.routing, &self.tunables)
+            && !self.config.settings.bool("appendonly");
         let outcome = self.load_files().map(|()| if removes { self.remove_expired() } else { 0 });
         self.storage.loading = None;
         if self.ending != Ending::No {
@@ -97,19 +157,13 @@ impl Server {
         }
         let expired = outcome?;
         self.clock = Clock::now();
-        self.forget_persisted();
+        self.storage.hibernation.on_loaded(&self.config);
         self.apply_persistence_settings();
         self.storage.persistence.loaded(self.clock);
         self.storage.persistence.count_loaded(self.keyspace.total() as u64, expired);
         self.stats.dirty_at_save = self.stats.dirty;
-        verbose!("Loading took {} ms", self.millis_since(began.instant));
+        verbose!("Loading took {} ms", self.clock.millis_since(began.instant));
         Ok(())
-    }
-
-    /// Whether the directives alone make this node a master at startup. A cluster node learns its role later.
-    fn starts_as_master(&self) -> bool {
-        let follows = matches!(self.config.settings.get("replicaof"), Some(Value::HostPort(Some(_))));
-        !self.tunables.cluster_enabled && !self.routing.is_managed() && !follows
     }
 
     /// Removes expired keys and fields from the loaded data, and replicates the deletions. Must only be
@@ -146,25 +200,9 @@ impl Server {
         keys.saturating_sub(self.keyspace.total()) as u64
     }
 
-    /// The size of the files that will be loaded.
-    fn bytes_on_disk(&self) -> u64 {
-        let size = |path: &Path| std::fs::metadata(path).map_or(0, |found| found.len());
-        let (dump, location) = (&self.storage.persistence.dump, self.log.file().location());
-        if !self.loads_aof() {
-            return size(dump);
-        }
-        match std::fs::read_dir(location.dir()) {
-            Ok(entries) => entries.flatten().map(|entry| size(&entry.path())).sum(),
-            Err(_) => match size(&location.single()) {
-                0 => size(dump),
-                single => single,
-            },
-        }
-    }
-
     /// Loads the AOF if it is enabled and exists, or the RDB snapshot otherwise.
     pub(in crate::server) fn load_files(&mut self) -> Result<(), LoadError> {
-        if !self.loads_aof() {
+        if !loads_aof(&self.config) {
             return self.load_dump();
         }
         let (location, policy) = (self.log.file().location().clone(), self.log.file().policy());
@@ -174,7 +212,7 @@ impl Server {
             truncate: self.config.settings.bool("aof-load-truncated"),
         };
         let mut db = 0;
-        let blank = self.blank();
+        let blank = self.storage.blank(&self.keyspace, &self.tunables);
         let Some(loaded) = aof::load_into(&location, options, &blank, |step| self.load_step(step, &mut db))?
         else {
             let single = self.load_single_aof(options)?;
@@ -182,7 +220,7 @@ impl Server {
                 self.load_dump()?;
             }
             let aux = self.snapshot_aux();
-            let aof = Aof::create(location, policy, &self.keyspace, &aux, self.base_options())?;
+            let aof = Aof::create(location, policy, &self.keyspace, &aux, self.config.aof_base_options())?;
             self.log.file_mut().open(aof);
             if let Some(single) = single {
                 put_away(&single);
@@ -245,11 +283,11 @@ impl Server {
             None => self.execute_silently(*db, args),
             Some(Beside::Select) => select(args, self.keyspace.databases()).map(|chosen| *db = chosen),
             Some(Beside::Function) => {
-                self.apply_library(args);
+                self.functions.apply_replicated(&mut self.stats, args);
                 Ok(())
             }
             Some(_) => {
-                self.note_site_command(args);
+                self.replication.site.apply_command(&self.routing, args);
                 Ok(())
             }
         }
@@ -258,7 +296,7 @@ impl Server {
     /// Replaces the data with the contents of the RDB file, blocking all clients. If the file cannot be read,
     /// this fails and leaves the data unchanged.
     pub(crate) fn reload(&mut self) -> Result<(), LoadError> {
-        let (keyspace, libraries) = self.read_snapshot()?;
+        let (keyspace, libraries) = self.storage.read_snapshot(&self.keyspace, &self.tunables)?;
         self.keyspace.replace_all(keyspace);
         self.take_libraries(&libraries);
         let expired = if self.may_remove_keys() { self.remove_expired() } else { 0 };
@@ -270,7 +308,7 @@ impl Server {
     /// is set, and are a conflict otherwise. On a conflict or read error, this fails and leaves the data
     /// unchanged.
     pub(crate) fn add_snapshot(&mut self, replaces: bool) -> Result<(), LoadError> {
-        let (loaded, mut libraries) = self.read_snapshot()?;
+        let (loaded, mut libraries) = self.storage.read_snapshot(&self.keyspace, &self.tunables)?;
         if self.keyspace.is_active() {
             return Err(LoadError::Conflict("these keys would not be replicated to other sites".to_owned()));
         }
@@ -297,26 +335,6 @@ impl Server {
         Ok(())
     }
 
-    pub(super) fn empty_keyspace(&self) -> Keyspace {
-        self.blank().keyspace(self.keyspace.databases(), self.tunables.tracking)
-    }
-
-    pub(in crate::server) fn blank(&self) -> Blank {
-        // Cold keys must not be added to a keyspace that has no disk tier yet.
-        Blank { groups: self.keyspace.groups().clone(), tier: self.keyspace.tier().and(self.tier()) }
-    }
-
-    /// Reads the keys and function libraries from the RDB file.
-    fn read_snapshot(&self) -> Result<(Keyspace, Vec<Text>), LoadError> {
-        let path = self.storage.persistence.dump.clone();
-        let opened = File::open(&path).map_err(|error| LoadError::Open { path: path.clone(), error })?;
-        let empty = self.empty_keyspace();
-        let loaded = rdb::load(BufReader::new(opened), empty)
-            .map_err(|error| LoadError::Snapshot { path: path.clone(), error })?;
-        warn_of_modules(&loaded.aux);
-        Ok((loaded.keyspace, loaded.aux.functions))
-    }
-
     /// Replaces the data with the contents of the AOF, if there is one. If the AOF cannot be read, this fails
     /// and leaves the data unchanged.
     pub(crate) fn reload_aof(&mut self) -> Result<(), LoadError> {
@@ -328,7 +346,10 @@ impl Server {
         })?;
         let (databases, tracking) = (self.keyspace.databases(), self.tunables.tracking);
         let options = LoadOptions { databases, tracking, truncate: false };
-        let (empty, blank) = (self.empty_keyspace(), self.blank());
+        let (empty, blank) = (
+            self.storage.empty_keyspace(&self.keyspace, &self.tunables),
+            self.storage.blank(&self.keyspace, &self.tunables),
+        );
         let present = std::mem::replace(&mut self.keyspace, empty);
         let libraries = std::mem::take(&mut self.functions);
         let mut db = 0;
@@ -352,7 +373,7 @@ impl Server {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(LoadError::Open { path, error }),
         };
-        let empty = self.empty_keyspace();
+        let empty = self.storage.empty_keyspace(&self.keyspace, &self.tunables);
         let loaded = rdb::load(Watched::buffered(file, |bytes| self.serve_while_loading(bytes)), empty)
             .map_err(|error| LoadError::Snapshot { path: path.clone(), error })?;
         warn_of_modules(&loaded.aux);

@@ -6,7 +6,8 @@ use std::ops::Bound;
 
 use crate::command::{Args, CommandSpec};
 use crate::keyspace::{At, ExpiryMode, Keyspace};
-use crate::server::{ClientKey, Server};
+use crate::replication::ParentLink;
+use crate::server::{ClientKey, Clients, Server};
 
 /// Number of keys checked per `hz` period.
 const CHECKED: usize = 1000;
@@ -16,7 +17,7 @@ type Name = (usize, Box<[u8]>);
 
 /// The tracked keys and the sweep position.
 #[derive(Debug, Default)]
-pub(super) struct LocalKeys {
+pub(crate) struct LocalKeys {
     /// Each key with its locally set expiry time. If the time changes, the master is responsible for the key
     /// again.
     names: BTreeMap<Name, u64>,
@@ -42,6 +43,46 @@ impl LocalKeys {
         }
         self.last = next.into_iter().nth(count - 1).map(|(name, _)| name);
     }
+
+    /// Number of keys that this replica expires locally.
+    pub(crate) fn count(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Records the expiry times of a write's keys before a replica runs the write for a client.
+    #[cold]
+    pub(in crate::server) fn begin_write(
+        &mut self,
+        clients: &Clients,
+        keyspace: &Keyspace,
+        upstream: Option<&ParentLink>,
+        key: ClientKey,
+        spec: &CommandSpec,
+        args: Args<'_>,
+    ) {
+        let Some(client) = clients.get(key).filter(|_| upstream.is_some()) else {
+            return;
+        };
+        for index in spec.keys.indices(args) {
+            let name: Name = (client.db, args.at(index).into());
+            let time = expiry(keyspace, &name);
+            self.named.push((name, time));
+        }
+    }
+
+    /// Starts tracking the keys whose TTL the write has set. Keys that it only read are still expired by the
+    /// master.
+    #[cold]
+    pub(in crate::server) fn end_write(&mut self, keyspace: &mut Keyspace) {
+        for (name, before) in std::mem::take(&mut self.named) {
+            let time = expiry(keyspace, &name);
+            if time != 0 && time != before && self.names.insert(name, time).is_none() {
+                // Sweep two entries per insertion, so that stale entries are dropped faster than new ones
+                // arrive.
+                self.sweep(keyspace, 2, |_, _| {});
+            }
+        }
+    }
 }
 
 /// A key's expiry time, or 0 if it has none or does not exist.
@@ -50,49 +91,11 @@ fn expiry(keyspace: &Keyspace, (db, key): &Name) -> u64 {
 }
 
 impl Server {
-    /// Number of keys that this replica expires locally.
-    pub(crate) fn local_expiring_keys(&self) -> usize {
-        self.storage.local_keys.names.len()
-    }
-
-    /// Records the expiry times of a write's keys before a replica runs the write for a client.
-    #[cold]
-    pub(in crate::server) fn begin_local_write(
-        &mut self,
-        key: ClientKey,
-        spec: &CommandSpec,
-        args: Args<'_>,
-    ) {
-        let Some(client) = self.clients.get(key).filter(|_| self.replication.link().is_some()) else {
-            return;
-        };
-        for index in spec.keys.indices(args) {
-            let name: Name = (client.db, args.at(index).into());
-            let time = expiry(&self.keyspace, &name);
-            self.storage.local_keys.named.push((name, time));
-        }
-    }
-
-    /// Starts tracking the keys whose TTL the write has set. Keys that it only read are still expired by the
-    /// master.
-    #[cold]
-    pub(in crate::server) fn end_local_write(&mut self) {
-        let local = &mut self.storage.local_keys;
-        for (name, before) in std::mem::take(&mut local.named) {
-            let time = expiry(&self.keyspace, &name);
-            if time != 0 && time != before && local.names.insert(name, time).is_none() {
-                // Sweep two entries per insertion, so that stale entries are dropped faster than new ones
-                // arrive.
-                local.sweep(&mut self.keyspace, 2, |_, _| {});
-            }
-        }
-    }
-
     /// Removes a batch of tracked keys that have expired. A master does not need the list and clears it.
     pub(super) fn expire_local_keys(&mut self) {
         if self.replication.link().is_none() {
             self.storage.local_keys = LocalKeys::default();
-        } else if self.local_expiring_keys() > 0
+        } else if self.storage.local_keys.count() > 0
             && self.storage.loading().is_none()
             && !self.pauses.blocks_writes()
         {

@@ -3,15 +3,16 @@
 
 mod compaction;
 mod damage;
-mod eviction;
+pub(super) mod eviction;
 mod expiry;
+mod footprint;
 mod hibernation;
 mod import;
 pub(super) mod loading;
 mod local_keys;
 pub mod persistence;
 mod rest;
-mod shortage;
+pub(super) mod shortage;
 pub(super) mod tiering;
 
 use loading::Loading;
@@ -23,24 +24,19 @@ use crate::config::Config;
 /// The progress of saving, loading, eviction and expiry.
 pub(crate) struct Storage {
     /// RDB snapshot state.
-    persistence: persistence::Persistence,
+    pub(crate) persistence: persistence::Persistence,
     /// Loading progress. Only set during startup.
     loading: Option<Loading>,
     /// The database that was selected in the stream when the loaded snapshot was made.
     restored_db: usize,
     /// Describes the file found damaged at startup, and what was done with the old files.
     damage: Option<String>,
-    /// Whether to persist all data at shutdown, regardless of the directives.
-    persists_at_end: bool,
-    /// Whether the snapshot exists only because hibernation has started.
-    has_snapshot_for_hibernation: bool,
-    /// Whether the loaded snapshot was written for hibernation, and is still needed.
-    has_woken_from_snapshot: bool,
-    eviction: eviction::Eviction,
-    expiry: expiry::Pace,
-    local_keys: local_keys::LocalKeys,
-    compaction: compaction::Compaction,
-    shortage: shortage::Shortage,
+    pub(crate) hibernation: hibernation::Hibernation,
+    pub(crate) eviction: eviction::Eviction,
+    pub(crate) expiry: expiry::Pace,
+    pub(crate) local_keys: local_keys::LocalKeys,
+    pub(crate) compaction: compaction::Compaction,
+    pub(super) shortage: shortage::Shortage,
     /// `None` unless the node has, or may have, values on disk.
     tiering: Option<Box<tiering::Tiering>>,
 }
@@ -52,9 +48,7 @@ impl Storage {
             loading: None,
             restored_db: 0,
             damage: None,
-            persists_at_end: false,
-            has_snapshot_for_hibernation: false,
-            has_woken_from_snapshot: false,
+            hibernation: hibernation::Hibernation::default(),
             eviction: eviction::Eviction::default(),
             expiry: expiry::Pace::default(),
             local_keys: local_keys::LocalKeys::default(),
@@ -62,16 +56,6 @@ impl Storage {
             shortage: shortage::Shortage::default(),
             tiering: None,
         }
-    }
-
-    #[inline]
-    pub(crate) fn persistence(&self) -> &persistence::Persistence {
-        &self.persistence
-    }
-
-    #[inline]
-    pub(crate) fn compaction(&self) -> &compaction::Compaction {
-        &self.compaction
     }
 
     #[inline]

@@ -4,10 +4,15 @@ use std::fmt::{Display, Write as _};
 use std::path::PathBuf;
 use std::time::Instant;
 
-use crate::config::Config;
+use kv_core::control::DataState;
+
+use super::Storage;
+use crate::config::{Config, Tunables};
+use crate::keyspace::Keyspace;
 use crate::persist::rdb::{Aux, Format};
 use crate::persist::save::{self, BackgroundSave, SaveError, SaveOptions};
-use crate::server::{Clock, Server};
+use crate::server::write_log::Log;
+use crate::server::{Clock, Routing, Server, Stats};
 use crate::{notice, warning};
 
 /// How many bytes of a snapshot are serialised at a time.
@@ -164,6 +169,89 @@ impl Persistence {
         line("rdb_last_load_keys_expired", &self.keys_expired);
         line("rdb_last_load_keys_loaded", &self.keys_loaded);
     }
+
+    fn note_snapshot_begin(&mut self, log: &Log, stats: &Stats) {
+        self.dirty_at_start = stats.dirty;
+        self.begun_at = (log.history().replid.clone(), log.offset());
+    }
+
+    /// Whether the snapshot file is up to date with the replication stream.
+    pub(super) fn is_up_to_date(&self, log: &Log) -> bool {
+        let saved = self.saved_at.as_ref();
+        saved.is_some_and(|(replid, offset)| *replid == log.history().replid && *offset == log.offset())
+    }
+
+    /// Whether a background snapshot is running.
+    pub(crate) fn is_saving(&self) -> bool {
+        self.save.is_some()
+    }
+
+    /// Schedules a background save to start as soon as possible.
+    pub(crate) fn schedule_bgsave(&mut self) {
+        self.scheduled = true;
+    }
+
+    /// Cancels the running background save, or else the scheduled one. Returns the reply for the client.
+    pub(crate) fn cancel_bgsave(&mut self, keyspace: &mut Keyspace, now: Instant) -> Option<&'static str> {
+        if let Some(job) = self.take_bgsave(now) {
+            job.cancel(keyspace);
+            return Some("Background saving cancelled");
+        }
+        std::mem::take(&mut self.scheduled).then_some("Scheduled background saving cancelled")
+    }
+
+    /// Yields to other work that needs to observe the keyspace now. A background save that is still scanning
+    /// is cancelled and rescheduled.
+    pub(in crate::server) fn postpone_bgsave(&mut self, keyspace: &mut Keyspace, now: Instant) {
+        if self.walking() {
+            self.cancel_bgsave(keyspace, now);
+            (self.scheduled, self.save_failed_at) = (true, None);
+        }
+    }
+
+    /// Takes the running snapshot, so that the caller can cancel it.
+    pub(in crate::server) fn take_bgsave(&mut self, now: Instant) -> Option<BackgroundSave> {
+        let job = self.save.take()?;
+        self.saves.end(now, false);
+        // The snapshot did not fail, but save points should not trigger another one immediately.
+        self.save_failed_at = Some(now);
+        notice!("Background saving cancelled");
+        Some(job)
+    }
+
+    fn note_bgsave(&mut self, stats: &mut Stats, outcome: &Result<(), &SaveError>) {
+        if let Err(error @ SaveError::Io { .. }) = outcome {
+            self.save_error = Some(error.to_string());
+        }
+        self.note_save(stats, outcome);
+    }
+
+    fn note_save(&mut self, stats: &mut Stats, outcome: &Result<(), &SaveError>) {
+        let now = Clock::now();
+        self.saves.end(now.instant, outcome.is_ok());
+        match outcome {
+            Ok(()) => {
+                notice!("DB saved on disk");
+                (self.last_save, self.last_save_at) = (now.unix_ms / 1000, now.instant);
+                stats.dirty_at_save = self.dirty_at_start;
+                self.saved_at = Some(self.begun_at.clone());
+                (self.save_error, self.save_failed_at) = (None, None);
+            }
+            Err(error) => {
+                warning!("{error}");
+                self.save_failed_at = Some(now.instant);
+            }
+        }
+    }
+
+    /// Cancels all running and requested snapshots and rewrites.
+    pub(in crate::server) fn abort_saving(&mut self, keyspace: &mut Keyspace, log: &mut Log, now: Instant) {
+        self.scheduled = false;
+        if let Some(job) = self.take_bgsave(now) {
+            job.cancel(keyspace);
+        }
+        log.file_mut().give_up_rewrite(keyspace);
+    }
 }
 
 fn dump_path(config: &Config) -> PathBuf {
@@ -177,6 +265,57 @@ fn save_options(config: &Config, sync_often: &str) -> SaveOptions {
     SaveOptions { format, sync_often: settings.bool(sync_often), nameless: false }
 }
 
+impl Config {
+    /// Options for writing the AOF base file.
+    pub(in crate::server) fn aof_base_options(&self) -> SaveOptions {
+        let mut options = save_options(self, "aof-rewrite-incremental-fsync");
+        // With tiering, the base is small compared with the cold values, and writes and restarts wait for it,
+        // so skip compression.
+        options.format.compress &= !self.settings.bool("kv-tiering");
+        options
+    }
+
+    pub(in crate::server) fn rdb_save_options(&self) -> SaveOptions {
+        save_options(self, "rdb-save-incremental-fsync")
+    }
+}
+
+impl Storage {
+    /// The database selected in the stream. If nothing has been written since loading, this is the database
+    /// recorded in the loaded files.
+    fn stream_db(&self, log: &Log) -> Option<usize> {
+        log.history().stream_db.or_else(|| log.history().is_unchanged().then_some(self.restored_db))
+    }
+
+    /// Whether the last write to any of the node's files failed, even if clients may still write.
+    pub(in crate::server) fn is_disk_failing(&self, log: &Log, routing: &Routing) -> bool {
+        log.file().error().is_some()
+            || self.persistence.save_error.is_some()
+            || routing.disk_error().is_some()
+            || self.tiering_write_error().is_some()
+    }
+
+    /// The disk error that requires writes to be rejected, if any.
+    pub(crate) fn disk_error(&self, log: &Log, tunables: &Tunables) -> Option<String> {
+        if let Some(error) = log.file().error() {
+            return Some(format!(
+                "Errors writing to the AOF file: {error}. Writes are refused until the disk can be written again."
+            ));
+        }
+        if let Some(error) = self.tiering_write_error() {
+            return Some(format!(
+                "Errors writing values to the disk: {error}. Writes are refused until the disk is \
+                 writable again."
+            ));
+        }
+        let stops = tunables.stop_writes_on_bgsave_error && !tunables.save_points.is_empty();
+        let error = self.persistence.save_error.as_ref().filter(|_| stops)?;
+        Some(format!(
+            "Errors saving a snapshot: {error}. Writes are refused until one is saved (stop-writes-on-bgsave-error)."
+        ))
+    }
+}
+
 impl Server {
     /// The auxiliary fields of a snapshot.
     pub(in crate::server) fn snapshot_aux(&self) -> Aux {
@@ -188,179 +327,56 @@ impl Server {
             repl_id: Some(self.log.history().replid.clone())
                 .filter(|id| self.log.history().is_recorded() && !id.is_empty()),
             repl_offset: Some(self.log.offset()),
-            repl_stream_db: self.stream_db().and_then(|db| u32::try_from(db).ok()),
+            repl_stream_db: self.storage.stream_db(&self.log).and_then(|db| u32::try_from(db).ok()),
             write_epoch: self.routing.is_managed().then(|| self.routing.write_epoch()),
-            functions: self.functions.texts().into_iter().chain(self.site_text()).collect(),
+            functions: self
+                .functions
+                .texts()
+                .into_iter()
+                .chain(self.replication.site.serialized_record())
+                .collect(),
             ..Aux::default()
         }
     }
 
-    /// The database selected in the stream. If nothing has been written since loading, this is the database
-    /// recorded in the loaded files.
-    fn stream_db(&self) -> Option<usize> {
-        self.log
-            .history()
-            .stream_db
-            .or_else(|| self.log.history().is_unchanged().then_some(self.storage.restored_db))
-    }
-
-    /// Options for writing the AOF base file.
-    pub(in crate::server) fn base_options(&self) -> SaveOptions {
-        let mut options = save_options(&self.config, "aof-rewrite-incremental-fsync");
-        // With tiering, the base is small compared with the cold values, and writes and restarts wait for it,
-        // so skip compression.
-        options.format.compress &= !self.config.settings.bool("kv-tiering");
-        options
-    }
-
-    pub(in crate::server) fn save_options(&self) -> SaveOptions {
-        save_options(&self.config, "rdb-save-incremental-fsync")
-    }
-
     /// Saves a snapshot synchronously, blocking clients.
     pub(crate) fn save_now(&mut self) -> Result<(), SaveError> {
-        self.note_snapshot_begin();
+        self.storage.persistence.note_snapshot_begin(&self.log, &self.stats);
         self.storage.persistence.saves.begin(Instant::now());
-        let (aux, options) = (self.snapshot_aux(), self.save_options());
+        let (aux, options) = (self.snapshot_aux(), self.config.rdb_save_options());
         let outcome = save::save_now(&self.keyspace, &self.storage.persistence.dump, &aux, options);
-        self.note_save(&outcome.as_ref().copied());
+        self.storage.persistence.note_save(&mut self.stats, &outcome.as_ref().copied());
         outcome
-    }
-
-    fn note_snapshot_begin(&mut self) {
-        self.storage.persistence.dirty_at_start = self.stats.dirty;
-        self.storage.persistence.begun_at = (self.log.history().replid.clone(), self.log.offset());
-    }
-
-    /// Whether the snapshot file is up to date with the replication stream.
-    pub(super) fn is_in_snapshot(&self) -> bool {
-        let saved = self.storage.persistence.saved_at.as_ref();
-        saved.is_some_and(|(replid, offset)| {
-            *replid == self.log.history().replid && *offset == self.log.offset()
-        })
-    }
-
-    /// Whether the last write to any of the node's files failed, even if clients may still write.
-    pub(in crate::server) fn is_disk_failing(&self) -> bool {
-        self.log.file().error().is_some()
-            || self.storage.persistence.save_error.is_some()
-            || self.routing.disk_error().is_some()
-            || self.tiering_write_error().is_some()
-    }
-
-    /// The disk error that requires writes to be rejected, if any.
-    pub(crate) fn disk_error(&self) -> Option<String> {
-        if let Some(error) = self.log.file().error() {
-            return Some(format!(
-                "Errors writing to the AOF file: {error}. Writes are refused until the disk can be written again."
-            ));
-        }
-        if let Some(error) = self.tiering_write_error() {
-            return Some(format!(
-                "Errors writing values to the disk: {error}. Writes are refused until the disk is \
-                 writable again."
-            ));
-        }
-        let stops = self.tunables.stop_writes_on_bgsave_error && !self.tunables.save_points.is_empty();
-        let error = self.storage.persistence.save_error.as_ref().filter(|_| stops)?;
-        Some(format!(
-            "Errors saving a snapshot: {error}. Writes are refused until one is saved (stop-writes-on-bgsave-error)."
-        ))
     }
 
     /// Starts a background save. Fails on an I/O error.
     pub(crate) fn start_bgsave(&mut self) -> Result<Bgsave, SaveError> {
-        if self.is_saving() {
+        if self.storage.persistence.is_saving() {
             return Ok(Bgsave::Running);
         }
         if self.is_walking() {
             return Ok(Bgsave::Busy);
         }
         self.storage.persistence.saves.begin(self.clock.instant);
-        let (aux, options) = (self.snapshot_aux(), self.save_options());
+        let (aux, options) = (self.snapshot_aux(), self.config.rdb_save_options());
         match save::start_bgsave(&mut self.keyspace, &self.storage.persistence.dump, &aux, options) {
             Ok(job) => {
                 notice!("Background saving started");
-                self.note_snapshot_begin();
+                self.storage.persistence.note_snapshot_begin(&self.log, &self.stats);
                 self.storage.persistence.save = Some(job);
                 self.storage.persistence.scheduled = false;
                 Ok(Bgsave::Started)
             }
             Err(error) => {
-                self.note_bgsave(&Err(&error));
+                self.storage.persistence.note_bgsave(&mut self.stats, &Err(&error));
                 Err(error)
             }
         }
     }
 
-    /// Whether a background snapshot is running.
-    pub(crate) fn is_saving(&self) -> bool {
-        self.storage.persistence.save.is_some()
-    }
-
     /// Whether a background save or a snapshot for replicas is in progress.
     pub(crate) fn makes_snapshot(&self) -> bool {
-        self.is_saving() || self.replication.sync_job().is_some()
-    }
-
-    /// Schedules a background save to start as soon as possible.
-    pub(crate) fn schedule_bgsave(&mut self) {
-        self.storage.persistence.scheduled = true;
-    }
-
-    /// Cancels the running background save, or else the scheduled one. Returns the reply for the client.
-    pub(crate) fn cancel_bgsave(&mut self) -> Option<&'static str> {
-        if let Some(job) = self.take_bgsave() {
-            job.cancel(&mut self.keyspace);
-            return Some("Background saving cancelled");
-        }
-        std::mem::take(&mut self.storage.persistence.scheduled)
-            .then_some("Scheduled background saving cancelled")
-    }
-
-    /// Yields to other work that needs to observe the keyspace now. A background save that is still scanning
-    /// is cancelled and rescheduled.
-    pub(in crate::server) fn postpone_bgsave(&mut self) {
-        if self.storage.persistence.walking() {
-            self.cancel_bgsave();
-            (self.storage.persistence.scheduled, self.storage.persistence.save_failed_at) = (true, None);
-        }
-    }
-
-    /// Takes the running snapshot, so that the caller can cancel it.
-    pub(in crate::server) fn take_bgsave(&mut self) -> Option<BackgroundSave> {
-        let job = self.storage.persistence.save.take()?;
-        self.storage.persistence.saves.end(self.clock.instant, false);
-        // The snapshot did not fail, but save points should not trigger another one immediately.
-        self.storage.persistence.save_failed_at = Some(self.clock.instant);
-        notice!("Background saving cancelled");
-        Some(job)
-    }
-
-    fn note_bgsave(&mut self, outcome: &Result<(), &SaveError>) {
-        if let Err(error @ SaveError::Io { .. }) = outcome {
-            self.storage.persistence.save_error = Some(error.to_string());
-        }
-        self.note_save(outcome);
-    }
-
-    fn note_save(&mut self, outcome: &Result<(), &SaveError>) {
-        let now = Clock::now();
-        self.storage.persistence.saves.end(now.instant, outcome.is_ok());
-        match outcome {
-            Ok(()) => {
-                notice!("DB saved on disk");
-                (self.storage.persistence.last_save, self.storage.persistence.last_save_at) =
-                    (now.unix_ms / 1000, now.instant);
-                self.stats.dirty_at_save = self.storage.persistence.dirty_at_start;
-                self.storage.persistence.saved_at = Some(self.storage.persistence.begun_at.clone());
-                (self.storage.persistence.save_error, self.storage.persistence.save_failed_at) = (None, None);
-            }
-            Err(error) => {
-                warning!("{error}");
-                self.storage.persistence.save_failed_at = Some(now.instant);
-            }
-        }
+        self.storage.persistence.is_saving() || self.replication.sync_job().is_some()
     }
 
     /// When the last snapshot was saved, in Unix seconds.
@@ -386,7 +402,7 @@ impl Server {
             self.storage.persistence.save.as_mut().and_then(|job| job.poll(&mut self.keyspace, STEP_BYTES))
         {
             self.storage.persistence.save = None;
-            self.note_bgsave(&outcome.as_ref().map(drop));
+            self.storage.persistence.note_bgsave(&mut self.stats, &outcome.as_ref().map(drop));
         }
         if let Some(save) = &self.storage.persistence.save {
             save.hold_back();
@@ -399,7 +415,7 @@ impl Server {
     /// background instead, because its lease could expire while it waits for the disk.
     #[cold]
     fn save_after_flush(&mut self) {
-        let is_idle = !self.is_saving() && !self.replication.is_away();
+        let is_idle = !self.storage.persistence.is_saving() && !self.replication.is_away();
         let is_brief = is_idle && self.keyspace.is_empty() && !self.routing.is_managed();
         if !is_brief {
             self.storage.persistence.scheduled = true;
@@ -413,16 +429,23 @@ impl Server {
         if self.replication.is_away() {
             return;
         }
-        self.drop_spent_snapshot();
+        // Save points are not known until the operator's directives have arrived.
+        let is_awake = self.routing.data() == DataState::Live && !self.config_digest.is_empty();
+        self.storage.hibernation.drop_spent_snapshot(
+            &self.config,
+            &self.storage.persistence,
+            &self.tunables,
+            is_awake,
+        );
         let changes = self.stats.dirty - self.stats.dirty_at_save;
-        let seconds = self.millis_since(self.storage.persistence.last_save_at) / 1000;
+        let seconds = self.clock.millis_since(self.storage.persistence.last_save_at) / 1000;
         // After an error, writes may be rejected, so there would be no new changes to trigger a save point.
         let failed = self.storage.persistence.save_error.is_some();
         let due = |&(after, least): &(u64, u64)| failed || (changes >= least.max(1) && seconds >= after);
         let wanted = self.storage.persistence.scheduled || self.tunables.save_points.iter().any(due);
         let failed_at = self.storage.persistence.save_failed_at;
-        let may_begin = failed_at.is_none_or(|at| self.millis_since(at) >= AFTER_FAILURE_MS);
-        if wanted && may_begin && !self.is_volume_crowded() {
+        let may_begin = failed_at.is_none_or(|at| self.clock.millis_since(at) >= AFTER_FAILURE_MS);
+        if wanted && may_begin && !self.storage.is_volume_crowded() {
             // Any error is recorded, and the save is retried later.
             let _ = self.start_bgsave();
         }
@@ -433,14 +456,5 @@ impl Server {
     pub(in crate::server) fn apply_persistence_settings(&mut self) {
         self.storage.persistence.dump = dump_path(&self.config);
         self.apply_aof_settings();
-    }
-
-    /// Cancels all running and requested snapshots and rewrites.
-    pub(in crate::server) fn give_up_saving(&mut self) {
-        self.storage.persistence.scheduled = false;
-        if let Some(job) = self.take_bgsave() {
-            job.cancel(&mut self.keyspace);
-        }
-        self.log.file_mut().give_up_rewrite(&mut self.keyspace);
     }
 }

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::memory;
-use crate::server::Server;
+use crate::server::Clock;
+use crate::server::write_log::Log;
 
 /// The low-memory threshold in free bytes. It is small because disconnecting a replica costs more than
 /// buffering for it: the replica would need a full resync under write load.
@@ -11,7 +12,7 @@ const SPARE: u64 = 16 << 20;
 
 /// The cached result of the last low-memory check.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Shortage {
+pub(crate) struct Shortage {
     /// Free bytes at the last check.
     free: u64,
     /// The time and replication offset of the last check.
@@ -30,16 +31,14 @@ impl Shortage {
         let most = (self.free / Self::WRITTEN_PART).max(SPARE / 8);
         self.seen.is_some_and(|(then, at)| now < then + Self::FOR && offset.saturating_sub(at) < most)
     }
-}
 
-impl Server {
     /// Whether memory is so low that everything non-essential should be freed.
-    pub(in crate::server) fn is_short_of_memory(&mut self) -> bool {
-        let (now, offset) = (self.clock.instant, self.log.offset());
-        if !self.storage.shortage.holds(now, offset) {
+    pub(in crate::server) fn is_low(&mut self, log: &Log, clock: Clock) -> bool {
+        let (now, offset) = (clock.instant, log.offset());
+        if !self.holds(now, offset) {
             let free = memory::free().unwrap_or(u64::MAX);
-            self.storage.shortage = Shortage { free, seen: Some((now, offset)) };
+            *self = Shortage { free, seen: Some((now, offset)) };
         }
-        self.storage.shortage.free < SPARE
+        self.free < SPARE
     }
 }

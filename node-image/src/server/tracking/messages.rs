@@ -39,7 +39,9 @@ impl Server {
         if reply.protocol() == Protocol::Resp3 {
             reply.push(2);
             reply.bulk(b"invalidate");
-        } else if client.is_subscriber() && self.tracker(id).is_some_and(|it| it.redirect.is_some()) {
+        } else if client.is_subscriber()
+            && self.tracking.tracker(&self.clients, id).is_some_and(|it| it.redirect.is_some())
+        {
             reply.push(3);
             reply.bulk(b"message");
             reply.bulk(CHANNEL);
@@ -88,7 +90,7 @@ impl Server {
     /// Appends a message to a client's output, after the reply to any running transaction or script.
     fn send_frame(&mut self, key: ClientKey, frame: &[u8]) {
         self.finish_reply(key);
-        let later = self.is_executing(key);
+        let later = self.clients.is_executing(key);
         send(&mut self.clients, key, frame, later, &self.tunables);
     }
 }

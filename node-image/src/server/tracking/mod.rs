@@ -17,8 +17,9 @@ use kv_core::slot::{SLOT_COUNT, SlotSet};
 pub use tracker::{Mode, Tracker, Wishes};
 
 use crate::command::{Args, CommandResult, CommandSpec, Flags};
-use crate::keyspace::Changes;
-use crate::server::{Client, ClientKey, Server};
+use crate::config::Tunables;
+use crate::keyspace::{Changes, Keyspace};
+use crate::server::{Client, ClientKey, Clients, Routing, Server};
 
 /// Number of keys evicted at a time from a table that exceeds `tracking-table-max-keys`, in addition to the
 /// number that the command added.
@@ -65,6 +66,32 @@ impl Tracking {
     pub(crate) fn totals(&self) -> (usize, usize, usize) {
         (self.readers.keys(), self.readers.items(), self.prefixes.len())
     }
+
+    /// Disables tracking for a client, if it is enabled.
+    pub(crate) fn disable(&mut self, clients: &mut Clients, keyspace: &mut Keyspace, key: ClientKey) {
+        let Some(client) = clients.get_mut(key) else { return };
+        let Some(tracker) = client.session.as_mut().and_then(|session| session.tracker.take()) else {
+            return;
+        };
+        tracker.prefixes().for_each(|prefix| self.prefixes.remove(prefix, client.id));
+        self.clients.remove(&client.id);
+        self.behind.remove(&client.id);
+        if !self.is_used() {
+            self.readers.clear();
+            self.prefixes.take_written();
+            keyspace.list_changes(false);
+        }
+        clients.tidy_session(key);
+    }
+
+    fn tracker(&self, clients: &Clients, id: u64) -> Option<&Tracker> {
+        clients.get(*self.clients.get(&id)?)?.tracker()
+    }
+
+    /// Whether the tracking table exceeds its limit.
+    pub(in crate::server) fn is_over_limit(&self, tunables: &Tunables) -> bool {
+        self.readers.exceed(tunables.tracked_keys)
+    }
 }
 
 impl Client {
@@ -78,6 +105,14 @@ impl Client {
     pub fn tracker_mut(&mut self) -> Option<&mut Tracker> {
         self.session.as_mut()?.tracker.as_deref_mut()
     }
+}
+
+/// The slots of the shard that this node is a member of.
+fn own_slots(routing: &Routing) -> SlotSet {
+    let me = routing.id();
+    let own = routing.shards().find(|config| config.member(me).is_some());
+    let Some(shard) = own.map(|config| config.shard) else { return SlotSet::default() };
+    (0..SLOT_COUNT).filter(|slot| routing.owner(*slot) == Some(shard)).collect()
 }
 
 impl Server {
@@ -96,27 +131,10 @@ impl Server {
         }
         if !self.tracking.is_used() {
             self.keyspace.list_changes(true);
-            (self.tracking.supply, self.tracking.slots) = (self.supply(), self.own_slots());
+            (self.tracking.supply, self.tracking.slots) = (self.supply(), own_slots(&self.routing));
         }
         self.tracking.clients.insert(id, key);
         Ok(())
-    }
-
-    /// Disables tracking for a client, if it is enabled.
-    pub(crate) fn end_tracking(&mut self, key: ClientKey) {
-        let Some(client) = self.clients.get_mut(key) else { return };
-        let Some(tracker) = client.session.as_mut().and_then(|session| session.tracker.take()) else {
-            return;
-        };
-        tracker.prefixes().for_each(|prefix| self.tracking.prefixes.remove(prefix, client.id));
-        self.tracking.clients.remove(&client.id);
-        self.tracking.behind.remove(&client.id);
-        if !self.tracking.is_used() {
-            self.tracking.readers.clear();
-            self.tracking.prefixes.take_written();
-            self.keyspace.list_changes(false);
-        }
-        self.tidy_session(key);
     }
 
     /// Called after a client's command. Invalidates what it changed, and then tracks what it read.
@@ -152,14 +170,10 @@ impl Server {
     fn tell_readers(&mut self, name: &[u8], by: Option<u64>) {
         for id in self.tracking.readers.take(name) {
             let hears = |it: &Tracker| it.mode != Mode::Broadcast && !(it.no_loop && by == Some(id));
-            if self.tracker(id).is_some_and(hears) {
+            if self.tracking.tracker(&self.clients, id).is_some_and(hears) {
                 self.send_invalidation(id, Some(&[name]));
             }
         }
-    }
-
-    fn tracker(&self, id: u64) -> Option<&Tracker> {
-        self.clients.get(*self.tracking.clients.get(&id)?)?.tracker()
     }
 
     pub(in crate::server) fn invalidate_all(&mut self) {
@@ -171,17 +185,12 @@ impl Server {
     /// Evicts up to `count` keys from the tracking table while it exceeds `tracking-table-max-keys`.
     fn shed_keys(&mut self, count: usize) {
         for _ in 0..count {
-            if !self.tracks_too_many() {
+            if !self.tracking.is_over_limit(&self.tunables) {
                 return;
             }
             let Some(name) = self.tracking.readers.next_in_turn() else { return };
             self.tell_readers(&name, None);
         }
-    }
-
-    /// Whether the tracking table exceeds its limit.
-    pub(in crate::server) fn tracks_too_many(&self) -> bool {
-        self.tracking.readers.exceed(self.tunables.tracked_keys)
     }
 
     /// Called at the end of a tick, before replies are held. Sends all invalidations that are due.
@@ -195,7 +204,11 @@ impl Server {
         self.shed_keys(10 * SHED);
         for (written, listeners) in self.tracking.prefixes.take_written() {
             for id in listeners {
-                let own = self.tracker(id).is_some_and(|tracker| tracker.no_loop).then_some(id);
+                let own = self
+                    .tracking
+                    .tracker(&self.clients, id)
+                    .is_some_and(|tracker| tracker.no_loop)
+                    .then_some(id);
                 let others = written.iter().filter(|(_, by)| own.is_none() || **by != own);
                 let keys: Vec<&[u8]> = others.map(|(key, _)| &**key).collect();
                 if !keys.is_empty() {
@@ -216,14 +229,6 @@ impl Server {
         }
     }
 
-    /// The slots of the shard that this node is a member of.
-    fn own_slots(&self) -> SlotSet {
-        let me = self.routing.id();
-        let own = self.routing.shards().find(|config| config.member(me).is_some());
-        let Some(shard) = own.map(|config| config.shard) else { return SlotSet::default() };
-        (0..SLOT_COUNT).filter(|slot| self.routing.owner(*slot) == Some(shard)).collect()
-    }
-
     /// Called when slot ownership changes. Invalidates tracked keys in slots that have moved away, whether or
     /// not the keys exist.
     pub(crate) fn invalidate_foreign_keys(&mut self) {
@@ -233,7 +238,7 @@ impl Server {
         if !self.tracking.is_used() {
             return;
         }
-        let own = self.own_slots();
+        let own = own_slots(&self.routing);
         let left = std::mem::replace(&mut self.tracking.slots, own).without(&self.tracking.slots);
         if left.is_empty() {
             return;
@@ -246,7 +251,9 @@ impl Server {
             self.tell_readers(&name, None);
         }
         // The keys cached by broadcast clients are unknown.
-        let listens = |id: &u64| self.tracker(*id).is_some_and(|tracker| tracker.mode == Mode::Broadcast);
+        let listens = |id: &u64| {
+            self.tracking.tracker(&self.clients, *id).is_some_and(|tracker| tracker.mode == Mode::Broadcast)
+        };
         let ids: Vec<u64> = self.tracking.clients.keys().copied().filter(listens).collect();
         ids.into_iter().for_each(|id| self.send_invalidation(id, None));
     }

@@ -9,11 +9,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait};
-use crate::keyspace::{At, ValueRef};
+use crate::config::Tunables;
+use crate::keyspace::{At, Keyspace, ValueRef};
 use crate::server::execution::run::Origin;
 use crate::server::gate::rights::Moment;
 use crate::server::gate::verdict::{Verdict, cluster_down};
-use crate::server::{Blocked, Client, ClientKey, Clock, Server};
+use crate::server::{Blocked, Client, ClientKey, Clients, Clock, Server, Tally};
 
 /// Memory overhead of a queue entry, excluding key names and arguments.
 const ENTRY_OVERHEAD: usize = 128;
@@ -124,35 +125,112 @@ impl Queues {
         let mut later = self.keys.get(key)?.clients.range(serial + 1..);
         later.next().map(|(serial, client)| (*serial, *client))
     }
-}
 
-impl Server {
     /// Blocks a client whose command found no data.
     pub(in crate::server) fn wait_for_keys(
         &mut self,
+        clients: &mut Clients,
+        keyspace: &mut Keyspace,
         key: ClientKey,
         (spec, handler): (&'static CommandSpec, DataHandler),
         args: Args<'_>,
         mut wait: Wait,
+        now: Instant,
     ) {
-        let now = self.clock.instant;
-        let Some(client) = self.clients.get_mut(key) else { return };
-        self.waits.queues.serial += 1;
-        let (serial, db) = (self.waits.queues.serial, client.db);
+        let Some(client) = clients.get_mut(key) else { return };
+        self.serial += 1;
+        let (serial, db) = (self.serial, client.db);
         let deadline =
             (wait.timeout_ms > 0).then(|| now.checked_add(Duration::from_millis(wait.timeout_ms))).flatten();
         for name in &wait.keys {
-            let queue = self.waits.queues.keys.entry((db, name.clone())).or_default();
+            let queue = self.keys.entry((db, name.clone())).or_default();
             if queue.clients.insert(serial, key).is_none() && wait.needs_keys() {
                 queue.need_key += 1;
             }
-            self.keyspace.wait_for(db, name);
+            keyspace.wait_for(db, name);
         }
         let args = wait.args.take().unwrap_or_else(|| args.all().iter().map(|arg| (*arg).into()).collect());
         client.blocked = Some(Blocked::Keys);
-        self.wait_on(key, Waiting { serial, spec, handler, args, db, wait, deadline, alarm: None });
+        self.wait_on(
+            clients,
+            key,
+            Waiting { serial, spec, handler, args, db, wait, deadline, alarm: None },
+            now,
+        );
     }
 
+    fn wait_on(&mut self, clients: &mut Clients, key: ClientKey, mut waiting: Waiting, now: Instant) {
+        let retry = waiting.wait.retry_ms.and_then(|ms| now.checked_add(Duration::from_millis(ms)));
+        let alarm = retry.into_iter().chain(waiting.deadline).min();
+        if let Some(before) = std::mem::replace(&mut waiting.alarm, alarm) {
+            self.deadlines.remove(&(before, key));
+        }
+        if let Some(client) = clients.get_mut(key) {
+            self.deadlines.extend(alarm.map(|alarm| (alarm, key)));
+            client.session.get_or_insert_default().waiting = Some(waiting);
+        }
+    }
+
+    fn leave(&mut self, clients: &mut Clients, keyspace: &mut Keyspace, key: ClientKey, waiting: &Waiting) {
+        for name in &waiting.wait.keys {
+            keyspace.end_wait(waiting.db, name);
+            let place = (waiting.db, name.clone());
+            if let Some(queue) = self.keys.get_mut(&place) {
+                let was_there = queue.clients.remove(&waiting.serial).is_some();
+                queue.need_key -= usize::from(was_there && waiting.wait.needs_keys());
+                if queue.clients.is_empty() {
+                    self.keys.remove(&place);
+                }
+            }
+        }
+        if let Some(alarm) = waiting.alarm {
+            self.deadlines.remove(&(alarm, key));
+        }
+        clients.tidy_session(key);
+    }
+
+    /// Unblocks a client that is blocked on keys. Returns whether it was blocked.
+    pub(in crate::server) fn end_wait(
+        &mut self,
+        clients: &mut Clients,
+        keyspace: &mut Keyspace,
+        key: ClientKey,
+    ) -> bool {
+        let session = clients.get_mut(key).and_then(|client| client.session.as_mut());
+        let Some(waiting) = session.and_then(|session| session.waiting.take()) else { return false };
+        self.leave(clients, keyspace, key, &waiting);
+        clients.unblock(key);
+        true
+    }
+}
+
+impl Clients {
+    /// Sends an error to a blocked client. The error exposes no data, so it does not wait for replication.
+    pub(in crate::server) fn send_error(&mut self, tunables: &Tunables, key: ClientKey, error: &str) {
+        let start = self.get(key).map_or(0, |client| client.output.len());
+        self.reply(tunables, key).error(error);
+        if let Some(client) = self.get_mut(key) {
+            client.note_plain(start);
+        }
+    }
+
+    /// Sends an `UNBLOCKED` error and counts the blocked command as rejected.
+    pub(super) fn interrupt(&mut self, tally: &mut Tally, tunables: &Tunables, key: ClientKey, error: &str) {
+        if let Some(client) = self.get(key) {
+            tally.interrupted(client.last_command, "UNBLOCKED");
+        }
+        self.send_error(tunables, key, error);
+    }
+
+    fn force_out(&mut self, tally: &mut Tally, tunables: &Tunables, key: ClientKey) {
+        self.interrupt(tally, tunables, key, UNBLOCKED);
+        if let Some(client) = self.get_mut(key) {
+            client.closing = true;
+        }
+    }
+}
+
+impl Server {
     /// Re-executes the commands blocked on keys that have been written.
     #[inline]
     pub(in crate::server) fn serve_waiting(&mut self) {
@@ -171,7 +249,7 @@ impl Server {
         while let Some((serial, key)) = self.waits.queues.next(arrival, served) {
             served = serial;
             // A command that needs an unreadable value gets the error when it runs.
-            let is_unreadable = self.is_tiered() && self.keyspace.load_value(at, &arrival.1).is_err();
+            let is_unreadable = self.storage.is_tiered() && self.keyspace.load_value(at, &arrival.1).is_err();
             let value = self.keyspace.peek(at, &arrival.1).map(|entry| entry.value);
             if value.is_none() && self.waits.queues.keys.get(arrival).is_none_or(|queue| queue.need_key == 0)
             {
@@ -195,13 +273,13 @@ impl Server {
     fn run_again(&mut self, key: ClientKey, waiting: Waiting, arrived: &[u8]) {
         let args = waiting.args_for(arrived);
         let args = Args::new(&args);
-        if let Err(error) = self.permit(key, (waiting.spec, args), Moment::Request) {
+        if let Err(error) = self.authorizer().permit(key, (waiting.spec, args), Moment::Request) {
             self.tally.rejected_late(waiting.spec);
             self.refuse(key, &error);
-            self.leave_queues(key, &waiting);
-            return self.unblock(key);
+            self.waits.queues.leave(&mut self.clients, &mut self.keyspace, key, &waiting);
+            return self.clients.unblock(key);
         }
-        let meter = self.counts_costs().then(|| self.meter_for(key, waiting.spec, args)).flatten();
+        let meter = self.counters.counts_costs().then(|| self.meter_for(key, waiting.spec, args)).flatten();
         // The command was counted when it arrived.
         let began = self.tunables.slow.covers(waiting.spec).then(Instant::now);
         let result = match self.check_waiting(key, &waiting, args) {
@@ -214,12 +292,19 @@ impl Server {
                 self.run_data(Origin::Client(key), (waiting.spec, waiting.handler), args)
             }
             Verdict::Refuse(error) | Verdict::Redirect(error) => Err(error),
-            Verdict::Hold | Verdict::Queue => return self.wait_on(key, waiting),
+            Verdict::Hold | Verdict::Queue => {
+                return self.waits.queues.wait_on(&mut self.clients, key, waiting, self.clock.instant);
+            }
         };
         match result {
             Ok(Some(again)) => {
                 let wait = Wait { retry_ms: again.retry_ms, ..waiting.wait };
-                return self.wait_on(key, Waiting { wait, ..waiting });
+                return self.waits.queues.wait_on(
+                    &mut self.clients,
+                    key,
+                    Waiting { wait, ..waiting },
+                    self.clock.instant,
+                );
             }
             Ok(None) => {}
             Err(error) => {
@@ -227,9 +312,9 @@ impl Server {
                 self.tally.end(waiting.spec, true);
             }
         }
-        self.leave_queues(key, &waiting);
-        self.unblock(key);
-        meter.into_iter().for_each(|meter| self.charge(key, meter));
+        self.waits.queues.leave(&mut self.clients, &mut self.keyspace, key, &waiting);
+        self.clients.unblock(key);
+        meter.into_iter().for_each(|meter| self.counters.charge(&self.clients, &self.log, key, meter));
         if self.tracking.is_used() {
             self.track_command(key, waiting.spec, args);
         }
@@ -242,46 +327,6 @@ impl Server {
         let Some(client) = self.clients.get(key) else { return Verdict::Hold };
         let flags = waiting.spec.flags;
         self.check_node(client, (flags, flags), std::iter::once((waiting.spec, args)))
-    }
-
-    fn wait_on(&mut self, key: ClientKey, mut waiting: Waiting) {
-        let retry =
-            waiting.wait.retry_ms.and_then(|ms| self.clock.instant.checked_add(Duration::from_millis(ms)));
-        let alarm = retry.into_iter().chain(waiting.deadline).min();
-        if let Some(before) = std::mem::replace(&mut waiting.alarm, alarm) {
-            self.waits.queues.deadlines.remove(&(before, key));
-        }
-        if let Some(client) = self.clients.get_mut(key) {
-            self.waits.queues.deadlines.extend(alarm.map(|alarm| (alarm, key)));
-            client.session.get_or_insert_default().waiting = Some(waiting);
-        }
-    }
-
-    fn leave_queues(&mut self, key: ClientKey, waiting: &Waiting) {
-        for name in &waiting.wait.keys {
-            self.keyspace.end_wait(waiting.db, name);
-            let place = (waiting.db, name.clone());
-            if let Some(queue) = self.waits.queues.keys.get_mut(&place) {
-                let was_there = queue.clients.remove(&waiting.serial).is_some();
-                queue.need_key -= usize::from(was_there && waiting.wait.needs_keys());
-                if queue.clients.is_empty() {
-                    self.waits.queues.keys.remove(&place);
-                }
-            }
-        }
-        if let Some(alarm) = waiting.alarm {
-            self.waits.queues.deadlines.remove(&(alarm, key));
-        }
-        self.tidy_session(key);
-    }
-
-    /// Unblocks a client that is blocked on keys. Returns whether it was blocked.
-    pub(in crate::server) fn end_key_wait(&mut self, key: ClientKey) -> bool {
-        let session = self.clients.get_mut(key).and_then(|client| client.session.as_mut());
-        let Some(waiting) = session.and_then(|session| session.waiting.take()) else { return false };
-        self.leave_queues(key, &waiting);
-        self.unblock(key);
-        true
     }
 
     /// Sends a null reply to clients that have timed out, and re-executes commands that requested a retry.
@@ -305,21 +350,22 @@ impl Server {
     fn waits_at_former_master(&self, key: ClientKey) -> bool {
         let waits = |client: &Client| client.blocked == Some(Blocked::Keys);
         let client = self.clients.get(key).filter(|client| waits(client));
-        client.is_some_and(|client| !client.takes_stale_reads(&self.tunables)) && self.is_former_master()
+        client.is_some_and(|client| !client.takes_stale_reads(&self.tunables))
+            && self.gate.durability.is_former_master(&self.routing)
     }
 
     /// Unblocks a client with a null reply. Returns whether it was blocked.
     pub(super) fn answer_nothing(&mut self, key: ClientKey) -> bool {
-        let client = self.clients.get(key).filter(|_| self.counts_costs());
+        let client = self.clients.get(key).filter(|_| self.counters.counts_costs());
         let waiting = client.and_then(|client| client.session.as_ref()?.waiting.as_ref());
         let meter = waiting.and_then(|waiting| self.meter_for(key, waiting.spec, Args::new(&waiting.args())));
-        let waited = self.end_key_wait(key);
+        let waited = self.waits.queues.end_wait(&mut self.clients, &mut self.keyspace, key);
         if waited {
             // Another client may have popped the element. The reply would reveal that write, so it must wait
             // until the write is durable.
-            self.note_read(key);
+            self.clients.note_read(&self.log, &self.tunables, key);
             self.reply(key).nil_array();
-            meter.into_iter().for_each(|meter| self.charge(key, meter));
+            meter.into_iter().for_each(|meter| self.counters.charge(&self.clients, &self.log, key, meter));
         }
         waited
     }
@@ -354,8 +400,10 @@ impl Server {
             std::iter::once((waiting.spec, Args::new(&waiting.args()))),
         ) {
             Verdict::Redirect(error) | Verdict::Refuse(error) => Some(error),
-            _ if self.is_standby() && waiting.spec.flags.contains(crate::command::Flags::WRITE) => {
-                Some(self.standby_refusal())
+            _ if self.replication.site.is_standby()
+                && waiting.spec.flags.contains(crate::command::Flags::WRITE) =>
+            {
+                Some(self.replication.site.standby_refusal())
             }
             Verdict::Run | Verdict::Queue | Verdict::Hold => None,
         }
@@ -365,38 +413,14 @@ impl Server {
     /// When another node has become master, any other client is disconnected without a reply, as with
     /// Sentinel. Most libraries then reconnect, whereas an error would terminate a worker.
     fn send_away(&mut self, key: ClientKey, error: &CommandError) {
-        self.end_key_wait(key);
+        self.waits.queues.end_wait(&mut self.clients, &mut self.keyspace, key);
         let error = error.to_string();
-        if self.clients.get(key).is_some_and(Client::can_be_redirected) || !self.is_single_shard() {
-            self.tell(key, &error);
+        if self.clients.get(key).is_some_and(Client::can_be_redirected) || !self.routing.has_all_slots() {
+            self.clients.send_error(&self.tunables, key, &error);
         } else if error.starts_with("MOVED ") || error.starts_with("CLUSTERDOWN ") {
-            self.close_when_answered(key);
+            self.clients.close_when_answered(key);
         } else {
-            self.force_out(key);
-        }
-    }
-
-    /// Sends an error to a blocked client. The error exposes no data, so it does not wait for replication.
-    pub(in crate::server) fn tell(&mut self, key: ClientKey, error: &str) {
-        let start = self.clients.get(key).map_or(0, |client| client.output.len());
-        self.reply(key).error(error);
-        if let Some(client) = self.clients.get_mut(key) {
-            client.note_plain(start);
-        }
-    }
-
-    /// Sends an `UNBLOCKED` error and counts the blocked command as rejected.
-    pub(super) fn interrupt(&mut self, key: ClientKey, error: &str) {
-        if let Some(client) = self.clients.get(key) {
-            self.tally.interrupted(client.last_command, "UNBLOCKED");
-        }
-        self.tell(key, error);
-    }
-
-    fn force_out(&mut self, key: ClientKey) {
-        self.interrupt(key, UNBLOCKED);
-        if let Some(client) = self.clients.get_mut(key) {
-            client.closing = true;
+            self.clients.force_out(&mut self.tally, &self.tunables, key);
         }
     }
 
@@ -409,8 +433,8 @@ impl Server {
                     self.send_away(key, &error);
                 }
             } else {
-                self.end_key_wait(key);
-                self.force_out(key);
+                self.waits.queues.end_wait(&mut self.clients, &mut self.keyspace, key);
+                self.clients.force_out(&mut self.tally, &self.tunables, key);
             }
         }
     }

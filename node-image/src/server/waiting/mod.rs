@@ -11,14 +11,7 @@ use super::ClientKey;
 #[derive(Default)]
 pub(crate) struct Waits {
     /// Clients blocked on keys.
-    queues: blocking::Queues,
+    pub(crate) queues: blocking::Queues,
     /// Clients blocked in WAIT, WAITAOF or WAITOFFSET. May contain stale entries.
     clients: Vec<ClientKey>,
-}
-
-impl Waits {
-    #[inline]
-    pub(crate) fn queues(&self) -> &blocking::Queues {
-        &self.queues
-    }
 }

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use kv_core::directive::{self, Value};
 use kv_core::id::Epoch;
 
-use super::Group;
+use super::{Group, Log};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::persist::aof::{Aof, AofError, AofLocation, FsyncPolicy};
 use crate::persist::rdb::Aux;
 use crate::persist::save::SaveOptions;
 use crate::persist::state::{StateError, hold};
+use crate::server::storage::Storage;
 use crate::server::storage::persistence::{Runs, STEP_BYTES, status, told};
 use crate::server::{Clock, Kind, Server};
 use crate::{notice, warning};
@@ -297,9 +298,64 @@ impl LogFile {
     }
 }
 
+impl Log {
+    /// Whether to compress the next base. Under heavy write load, a base is replaced within seconds, and
+    /// compressing it costs about as much as the writes themselves. A smaller base would also trigger the
+    /// next rewrite sooner.
+    fn is_base_worth_compressing(&self, keyspace: &Keyspace, now: Instant) -> bool {
+        let file = &self.file;
+        let free = || {
+            rustix::fs::statvfs(file.location.dir())
+                .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+        };
+        file.rewritten_at.is_none_or(|last| now > last + SHORT_LIFE)
+            || free() / AMPLE < keyspace.used_memory() as u64
+    }
+
+    /// Resets `appendonly` to `no` if the AOF could not be enabled. Returns false in that case.
+    pub(crate) fn settle_appendonly(&self, config: &mut Config, storage: &Storage) -> bool {
+        let is_later = self.file.switch_due || storage.loading().is_some();
+        let has_failed = config.settings.bool("appendonly") && !self.file.is_open() && !is_later;
+        if has_failed && let Some(directive) = directive::lookup("appendonly") {
+            config.settings.set(directive, Value::Bool(false));
+        }
+        !has_failed
+    }
+
+    /// Called at shutdown. Finishes the initial AOF rewrite if one is in progress, and fails if the AOF is
+    /// still incomplete.
+    pub(in crate::server) fn complete_first_aof(
+        &mut self,
+        keyspace: &mut Keyspace,
+    ) -> Result<(), Unfinished> {
+        let file = &mut self.file;
+        let Some(aof) = file.aof.as_mut().filter(|_| file.is_first) else { return Ok(()) };
+        let was_rewriting = aof.is_rewriting();
+        aof.finish_rewrite(keyspace);
+        file.is_first = !aof.is_listed();
+        if was_rewriting {
+            file.rewrites.end(Instant::now(), !file.is_first);
+        }
+        if file.is_first { Err(Unfinished(file.location.dir().to_path_buf())) } else { Ok(()) }
+    }
+
+    /// Closes the AOF.
+    pub(in crate::server) fn close_aof(&mut self, keyspace: &mut Keyspace) {
+        let file = &mut self.file;
+        file.synced = 0;
+        if let Some(aof) = &mut file.aof {
+            aof.finish_rewrite(keyspace);
+        }
+        file.give_up_rewrite(keyspace);
+        if let Some(Err(error)) = file.aof.take().map(|mut aof| aof.close()) {
+            warning!("{error}");
+        }
+    }
+}
+
 impl Server {
     /// Writes this tick's commands to the AOF, and syncs them according to `appendfsync`.
-    pub(in crate::server) fn flush_aof(&mut self) {
+    pub(crate) fn flush_aof(&mut self) {
         let offset = self.log.offset();
         let file = &mut self.log.file;
         let had_error = std::mem::take(&mut file.failing);
@@ -336,11 +392,6 @@ impl Server {
         }
     }
 
-    /// Whether an AOF rewrite is in progress.
-    pub(crate) fn is_rewriting(&self) -> bool {
-        self.log.file.is_rewriting()
-    }
-
     /// `BGREWRITEAOF`. Returns true if the rewrite has begun, and false if it waits for a snapshot.
     pub(crate) fn ask_for_rewrite(&mut self) -> Result<bool, AofError> {
         self.log.file.rewrite_scheduled = true;
@@ -353,13 +404,14 @@ impl Server {
         if self.is_walking() {
             return Ok(());
         }
-        let mut base_options = self.base_options();
-        base_options.format.compress &= self.log.file.rewrite_scheduled || self.is_base_worth_compressing();
+        let mut base_options = self.config.aof_base_options();
+        base_options.format.compress &= self.log.file.rewrite_scheduled
+            || self.log.is_base_worth_compressing(&self.keyspace, self.clock.instant);
         (self.log.file.rewrite_scheduled, self.log.file.rewrite_due) = (false, false);
         if self.replication.link().is_none() {
             self.log.set_stream_db(None);
         }
-        let (aux, usual) = (self.snapshot_aux(), self.base_options());
+        let (aux, usual) = (self.snapshot_aux(), self.config.aof_base_options());
         let file = &mut self.log.file;
         file.begin_rewrite(self.clock.instant);
         let begun = match &mut file.aof {
@@ -375,19 +427,6 @@ impl Server {
             file.rewrites.end(self.clock.instant, false);
         }
         begun
-    }
-
-    /// Whether to compress the next base. Under heavy write load, a base is replaced within seconds, and
-    /// compressing it costs about as much as the writes themselves. A smaller base would also trigger the
-    /// next rewrite sooner.
-    fn is_base_worth_compressing(&self) -> bool {
-        let file = &self.log.file;
-        let free = || {
-            rustix::fs::statvfs(file.location.dir())
-                .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
-        };
-        file.rewritten_at.is_none_or(|last| self.clock.instant > last + SHORT_LIFE)
-            || free() / AMPLE < self.keyspace.used_memory() as u64
     }
 
     /// Checks whether a rewrite is due.
@@ -428,7 +467,7 @@ impl Server {
 
     /// Applies changes to the AOF directives.
     pub(in crate::server) fn apply_aof_settings(&mut self) {
-        let (policy, base_options) = (policy(&self.config), self.base_options());
+        let (policy, base_options) = (policy(&self.config), self.config.aof_base_options());
         let on = self.config.settings.bool("appendonly");
         let file = &mut self.log.file;
         file.policy = policy;
@@ -450,7 +489,7 @@ impl Server {
             Some(_) => {
                 // These files will not be loaded again, so clients need not wait for a new base.
                 file.give_up_rewrite(&mut self.keyspace);
-                self.close_aof();
+                self.log.close_aof(&mut self.keyspace);
             }
             None if on && !waits => self.enable_aof(),
             None => {}
@@ -462,32 +501,8 @@ impl Server {
     pub(in crate::server) fn switch_aof_if_due(&mut self) {
         if self.log.file.switch_due {
             self.apply_aof_settings();
-            self.settle_appendonly();
+            self.log.settle_appendonly(&mut self.config, &self.storage);
         }
-    }
-
-    /// Resets `appendonly` to `no` if the AOF could not be enabled. Returns false in that case.
-    pub(crate) fn settle_appendonly(&mut self) -> bool {
-        let is_later = self.log.file.switch_due || self.storage.loading().is_some();
-        let has_failed = self.config.settings.bool("appendonly") && !self.log.file.is_open() && !is_later;
-        if has_failed && let Some(directive) = directive::lookup("appendonly") {
-            self.config.settings.set(directive, Value::Bool(false));
-        }
-        !has_failed
-    }
-
-    /// Called at shutdown. Finishes the initial AOF rewrite if one is in progress, and fails if the AOF is
-    /// still incomplete.
-    pub(in crate::server) fn complete_first_aof(&mut self) -> Result<(), Unfinished> {
-        let file = &mut self.log.file;
-        let Some(aof) = file.aof.as_mut().filter(|_| file.is_first) else { return Ok(()) };
-        let was_rewriting = aof.is_rewriting();
-        aof.finish_rewrite(&mut self.keyspace);
-        file.is_first = !aof.is_listed();
-        if was_rewriting {
-            file.rewrites.end(Instant::now(), !file.is_first);
-        }
-        if file.is_first { Err(Unfinished(file.location.dir().to_path_buf())) } else { Ok(()) }
     }
 
     fn enable_aof(&mut self) {
@@ -498,11 +513,11 @@ impl Server {
             // The replicas ask for a new snapshot.
             job.sinks.iter().for_each(|&key| self.clients.doom(key));
         }
-        self.abort_sync_job();
-        self.postpone_bgsave();
+        self.feeder().abort_sync_job();
+        self.storage.persistence.postpone_bgsave(&mut self.keyspace, self.clock.instant);
         self.log.file.give_up_rewrite(&mut self.keyspace);
         let (location, policy) = (self.log.file.location.clone(), self.log.file.policy);
-        let (aux, base_options) = (self.snapshot_aux(), self.base_options());
+        let (aux, base_options) = (self.snapshot_aux(), self.config.aof_base_options());
         match Aof::enable(location, policy, &mut self.keyspace, &aux, base_options) {
             Ok(aof) => {
                 self.log.file.begin_rewrite(self.clock.instant);
@@ -510,19 +525,6 @@ impl Server {
                 self.log.file.open(aof);
             }
             Err(error) => warning!("{error}"),
-        }
-    }
-
-    /// Closes the AOF.
-    pub(in crate::server) fn close_aof(&mut self) {
-        let file = &mut self.log.file;
-        file.synced = 0;
-        if let Some(aof) = &mut file.aof {
-            aof.finish_rewrite(&mut self.keyspace);
-        }
-        file.give_up_rewrite(&mut self.keyspace);
-        if let Some(Err(error)) = file.aof.take().map(|mut aof| aof.close()) {
-            warning!("{error}");
         }
     }
 }

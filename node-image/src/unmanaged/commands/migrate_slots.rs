@@ -23,7 +23,7 @@ pub(super) fn migrate(server: &mut Server, args: Args<'_>) -> CommandResult {
         Some((_, Open::Migrating(_))) => return refused("Slots are being manually migrated"),
         None => {}
     }
-    let ordered = server.ordered_slots();
+    let ordered = server.unmanaged.orders.ordered_slots(&server.routing);
     let (mut moves, mut named, mut index) = (Vec::new(), SlotSet::default(), 2);
     while index < args.len() {
         // valkey-cli 9.1 sends this keyword with a trailing NUL byte.

@@ -52,7 +52,7 @@ pub(crate) fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> Option
     // replication history.
     let alone = [&b"kv-exchange"[..], b"kv-export", b"kv-publish", b"replicate", b"reset", b"failover"]
         .contains(&name.as_slice());
-    if alone && server.is_executing(key) {
+    if alone && server.clients.is_executing(key) {
         return Some(Err(CommandError::text("ERR Command not allowed inside a transaction")));
     }
     let moves = [
@@ -295,7 +295,7 @@ fn flush_slot(server: &mut Server, args: Args<'_>) -> CommandResult {
         _ => return Err(CommandError::Syntax),
     };
     let arrives = roster(server)?.taking().any(|answer| answer.slots.contains(slot));
-    if arrives || server.ordered_slots().contains(slot) {
+    if arrives || server.unmanaged.orders.ordered_slots(&server.routing).contains(slot) {
         return Err(CommandError::text(format!("TRYAGAIN Slot {slot} is being migrated")));
     }
     server.flush_slot(slot, lazily);
@@ -335,7 +335,7 @@ fn set_slot(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     if known.taking().next().is_some() {
         return Err(CommandError::text("ERR Slot import in progress."));
     }
-    if !server.ordered_slots().is_empty() {
+    if !server.unmanaged.orders.ordered_slots(&server.routing).is_empty() {
         return Err(CommandError::text("ERR Slot export in progress."));
     }
     let timeout_at = args.len().checked_sub(2).filter(|at| *at >= 4 && args.is(*at, "timeout"));

@@ -3,37 +3,40 @@
 
 use kv_core::id::NodeId;
 
-use crate::server::{MovePart, MoveRecord, MoveState, Server};
+use crate::keyspace::Keyspace;
+use crate::server::shard::moves::Moves;
+use crate::server::{Clock, MoveDirection, MoveRecord, MoveState, Routing};
 use crate::unmanaged::roster::{FAILOVER, NodeRecord, Taking};
 
-impl Server {
+impl Moves {
     /// Updates the derived migration log entries.
-    pub(super) fn watch_imports(&mut self) {
-        let Some(roster) = self.routing.roster() else { return };
-        let (leader, now) = (roster.leader(), self.clock.unix_ms / 1000);
+    pub(super) fn watch_imports(&mut self, keyspace: &Keyspace, routing: &Routing, clock: Clock) {
+        let Some(roster) = routing.roster() else { return };
+        let (leader, now) = (roster.leader(), clock.unix_ms / 1000);
         let Some(master) = roster.records().get(&leader) else { return };
         for answer in master.takes.iter().filter(|answer| answer.is_open() && leader != roster.me()) {
-            if !self.shard.journal().with(MoveState::Watched).any(|record| record.name == answer.name) {
+            if !self.journal().with(MoveState::Watched).any(|record| record.name == answer.name) {
                 let source = roster.source_of(&answer.name);
-                let record =
-                    self.new_record(answer.name.clone(), MovePart::Import, answer.slots.clone(), source);
-                self.shard.journal().remove(&answer.name);
-                self.shard.journal().add(MoveRecord {
-                    state: MoveState::Watched,
-                    target: Some(leader),
-                    ..record
-                });
+                let record = routing.new_move_record(
+                    answer.name.clone(),
+                    MoveDirection::Import,
+                    answer.slots.clone(),
+                    source,
+                    clock,
+                );
+                self.journal().remove(&answer.name);
+                self.journal().add(MoveRecord { state: MoveState::Watched, target: Some(leader), ..record });
             }
         }
-        for record in self.shard.journal().with(MoveState::Watched) {
+        for record in self.journal().with(MoveState::Watched) {
             if let Some((state, why)) = end_of(record, leader, master) {
                 (record.state, record.updated) = (state, now);
                 why.clone_into(&mut record.message);
             }
         }
-        for record in self.shard.journal().with(MoveState::Cleaning) {
+        for record in self.journal().with(MoveState::Cleaning) {
             let left = record.slots.clone().without(&roster.kept_by(leader));
-            let sizes = self.keyspace.slot_sizes();
+            let sizes = keyspace.slot_sizes();
             if left.iter().all(|slot| sizes.keys(slot) == 0) {
                 record.state = MoveState::Failed;
             }

@@ -7,24 +7,26 @@ mod target;
 
 use kv_core::slot::SlotSet;
 
-use crate::server::Server;
+use crate::keyspace::Keyspace;
+use crate::server::storage::Storage;
+use crate::server::{Routing, Server};
 pub(super) use source::Orders;
 
 /// Maximum number of concurrent migrations per master, in each direction.
 const MOST_RUNNING: usize = 8;
+
+/// Whether an unmanaged migration may have left keys in these slots that still need to be deleted.
+fn has_strays(keyspace: &Keyspace, routing: &Routing, storage: &Storage, slots: &SlotSet) -> bool {
+    let strays = routing.strays().intersection(slots);
+    let sizes = keyspace.slot_sizes();
+    storage.loading().is_some() || strays.iter().any(|slot| sizes.keys(slot) > 0)
+}
 
 impl Server {
     /// Advances this node's outgoing and incoming migrations.
     pub(crate) fn step_unmanaged_moves(&mut self) {
         self.step_source();
         self.step_target();
-        self.watch_imports();
-    }
-
-    /// Whether an unmanaged migration may have left keys in these slots that still need to be deleted.
-    fn has_strays(&self, slots: &SlotSet) -> bool {
-        let strays = self.routing.strays().intersection(slots);
-        let sizes = self.keyspace.slot_sizes();
-        self.storage.loading().is_some() || strays.iter().any(|slot| sizes.keys(slot) > 0)
+        self.shard.moves.watch_imports(&self.keyspace, &self.routing, self.clock);
     }
 }

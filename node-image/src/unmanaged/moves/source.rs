@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use kv_core::id::NodeId;
 use kv_core::slot::SlotSet;
 
-use super::MOST_RUNNING;
+use super::{MOST_RUNNING, has_strays};
 use crate::command::{CommandError, CommandResult};
 use crate::outside::OutsideError;
 use crate::replication::random_hex;
-use crate::server::{ClientKey, MovePart, MoveRecord, MoveState, Partner, Server};
+use crate::server::{ClientKey, MoveDirection, MoveRecord, MoveState, Partner, Routing, Server};
 use crate::unmanaged::roster::{Giving, Offer, Roster, Taking};
 use crate::{notice, warning};
 
@@ -37,7 +37,7 @@ const NOT_OWNED: &str = "Slots are no longer owned by myself";
 
 /// Migrations requested by users.
 #[derive(Debug, Default)]
-pub(in crate::unmanaged) struct Orders {
+pub(crate) struct Orders {
     waiting: VecDeque<MoveRecord>,
     running: Vec<Running>,
     /// For tests: migrations stop before pausing writes.
@@ -70,28 +70,71 @@ impl Orders {
     fn running_mut(&mut self, name: &str) -> Option<&mut Running> {
         self.running.iter_mut().find(|running| running.offer.name == name)
     }
-}
 
-impl Server {
     /// Queued migrations, newest first.
     pub(crate) fn waiting_moves(&self) -> impl Iterator<Item = &MoveRecord> {
-        self.unmanaged.orders.waiting.iter().rev()
+        self.waiting.iter().rev()
     }
 
     /// Records that an export has stopped. Returns false if it does not belong to a user-requested migration.
-    pub(crate) fn note_broken_export(&mut self, name: &str, why: &str) -> bool {
-        let running = self.unmanaged.orders.running_mut(name);
-        running.map(|running| running.broken = Some((why.to_owned(), self.clock.instant))).is_some()
+    pub(crate) fn note_broken_export(&mut self, name: &str, why: &str, now: Instant) -> bool {
+        let running = self.running_mut(name);
+        running.map(|running| running.broken = Some((why.to_owned(), now))).is_some()
     }
 
     /// The slots in this node's running and queued outgoing migrations.
-    pub(in crate::unmanaged) fn ordered_slots(&self) -> SlotSet {
-        let offers = self.routing.roster().map(Roster::offers).unwrap_or_default();
+    pub(in crate::unmanaged) fn ordered_slots(&self, routing: &Routing) -> SlotSet {
+        let offers = routing.roster().map(Roster::offers).unwrap_or_default();
         let offered = offers.iter().filter(|offer| offer.stage != Giving::Gone).map(|offer| &offer.slots);
-        let waiting = self.unmanaged.orders.waiting.iter().map(|record| &record.slots);
+        let waiting = self.waiting.iter().map(|record| &record.slots);
         offered.chain(waiting).fold(SlotSet::default(), SlotSet::union)
     }
 
+    /// `DEBUG SLOTMIGRATION PREVENT-PAUSE`: sets whether migrations stop before pausing writes.
+    pub(crate) fn stall_moves(&mut self, stalled: bool) {
+        self.stalled = stalled;
+    }
+
+    /// `DEBUG SLOTMIGRATION PREVENT-FAILOVER`: sets whether migrations stop before releasing the slots.
+    pub(crate) fn keep_slots(&mut self, keeps: bool) {
+        self.keeps = keeps;
+    }
+
+    /// Handles a failed gossip exchange with node `to`. If it refused the connection or the credentials,
+    /// migrations to it fail, unless their slots have already been released.
+    pub(in crate::unmanaged) fn note_unreachable(&mut self, to: NodeId, error: &OutsideError, now: Instant) {
+        let why = match error {
+            OutsideError::Unreachable(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                "Unable to connect to target node: Connection refused".to_owned()
+            }
+            OutsideError::Refused(text) if text.contains("WRONGPASS") || text.contains("NOAUTH") => {
+                format!("Failed to AUTH to target node: {text}")
+            }
+            _ => return,
+        };
+        for running in &mut self.running {
+            if running.offer.to == to && running.broken.is_none() {
+                running.broken = Some((why.clone(), now));
+            }
+        }
+    }
+}
+
+impl Routing {
+    /// Refines an export's `state` with any further progress shown in the node records.
+    pub(crate) fn state_of_offer(&self, name: &str, state: MoveState) -> MoveState {
+        let Some(roster) = self.roster() else { return state };
+        let Some(offer) = roster.offers().iter().find(|offer| offer.name == name) else { return state };
+        match state {
+            _ if offer.stage != Giving::Offered => MoveState::Granted,
+            MoveState::Held if roster.answer_to(offer) == Some(&Taking::Complete) => MoveState::Granted,
+            MoveState::Following if roster.has_caught_up(offer) => MoveState::Ready,
+            _ => state,
+        }
+    }
+}
+
+impl Server {
     /// `CLUSTER MIGRATESLOTS`: queues a migration for each slot set and target. Fails without adding any if
     /// the queue limit would be exceeded.
     pub(in crate::unmanaged) fn order_moves(&mut self, moves: Vec<(SlotSet, NodeId)>) -> CommandResult {
@@ -104,7 +147,8 @@ impl Server {
         }
         for (slots, to) in moves {
             let name = random_hex(&mut self.random);
-            let record = self.new_record(name, MovePart::Export, slots, Some(to));
+            let record =
+                self.routing.new_move_record(name, MoveDirection::Export, slots, Some(to), self.clock);
             self.unmanaged.orders.waiting.push_back(record);
         }
         self.step_source();
@@ -130,19 +174,9 @@ impl Server {
             }));
         }
         for record in std::mem::take(&mut self.unmanaged.orders.waiting) {
-            self.shard.journal().add(MoveRecord { state: MoveState::Cancelled, ..record });
+            self.shard.moves.journal().add(MoveRecord { state: MoveState::Cancelled, ..record });
         }
         Ok(())
-    }
-
-    /// `DEBUG SLOTMIGRATION PREVENT-PAUSE`: sets whether migrations stop before pausing writes.
-    pub(crate) fn stall_moves(&mut self, stalled: bool) {
-        self.unmanaged.orders.stalled = stalled;
-    }
-
-    /// `DEBUG SLOTMIGRATION PREVENT-FAILOVER`: sets whether migrations stop before releasing the slots.
-    pub(crate) fn keep_slots(&mut self, keeps: bool) {
-        self.unmanaged.orders.keeps = keeps;
     }
 
     /// `CLUSTER KV-EXPORT`: the target requests an offer's keys, and its connection carries the migration
@@ -153,37 +187,6 @@ impl Server {
         let offer = offer.ok_or(CommandError::text("ERR these slots are not offered any more"))?;
         self.send_slots(key, offer.name, Partner::Node(offer.to), offer.slots, None);
         Ok(())
-    }
-
-    /// Handles a failed gossip exchange with node `to`. If it refused the connection or the credentials,
-    /// migrations to it fail, unless their slots have already been released.
-    pub(in crate::unmanaged) fn note_unreachable(&mut self, to: NodeId, error: &OutsideError) {
-        let why = match error {
-            OutsideError::Unreachable(error) if error.kind() == ErrorKind::ConnectionRefused => {
-                "Unable to connect to target node: Connection refused".to_owned()
-            }
-            OutsideError::Refused(text) if text.contains("WRONGPASS") || text.contains("NOAUTH") => {
-                format!("Failed to AUTH to target node: {text}")
-            }
-            _ => return,
-        };
-        for running in &mut self.unmanaged.orders.running {
-            if running.offer.to == to && running.broken.is_none() {
-                running.broken = Some((why.clone(), self.clock.instant));
-            }
-        }
-    }
-
-    /// Refines an export's `state` with any further progress shown in the node records.
-    pub(crate) fn state_of_offer(&self, name: &str, state: MoveState) -> MoveState {
-        let Some(roster) = self.routing.roster() else { return state };
-        let Some(offer) = roster.offers().iter().find(|offer| offer.name == name) else { return state };
-        match state {
-            _ if offer.stage != Giving::Offered => MoveState::Granted,
-            MoveState::Held if roster.answer_to(offer) == Some(&Taking::Complete) => MoveState::Granted,
-            MoveState::Following if roster.has_caught_up(offer) => MoveState::Ready,
-            _ => state,
-        }
     }
 
     /// Advances this node's offers and creates new ones from the queue.
@@ -208,7 +211,10 @@ impl Server {
         let revised = match offer.stage {
             Giving::Offered => match self.next_step(offer) {
                 Step::Wait => Ok(()),
-                Step::Hold => return self.hold_export(name, HOLD.min(2 * self.change_timeout())),
+                Step::Hold => {
+                    let time = HOLD.min(2 * self.config.switchover_timeout());
+                    return self.handover().pause_export(name, time);
+                }
                 Step::Give => self.revise(|roster| roster.give(name)),
                 Step::Fail(why) => {
                     let withdrawn = self.revise(|roster| roster.withdraw(name));
@@ -217,7 +223,9 @@ impl Server {
                 }
             },
             Giving::Given => Ok(()),
-            Giving::Gone if self.has_strays(&offer.slots) => return self.find_leftovers(),
+            Giving::Gone if has_strays(&self.keyspace, &self.routing, &self.storage, &offer.slots) => {
+                return self.find_leftovers();
+            }
             Giving::Gone => self
                 .revise(|roster| roster.withdraw(name))
                 .map(|()| self.end_order(name, MoveState::Done, "")),
@@ -230,7 +238,8 @@ impl Server {
     fn next_step(&mut self, offer: &Offer) -> Step {
         let now = self.clock.instant;
         let is_silent = self.routing.map().is_some_and(|map| map.down.contains(&offer.to))
-            || self.silence_of(offer.to).saturating_sub(LETTER) > self.tunables.repl_timeout;
+            || self.unmanaged.vigil.silence_of(offer.to, self.clock).saturating_sub(LETTER)
+                > self.tunables.repl_timeout;
         let running = self.unmanaged.orders.running_mut(&offer.name);
         let (Some(roster), Some(running)) = (self.routing.roster(), running) else {
             return Step::Fail(String::new());
@@ -267,12 +276,13 @@ impl Server {
                 false => Step::Wait,
             };
         }
-        let Some(export) = self.export_named(&offer.name) else { return Step::Wait };
+        let Some(export) = self.shard.moves.export_named(&offer.name) else { return Step::Wait };
         // A replica that is taking over from this master would miss the next step.
         let stays = self.replication.failover().is_none();
         // All requests for released slots share one timeout. While a lost target is using it up, other
         // migrations must not release their slots.
-        let is_stuck = self.shard.between_since().is_some_and(|since| now.duration_since(since) > LETTER);
+        let is_stuck =
+            self.shard.moves.between_since().is_some_and(|since| now.duration_since(since) > LETTER);
         let Orders { stalled, keeps, .. } = self.unmanaged.orders;
         let may_hold = stays && !is_stuck && !stalled && roster.has_caught_up(offer);
         match export.held_until() {
@@ -280,7 +290,7 @@ impl Server {
             Some(until) if now >= until => {
                 fail("Unpaused before migration completed: the target did not get the last writes in time")
             }
-            None if may_hold && self.is_nearly_sent(export) => Step::Hold,
+            None if may_hold && export.is_nearly_sent(&self.clients, &self.config) => Step::Hold,
             _ => Step::Wait,
         }
     }
@@ -291,11 +301,15 @@ impl Server {
         let leads = self.replication.link().is_none();
         let is_full = self.routing.roster().is_none_or(|roster| {
             // Nodes that report no status may run a release that cannot parse a record with several offers.
-            let most =
-                if roster.others().all(|id| self.liveness().status(id).is_some()) { MOST_RUNNING } else { 1 };
+            let most = if roster.others().all(|id| self.unmanaged.vigil.liveness().status(id).is_some()) {
+                MOST_RUNNING
+            } else {
+                1
+            };
             roster.offers().len() >= most
         });
-        let is_busy = is_full || self.may_be_replaced() || self.storage.loading().is_some();
+        let is_busy =
+            is_full || self.unmanaged.neighbours.may_be_replaced() || self.storage.loading().is_some();
         if self.replication.failover().is_some() || (leads && is_busy) {
             return false;
         }
@@ -303,7 +317,7 @@ impl Server {
         let Some(to) = record.target else { return true };
         let name = record.name.clone();
         let offer = Offer { name: name.clone(), to, slots: record.slots.clone(), stage: Giving::Offered };
-        self.shard.journal().add(record);
+        self.shard.moves.journal().add(record);
         let unasked = Some(self.clock.instant);
         self.unmanaged.orders.running.push(Running { offer: offer.clone(), unasked, broken: None });
         if !leads {
@@ -331,6 +345,6 @@ impl Server {
             }
             _ => {}
         }
-        self.note_end(name, state, why);
+        self.shard.moves.note_end(name, state, why, self.clock);
     }
 }

@@ -5,29 +5,36 @@ use std::time::Duration;
 
 use kv_core::id::NodeId;
 
-use super::MOST_RUNNING;
+use super::{MOST_RUNNING, has_strays};
 use crate::persist::StateError;
-use crate::server::{Import, MovePart, MoveState, Partner, Server};
+use crate::server::shard::moves::Moves;
+use crate::server::{Import, MoveDirection, MoveState, Partner, Server};
 use crate::unmanaged::roster::{Answer, Offer, Taking};
 
 /// How long a migration waits for the target's replicas to receive its keys. Writes stay paused on the source
 /// in the meantime.
 const REPLICAS: Duration = Duration::from_secs(1);
 
+impl Moves {
+    fn import_for(&self, answer: &Answer) -> Option<&Import> {
+        self.imports().iter().find(|import| import.name() == answer.name)
+    }
+}
+
 impl Server {
     /// Advances the migrations offered to this node.
     pub(super) fn step_target(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let open: Vec<Answer> = roster.taking().cloned().collect();
-        let imports = self.shard.imports().iter();
+        let imports = self.shard.moves.imports().iter();
         // An import without an answer is left over from before a CLUSTER RESET.
         let orphans = imports.filter(|import| open.iter().all(|answer| answer.name != import.name()));
-        orphans.map(Import::id).collect::<Vec<_>>().into_iter().for_each(|id| self.drop_import(id));
+        orphans.map(Import::id).collect::<Vec<_>>().into_iter().for_each(|id| self.importer().cancel(id));
         for answer in &open {
             if let Err(error) = self.go_on_taking(answer)
-                && let Some(id) = self.import_for(answer).map(Import::id)
+                && let Some(id) = self.shard.moves.import_for(answer).map(Import::id)
             {
-                self.fail_import(id, &error.to_string());
+                self.importer().fail(id, &error.to_string());
             }
         }
         while let Some((from, offer)) = self.next_offer() {
@@ -38,15 +45,12 @@ impl Server {
         }
     }
 
-    fn import_for(&self, answer: &Answer) -> Option<&Import> {
-        self.shard.imports().iter().find(|import| import.name() == answer.name)
-    }
-
     /// An offer that this node can answer now, with its source.
     fn next_offer(&self) -> Option<(NodeId, Offer)> {
         let roster = self.routing.roster().filter(|roster| roster.taking().count() < MOST_RUNNING)?;
-        let (from, offer) =
-            roster.unanswered().filter(|_| self.may_originate() && !self.may_be_replaced())?;
+        let (from, offer) = roster
+            .unanswered()
+            .filter(|_| self.may_originate() && !self.unmanaged.neighbours.may_be_replaced())?;
         Some((from, offer.clone()))
     }
 
@@ -63,15 +67,22 @@ impl Server {
         let accepts = answer.is_open();
         self.revise(|roster| roster.add_answer(answer))?;
         if accepts {
-            self.note_begun(name.clone(), MovePart::Import, &slots, Some(from));
-            self.receive_slots(Partner::Node(from), from, slots, name);
+            self.shard.moves.note_begun(
+                &self.routing,
+                name.clone(),
+                MoveDirection::Import,
+                &slots,
+                Some(from),
+                self.clock,
+            );
+            self.importer().begin(Partner::Node(from), from, slots, name);
         }
         Ok(())
     }
 
     fn go_on_taking(&mut self, answer: &Answer) -> Result<(), StateError> {
         let Some(roster) = self.routing.roster() else { return Ok(()) };
-        let import = self.import_for(answer);
+        let import = self.shard.moves.import_for(answer);
         let (id, is_ready) =
             (import.map(Import::id), import.is_some_and(|it| it.state() == MoveState::Ready));
         let next = match (import.map(Import::outcome), roster.verdict(answer)) {
@@ -95,11 +106,11 @@ impl Server {
         };
         self.revise(|roster| roster.answer(&answer.name, next.clone()))?;
         match (next, id) {
-            (Taking::Taken, Some(id)) => self.finish_import(id),
+            (Taking::Taken, Some(id)) => self.importer().finish(id),
             (Taking::Failed(why), id) => {
                 if let Some(id) = id {
-                    self.fail_import(id, &why);
-                    self.drop_import(id);
+                    self.importer().fail(id, &why);
+                    self.importer().cancel(id);
                 }
                 self.find_leftovers();
             }
@@ -114,7 +125,7 @@ impl Server {
         if self.clients.feeds().all(|(_, feed)| !feed.online() || feed.acked >= offset) {
             return true;
         }
-        let Some(import) = self.import_mut(id) else { return false };
+        let Some(import) = self.shard.moves.import_mut(id) else { return false };
         if let Some(since) = import.complete_since {
             return now.duration_since(since) >= REPLICAS;
         }
@@ -127,7 +138,8 @@ impl Server {
     pub(crate) fn forget_answers(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let is_over = |answer: &&Answer| {
-            let is_clean = self.replication.link().is_some() || !self.has_strays(&answer.slots);
+            let is_clean = self.replication.link().is_some()
+                || !has_strays(&self.keyspace, &self.routing, &self.storage, &answer.slots);
             !answer.is_open() && roster.offer_named(&answer.name).is_none() && is_clean
         };
         let over: Vec<Answer> = roster.answers().iter().filter(is_over).cloned().collect();

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::{Blocked, Client, Kind, Session};
 use crate::resp::Protocol;
-use crate::server::execution::pubsub::Scope;
+use crate::server::execution::subscriptions::Scope;
 use crate::server::execution::transactions::Transaction;
 use crate::server::tracking::Mode;
 

@@ -102,7 +102,7 @@ struct Worker {
 }
 
 /// All I/O threads. There are none with `io-threads 1`.
-pub(in crate::server) struct IoThreads {
+pub(crate) struct IoThreads {
     workers: Vec<Worker>,
     /// Number of threads that are assigned clients. The rest are left over from a higher `io-threads`
     /// setting, and stay idle.

@@ -6,48 +6,65 @@ use std::os::fd::AsRawFd;
 use std::time::Instant;
 
 use kv_core::directive::Settings;
-use mio::{Interest, Token};
+use mio::{Interest, Poll, Token};
 
+use super::IoThreads;
 use super::thread::{News, Part};
+use crate::config::Config;
 use crate::server::connections::input::{SLICE, SLICE_CLIENTS};
 use crate::server::connections::io::Sent;
 use crate::server::connections::socket::Stream;
-use crate::server::{ClientKey, Kind, Server};
+use crate::server::{ClientKey, Clients, Kind, Server};
 use crate::tls::Socket;
 
-impl Server {
+impl Clients {
+    /// Takes a socket back from an I/O thread.
+    fn take_back(&mut self, poll: &Poll, key: ClientKey, mut stream: Socket) {
+        let registered = poll.registry().register(&mut stream.tcp, Token(key.0), Interest::READABLE);
+        let Some(client) = self.get_mut(key) else { return };
+        client.stream = Stream::Own(stream);
+        client.readable = true;
+        client.doomed |= registered.is_err();
+        self.wake(key);
+        self.queue_write(key);
+    }
+}
+
+impl IoThreads {
     /// Starts any additional threads that `settings` requires, without assigning clients yet. Fails if a
     /// thread cannot be spawned.
-    pub(crate) fn start_io_threads(&mut self, settings: &Settings) -> io::Result<()> {
-        self.io_threads.grow(super::wanted(settings))
+    pub(crate) fn start_threads(&mut self, settings: &Settings) -> io::Result<()> {
+        self.grow(super::wanted(settings))
     }
 
     /// Applies a change to `io-threads`. Surplus threads return their sockets, and the data thread lends out
     /// the sockets that it owns.
-    pub(in crate::server) fn spread_clients(&mut self) {
-        let wanted = super::wanted(&self.config.settings).min(self.io_threads.workers.len());
-        if std::mem::replace(&mut self.io_threads.used, wanted) == wanted {
+    pub(in crate::server) fn spread_clients(&mut self, clients: &mut Clients, config: &Config, poll: &Poll) {
+        let wanted = super::wanted(&config.settings).min(self.workers.len());
+        if std::mem::replace(&mut self.used, wanted) == wanted {
             return;
         }
-        for key in self.clients.keys_where(|client| matches!(client.kind, Kind::Normal)) {
-            self.lend_own(key);
-            self.clients.queue_write(key);
+        for key in clients.keys_where(|client| matches!(client.kind, Kind::Normal)) {
+            self.lend_own(clients, poll, key);
+            clients.queue_write(key);
         }
     }
 
     /// Lends a socket owned by the data thread to an I/O thread, unless a write is in progress.
-    fn lend_own(&mut self, key: ClientKey) {
-        let Some(client) = self.clients.get_mut(key).filter(|client| !client.wants_write) else { return };
+    fn lend_own(&mut self, clients: &mut Clients, poll: &Poll, key: ClientKey) {
+        let Some(client) = clients.get_mut(key).filter(|client| !client.wants_write) else { return };
         let Stream::Own(stream) = &mut client.stream else { return };
-        let Some(lent) = self.io_threads.choose(stream.tcp.as_raw_fd()) else { return };
-        if self.poll.registry().deregister(&mut stream.tcp).is_ok()
+        let Some(lent) = self.choose(stream.tcp.as_raw_fd()) else { return };
+        if poll.registry().deregister(&mut stream.tcp).is_ok()
             && let Stream::Own(stream) = std::mem::replace(&mut client.stream, Stream::Lent(lent))
             && let Some(lent) = client.stream.lent()
         {
-            self.io_threads.lend(lent, key, client.id, stream);
+            self.lend(lent, key, client.id, stream);
         }
     }
+}
 
+impl Server {
     /// Runs the requests that I/O threads have read.
     pub(in crate::server) fn execute_hauls(&mut self) {
         if self.io_threads.is_empty() {
@@ -97,7 +114,7 @@ impl Server {
                 self.read_on(key);
             }
             News::Ended => self.end_input(key),
-            News::GivenBack(stream) => self.take_back(key, stream),
+            News::GivenBack(stream) => self.clients.take_back(&self.poll, key, stream),
         }
     }
 
@@ -124,20 +141,9 @@ impl Server {
         self.read_on(key);
     }
 
-    /// Takes a socket back from an I/O thread.
-    fn take_back(&mut self, key: ClientKey, mut stream: Socket) {
-        let registered = self.poll.registry().register(&mut stream.tcp, Token(key.0), Interest::READABLE);
-        let Some(client) = self.clients.get_mut(key) else { return };
-        client.stream = Stream::Own(stream);
-        client.readable = true;
-        client.doomed |= registered.is_err();
-        self.clients.wake(key);
-        self.clients.queue_write(key);
-    }
-
     /// Gives the client's output to its I/O thread, and lets the thread read again if the client may send more.
     pub(in crate::server) fn hand_over(&mut self, key: ClientKey) -> Sent {
-        let throttles = self.throttles_streams();
+        let throttles = self.storage.throttles_streams();
         let Some(client) = self.clients.get_mut(key) else { return Sent::default() };
         let may_read = if throttles && client.is_applied() { 0 } else { client.may_read() };
         let sendable = client.sendable();

@@ -17,13 +17,15 @@ use super::large::Large;
 use super::pace::Pace;
 use super::slot::SlotCopy;
 use super::watchers::Watchers;
-use super::{COPIED, Moves, Part, Partner, SLICE, State};
+use super::{COPIED, Direction, Moves, Partner, SLICE, State};
 use crate::command::{Args, CommandError, CommandResult, table};
+use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::persist::rdb::pace::SAVING;
 use crate::replication::random_hex;
 use crate::resp::encode;
-use crate::server::{ClientKey, Kind, Refusal, Server};
+use crate::server::shard::groups::check_regrouped;
+use crate::server::{ClientKey, Clients, Clock, Kind, Pauses, Refusal, Server, Stats};
 use crate::{notice, warning};
 
 /// Copying pauses while more than this many bytes are queued for the target.
@@ -231,9 +233,141 @@ impl Export {
             begun.pass(keyspace, db, keys, args, out);
         }
     }
+
+    /// Whether all keys have been sent and few enough changes are queued to pause writes. The threshold is
+    /// the larger of [`LITTLE`] and `slot-migration-max-failover-repl-bytes`.
+    pub(crate) fn is_nearly_sent(&self, clients: &Clients, config: &Config) -> bool {
+        let most = match config.settings.get("slot-migration-max-failover-repl-bytes") {
+            Some(Value::Integer(bytes)) => usize::try_from(*bytes).unwrap_or(usize::MAX).max(LITTLE),
+            _ => LITTLE,
+        };
+        self.copied && clients.get(self.client).is_some_and(|client| client.pending() <= most)
+    }
+}
+
+impl Moves {
+    pub(crate) fn export_named(&self, name: &str) -> Option<&Export> {
+        self.exports.iter().find(|export| export.name == name)
+    }
+
+    /// The state of the export, for reports.
+    pub(in crate::server) fn export_report(&self, clients: &Clients, now: Instant) -> Option<ExportReport> {
+        let export = self.exports.first()?;
+        let pending = clients.get(export.client).map_or(0, |client| client.pending());
+        // No mark has this ID, so the operator waits just as it would for a mark in flight.
+        let coming = || export.watchers.as_ref().map(|_| export.name.clone());
+        Some(ExportReport {
+            to: export.to.shard()?,
+            slots: export.slots.clone(),
+            following: export.copied && (pending <= LITTLE || export.is_ending()),
+            held: export.hold.as_ref().map(|hold| hold.id.clone()).or_else(coming),
+            keys: export.keys,
+            pending_bytes: pending as u64,
+            progress: export.progress(now),
+        })
+    }
+
+    /// The last completed export, for reports.
+    pub(in crate::server) fn moved_report(&self) -> Option<Moved> {
+        self.moved.clone()
+    }
+
+    /// Called when the slots have been handed over. Saves the statistics to report once the other shard is
+    /// known to serve the slots, because the target may close the connection before then.
+    pub(super) fn note_given(&mut self, clock: Clock) {
+        let now = clock.instant;
+        let Some(export) = self.exports.first_mut() else { return };
+        let progress = export.progress(now);
+        let Some(hold) = export.hold.as_mut().filter(|hold| !hold.given) else { return };
+        let Some(to) = export.to.shard() else { return };
+        hold.given = true;
+        let moved = Moved { slots: export.slots.clone(), to, progress };
+        self.leaving = Some(Leaving { since: hold.since, moved });
+        self.journal.end(&export.name, State::Done, "", clock.unix_ms / 1000);
+    }
+
+    /// Called once the other shard serves the migrated slots, at which point waiting clients are redirected.
+    pub(super) fn note_moved(&mut self, stats: &mut Stats, clock: Clock) {
+        let Some(Leaving { since, mut moved }) = self.leaving.take() else { return };
+        let pause = clock.millis_since(since).max(moved.progress.pause_ms);
+        moved.progress.pause_ms = pause;
+        notice!(
+            "Slots {} now belong to shard {}: writes to them waited for {pause} ms",
+            moved.slots,
+            moved.to
+        );
+        stats.moved_slots += moved.slots.len() as u64;
+        stats.moved_bytes += moved.progress.done_bytes;
+        self.moved = Some(moved);
+    }
+
+    /// The index of the first export that has keys to copy now.
+    fn due_export(&self, clients: &Clients, clock: Clock) -> Option<usize> {
+        let (Moves { exports, pace, .. }, now) = (self, clock.instant);
+        let pending = |export: &Export| clients.get(export.client).map_or(0, |client| client.pending());
+        let pace = pace.as_ref()?;
+        exports.iter().position(|export| export.is_due(pending(export), pace, now))
+    }
+
+    pub(super) fn can_export(&self, clients: &Clients, clock: Clock) -> bool {
+        self.due_export(clients, clock).is_some()
+    }
+}
+
+/// Runs the last phase of a slot export, in which writes to the slots are paused.
+pub(crate) struct Handover<'a> {
+    pub(super) clients: &'a mut Clients,
+    pub(super) pauses: &'a mut Pauses,
+    pub(super) random: &'a mut fastrand::Rng,
+    pub(super) moves: &'a mut Moves,
+    pub(super) keyspace: &'a Keyspace,
+    pub(super) clock: Clock,
+}
+
+impl Handover<'_> {
+    /// `KV HOLD`: pauses writes to the exported slots once the clients watching their keys are done, and
+    /// sends a mark after the last write. Fails if the slots are not being exported or have not been fully
+    /// sent.
+    pub(crate) fn pause_slots(&mut self, to: u16, slots: &SlotSet, time: Duration) -> CommandResult {
+        let export = self.moves.exports.iter().find(|it| it.to == Partner::Shard(to) && it.slots == *slots);
+        if !export.is_some_and(|export| export.copied && export.given.is_none()) {
+            return Err(CommandError::text("ERR these slots have not been sent yet"));
+        }
+        self.pause_after_watchers(time);
+        Ok(())
+    }
+
+    /// Pauses writes to an export's slots and sends a mark, unless they are already paused.
+    pub(crate) fn pause_export(&mut self, name: &str, time: Duration) {
+        let since = self.clock.instant;
+        let until = since + time.min(LONGEST);
+        let id = random_hex(self.random);
+        if let Some(export) = self.moves.exports.iter_mut().find(|it| it.name == name && it.hold.is_none())
+            && let Some(client) = self.clients.get_mut(export.client)
+        {
+            let sizes = self.keyspace.slot_sizes();
+            let id = hold_id(id, export.slots.iter().any(|slot| sizes.databases(slot).any(|db| db > 0)));
+            push_mark(&mut client.output, &id);
+            export.watchers = None;
+            export.hold = Some(Hold { id, since, until, given: false });
+            self.clients.queue_write(export.client);
+            self.moves.update_pause(self.pauses, self.clock.instant);
+        }
+    }
 }
 
 impl Server {
+    pub(crate) fn handover(&mut self) -> Handover<'_> {
+        Handover {
+            clients: &mut self.clients,
+            pauses: &mut self.pauses,
+            random: &mut self.random,
+            moves: &mut self.shard.moves,
+            keyspace: &self.keyspace,
+            clock: self.clock,
+        }
+    }
+
     /// `KV EXPORT`: another master requests slots, and its connection carries the migration stream from now
     /// on. Fails if this node is not the serving master, or if its shard does not own the slots.
     pub(crate) fn begin_export(&mut self, key: ClientKey, to: u16, slots: SlotSet) -> CommandResult {
@@ -245,22 +379,25 @@ impl Server {
             return Err(CommandError::text("ERR this shard does not own these slots"));
         }
         if given.is_some() {
-            self.check_regrouped()
+            check_regrouped(&self.keyspace)
         } else {
-            self.check_groups_agreed().and(self.check_site_moves())
+            self.routing.check_groups_agreed(&self.keyspace).and(self.replication.site.check_migration())
         }?;
         self.drop_exports("another export was requested");
         let name = random_hex(&mut self.random);
         if given.is_none() {
             let target = self.routing.shards().find(|config| config.shard == to).map(|config| config.master);
-            self.note_begun(name.clone(), Part::Export, &slots, target);
+            self.shard.moves.note_begun(
+                &self.routing,
+                name.clone(),
+                Direction::Export,
+                &slots,
+                target,
+                self.clock,
+            );
         }
         self.send_slots(key, name, Partner::Shard(to), slots, given);
         Ok(())
-    }
-
-    pub(crate) fn export_named(&self, name: &str) -> Option<&Export> {
-        self.shard.moves.exports.iter().find(|export| export.name == name)
     }
 
     /// Starts sending slots to a client. `given` is the transfer ID if they have already been handed over.
@@ -274,7 +411,7 @@ impl Server {
     ) {
         self.log.record(); // changes are forwarded as they enter the stream
         self.reply(key).simple("OK");
-        let (libraries, site) = (self.functions.texts(), self.site_text());
+        let (libraries, site) = (self.functions.texts(), self.replication.site.serialized_record());
         let Some(client) = self.clients.get_mut(key) else { return };
         client.kind = Kind::Export;
         if let Some(record) = site {
@@ -315,115 +452,10 @@ impl Server {
         self.review_waiting(); // clients may no longer block on keys in several slots
     }
 
-    /// `KV HOLD`: pauses writes to the exported slots once the clients watching their keys are done, and
-    /// sends a mark after the last write. Fails if the slots are not being exported or have not been fully
-    /// sent.
-    pub(crate) fn hold_slots(&mut self, to: u16, slots: &SlotSet, time: Duration) -> CommandResult {
-        let export =
-            self.shard.moves.exports.iter().find(|it| it.to == Partner::Shard(to) && it.slots == *slots);
-        if !export.is_some_and(|export| export.copied && export.given.is_none()) {
-            return Err(CommandError::text("ERR these slots have not been sent yet"));
-        }
-        self.hold_after_watchers(time);
-        Ok(())
-    }
-
-    /// Whether all keys have been sent and few enough changes are queued to pause writes. The threshold is
-    /// the larger of [`LITTLE`] and `slot-migration-max-failover-repl-bytes`.
-    pub(crate) fn is_nearly_sent(&self, export: &Export) -> bool {
-        let most = match self.config.settings.get("slot-migration-max-failover-repl-bytes") {
-            Some(Value::Integer(bytes)) => usize::try_from(*bytes).unwrap_or(usize::MAX).max(LITTLE),
-            _ => LITTLE,
-        };
-        export.copied && self.clients.get(export.client).is_some_and(|client| client.pending() <= most)
-    }
-
-    /// Pauses writes to an export's slots and sends a mark, unless they are already paused.
-    pub(crate) fn hold_export(&mut self, name: &str, time: Duration) {
-        let since = self.clock.instant;
-        let until = since + time.min(LONGEST);
-        let id = random_hex(&mut self.random);
-        if let Some(export) =
-            self.shard.moves.exports.iter_mut().find(|it| it.name == name && it.hold.is_none())
-            && let Some(client) = self.clients.get_mut(export.client)
-        {
-            let sizes = self.keyspace.slot_sizes();
-            let id = hold_id(id, export.slots.iter().any(|slot| sizes.databases(slot).any(|db| db > 0)));
-            push_mark(&mut client.output, &id);
-            export.watchers = None;
-            export.hold = Some(Hold { id, since, until, given: false });
-            self.clients.queue_write(export.client);
-            self.shard.moves.update_pause(&mut self.pauses, self.clock.instant);
-        }
-    }
-
-    /// The state of the export, for reports.
-    pub(in crate::server) fn export_report(&self) -> Option<ExportReport> {
-        let export = self.shard.moves.exports.first()?;
-        let pending = self.clients.get(export.client).map_or(0, |client| client.pending());
-        // No mark has this ID, so the operator waits just as it would for a mark in flight.
-        let coming = || export.watchers.as_ref().map(|_| export.name.clone());
-        Some(ExportReport {
-            to: export.to.shard()?,
-            slots: export.slots.clone(),
-            following: export.copied && (pending <= LITTLE || export.is_ending()),
-            held: export.hold.as_ref().map(|hold| hold.id.clone()).or_else(coming),
-            keys: export.keys,
-            pending_bytes: pending as u64,
-            progress: export.progress(self.clock.instant),
-        })
-    }
-
-    /// The last completed export, for reports.
-    pub(in crate::server) fn moved_report(&self) -> Option<Moved> {
-        self.shard.moves.moved.clone()
-    }
-
-    /// Called when the slots have been handed over. Saves the statistics to report once the other shard is
-    /// known to serve the slots, because the target may close the connection before then.
-    pub(super) fn note_given(&mut self) {
-        let now = self.clock.instant;
-        let Some(export) = self.shard.moves.exports.first_mut() else { return };
-        let progress = export.progress(now);
-        let Some(hold) = export.hold.as_mut().filter(|hold| !hold.given) else { return };
-        let Some(to) = export.to.shard() else { return };
-        hold.given = true;
-        let moved = Moved { slots: export.slots.clone(), to, progress };
-        self.shard.moves.leaving = Some(Leaving { since: hold.since, moved });
-        self.shard.moves.journal.end(&export.name, State::Done, "", self.clock.unix_ms / 1000);
-    }
-
-    /// Called once the other shard serves the migrated slots, at which point waiting clients are redirected.
-    pub(super) fn note_moved(&mut self) {
-        let Some(Leaving { since, mut moved }) = self.shard.moves.leaving.take() else { return };
-        let pause = self.millis_since(since).max(moved.progress.pause_ms);
-        moved.progress.pause_ms = pause;
-        notice!(
-            "Slots {} now belong to shard {}: writes to them waited for {pause} ms",
-            moved.slots,
-            moved.to
-        );
-        self.stats.moved_slots += moved.slots.len() as u64;
-        self.stats.moved_bytes += moved.progress.done_bytes;
-        self.shard.moves.moved = Some(moved);
-    }
-
-    /// The index of the first export that has keys to copy now.
-    fn due_export(&self) -> Option<usize> {
-        let (Moves { exports, pace, .. }, now) = (&self.shard.moves, self.clock.instant);
-        let pending = |export: &Export| self.clients.get(export.client).map_or(0, |client| client.pending());
-        let pace = pace.as_ref()?;
-        exports.iter().position(|export| export.is_due(pending(export), pace, now))
-    }
-
-    pub(super) fn can_export(&self) -> bool {
-        self.due_export().is_some()
-    }
-
     /// Copies keys for one export. The oldest export goes first, which minimises the number of slots whose
     /// changes must be forwarded.
     pub(super) fn step_export(&mut self) {
-        let Some(index) = self.due_export() else { return };
+        let Some(index) = self.shard.moves.due_export(&self.clients, self.clock) else { return };
         let began = Instant::now();
         let now = self.clock.unix_ms;
         let Moves { exports, pace: Some(pace), .. } = &mut self.shard.moves else { return };
@@ -506,9 +538,9 @@ impl Server {
         export.begun.iter_mut().for_each(|begun| begun.give_up(&mut self.keyspace));
         self.clients.doom(export.client);
         // In an unmanaged cluster, a closed connection does not determine the migration's outcome.
-        if !self.note_broken_export(name, why) {
+        if !self.unmanaged.orders.note_broken_export(name, why, self.clock.instant) {
             warning!("The export of slots {} to {} has stopped: {why}", export.slots, export.to);
-            self.note_end(name, State::Failed, why);
+            self.shard.moves.note_end(name, State::Failed, why, self.clock);
         }
         self.retry_held();
     }

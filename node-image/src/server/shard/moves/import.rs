@@ -9,13 +9,15 @@ use kv_core::shard::{ShardConfig, Transfer};
 use kv_core::slot::{Slot, SlotSet};
 
 use super::databases::has_databases;
-use super::{COPIED, Part, Partner, State};
+use super::{COPIED, Direction, Moves, Partner, State};
 use crate::command::{Args, CommandError, CommandResult};
-use crate::keyspace::{At, Usage};
+use crate::keyspace::{At, Keyspace, Usage};
 use crate::outside::{Address, OutsideError, connect};
 use crate::replication::random_hex;
+use crate::server::counters::Counters;
 use crate::server::execution::propagate::select;
-use crate::server::{Blocked, Cause, ClientKey, Event, Kind, Refusal, Server, User};
+use crate::server::write_log::Log;
+use crate::server::{Blocked, Cause, ClientKey, Clients, Clock, Event, Kind, Refusal, Routing, Server, User};
 use crate::tls::Socket;
 use crate::unmanaged::roster::FAILOVER;
 use crate::{notice, warning};
@@ -111,7 +113,164 @@ impl Import {
     }
 }
 
+impl Counters {
+    /// `KV DEMAND slot number ...`: restores the slots' command rates (per minute) from the source.
+    fn import_demand(&mut self, words: Args<'_>) {
+        for index in (2..words.len()).step_by(2) {
+            let slot = words.integer(index).ok().and_then(|slot| Slot::try_from(slot).ok());
+            let rate = words.integer(index + 1).ok().and_then(|rate| u64::try_from(rate).ok());
+            if let Some((slot, rate)) = slot.zip(rate) {
+                self.inherit_demand(slot, rate);
+            }
+        }
+    }
+}
+
+impl Moves {
+    pub(super) fn import_ids(&self) -> Vec<u64> {
+        self.imports.iter().map(Import::id).collect()
+    }
+
+    pub(crate) fn import_mut(&mut self, id: u64) -> Option<&mut Import> {
+        self.imports.iter_mut().find(|import| import.id == id)
+    }
+
+    /// ID of the import that uses this connection.
+    fn import_fed_by(&self, key: ClientKey) -> Option<u64> {
+        self.imports.iter().find(|import| import.is_fed_by(key)).map(Import::id)
+    }
+
+    /// The state of the import, for reports.
+    pub(in crate::server) fn import_report(&self) -> Option<ImportReport> {
+        let import = self.imports.first()?;
+        Some(ImportReport {
+            from: import.from.shard()?,
+            source: import.source,
+            slots: import.slots.clone(),
+            complete: import.complete.clone(),
+            error: import.error.as_ref().map(|(error, _)| error.clone()),
+        })
+    }
+}
+
+/// `KV USED IDLETIME|FREQ key number ...`: restores the keys' LRU/LFU metadata from the source. Like all
+/// access metadata, it is not replicated.
+fn take_usages(keyspace: &mut Keyspace, db: usize, words: Args<'_>, clock: Clock) {
+    let at = At { db, now: clock.unix_ms };
+    for index in (3..words.len()).step_by(2) {
+        let number = words.integer(index + 1).ok().and_then(|number| u64::try_from(number).ok());
+        let usage = number.map(|number| match words.is(2, "freq") {
+            true => Usage::Frequency(u8::try_from(number).unwrap_or(u8::MAX)),
+            false => Usage::Idle(number),
+        });
+        if let Some(usage) = usage {
+            keyspace.set_usage(at, words.at(index), usage);
+        }
+    }
+}
+
+/// Starts and ends slot imports.
+pub(crate) struct Importer<'a> {
+    clients: &'a mut Clients,
+    keyspace: &'a mut Keyspace,
+    log: &'a mut Log,
+    moves: &'a mut Moves,
+    routing: &'a Routing,
+    clock: Clock,
+}
+
+impl Importer<'_> {
+    /// Deletes any leftover keys in the slots, then requests the slots from `source`.
+    pub(crate) fn begin(&mut self, from: Partner, source: NodeId, slots: SlotSet, name: String) {
+        notice!("Importing slots {slots} from {from}");
+        self.log.record(); // flushes are detected as they enter the stream
+        self.moves.leftovers = std::mem::take(&mut self.moves.leftovers).without(&slots);
+        self.moves.generation += 1;
+        self.moves.imports.push(Import {
+            id: self.moves.generation,
+            name,
+            from,
+            source,
+            slots,
+            stage: Stage::Clearing,
+            copied: false,
+            selected: None,
+            complete: None,
+            complete_since: None,
+            error: None,
+        });
+        self.moves.hide_keys_in_transit(self.keyspace, self.routing);
+    }
+
+    /// `KV MARK id`: everything written before the hold has arrived.
+    fn take_mark(&mut self, id: u64, mark: String) {
+        let offset = self.log.offset();
+        let Some(import) = self.moves.import_mut(id) else { return };
+        if has_databases(&mark) && import.selected.is_none() {
+            return self.fail(id, "the source runs a release that moves only database 0: upgrade that node");
+        }
+        import.complete = Some(Completion { id: mark, offset });
+    }
+
+    /// Fails an import. If all data has already arrived, it is kept until the import is restarted or
+    /// cancelled.
+    pub(crate) fn fail(&mut self, id: u64, why: &str) {
+        let now = self.clock.instant;
+        let Some(import) = self.moves.imports.iter_mut().find(|import| import.id == id) else { return };
+        if import.error.is_none() {
+            warning!("The import of slots {} from {} failed: {why}", import.slots, import.from);
+            import.error = Some((why.to_owned(), now));
+            let state = if import.from.shard().is_some() { State::Failed } else { State::Cleaning };
+            self.moves.journal.end(&import.name, state, why, self.clock.unix_ms / 1000);
+        }
+        if let Stage::Streaming(key) = std::mem::replace(&mut import.stage, Stage::Over) {
+            self.clients.doom(key);
+        }
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Import> {
+        let index = self.moves.imports.iter().position(|import| import.id == id)?;
+        let import = self.moves.imports.remove(index);
+        self.moves.hide_keys_in_transit(self.keyspace, self.routing);
+        Some(import)
+    }
+
+    /// Cancels an import. Its data is deleted.
+    pub(crate) fn cancel(&mut self, id: u64) {
+        self.fail(id, "the import was cancelled");
+        if let Some(import) = self.remove(id) {
+            self.moves.leftovers = std::mem::take(&mut self.moves.leftovers).union(&import.slots);
+        }
+    }
+
+    /// Cancels all imports.
+    pub(super) fn cancel_all(&mut self) {
+        self.moves.import_ids().into_iter().for_each(|id| self.cancel(id));
+    }
+
+    /// Completes an import once this shard owns the slots.
+    pub(crate) fn finish(&mut self, id: u64) {
+        let Some(import) = self.remove(id) else { return };
+        notice!("Slots {} now belong to this shard", import.slots);
+        self.moves.note_end(&import.name, State::Done, "", self.clock);
+        if let Stage::Streaming(key) = import.stage {
+            self.clients.doom(key);
+        }
+    }
+}
+
 impl Server {
+    pub(crate) fn importer(&mut self) -> Importer<'_> {
+        Importer {
+            clients: &mut self.clients,
+            keyspace: &mut self.keyspace,
+            log: &mut self.log,
+            moves: &mut self.shard.moves,
+            routing: &self.routing,
+            clock: self.clock,
+        }
+    }
+
     /// `KV IMPORT`: requests slots from the master of shard `from`. An empty slot set cancels the current
     /// import. The request is idempotent. Fails if this node is not the serving master, already owns the
     /// slots, or does not know the other shard.
@@ -120,15 +279,15 @@ impl Server {
             return Err(Refusal::NotMaster.into());
         }
         if slots.is_empty() {
-            self.drop_imports();
+            self.importer().cancel_all();
             return Ok(());
         }
-        self.check_groups_agreed()?;
+        self.routing.check_groups_agreed(&self.keyspace)?;
         let has_given = |config: &ShardConfig| {
             config.shard == from && config.given.iter().any(|given| given.slots == slots)
         };
         if !self.routing.shards().any(has_given) {
-            self.check_site_moves()?;
+            self.replication.site.check_migration()?;
         }
         let own = self.routing.config().is_some_and(|config| {
             !config.slots.is_disjoint(&slots)
@@ -148,58 +307,18 @@ impl Server {
                 return Ok(());
             }
         }
-        self.drop_imports();
+        self.importer().cancel_all();
         let name = random_hex(&mut self.random);
-        self.note_begun(name.clone(), Part::Import, &slots, Some(source));
-        self.receive_slots(Partner::Shard(from), source, slots, name);
+        self.shard.moves.note_begun(
+            &self.routing,
+            name.clone(),
+            Direction::Import,
+            &slots,
+            Some(source),
+            self.clock,
+        );
+        self.importer().begin(Partner::Shard(from), source, slots, name);
         Ok(())
-    }
-
-    /// Deletes any leftover keys in the slots, then requests the slots from `source`.
-    pub(crate) fn receive_slots(&mut self, from: Partner, source: NodeId, slots: SlotSet, name: String) {
-        notice!("Importing slots {slots} from {from}");
-        self.log.record(); // flushes are detected as they enter the stream
-        self.shard.moves.leftovers = std::mem::take(&mut self.shard.moves.leftovers).without(&slots);
-        self.shard.moves.generation += 1;
-        self.shard.moves.imports.push(Import {
-            id: self.shard.moves.generation,
-            name,
-            from,
-            source,
-            slots,
-            stage: Stage::Clearing,
-            copied: false,
-            selected: None,
-            complete: None,
-            complete_since: None,
-            error: None,
-        });
-        self.hide_passing_keys();
-    }
-
-    pub(super) fn import_ids(&self) -> Vec<u64> {
-        self.shard.moves.imports.iter().map(Import::id).collect()
-    }
-
-    pub(crate) fn import_mut(&mut self, id: u64) -> Option<&mut Import> {
-        self.shard.moves.imports.iter_mut().find(|import| import.id == id)
-    }
-
-    /// ID of the import that uses this connection.
-    fn import_fed_by(&self, key: ClientKey) -> Option<u64> {
-        self.shard.moves.imports.iter().find(|import| import.is_fed_by(key)).map(Import::id)
-    }
-
-    /// The state of the import, for reports.
-    pub(in crate::server) fn import_report(&self) -> Option<ImportReport> {
-        let import = self.shard.moves.imports.first()?;
-        Some(ImportReport {
-            from: import.from.shard()?,
-            source: import.source,
-            slots: import.slots.clone(),
-            complete: import.complete.clone(),
-            error: import.error.as_ref().map(|(error, _)| error.clone()),
-        })
     }
 
     /// An import whose old keys can be deleted now.
@@ -225,7 +344,8 @@ impl Server {
     fn export_request(&self, id: u64) -> Option<(Address, Vec<String>)> {
         let import = self.shard.moves.imports.iter().find(|import| import.id == id)?;
         let Some((identity, from)) = self.routing.identity().zip(import.from.shard()) else {
-            let address = Address { login: self.login(), ..self.address(import.source) };
+            let address =
+                Address { login: self.config.peer_login(&self.tunables), ..self.address(import.source) };
             return Some((address, ["CLUSTER", "KV-EXPORT", &import.name].map(str::to_owned).into()));
         };
         let (from, shard) = (from.to_string(), identity.shard.to_string());
@@ -240,7 +360,7 @@ impl Server {
     /// Sends the export request from a separate thread.
     fn ask_source(&mut self, id: u64) {
         let Some((address, args)) = self.export_request(id) else { return };
-        let Some(import) = self.import_mut(id) else { return };
+        let Some(import) = self.shard.moves.import_mut(id) else { return };
         import.stage = Stage::Connecting;
         let mailbox = self.mailbox();
         let ask = move || {
@@ -252,37 +372,44 @@ impl Server {
         };
         let started = std::thread::Builder::new().name("kv-import".into()).stack_size(256 * 1024).spawn(ask);
         if let Err(error) = started {
-            self.fail_import(id, &format!("cannot start a thread: {error}"));
+            self.importer().fail(id, &format!("cannot start a thread: {error}"));
         }
     }
 
     /// Handles the source's reply.
     pub(in crate::server) fn on_import(&mut self, id: u64, arrival: Arrival) {
-        if self.import_mut(id).is_none_or(|import| !matches!(import.stage, Stage::Connecting)) {
+        if self.shard.moves.import_mut(id).is_none_or(|import| !matches!(import.stage, Stage::Connecting)) {
             return;
         }
         let (stream, leftover) = match arrival {
             Ok(arrival) => arrival,
-            Err(error) => return self.fail_import(id, &error.to_string()),
+            Err(error) => return self.importer().fail(id, &error.to_string()),
         };
         let peer = stream.peer_addr().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
         let ready = stream.set_nonblocking(true).is_ok();
-        let key = self.add_client(Socket::plain(mio::net::TcpStream::from_std(stream)), peer, User::Replica);
+        let key = self.clients.register(
+            &self.poll,
+            &self.tunables,
+            Socket::plain(mio::net::TcpStream::from_std(stream)),
+            peer,
+            User::Replica,
+            self.clock.instant,
+        );
         let Some(key) = key.filter(|_| ready) else {
-            return self.fail_import(id, "its socket cannot be used");
+            return self.importer().fail(id, "its socket cannot be used");
         };
         if let Some(client) = self.clients.get_mut(key) {
             client.kind = Kind::Import;
             client.input = leftover;
         }
-        if let Some(import) = self.import_mut(id) {
+        if let Some(import) = self.shard.moves.import_mut(id) {
             import.stage = Stage::Streaming(key);
         }
     }
 
     /// Applies a command from the source. Returns false if the command must wait and be retried later.
     pub(in crate::server) fn apply_import(&mut self, key: ClientKey, args: &[&[u8]], bytes: &[u8]) -> bool {
-        let Some(id) = self.import_fed_by(key) else {
+        let Some(id) = self.shard.moves.import_fed_by(key) else {
             self.clients.doom(key);
             return true;
         };
@@ -294,10 +421,16 @@ impl Server {
         }
         let words = Args::new(args);
         if words.len() == 0 || words.is(0, "ping") {
-            if let Some(import) = self.import_mut(id) {
+            if let Some(import) = self.shard.moves.import_mut(id) {
                 import.copied |= words.is(1, COPIED);
                 let slots = import.slots.clone();
-                self.inherit_site(words.at(1), &slots);
+                self.replication.site.inherit(
+                    &mut self.log,
+                    &mut self.random,
+                    &self.routing,
+                    words.at(1),
+                    &slots,
+                );
             }
             return true;
         }
@@ -306,20 +439,20 @@ impl Server {
             return true;
         }
         if words.is(0, "kv") && words.is(1, "mark") {
-            self.take_mark(id, String::from_utf8_lossy(words.at(2)).into_owned());
+            self.importer().take_mark(id, String::from_utf8_lossy(words.at(2)).into_owned());
             return true;
         }
-        let db = self.import_mut(id).and_then(|import| import.selected).unwrap_or(0);
+        let db = self.shard.moves.import_mut(id).and_then(|import| import.selected).unwrap_or(0);
         if words.is(0, "kv") && words.is(1, "used") {
-            self.take_usages(db, words);
+            take_usages(&mut self.keyspace, db, words, self.clock);
             return true;
         }
         if words.is(0, "kv") && words.is(1, "demand") {
-            self.take_demand(words);
+            self.counters.import_demand(words);
             return true;
         }
         if words.is(0, "function") {
-            if self.import_library(words) {
+            if self.functions.import(words) {
                 self.replicate_as_it_came(Cause::SlotsArriving, 0, args, bytes);
             }
             return true;
@@ -327,17 +460,17 @@ impl Server {
         if words.is(0, kv_crdt::protocol::COMMAND) != self.keyspace.is_active()
             && (self.keyspace.is_active() || !self.keyspace.is_empty())
         {
-            self.fail_import(id, "only one of the two shards is active-active");
+            self.importer().fail(id, "only one of the two shards is active-active");
             return true;
         }
         self.make_room();
         if self.out_of_memory() {
-            self.fail_import(id, "OOM: not enough memory for the import (maxmemory)");
+            self.importer().fail(id, "OOM: not enough memory for the import (maxmemory)");
             return true;
         }
         match self.execute_silently(db, words) {
             Ok(()) => self.replicate_as_it_came(Cause::SlotsArriving, db, args, bytes),
-            Err(error) => self.fail_import(id, &error),
+            Err(error) => self.importer().fail(id, &error),
         }
         true
     }
@@ -345,46 +478,10 @@ impl Server {
     /// `SELECT db`: sets the database for the following commands.
     fn take_selection(&mut self, id: u64, words: Args<'_>) {
         match select(words, self.settings.databases) {
-            Ok(db) => self.import_mut(id).into_iter().for_each(|import| import.selected = Some(db)),
-            Err(error) => self.fail_import(id, &error),
-        }
-    }
-
-    /// `KV MARK id`: everything written before the hold has arrived.
-    fn take_mark(&mut self, id: u64, mark: String) {
-        let offset = self.log.offset();
-        let Some(import) = self.import_mut(id) else { return };
-        if has_databases(&mark) && import.selected.is_none() {
-            return self
-                .fail_import(id, "the source runs a release that moves only database 0: upgrade that node");
-        }
-        import.complete = Some(Completion { id: mark, offset });
-    }
-
-    /// `KV USED IDLETIME|FREQ key number ...`: restores the keys' LRU/LFU metadata from the source. Like all
-    /// access metadata, it is not replicated.
-    fn take_usages(&mut self, db: usize, words: Args<'_>) {
-        let at = At { db, now: self.clock.unix_ms };
-        for index in (3..words.len()).step_by(2) {
-            let number = words.integer(index + 1).ok().and_then(|number| u64::try_from(number).ok());
-            let usage = number.map(|number| match words.is(2, "freq") {
-                true => Usage::Frequency(u8::try_from(number).unwrap_or(u8::MAX)),
-                false => Usage::Idle(number),
-            });
-            if let Some(usage) = usage {
-                self.keyspace.set_usage(at, words.at(index), usage);
+            Ok(db) => {
+                self.shard.moves.import_mut(id).into_iter().for_each(|import| import.selected = Some(db))
             }
-        }
-    }
-
-    /// `KV DEMAND slot number ...`: restores the slots' command rates (per minute) from the source.
-    fn take_demand(&mut self, words: Args<'_>) {
-        for index in (2..words.len()).step_by(2) {
-            let slot = words.integer(index).ok().and_then(|slot| Slot::try_from(slot).ok());
-            let rate = words.integer(index + 1).ok().and_then(|rate| u64::try_from(rate).ok());
-            if let Some((slot, rate)) = slot.zip(rate) {
-                self.counters.inherit_demand(slot, rate);
-            }
+            Err(error) => self.importer().fail(id, &error),
         }
     }
 
@@ -395,73 +492,28 @@ impl Server {
         self.may_originate() && !self.clients.feeds().any(|(_, feed)| feed.online() && lags(feed.acked))
     }
 
-    /// Fails an import. If all data has already arrived, it is kept until the import is restarted or
-    /// cancelled.
-    pub(crate) fn fail_import(&mut self, id: u64, why: &str) {
-        let now = self.clock.instant;
-        let Some(import) = self.shard.moves.imports.iter_mut().find(|import| import.id == id) else { return };
-        if import.error.is_none() {
-            warning!("The import of slots {} from {} failed: {why}", import.slots, import.from);
-            import.error = Some((why.to_owned(), now));
-            let state = if import.from.shard().is_some() { State::Failed } else { State::Cleaning };
-            self.shard.moves.journal.end(&import.name, state, why, self.clock.unix_ms / 1000);
-        }
-        if let Stage::Streaming(key) = std::mem::replace(&mut import.stage, Stage::Over) {
-            self.clients.doom(key);
-        }
-    }
-
     /// Called when the connection to a source closes.
     pub(in crate::server) fn on_import_closed(&mut self, key: ClientKey) {
-        if let Some(id) = self.import_fed_by(key) {
+        if let Some(id) = self.shard.moves.import_fed_by(key) {
             // The source may learn of this node's successor before this node does.
             let is_replaced = self.routing.is_unmanaged() && self.replication.link().is_some();
-            self.fail_import(id, if is_replaced { FAILOVER } else { "Connection lost to source" });
-        }
-    }
-
-    fn remove_import(&mut self, id: u64) -> Option<Import> {
-        let index = self.shard.moves.imports.iter().position(|import| import.id == id)?;
-        let import = self.shard.moves.imports.remove(index);
-        self.hide_passing_keys();
-        Some(import)
-    }
-
-    /// Cancels an import. Its data is deleted.
-    pub(crate) fn drop_import(&mut self, id: u64) {
-        self.fail_import(id, "the import was cancelled");
-        if let Some(import) = self.remove_import(id) {
-            self.shard.moves.leftovers = std::mem::take(&mut self.shard.moves.leftovers).union(&import.slots);
-        }
-    }
-
-    /// Cancels all imports.
-    pub(super) fn drop_imports(&mut self) {
-        self.import_ids().into_iter().for_each(|id| self.drop_import(id));
-    }
-
-    /// Completes an import once this shard owns the slots.
-    pub(crate) fn finish_import(&mut self, id: u64) {
-        let Some(import) = self.remove_import(id) else { return };
-        notice!("Slots {} now belong to this shard", import.slots);
-        self.note_end(&import.name, State::Done, "");
-        if let Stage::Streaming(key) = import.stage {
-            self.clients.doom(key);
+            self.importer().fail(id, if is_replaced { FAILOVER } else { "Connection lost to source" });
         }
     }
 
     pub(super) fn tend_import(&mut self) {
-        for id in self.import_ids() {
-            let Some(&mut Import { stage: Stage::Streaming(key), .. }) = self.import_mut(id) else {
+        for id in self.shard.moves.import_ids() {
+            let Some(&mut Import { stage: Stage::Streaming(key), .. }) = self.shard.moves.import_mut(id)
+            else {
                 continue;
             };
             let Some(client) = self.clients.get(key) else { continue };
             if client.blocked.is_some() {
                 if self.takes_import() {
-                    self.unblock(key);
+                    self.clients.unblock(key);
                 }
             } else if self.clock.instant.saturating_duration_since(client.active) > SILENCE {
-                self.fail_import(id, "Timed out after too long with no interaction");
+                self.importer().fail(id, "Timed out after too long with no interaction");
             }
         }
     }

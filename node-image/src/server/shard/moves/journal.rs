@@ -5,11 +5,13 @@ use std::collections::VecDeque;
 use kv_core::id::NodeId;
 use kv_core::slot::SlotSet;
 
-use crate::server::Server;
+use super::Moves;
+use crate::config::Config;
+use crate::server::{Clock, Routing, Server};
 
 /// This node's role in a slot migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum Direction {
     /// The node is the source.
     Export,
     /// The node is the target.
@@ -21,7 +23,7 @@ pub(crate) enum Part {
 pub(crate) struct Record {
     /// A name of 40 hex digits. In a managed cluster, it is local to this node.
     pub(crate) name: String,
-    pub(crate) part: Part,
+    pub(crate) part: Direction,
     pub(crate) slots: SlotSet,
     /// The source node, if known.
     pub(crate) source: Option<NodeId>,
@@ -95,24 +97,19 @@ impl Journal {
     }
 }
 
-impl Server {
-    /// Records the start of a migration between this node and `other`.
-    pub(crate) fn note_begun(&mut self, name: String, part: Part, slots: &SlotSet, other: Option<NodeId>) {
-        let record = self.new_record(name, part, slots.clone(), other);
-        self.shard.moves.journal.add(record);
-    }
-
+impl Routing {
     /// Creates the record for a migration that starts now.
-    pub(crate) fn new_record(
+    pub(crate) fn new_move_record(
         &self,
         name: String,
-        part: Part,
+        part: Direction,
         slots: SlotSet,
         other: Option<NodeId>,
+        clock: Clock,
     ) -> Record {
-        let own = Some(self.routing.id());
-        let (source, target) = if part == Part::Export { (own, other) } else { (other, own) };
-        let now = self.clock.unix_ms / 1000;
+        let own = Some(self.id());
+        let (source, target) = if part == Direction::Export { (own, other) } else { (other, own) };
+        let now = clock.unix_ms / 1000;
         Record {
             name,
             part,
@@ -126,17 +123,33 @@ impl Server {
             pending: 0,
         }
     }
+}
+
+impl Moves {
+    /// Records the start of a migration between this node and `other`.
+    pub(crate) fn note_begun(
+        &mut self,
+        routing: &Routing,
+        name: String,
+        part: Direction,
+        slots: &SlotSet,
+        other: Option<NodeId>,
+        clock: Clock,
+    ) {
+        let record = routing.new_move_record(name, part, slots.clone(), other, clock);
+        self.journal.add(record);
+    }
 
     /// Records a migration's outcome.
-    pub(crate) fn note_end(&mut self, name: &str, state: State, why: &str) {
-        self.shard.moves.journal.end(name, state, why, self.clock.unix_ms / 1000);
+    pub(crate) fn note_end(&mut self, name: &str, state: State, why: &str, clock: Clock) {
+        self.journal.end(name, state, why, clock.unix_ms / 1000);
     }
 
     /// Drops the oldest finished migrations beyond `cluster-slot-migration-log-max-len`. Running migrations
     /// are always kept.
-    pub(super) fn trim_journal(&mut self) {
-        let most = usize::try_from(self.config.settings.number("cluster-slot-migration-log-max-len"));
-        let (most, journal) = (most.unwrap_or(usize::MAX), &mut self.shard.moves.journal.0);
+    pub(super) fn trim_journal(&mut self, config: &Config) {
+        let most = usize::try_from(config.settings.number("cluster-slot-migration-log-max-len"));
+        let (most, journal) = (most.unwrap_or(usize::MAX), &mut self.journal.0);
         if journal.len() > most {
             let mut ended = 0;
             journal.retain(|record| {
@@ -146,23 +159,25 @@ impl Server {
             });
         }
     }
+}
 
+impl Server {
     /// The migrations shown to clients, newest first.
     pub(crate) fn move_records(&self) -> Vec<Record> {
         let mut records: Vec<Record> = self.shard.moves.journal.0.iter().cloned().collect();
         let moves = &self.shard.moves;
         for record in records.iter_mut().filter(|record| record.state == State::Connecting) {
-            if let Some(export) = self.export_named(&record.name) {
+            if let Some(export) = self.shard.moves.export_named(&record.name) {
                 record.state = export.state();
                 record.pending = self.clients.get(export.client()).map_or(0, |client| client.pending());
             } else if let Some(import) = moves.imports.iter().find(|import| import.name() == record.name) {
                 record.state = import.state();
             }
-            record.state = self.state_of_offer(&record.name, record.state);
+            record.state = self.routing.state_of_offer(&record.name, record.state);
             if record.state != State::Connecting {
                 record.updated = self.clock.unix_ms / 1000;
             }
         }
-        self.waiting_moves().cloned().chain(records).collect()
+        self.unmanaged.orders.waiting_moves().cloned().chain(records).collect()
     }
 }

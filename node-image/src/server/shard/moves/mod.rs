@@ -34,14 +34,14 @@ use kv_core::progress::Moved;
 use kv_core::shard::{ShardConfig, Transfer};
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
-use super::Shard;
 use crate::command::CommandSpec;
-use crate::server::{Client, PauseReason, PauseScope, Pauses, Refusal, Server};
+use crate::keyspace::Keyspace;
+use crate::server::{Client, PauseReason, PauseScope, Pauses, Refusal, Routing, Server};
 pub(in crate::server) use databases::other_database;
 use export::{Export, Leaving};
 pub(crate) use import::{Arrival, Import};
 use journal::Journal;
-pub(crate) use journal::{Part, Record, State};
+pub(crate) use journal::{Direction, Record, State};
 
 /// Time slice for copying or deleting keys. Clients are blocked for this long.
 const SLICE: Duration = Duration::from_micros(250);
@@ -113,55 +113,70 @@ impl Moves {
             pauses.end(PauseReason::SlotMigration, now);
         }
     }
-}
 
-impl Shard {
     pub(crate) fn imports(&self) -> &[Import] {
-        &self.moves.imports
+        &self.imports
     }
 
     pub(crate) fn journal(&mut self) -> &mut Journal {
-        &mut self.moves.journal
+        &mut self.journal
     }
 
     pub(crate) fn between_since(&self) -> Option<Instant> {
-        self.moves.between_since
+        self.between_since
     }
-}
 
-impl Server {
     /// Whether slots are being sent to another master.
     pub(in crate::server) fn is_exporting(&self) -> bool {
-        !self.shard.moves.exports.is_empty()
+        !self.exports.is_empty()
     }
 
     /// Hides keys that are present only because of a slot migration. Hidden keys are also exempt from expiry
     /// and eviction.
-    pub(crate) fn hide_passing_keys(&mut self) {
-        let passing = self.routing.hidden_slots();
-        let all = self.shard.moves.imports.iter().map(Import::slots).fold(passing, SlotSet::union);
-        self.keyspace.stage(Some(all).filter(|all| !all.is_empty()));
+    pub(crate) fn hide_keys_in_transit(&self, keyspace: &mut Keyspace, routing: &Routing) {
+        let passing = routing.hidden_slots();
+        let all = self.imports.iter().map(Import::slots).fold(passing, SlotSet::union);
+        keyspace.stage(Some(all).filter(|all| !all.is_empty()));
     }
 
     /// Whether to hold a request for a slot that is being handed over. If the handover has taken too long,
     /// the request is rejected instead.
-    pub(in crate::server) fn awaits_owner(&self) -> bool {
-        self.shard.moves.between_since.is_none_or(|since| self.clock.instant.duration_since(since) < PATIENCE)
+    pub(in crate::server) fn awaits_owner(&self, now: Instant) -> bool {
+        self.between_since.is_none_or(|since| now.duration_since(since) < PATIENCE)
     }
 
+    /// Validates the slot ownership changes in a new configuration. Fails if it hands over slots that have
+    /// not been fully sent, or adds slots that have not been fully received.
+    pub(crate) fn check_transfers(&self, routing: &Routing, config: &ShardConfig) -> Result<(), Refusal> {
+        let Some(present) = routing.config() else { return Ok(()) };
+        let stays = config.master == routing.id() && routing.state() == NodeState::Master;
+        if !stays || config.epoch <= present.epoch {
+            // If this node is only now becoming master, the old master has already made these checks.
+            return Ok(());
+        }
+        let has_sent = |given: &Transfer| self.exports.iter().any(|one| one.has_sent(given));
+        let has_all = |taken: &Transfer| self.imports.iter().any(|one| one.has_all(taken));
+        Ok(owners::check_transfers(present, config, has_sent, has_all)?)
+    }
+
+    fn note_between(&mut self, between: bool, now: Instant) {
+        self.between_since = between.then(|| self.between_since.unwrap_or(now));
+    }
+}
+
+impl Routing {
     /// Whether the command is a flush that, even if sent to all masters, could miss keys that this master has
     /// just handed over. Clients are not yet aware of a shard that is receiving its first slots. Any other
     /// target may have been flushed before it took over the keys, which a proxy compensates for.
     #[cold]
     pub(in crate::server) fn would_miss_slots(&self, client: &Client, spec: &CommandSpec) -> bool {
         let is_first = |given: &Transfer| {
-            let target = self.routing.shards().find(|config| config.shard == given.to);
+            let target = self.shards().find(|config| config.shard == given.to);
             target.is_none_or(|config| given.slots.is_superset(&config.slots))
         };
         is_flush(spec.name.as_bytes())
-            && self.routing.state() == NodeState::Master
+            && self.state() == NodeState::Master
             && self
-                .routing
                 .config()
                 .is_some_and(|config| config.given.iter().any(|it| client.is_proxy || is_first(it)))
     }
@@ -173,28 +188,16 @@ impl Server {
         is_flush(spec.name.as_bytes())
             && client.is_proxy
             && client.session.as_ref().is_some_and(|session| session.transaction.is_some())
-            && self.routing.config().is_some_and(|config| config.slots.len() < usize::from(SLOT_COUNT))
+            && self.config().is_some_and(|config| config.slots.len() < usize::from(SLOT_COUNT))
     }
+}
 
-    /// Validates the slot ownership changes in a new configuration. Fails if it hands over slots that have
-    /// not been fully sent, or adds slots that have not been fully received.
-    pub(crate) fn check_transfers(&self, config: &ShardConfig) -> Result<(), Refusal> {
-        let Some(present) = self.routing.config() else { return Ok(()) };
-        let stays = config.master == self.routing.id() && self.routing.state() == NodeState::Master;
-        if !stays || config.epoch <= present.epoch {
-            // If this node is only now becoming master, the old master has already made these checks.
-            return Ok(());
-        }
-        let has_sent = |given: &Transfer| self.shard.moves.exports.iter().any(|one| one.has_sent(given));
-        let has_all = |taken: &Transfer| self.shard.moves.imports.iter().any(|one| one.has_all(taken));
-        Ok(owners::check_transfers(present, config, has_sent, has_all)?)
-    }
-
+impl Server {
     /// Called when the role, configuration or map changes. Ends migrations that no longer involve this node.
     pub(crate) fn settle_moves(&mut self) {
         if self.routing.is_unmanaged() {
             self.step_unmanaged_moves();
-            return self.note_between(self.routing.is_between());
+            return self.shard.moves.note_between(self.routing.is_between(), self.clock.instant);
         }
         let serves = self.routing.state() == NodeState::Master;
         let config = self.routing.config().filter(|_| serves);
@@ -206,15 +209,15 @@ impl Server {
         let given = self.shard.moves.exports.iter().any(gave);
         let import_done = self.shard.moves.imports.iter().find(|import| owns(import.slots())).map(Import::id);
         if given {
-            self.note_given();
+            self.shard.moves.note_given(self.clock);
         }
         if export_ends {
             self.drop_exports("this master no longer owns the slots");
         }
         if let Some(id) = import_done {
-            self.finish_import(id);
+            self.importer().finish(id);
         } else if !serves {
-            self.drop_imports();
+            self.importer().cancel_all();
         }
         if !serves {
             // The next master starts from the state in its configuration.
@@ -223,25 +226,22 @@ impl Server {
         }
         let between = serves && self.routing.is_between();
         if !between {
-            self.note_moved();
+            self.shard.moves.note_moved(&mut self.stats, self.clock);
         }
-        self.note_between(between);
-    }
-
-    fn note_between(&mut self, between: bool) {
-        self.shard.moves.between_since =
-            between.then(|| self.shard.moves.between_since.unwrap_or(self.clock.instant));
+        self.shard.moves.note_between(between, self.clock.instant);
     }
 
     /// Whether any slot migration has work to do now.
     pub(in crate::server) fn is_moving(&self) -> bool {
-        self.can_export() || self.can_clear() || (self.shard.moves.purging.is_some() && self.may_originate())
+        self.shard.moves.can_export(&self.clients, self.clock)
+            || self.can_clear()
+            || (self.shard.moves.purging.is_some() && self.may_originate())
     }
 
     /// Runs one time slice of slot migration work.
     pub(in crate::server) fn step_moves(&mut self) {
         self.step_export();
-        self.step_watchers();
+        self.handover().step_watchers();
         self.step_import();
         let purged = self.shard.moves.purging.is_some();
         self.step_purge();
@@ -261,7 +261,7 @@ impl Server {
         self.tend_import();
         self.find_leftovers();
         self.forget_answers();
-        self.trim_journal();
+        self.shard.moves.trim_journal(&self.config);
         let late = |since: Instant| self.clock.instant.duration_since(since) >= PATIENCE;
         if self.shard.moves.between_since.is_some_and(late) {
             self.retry_held(); // so that they are rejected
@@ -275,7 +275,11 @@ impl Server {
         }
         if args.first().copied().is_some_and(is_flush) {
             self.drop_exports("Data was flushed");
-            self.import_ids().into_iter().for_each(|id| self.fail_import(id, "Data was flushed"));
+            self.shard
+                .moves
+                .import_ids()
+                .into_iter()
+                .for_each(|id| self.importer().fail(id, "Data was flushed"));
             self.shard.moves.imports.iter_mut().for_each(Import::mark_incomplete);
             return;
         }

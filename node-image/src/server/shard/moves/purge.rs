@@ -10,7 +10,7 @@ use super::SLICE;
 use super::import::Import;
 use crate::command::Args;
 use crate::keyspace::{At, ExpiryMode, Keyspace};
-use crate::server::{Cause, Server};
+use crate::server::{Cause, Routing, Server};
 
 /// Number of keys deleted per command.
 const BATCH: usize = 64;
@@ -19,6 +19,18 @@ const BATCH: usize = 64;
 /// background regardless of their settings.
 const LARGE: usize = 1024 * 1024;
 
+impl Routing {
+    /// Whether this node has a slot's keys only because of a slot migration.
+    pub(in crate::server) fn is_in_transit(&self, slot: Slot) -> bool {
+        self.is_passing(slot).unwrap_or_else(|| self.is_of_another_shard(slot))
+    }
+
+    fn is_of_another_shard(&self, slot: Slot) -> bool {
+        let own = self.identity().map(|identity| identity.shard);
+        self.owner(slot).is_some_and(|owner| Some(owner) != own)
+    }
+}
+
 impl Server {
     /// Slots that another shard serves but that may have leftover keys here, according to the configuration
     /// or a cancelled import.
@@ -26,8 +38,10 @@ impl Server {
         if self.routing.is_unmanaged() {
             return Some(self.routing.strays()).filter(|left| !left.is_empty() && self.may_originate());
         }
-        let config =
-            self.routing.config().filter(|_| self.may_originate() && self.check_groups_agreed().is_ok())?;
+        let config = self
+            .routing
+            .config()
+            .filter(|_| self.may_originate() && self.routing.check_groups_agreed(&self.keyspace).is_ok())?;
         let importing = self.shard.moves.imports.first().map(Import::slots);
         let left = owners::leftovers(config, &self.shard.moves.leftovers, importing);
         (!left.is_empty()).then_some(left)
@@ -43,19 +57,9 @@ impl Server {
     /// Slots whose keys may be purged. In a managed cluster, another shard must be known to serve them.
     fn slots_to_purge(&self) -> Option<SlotSet> {
         let (left, sizes) = (self.left_slots()?, self.keyspace.slot_sizes());
-        let may_go = |slot: Slot| !self.routing.is_managed() || self.is_of_another_shard(slot);
+        let may_go = |slot: Slot| !self.routing.is_managed() || self.routing.is_of_another_shard(slot);
         let has_data = |slot: Slot| sizes.keys(slot) > 0 || active::has_hidden(&self.keyspace, slot);
         Some(left.iter().filter(|slot| has_data(*slot) && may_go(*slot)).collect())
-    }
-
-    /// Whether this node has a slot's keys only because of a slot migration.
-    pub(in crate::server) fn is_passing(&self, slot: Slot) -> bool {
-        self.routing.is_passing(slot).unwrap_or_else(|| self.is_of_another_shard(slot))
-    }
-
-    fn is_of_another_shard(&self, slot: Slot) -> bool {
-        let own = self.routing.identity().map(|identity| identity.shard);
-        self.routing.owner(slot).is_some_and(|owner| Some(owner) != own)
     }
 
     pub(super) fn step_purge(&mut self) {

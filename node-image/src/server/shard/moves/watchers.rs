@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use kv_core::slot::SlotSet;
 
-use super::export::{Export, LONGEST};
+use super::Moves;
+use super::export::{Export, Handover, LONGEST};
 use crate::command::Args;
-use crate::server::{Client, ClientKey, Server};
+use crate::keyspace::Keyspace;
+use crate::server::{Client, ClientKey, Routing};
 
 /// The timeout for watchers is the hold duration divided by this. Without it, a client could watch forever.
 const SHARE_OF_HOLD: u32 = 4;
@@ -24,16 +26,42 @@ pub(super) struct Watchers {
     hold: Duration,
 }
 
-impl Server {
+impl Moves {
+    /// Whether a `WATCH` must wait because its keys are about to be handed over. Clients that already watch
+    /// keys in those slots may proceed.
+    #[cold]
+    pub(in crate::server) fn holds_watch(
+        &self,
+        keyspace: &Keyspace,
+        routing: &Routing,
+        client: &Client,
+        args: Args<'_>,
+    ) -> bool {
+        let is_own = |slots: &SlotSet| routing.config().is_some_and(|it| it.slots.is_superset(slots));
+        let ending = self.exports.first().filter(|it| it.is_ending() && routing.is_managed());
+        ending.map(Export::slots).is_some_and(|slots| {
+            args.from(1).iter().any(|key| slots.contains(keyspace.groups().slot(key)))
+                && is_own(slots)
+                && !watches(keyspace, client, slots)
+        })
+    }
+}
+
+fn watches(keyspace: &Keyspace, client: &Client, slots: &SlotSet) -> bool {
+    let mut keys = client.session.iter().flat_map(|session| session.watched_keys());
+    keys.any(|key| slots.contains(keyspace.groups().slot(key)))
+}
+
+impl Handover<'_> {
     /// Pauses writes to the exported slots for `hold` as soon as no client is watching any of their keys.
     /// Idempotent.
-    pub(super) fn hold_after_watchers(&mut self, hold: Duration) {
-        let Some(export) = self.shard.moves.exports.first().filter(|export| !export.is_ending()) else {
+    pub(super) fn pause_after_watchers(&mut self, hold: Duration) {
+        let Some(export) = self.moves.exports.first().filter(|export| !export.is_ending()) else {
             return;
         };
-        let clients = self.clients.keys_where(|client| self.watches(client, export.slots()));
+        let clients = self.clients.keys_where(|client| watches(self.keyspace, client, export.slots()));
         let until = self.clock.instant + (hold / SHARE_OF_HOLD).min(LONGEST);
-        if let Some(export) = self.shard.moves.exports.first_mut() {
+        if let Some(export) = self.moves.exports.first_mut() {
             export.watchers = Some(Watchers { clients, until, hold });
         }
         self.step_watchers();
@@ -41,33 +69,15 @@ impl Server {
 
     /// Starts a pending hold once its watchers have finished or timed out.
     pub(super) fn step_watchers(&mut self) {
-        let Some(export) = self.shard.moves.exports.first() else { return };
+        let Some(export) = self.moves.exports.first() else { return };
         let Some(watchers) = &export.watchers else { return };
-        let watches =
-            |key: &ClientKey| self.clients.get(*key).is_some_and(|it| self.watches(it, export.slots()));
+        let watches = |key: &ClientKey| {
+            self.clients.get(*key).is_some_and(|it| watches(self.keyspace, it, export.slots()))
+        };
         if self.clock.instant < watchers.until && watchers.clients.iter().any(watches) {
             return;
         }
         let (name, hold) = (export.name().to_owned(), watchers.hold);
-        self.hold_export(&name, hold);
-    }
-
-    /// Whether a `WATCH` must wait because its keys are about to be handed over. Clients that already watch
-    /// keys in those slots may proceed.
-    #[cold]
-    pub(in crate::server) fn holds_watch(&self, client: &Client, args: Args<'_>) -> bool {
-        let is_own = |slots: &SlotSet| self.routing.config().is_some_and(|it| it.slots.is_superset(slots));
-        let ending =
-            self.shard.moves.exports.first().filter(|it| it.is_ending() && self.routing.is_managed());
-        ending.map(Export::slots).is_some_and(|slots| {
-            args.from(1).iter().any(|key| slots.contains(self.keyspace.groups().slot(key)))
-                && is_own(slots)
-                && !self.watches(client, slots)
-        })
-    }
-
-    fn watches(&self, client: &Client, slots: &SlotSet) -> bool {
-        let mut keys = client.session.iter().flat_map(|session| session.watched_keys());
-        keys.any(|key| slots.contains(self.keyspace.groups().slot(key)))
+        self.pause_export(&name, hold);
     }
 }

@@ -1,7 +1,7 @@
 //! Connects the server to [`Tiering`]. These hooks do nothing when tiering is not in use.
 
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_core::directive::Settings;
 use kv_data::command::LongReply;
@@ -11,11 +11,14 @@ use smallvec::SmallVec;
 use super::upkeep::Snapshots;
 use super::{Node, Tiering, room};
 use crate::command::{Args, CommandResult, CommandSpec};
+use crate::config::{Config, Tunables};
 use crate::health::Metric;
-use crate::keyspace::Policy;
 use crate::keyspace::tier::Tier;
+use crate::keyspace::{Keyspace, Policy};
 use crate::persist::aof::{ForeignValues, ValuesDir};
-use crate::server::{Blocked, ClientKey, Server};
+use crate::server::storage::Storage;
+use crate::server::write_log::Log;
+use crate::server::{Blocked, ClientKey, Clients, Server};
 use crate::warning;
 
 /// How long a record must stay unreadable before a replica discards its data.
@@ -35,17 +38,169 @@ pub(crate) enum TieringError {
     TooLarge { data: u64 },
 }
 
+impl Clients {
+    /// Lets the requests of a client that has stopped sending run without further waits. Returns whether it was waiting for values.
+    pub(in crate::server) fn end_fetch_wait(&mut self, key: ClientKey) -> bool {
+        let Some(client) = self.get_mut(key) else { return false };
+        client.hung_up = true;
+        let waits = client.fetching.release() && client.blocked == Some(Blocked::Pause);
+        if waits {
+            self.unblock(key);
+        }
+        waits
+    }
+}
+
+impl Log {
+    fn values_dir(&self) -> ValuesDir {
+        ValuesDir::of(self.file().location())
+    }
+}
+
+impl Storage {
+    #[inline(always)]
+    fn tiering(&self) -> Option<&Tiering> {
+        self.tiering.as_deref()
+    }
+
+    /// `kv-tiering-all-cold`: spills the values of a command that has run.
+    #[inline(never)]
+    pub(in crate::server) fn spill_if_all_cold(
+        &self,
+        keyspace: &mut Keyspace,
+        db: usize,
+        spec: &CommandSpec,
+        args: Args<'_>,
+    ) {
+        if self.tiering().is_some_and(|tiering| tiering.is_all_cold) {
+            spec.keys.indices(args).for_each(|at| _ = keyspace.spill_key(db, args.at(at), true));
+        }
+    }
+
+    pub(in crate::server) fn evict_oversized(
+        &mut self,
+        keyspace: &mut Keyspace,
+        policy: Policy,
+    ) -> Option<(usize, Box<[u8]>)> {
+        self.tiering.as_mut()?.evict_oversized(keyspace, policy)
+    }
+
+    /// Deletes the AOF and frees its cold values, to make space for the upstream's data.
+    pub(in crate::server) fn discard_files(&self, keyspace: &mut Keyspace, log: &mut Log, config: &Config) {
+        warning!(
+            "The volume cannot hold both the upstream's data and the old data: deleting the old data first"
+        );
+        log.close_aof(keyspace);
+        let values = log.values_dir();
+        values.release(); // first, so that a crash does not leave segments whose owner is missing
+        let (dir, temp) = (log.file().location().dir(), values.path().join("temp-discarded"));
+        let _ = std::fs::remove_dir_all(&temp); // usually does not exist
+        let moved = std::fs::rename(dir, &temp).and_then(|()| crate::persist::fs::sync_dir(&config.dir()));
+        if let Err(error) = moved.and_then(|()| std::fs::remove_dir_all(&temp)) {
+            warning!("Cannot delete {}: {error}", dir.display());
+        }
+        if let Some(tiering) = self.tiering().filter(|_| dir.try_exists().is_ok_and(|exists| !exists)) {
+            tiering.store.keep_nothing();
+        }
+    }
+
+    /// Whether the node has, or may have, values on disk.
+    #[inline(always)]
+    pub(in crate::server) fn is_tiered(&self) -> bool {
+        self.tiering.is_some()
+    }
+
+    /// Whether `kv-tiering` is on.
+    pub(in crate::server) fn spills(&self) -> bool {
+        self.tiering().is_some_and(|tiering| tiering.is_on)
+    }
+
+    pub(in crate::server) fn tier(&self, tunables: &Tunables) -> Option<Tier> {
+        Some(self.tiering()?.tier(self.memory_limit(tunables)))
+    }
+
+    #[cold]
+    pub(in crate::server) fn can_spill(&self) -> bool {
+        self.tiering().is_some_and(Tiering::can_spill)
+    }
+
+    pub(in crate::server) fn has_tiering_work(&self, clients: &Clients, now: Instant) -> bool {
+        self.tiering().is_some_and(|tiering| tiering.has_work(clients, now))
+    }
+
+    pub(in crate::server) fn is_relocating(&self) -> bool {
+        self.tiering().is_some_and(Tiering::is_relocating)
+    }
+
+    pub(in crate::server) fn has_disk_for(&self, log: &Log, bytes: u64) -> bool {
+        self.tiering().is_none_or(|tiering| tiering.has_disk_for(log.file(), bytes))
+    }
+
+    pub(in crate::server) fn awaits_disk(&self, log: &Log, tunables: &Tunables) -> bool {
+        let Some(tiering) = self.tiering() else { return false };
+        tiering.awaits_disk(self.memory_limit(tunables), log.file(), &self.persistence)
+    }
+
+    /// Whether garbage collection needs all of the volume's free space.
+    pub(in crate::server) fn is_volume_crowded(&self) -> bool {
+        self.tiering().is_some_and(|tiering| tiering.room.is_crowded)
+    }
+
+    /// Whether reading from the replication and slot migration streams is paused. A role change still drains
+    /// them.
+    #[inline]
+    pub(in crate::server) fn throttles_streams(&self) -> bool {
+        self.tiering().is_some_and(|tiering| tiering.throttles_streams)
+    }
+
+    /// How many bytes a replica may lag, regardless of its output buffer limit. Writes are throttled before
+    /// this is reached, so that a long resync can finish.
+    pub(in crate::server) fn room_for_replicas(&self, tunables: &Tunables) -> u64 {
+        if self.spills() {
+            self.memory_limit(tunables).map_or(0, |limit| limit / (REPLICAS_PART - 1))
+        } else {
+            0
+        }
+    }
+
+    /// The error that currently prevents spilling, if any.
+    #[inline]
+    pub(in crate::server) fn tiering_write_error(&self) -> Option<&str> {
+        self.tiering()?.room.write_error.as_deref()
+    }
+
+    /// The damage that makes this node unfit to be a master, even though it still accepts writes.
+    pub(in crate::server) fn tiering_damage(&self) -> Option<String> {
+        self.tiering()?.damage(Duration::ZERO)
+    }
+
+    /// The node's data capacity in bytes, or 0 if unlimited.
+    pub(in crate::server) fn capacity(&self, tunables: &Tunables) -> u64 {
+        let tiering = self.tiering().filter(|tiering| tiering.is_on && tunables.maxmemory > 0);
+        tunables.maxmemory + tiering.map_or(0, |tiering| tiering.room.disk_limit)
+    }
+
+    /// Writes the lines of `INFO tiering`.
+    pub(crate) fn describe_tiering(&self, clients: &Clients, keyspace: &Keyspace, text: &mut String) {
+        let _ = write!(text, "tiering_enabled:{}\r\n", u8::from(self.spills()));
+        self.tiering.iter().for_each(|tiering| tiering.describe(keyspace, clients, text));
+    }
+
+    pub(in crate::server) fn tiering_metrics(
+        &self,
+        clients: &Clients,
+        keyspace: &Keyspace,
+    ) -> impl Iterator<Item = Metric> {
+        self.tiering.iter().flat_map(|tiering| tiering.metrics(keyspace, clients))
+    }
+}
+
 /// Startup and configuration.
 impl Server {
     #[inline(always)]
-    fn tiering(&self) -> Option<&Tiering> {
-        self.storage.tiering.as_deref()
-    }
-
-    #[inline(always)]
     fn with_tiering<R>(&mut self, work: impl FnOnce(&mut Tiering, &mut Node<'_>) -> R) -> Option<R> {
         let node = &mut Node {
-            limit: self.memory_limit(),
+            limit: self.storage.memory_limit(&self.tunables),
             is_heap_crowded: self.storage.compaction.is_crowded,
             may_refuse: self.replication.link().is_none() && self.storage.loading().is_none(),
             keyspace: &mut self.keyspace,
@@ -57,15 +212,11 @@ impl Server {
         Some(work(self.storage.tiering.as_deref_mut()?, node))
     }
 
-    fn values_dir(&self) -> ValuesDir {
-        ValuesDir::of(self.log.file().location())
-    }
-
     /// Opens the values directory at startup. The data files may reference values in it even if tiering is
     /// off.
     pub(in crate::server) fn start_tiering(&mut self) -> Result<(), OpenError> {
         let is_on = self.config.settings.bool("kv-tiering");
-        if is_on || self.values_dir().segments().next().is_some() {
+        if is_on || self.log.values_dir().segments().next().is_some() {
             match self.open_tiering() {
                 Err(OpenError::Taken(_)) if !is_on => {}
                 other => self.storage.tiering = Some(other?),
@@ -76,13 +227,13 @@ impl Server {
     }
 
     fn open_tiering(&self) -> Result<Box<Tiering>, OpenError> {
-        Tiering::open(&self.values_dir().path(), self.mailbox()).map(Box::new)
+        Tiering::open(&self.log.values_dir().path(), self.mailbox()).map(Box::new)
     }
 
     /// Performs the fallible steps of changing `kv-tiering`.
     pub(crate) fn prepare_tiering(&mut self, wanted: &Settings) -> Result<(), TieringError> {
         let (data, max) =
-            (self.counted_memory() + self.keyspace.cold().bytes as u64, wanted.number("maxmemory"));
+            (self.footprint().counted() + self.keyspace.cold().bytes as u64, wanted.number("maxmemory"));
         match (wanted.bool("kv-tiering"), self.storage.tiering.is_some()) {
             (true, false) => {
                 let mut tiering = self.open_tiering()?;
@@ -102,10 +253,12 @@ impl Server {
         let Some(tiering) = &mut self.storage.tiering else { return };
         tiering.retune(&self.config.settings);
         // A snapshot that started before the disk tier was attached cannot read cold values.
-        if let Some(tier) = self.tier().filter(|_| self.keyspace.tier().is_some() || !self.is_walking()) {
+        if let Some(tier) =
+            self.storage.tier(&self.tunables).filter(|_| self.keyspace.tier().is_some() || !self.is_walking())
+        {
             self.keyspace.set_tier(tier);
         }
-        let is_saving = self.is_saving();
+        let is_saving = self.storage.persistence.is_saving();
         self.with_tiering(|tiering, node| tiering.measure_disk(node, is_saving));
     }
 }
@@ -119,21 +272,10 @@ impl Server {
         requests: impl ExactSizeIterator<Item = (Option<&'static CommandSpec>, SmallVec<[&'a [u8]; 8]>)>,
     ) -> usize {
         let count = requests.len();
-        if self.storage.loading().is_some() || self.is_busy() {
+        if self.storage.loading().is_some() || self.execution.interlude.is_busy() {
             return count;
         }
         self.with_tiering(|tiering, node| tiering.fetch_values(node, key, requests)).unwrap_or(count)
-    }
-
-    /// Lets the requests of a client that has stopped sending run without further waits. Returns whether it was waiting for values.
-    pub(in crate::server) fn end_fetch_wait(&mut self, key: ClientKey) -> bool {
-        let Some(client) = self.clients.get_mut(key) else { return false };
-        client.hung_up = true;
-        let waits = client.fetching.release() && client.blocked == Some(Blocked::Pause);
-        if waits {
-            self.unblock(key);
-        }
-        waits
     }
 
     /// Called immediately before a command handler. Only client commands can be rejected because their values
@@ -167,21 +309,9 @@ impl Server {
         self.with_tiering(|tiering, node| tiering.end_reads(node, db, spec, args, rest)).unwrap_or(Ok(()))
     }
 
-    /// `kv-tiering-all-cold`: spills the values of a command that has run.
-    #[inline(never)]
-    pub(in crate::server) fn spill_if_all_cold(&mut self, db: usize, spec: &CommandSpec, args: Args<'_>) {
-        if self.tiering().is_some_and(|tiering| tiering.is_all_cold) {
-            spec.keys.indices(args).for_each(|at| _ = self.keyspace.spill_key(db, args.at(at), true));
-        }
-    }
-
     #[inline(never)]
     pub(in crate::server) fn spill_if_behind(&mut self) {
         self.with_tiering(Tiering::spill_if_behind);
-    }
-
-    pub(in crate::server) fn evict_oversized(&mut self, policy: Policy) -> Option<(usize, Box<[u8]>)> {
-        self.storage.tiering.as_mut()?.evict_oversized(&mut self.keyspace, policy)
     }
 
     /// Completes the client's long reply, because something else must follow it.
@@ -212,7 +342,8 @@ impl Server {
             self.tend_volume();
         }
         self.with_tiering(|tiering, node| tiering.slowdown.note(node.log.offset(), node.clock.instant));
-        let (awaits_disk, is_full) = (self.awaits_disk(), self.is_over_maxmemory());
+        let (awaits_disk, is_full) =
+            (self.storage.awaits_disk(&self.log, &self.tunables), self.is_over_maxmemory());
         let stalled = self.with_tiering(|tiering, node| {
             tiering.throttle_streams(node, awaits_disk, is_full);
             tiering.fetch_in_background(node);
@@ -240,7 +371,7 @@ impl Server {
     }
 
     pub(in crate::server) fn send_warm_keys(&mut self) {
-        if !self.is_busy() {
+        if !self.execution.interlude.is_busy() {
             self.with_tiering(Tiering::send_warm_keys);
         }
     }
@@ -264,7 +395,7 @@ impl Server {
             self.log.file_mut().schedule_rewrite();
             self.time_rewrite();
         }
-        let can_give_way = self.storage.persistence().walking() || self.replication.walks_for_reader();
+        let can_give_way = self.storage.persistence.walking() || self.replication.walks_for_reader();
         let snapshots = Snapshots { is_walking: self.is_walking(), can_give_way, is_away };
         self.with_tiering(|tiering, node| tiering.free_space(node, &look, snapshots));
     }
@@ -272,136 +403,33 @@ impl Server {
     fn give_up_snapshots(&mut self) {
         const WHY: &str = "writes have filled the volume, and space cannot be reclaimed during a snapshot: expand the \
              volume";
-        self.give_up_reader_snapshot(WHY);
-        if self.storage.persistence().walking() {
+        self.replication.reader_snapshots.abort(&mut self.keyspace, WHY);
+        if self.storage.persistence.walking() {
             warning!("The snapshot will be retried later: {WHY}");
-            self.postpone_bgsave();
+            self.storage.persistence.postpone_bgsave(&mut self.keyspace, self.clock.instant);
         }
     }
 
     /// Triggers a full resync if this replica has an unreadable value.
     fn replace_damaged_data(&mut self) {
-        if let Some(why) = self.tiering().and_then(|tiering| tiering.damage(LASTING))
+        if let Some(why) = self.storage.tiering().and_then(|tiering| tiering.damage(LASTING))
             && let Some(parent) = self.replication.link().and_then(|link| link.client())
         {
-            self.refuse_parent(why, true);
+            self.replication.reject_upstream(&mut self.stats, why, true, self.clock.instant);
             self.log.disown();
             self.clients.doom(parent);
-        }
-    }
-
-    /// Deletes the AOF and frees its cold values, to make space for the upstream's data.
-    pub(in crate::server) fn discard_files(&mut self) {
-        warning!(
-            "The volume cannot hold both the upstream's data and the old data: deleting the old data first"
-        );
-        self.close_aof();
-        let values = self.values_dir();
-        values.release(); // first, so that a crash does not leave segments whose owner is missing
-        let (dir, temp) = (self.log.file().location().dir(), values.path().join("temp-discarded"));
-        let _ = std::fs::remove_dir_all(&temp); // usually does not exist
-        let moved =
-            std::fs::rename(dir, &temp).and_then(|()| crate::persist::fs::sync_dir(&self.config.dir()));
-        if let Err(error) = moved.and_then(|()| std::fs::remove_dir_all(&temp)) {
-            warning!("Cannot delete {}: {error}", dir.display());
-        }
-        if let Some(tiering) = self.tiering().filter(|_| dir.try_exists().is_ok_and(|exists| !exists)) {
-            tiering.store.keep_nothing();
         }
     }
 }
 
 /// Queries for the rest of the server.
 impl Server {
-    /// Whether the node has, or may have, values on disk.
-    #[inline(always)]
-    pub(in crate::server) fn is_tiered(&self) -> bool {
-        self.storage.tiering.is_some()
-    }
-
-    /// Whether `kv-tiering` is on.
-    pub(in crate::server) fn spills(&self) -> bool {
-        self.tiering().is_some_and(|tiering| tiering.is_on)
-    }
-
-    pub(in crate::server) fn tier(&self) -> Option<Tier> {
-        Some(self.tiering()?.tier(self.memory_limit()))
-    }
-
-    #[cold]
-    pub(in crate::server) fn can_spill(&self) -> bool {
-        self.tiering().is_some_and(Tiering::can_spill)
-    }
-
-    pub(in crate::server) fn has_tiering_work(&self) -> bool {
-        self.tiering().is_some_and(|tiering| tiering.has_work(&self.clients, self.clock.instant))
-    }
-
-    pub(in crate::server) fn is_relocating(&self) -> bool {
-        self.tiering().is_some_and(Tiering::is_relocating)
-    }
-
-    pub(in crate::server) fn tiering_buffers(&self) -> u64 {
-        self.tiering().map_or(0, |tiering| tiering.buffers(self.log.file()))
-    }
-
-    pub(in crate::server) fn has_disk_for(&self, bytes: u64) -> bool {
-        self.tiering().is_none_or(|tiering| tiering.has_disk_for(self.log.file(), bytes))
-    }
-
-    pub(in crate::server) fn awaits_disk(&self) -> bool {
-        let Some(tiering) = self.tiering() else { return false };
-        tiering.awaits_disk(self.memory_limit(), self.log.file(), self.storage.persistence())
-    }
-
-    /// Whether garbage collection needs all of the volume's free space.
-    pub(in crate::server) fn is_volume_crowded(&self) -> bool {
-        self.tiering().is_some_and(|tiering| tiering.room.is_crowded)
-    }
-
-    /// Whether reading from the replication and slot migration streams is paused. A role change still drains
-    /// them.
-    #[inline]
-    pub(in crate::server) fn throttles_streams(&self) -> bool {
-        self.tiering().is_some_and(|tiering| tiering.throttles_streams)
-    }
-
-    /// How many bytes a replica may lag, regardless of its output buffer limit. Writes are throttled before
-    /// this is reached, so that a long resync can finish.
-    pub(in crate::server) fn room_for_replicas(&self) -> u64 {
-        if self.spills() { self.memory_limit().map_or(0, |limit| limit / (REPLICAS_PART - 1)) } else { 0 }
-    }
-
     /// Whether replication buffers have displaced enough values to count as memory pressure.
     pub(in crate::server) fn do_replicas_displace_values(&self) -> bool {
-        self.spills()
-            && self.memory_limit().is_some_and(|limit| self.memory_for_replicas() > limit / REPLICAS_PART)
-    }
-
-    /// The error that currently prevents spilling, if any.
-    #[inline]
-    pub(in crate::server) fn tiering_write_error(&self) -> Option<&str> {
-        self.tiering()?.room.write_error.as_deref()
-    }
-
-    /// The damage that makes this node unfit to be a master, even though it still accepts writes.
-    pub(in crate::server) fn tiering_damage(&self) -> Option<String> {
-        self.tiering()?.damage(Duration::ZERO)
-    }
-
-    /// The node's data capacity in bytes, or 0 if unlimited.
-    pub(in crate::server) fn capacity(&self) -> u64 {
-        let tiering = self.tiering().filter(|tiering| tiering.is_on && self.tunables.maxmemory > 0);
-        self.tunables.maxmemory + tiering.map_or(0, |tiering| tiering.room.disk_limit)
-    }
-
-    /// Writes the lines of `INFO tiering`.
-    pub(crate) fn describe_tiering(&self, text: &mut String) {
-        let _ = write!(text, "tiering_enabled:{}\r\n", u8::from(self.spills()));
-        self.storage.tiering.iter().for_each(|tiering| tiering.describe(&self.keyspace, &self.clients, text));
-    }
-
-    pub(in crate::server) fn tiering_metrics(&self) -> impl Iterator<Item = Metric> {
-        self.storage.tiering.iter().flat_map(|tiering| tiering.metrics(&self.keyspace, &self.clients))
+        self.storage.spills()
+            && self
+                .storage
+                .memory_limit(&self.tunables)
+                .is_some_and(|limit| self.footprint().for_replicas() > limit / REPLICAS_PART)
     }
 }

@@ -26,7 +26,7 @@ pub(crate) use fetching::Fetching;
 pub(crate) use warming::WARM;
 
 pub(super) use self::ownership::Ownership;
-use super::eviction::used_memory;
+use super::footprint::Footprint;
 use crate::config::Tunables;
 use crate::keyspace::Keyspace;
 use crate::keyspace::tier::{Parts, Tier};
@@ -71,7 +71,7 @@ struct Node<'a> {
 
 impl Node<'_> {
     fn used_memory(&self) -> u64 {
-        used_memory(self.keyspace, self.clients, self.log)
+        Footprint { keyspace: self.keyspace, clients: self.clients, log: self.log, spills: true }.used()
     }
 }
 

@@ -69,7 +69,7 @@ impl Tiering {
 
     /// Memory used by values waiting to be written and by compaction's work lists. It counts neither as
     /// `used_memory` nor as fragmentation.
-    pub(super) fn buffers(&self, file: &LogFile) -> u64 {
+    pub(in crate::server::storage) fn buffers(&self, file: &LogFile) -> u64 {
         let lists = self.upkeep.relocation.as_ref().map_or(0, Relocation::memory);
         self.store.live_and_pending().1 + (lists + file.rewrite_excess()) as u64
     }
