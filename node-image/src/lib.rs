@@ -35,5 +35,7 @@ mod unmanaged;
 #[path = "../../crates/kv-data/src/testing/mod.rs"]
 mod testing;
 
+#[doc(hidden)]
+pub use kv_data::value;
 pub use kv_data::{keyspace, resp};
 pub use unmanaged::{exchange, roster};

@@ -3,13 +3,21 @@
 //! This crate opens no sockets or files, and knows nothing about clients or clusters. Commands receive the
 //! time, random numbers and directives as arguments. Commands run on the caller's thread. Background threads
 //! free large values (`keyspace::LazyFree`), load snapshots, and read and compact cold values.
+//!
+//! The modules form layers. `value` and `page` are at the bottom, and depend on each other because pages hold
+//! values and large hashes consist of pages. `keyspace` arranges pages into databases, `rdb` serializes them,
+//! and `command` and `active` are at the top. `compat` adapts released interfaces to the current ones.
 
 pub mod active;
 pub mod command;
+mod compat;
 pub mod keyspace;
 mod murmur;
+mod page;
+mod prefetch;
 pub mod rdb;
 pub mod resp;
+pub mod value;
 
 #[cfg(test)]
 mod testing;

@@ -8,10 +8,11 @@ use kv_core::directive::{OutputLimit, Settings, Value};
 
 use super::Timing;
 use crate::command::events::Events;
-use crate::keyspace::{LazyFree, Policy, Tracking, Tuning, value};
+use crate::keyspace::{LazyFree, Policy, Tracking, Tuning};
 use crate::persist::rdb::Dialect;
 use crate::resp::Limits;
 use crate::server::{EndpointType, Patience};
+use crate::value;
 
 /// How long it takes Kubernetes Services to stop routing clients to a terminating pod.
 const LINGER: Duration = Duration::from_millis(2500);

@@ -396,8 +396,8 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::keyspace::value::Value;
     use crate::persist::rdb;
+    use crate::value::Value;
 
     const OPTIONS: SaveOptions =
         SaveOptions { format: Format { compress: true, checksum: true }, sync_often: true, nameless: false };

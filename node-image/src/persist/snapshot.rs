@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 use kv_core::slot::{Slot, SlotSet};
 
 use super::pace;
-use super::rdb::{Aux, ColdValues, Layout, PartedValue, Piece, RdbWriter, bloom_blocks};
-use crate::keyspace::value::stream::StreamId;
-use crate::keyspace::value::{Element, Part, Stream, Tap};
-use crate::keyspace::{EntryRef, Keyspace, Page, Showing, WriteObserver};
+use super::rdb::{Aux, ChunkedValue, ColdValues, Layout, Piece, RdbWriter, bloom_blocks};
+use crate::keyspace::{EntryRef, Keyspace, Page, WriteObserver};
+use crate::value::stream::StreamId;
+use crate::value::{Element, ElementCursor, Showing, Stream, Tap};
 
 /// Time limit for one step, however little it has serialised. Data that is scattered in memory is slower to
 /// serialise.
@@ -68,7 +68,7 @@ struct Walk {
     cold: Option<ColdValues>,
     /// Copies of the chunked collections from visited pages. They are written after the last page, so they
     /// need no side buffer.
-    parted: VecDeque<PartedValue>,
+    parted: VecDeque<ChunkedValue>,
     /// The error encountered while reading cold values.
     disk_error: Option<String>,
     /// The slots whose keys are serialised; `None` for all.
@@ -85,7 +85,7 @@ struct InParts {
 /// The part of the value that is still to be serialised.
 #[derive(Debug)]
 enum Rest {
-    Elements { shown: Arc<Mutex<Piece>>, part: Part },
+    Elements { shown: Arc<Mutex<Piece>>, part: ElementCursor },
     Bytes { bytes: Arc<Vec<u8>>, done: usize },
     Stream { stream: Stream, done: Option<StreamId> },
     Blocks(std::vec::IntoIter<Arc<Vec<u8>>>),
@@ -100,7 +100,7 @@ impl Rest {
             let mut piece = lock(&sink);
             elements.for_each(|element| layout.write(&mut piece, element));
         });
-        let (part, tap) = Part::new(db, entry.key, entry.value.elements(), sink);
+        let (part, tap) = ElementCursor::new(db, entry.key, entry.value.elements(), sink);
         (Self::Elements { shown, part }, tap)
     }
 

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::slot::SLOT_COUNT;
-use kv_node::keyspace::value::stream::{Marks, StreamId};
-use kv_node::keyspace::value::{self, Bloom, ZSet};
-use kv_node::keyspace::{At, EntryRef, Keyspace, ValueRef};
+use kv_node::keyspace::{At, EntryRef, Keyspace};
 use kv_node::persist::rdb::{Aux, Finisher, Format, RdbWriter};
+use kv_node::value::stream::{Marks, StreamId};
+use kv_node::value::{self, Bloom, ValueRef, ZSet};
 
 type Bytes = Vec<u8>;
 

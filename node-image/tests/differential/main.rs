@@ -32,8 +32,8 @@ use kv_data::command::ROWS;
 use kv_data::command::row::Need;
 use kv_node::command::{Args, Flags, Handler, table};
 use kv_node::keyspace::ExpiryMode;
-use kv_node::keyspace::value::Limits;
 use kv_node::resp::Protocol;
+use kv_node::value::Limits;
 use proptest::prelude::*;
 
 use all_cold::{ALL_COLD, IN_PARTS};

@@ -8,9 +8,9 @@ use kv_crdt::{Atom, Change, Clear, Content, Delta, Dot, Kind, Place, Register, S
 
 use super::MOST_CONFLICTS;
 use super::stored::{Header, Name, fill, shared, shown};
-use crate::keyspace::value::{Hash, Set, ZSet};
 use crate::keyspace::{At, Expire, Keyspace, Layer};
 use crate::rdb::dump::restore;
+use crate::value::{Hash, Set, ZSet};
 
 /// Key and element names in a conflict record are truncated to this many bytes.
 const SHOWN_NAME: usize = 256;

@@ -7,9 +7,9 @@ use std::borrow::Cow;
 
 use kv_crdt::{Atom, Content, Context, Dot, Kind, Malformed, Place, Reader, Register, Wire};
 
-use crate::keyspace::value::Hash;
-use crate::keyspace::{At, EntryRef, Expire, Keyspace, Layer, ValueRef};
+use crate::keyspace::{At, EntryRef, Expire, Keyspace, Layer};
 use crate::rdb::dump::dump;
+use crate::value::{Hash, ValueRef};
 
 /// A key together with its database number.
 #[derive(Clone, Copy, Debug)]

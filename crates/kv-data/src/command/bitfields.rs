@@ -3,7 +3,7 @@
 use super::bitmaps::bit_offset;
 use super::row::{Access, KeyFlags, Need};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
-use crate::keyspace::value::Str;
+use crate::value::Str;
 
 crate::commands! { DataHandler, Bitmap;
     "bitfield" -2 [WRITE DENYOOM] => bitfield, keys: FIRST [Value(RW ACCESS UPDATE VARIABLE_FLAGS)],

@@ -5,9 +5,9 @@ use std::str::FromStr;
 
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
-use crate::keyspace::value::Bloom;
-use crate::keyspace::value::bloom::{BloomError, Plan, Scheme};
 use crate::rdb::{bloom_header, bloom_of_header, decode_bloom};
+use crate::value::Bloom;
+use crate::value::bloom::{BloomError, Plan, Scheme};
 
 crate::commands! { DataHandler, Bloom;
     "bf.add" 3 [WRITE DENYOOM FAST] => add, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,

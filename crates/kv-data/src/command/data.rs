@@ -3,8 +3,9 @@
 use std::ops::Range;
 
 use super::{Args, CommandError, CommandResult, Ctx, Event, Wait};
-use crate::keyspace::{At, Collection, WrongType};
+use crate::keyspace::{At, WrongType};
 use crate::resp::Shortfall;
+use crate::value::Collection;
 
 impl From<WrongType> for CommandError {
     fn from(_: WrongType) -> Self {

@@ -4,11 +4,10 @@
 
 use sha1::{Digest as _, Sha1};
 
-use crate::keyspace::tier::Unreadable;
-use crate::keyspace::value::Element;
-use crate::keyspace::value::stream::StreamId;
-use crate::keyspace::{At, EntryRef, Keyspace, ValueRef};
+use crate::keyspace::{At, EntryRef, Keyspace};
 use crate::resp::format_shortest;
+use crate::value::stream::StreamId;
+use crate::value::{Element, Unreadable, ValueRef};
 
 /// A 20-byte digest. For unordered data such as sets, it is independent of insertion order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,9 +53,9 @@ impl Digest {
         match entry.value {
             value
                 if !matches!(value, ValueRef::Stream(_))
-                    && let Some(parted) = value.parted() =>
+                    && let Some(chunked) = value.chunked() =>
             {
-                parted.each(|element| match element {
+                chunked.each(|element| match element {
                     Element::One(item) if matches!(value, ValueRef::List(_)) => self.append(item),
                     Element::One(member) => self.add(member),
                     Element::Scored(member, score) => {

@@ -2,10 +2,10 @@
 
 use super::data::invalid_expire;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, blooms};
-use crate::keyspace::value::Hash;
-use crate::keyspace::value::stream::StreamId;
-use crate::keyspace::{Expire, Usage, ValueRef};
+use crate::keyspace::{Expire, Usage};
 use crate::rdb::dump;
+use crate::value::stream::StreamId;
+use crate::value::{Hash, ValueRef};
 
 crate::commands! { DataHandler, Generic;
     "dump" 2 [READONLY] => dump, keys: FIRST [Value(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
@@ -144,6 +144,6 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     for (time, field) in hash.into_iter().flat_map(Hash::expiring) {
         ctx.effects.replicate(&[b"HPEXPIREAT", key, time.to_string().as_bytes(), b"FIELDS", b"1", field]);
     }
-    ctx.keyspace.part_key_if_outgrown(at.db, key);
+    ctx.keyspace.chunk_key_if_outgrown(at.db, key);
     Ok(())
 }

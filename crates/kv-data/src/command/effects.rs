@@ -1,7 +1,7 @@
 //! Records the changes that a command made. This drives replication, the AOF and keyspace notifications.
 
 use super::LongReply;
-use crate::keyspace::value::stream::Past;
+use crate::value::stream::Past;
 
 /// A command as a list of arguments.
 pub type Argv = Vec<Vec<u8>>;

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::value::Unreadable;
+
 /// An error reply; its text is what the client sees after the `-`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
@@ -35,5 +37,11 @@ impl CommandError {
     /// Creates an error from a message that starts with the error code.
     pub fn text(text: impl Into<Cow<'static, str>>) -> Self {
         Self::Text(text.into())
+    }
+}
+
+impl From<Unreadable> for CommandError {
+    fn from(error: Unreadable) -> Self {
+        Self::text(format!("ERR {error}"))
     }
 }

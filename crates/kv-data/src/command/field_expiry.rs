@@ -8,7 +8,7 @@ use super::data::invalid_expire;
 use super::expire::Conditions;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Lapse;
-use crate::keyspace::value::Hash;
+use crate::value::Hash;
 
 crate::commands! { DataHandler, Hash;
     "hexpire" -6 [WRITE FAST LAST_MEMBER] => |ctx, args| set_expiry(ctx, args, Unit::Seconds),

@@ -9,8 +9,8 @@ use super::polygon::Polygon;
 use super::zranges::{Members, copy_members, store_members};
 use super::zsets::zadd;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
-use crate::keyspace::value::{Text, ZSet};
 use crate::resp::{Meter, Protocol, Reply, format_float};
+use crate::value::{Text, ZSet};
 
 crate::commands! { DataHandler, Geo;
     "geoadd" -5 [WRITE DENYOOM LAST_MEMBER RANKED] => geoadd, keys: FIRST [Value(RW UPDATE)], acl: [GEO],

@@ -5,11 +5,10 @@ use std::collections::HashSet;
 use super::decimal::{NoSum, sum};
 use super::field_expiry::counted_fields;
 use super::long_reply::{Form, end_with};
-use super::sample;
 use super::scan::{Own, ScanOptions};
-use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
-use crate::keyspace::value::{Hash, Text, Unexpired};
+use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, sample};
 use crate::resp::{Protocol, parse_i64};
+use crate::value::{Hash, Text, Unexpired};
 
 crate::commands! { DataHandler, Hash;
     "hset" -4 [WRITE DENYOOM FAST MEMBER] => hset, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
@@ -143,12 +142,12 @@ fn all_fields(ctx: &mut Ctx<'_>, args: Args<'_>, names: bool, values: bool) -> C
         ctx.reply.array(count)
     }
     let Some(hash) = hash else { return Ok(()) };
-    if let Some(parted) = hash.whole().parted() {
+    if let Some(chunked) = hash.whole().chunked() {
         let form = Form::Fields { names, values, now: hash.now() };
         return Ok(end_with(
             (&mut ctx.reply, ctx.effects),
-            (args.at(1), parted),
-            (0..parted.len(), false),
+            (args.at(1), chunked),
+            (0..chunked.len(), false),
             form,
         )?);
     }

@@ -11,8 +11,8 @@ use smallvec::SmallVec;
 
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
-use crate::keyspace::value::Str;
 use crate::murmur::murmur;
+use crate::value::Str;
 
 crate::commands! { DataHandler, HyperLogLog;
     "pfadd" -2 [WRITE DENYOOM FAST] => pfadd, keys: FIRST [Value(RW INSERT)], acl: [HYPERLOGLOG], proxy: Forward,

@@ -1,8 +1,8 @@
 //! Commands on keys of any type: existence, type, renaming, moving and removal.
 
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, blooms, help};
-use crate::keyspace::value::Value;
 use crate::keyspace::{At, Expire, Tracking};
+use crate::value::Value;
 
 crate::commands! { DataHandler, Generic;
     "del" -2 [WRITE] => |ctx, args| delete(ctx, args, ctx.keyspace.lazily().user_del),
@@ -195,7 +195,7 @@ fn copy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
     ctx.notify_if_missing(from);
     // Copying a chunked collection does not load its chunks from disk.
-    let in_memory = ctx.keyspace.peek(at, from).filter(|entry| entry.value.parted().is_none());
+    let in_memory = ctx.keyspace.peek(at, from).filter(|entry| entry.value.chunked().is_none());
     ctx.reply.ensure(in_memory.map_or(0, |entry| entry.value.memory()))?;
     let source = ctx.keyspace.find(at, from).map(|entry| (entry.value.to_value(), entry.expire_at));
     let Some((value, expire_at)) = source.filter(|_| replace || ctx.keyspace.find(target, to).is_none())

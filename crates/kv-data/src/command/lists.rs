@@ -6,9 +6,8 @@ use super::data::{
 use super::long_reply::{Form, end_with};
 use super::row::Words;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
-use crate::keyspace::value::{End, List};
-use crate::keyspace::{Collection, ValueRef};
 use crate::resp::element_bytes;
+use crate::value::{Collection, End, List, ValueRef};
 
 crate::commands! { DataHandler, List;
     "lpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, true),
@@ -138,9 +137,9 @@ fn push(ctx: &mut Ctx<'_>, args: Args<'_>, end: End, create: bool) -> CommandRes
 fn ensure_pop(ctx: &Ctx<'_>, key: &[u8], end: End, count: usize) -> CommandResult {
     let Some(list) = ctx.keyspace.peek_as::<List>(ctx.at(), key)? else { return Ok(()) };
     let (len, count) = (list.len(), count.min(list.len()));
-    let bytes = match list.parted() {
+    let bytes = match list.chunked() {
         // Measuring the elements would load them from disk.
-        Some(parted) => count * (parted.bytes() / len.max(1) + element_bytes(&[])),
+        Some(chunked) => count * (chunked.bytes() / len.max(1) + element_bytes(&[])),
         None => list.chunk_bytes(end, count) + count * element_bytes(&[]),
     };
     Ok(ctx.reply.ensure(2 * bytes)?)
@@ -235,10 +234,10 @@ fn lrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     };
     let range = resolve_range(start, stop, list.len());
     ctx.reply.array(range.len());
-    if let Some(parted) = list.parted() {
+    if let Some(chunked) = list.chunked() {
         return Ok(end_with(
             (&mut ctx.reply, ctx.effects),
-            (args.at(1), parted),
+            (args.at(1), chunked),
             (range, false),
             Form::Items,
         )?);
@@ -396,9 +395,9 @@ fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Resul
         })?
     } else {
         // Make sure that the push can succeed before popping the element.
-        if let Some(parted) = ctx.keyspace.read::<List>(at, to)?.and_then(List::parted) {
-            let end = if to_end == End::Left { 0 } else { parted.len() - 1 };
-            parted.touch_items(end..end + 1);
+        if let Some(chunked) = ctx.keyspace.read::<List>(at, to)?.and_then(List::chunked) {
+            let end = if to_end == End::Left { 0 } else { chunked.len() - 1 };
+            chunked.touch_items(end..end + 1);
         }
         ctx.keyspace.modify(at, from, |list: &mut List| list.pop(from_end))?
     };

@@ -5,10 +5,9 @@ use std::ops::Range;
 
 use super::Effects;
 use super::zranges::Layout;
-use crate::keyspace::tier::Unreadable;
-use crate::keyspace::value::Element;
-use crate::keyspace::value::parted::{Excerpt, Parted};
 use crate::resp::Reply;
+use crate::value::chunked::{Chunked, Excerpt};
+use crate::value::{Element, Unreadable};
 
 /// Replies up to roughly this size are written in one go.
 const SHORT: usize = 256 * 1024;
@@ -72,13 +71,13 @@ impl LongReply {
 /// already be written.
 pub(super) fn end_with(
     (reply, effects): (&mut Reply<'_>, &mut Effects),
-    (key, parted): (&[u8], &Parted),
+    (key, chunked): (&[u8], &Chunked),
     (range, reverse): (Range<usize>, bool),
     form: Form,
 ) -> Result<(), Unreadable> {
     let is_short =
-        range.len().saturating_mul(parted.bytes() / parted.len().max(1)) <= parted.short_reply(SHORT);
-    let rest = LongReply { key: key.into(), excerpt: parted.excerpt(range, reverse), form };
+        range.len().saturating_mul(chunked.bytes() / chunked.len().max(1)) <= chunked.short_reply(SHORT);
+    let rest = LongReply { key: key.into(), excerpt: chunked.excerpt(range, reverse), form };
     if is_short {
         return rest.finish(reply);
     }

@@ -4,10 +4,10 @@
 use super::data::{resolve_index, resolve_range};
 use super::{Args, streams, zranges};
 use crate::keyspace::tier::Fetch;
-use crate::keyspace::value::parted::Parted;
-use crate::keyspace::value::stream::StreamId;
-use crate::keyspace::value::{List, Stream, ZSet};
-use crate::keyspace::{EntryRef, Keyspace, ValueRef};
+use crate::keyspace::{EntryRef, Keyspace};
+use crate::value::chunked::Chunked;
+use crate::value::stream::StreamId;
+use crate::value::{List, Stream, ValueRef, ZSet};
 
 /// Maximum number of elements to prefetch for a scan or a pop.
 const MOST: usize = 256;
@@ -29,14 +29,14 @@ pub struct Missing {
 pub fn missing(keyspace: &Keyspace, name: &str, args: Args<'_>, at: usize, entry: &EntryRef<'_>) -> Missing {
     let mut leads_on = false;
     let fetches =
-        keyspace.missing_parts(entry.key, entry.value, || match (entry.value, entry.value.parted()) {
+        keyspace.missing_chunks(entry.key, entry.value, || match (entry.value, entry.value.chunked()) {
             (ValueRef::List(list), _) => touch_list(name, args, at, list),
             (ValueRef::Stream(stream), _) => _ = touch_stream(name, args, at, stream),
-            (ValueRef::ZSet(set), Some(parted)) => {
-                touch_names(name, args, parted);
-                leads_on = touch_order(name, args, set, parted);
+            (ValueRef::ZSet(set), Some(chunked)) => {
+                touch_names(name, args, chunked);
+                leads_on = touch_order(name, args, set, chunked);
             }
-            (_, parted) => parted.into_iter().for_each(|parted| touch_names(name, args, parted)),
+            (_, chunked) => chunked.into_iter().for_each(|chunked| touch_names(name, args, chunked)),
         });
     Missing { leads_on: leads_on && !fetches.is_empty(), fetches }
 }
@@ -52,44 +52,44 @@ fn count(args: Args<'_>, index: Option<usize>) -> usize {
     count.unwrap_or(1).min(MOST)
 }
 
-fn touch_names(name: &str, args: Args<'_>, parted: &Parted) {
+fn touch_names(name: &str, args: Args<'_>, chunked: &Chunked) {
     let rest = args.from(2);
     match name {
         "hget" | "hmget" | "hexists" | "hstrlen" | "hdel" | "sismember" | "smismember" | "srem"
         | "zscore" | "zmscore" | "zrem" | "geopos" | "geohash" | "geodist" => {
-            rest.iter().for_each(|name| parted.touch(name))
+            rest.iter().for_each(|name| chunked.touch(name))
         }
         "hset" | "hmset" | "hsetnx" => {
             rest.as_chunks()
                 .0
                 .iter()
-                .for_each(|[field, value]| parted.touch_to_set(field, value.len(), None));
+                .for_each(|[field, value]| chunked.touch_to_set(field, value.len(), None));
         }
-        "hincrby" | "hincrbyfloat" => parted.touch_to_set(args.at(2), NUMBER, None),
-        "sadd" => rest.iter().for_each(|member| parted.touch_to_set(member, 0, None)),
-        "smove" => parted.touch_to_set(args.at(3), 0, None),
+        "hincrby" | "hincrbyfloat" => chunked.touch_to_set(args.at(2), NUMBER, None),
+        "sadd" => rest.iter().for_each(|member| chunked.touch_to_set(member, 0, None)),
+        "smove" => chunked.touch_to_set(args.at(3), 0, None),
         "zadd" | "zincrby" => {
             for index in (3..args.len()).rev().step_by(2) {
                 let Ok(score) = args.float(index - 1) else { break };
-                parted.touch_to_set(args.at(index), 0, Some(score));
+                chunked.touch_to_set(args.at(index), 0, Some(score));
             }
         }
-        "geoadd" => rest.iter().rev().step_by(3).for_each(|member| parted.touch_to_set(member, 0, None)),
+        "geoadd" => rest.iter().rev().step_by(3).for_each(|member| chunked.touch_to_set(member, 0, None)),
         "hscan" | "sscan" | "zscan" => {
             let cursor = args.text(2).ok().and_then(|text| text.parse().ok());
             cursor
                 .into_iter()
-                .for_each(|cursor| parted.touch_to_scan(cursor, count(args, behind(args, 3, "COUNT"))));
+                .for_each(|cursor| chunked.touch_to_scan(cursor, count(args, behind(args, 3, "COUNT"))));
         }
         _ => behind(args, 2, "FIELDS")
             .iter()
             .flat_map(|at| args.from(at + 1))
-            .for_each(|field| parted.touch(field)),
+            .for_each(|field| chunked.touch(field)),
     }
 }
 
 /// Returns whether the command needs the order of a sorted set.
-fn touch_order(name: &str, args: Args<'_>, set: &ZSet, parted: &Parted) -> bool {
+fn touch_order(name: &str, args: Args<'_>, set: &ZSet, chunked: &Chunked) -> bool {
     let (is_max, count) = match name {
         "zrank" | "zrevrank" => return set.locate(args.at(2)).is_none(),
         "zpopmin" | "zpopmax" => (name == "zpopmax", count(args, Some(2))),
@@ -98,7 +98,7 @@ fn touch_order(name: &str, args: Args<'_>, set: &ZSet, parted: &Parted) -> bool 
         _ => return zranges::touch(name, args, set).is_some(),
     };
     let range = if is_max { set.len().saturating_sub(count)..set.len() } else { 0..count };
-    set.each(range, is_max, |_, member| parted.touch(member));
+    set.each(range, is_max, |_, member| chunked.touch(member));
     true
 }
 
@@ -120,11 +120,11 @@ fn touch_list(name: &str, args: Args<'_>, at: usize, list: &List) {
         }
         _ => None,
     };
-    let Some((range, parted)) = range.zip(list.parted()) else { return };
+    let Some((range, chunked)) = range.zip(list.chunked()) else { return };
     if name == "ltrim" {
-        [range.start, range.end].into_iter().for_each(|cut| parted.touch_items(cut..cut + 1));
+        [range.start, range.end].into_iter().for_each(|cut| chunked.touch_items(cut..cut + 1));
     } else {
-        parted.touch_items(range);
+        chunked.touch_items(range);
     }
 }
 

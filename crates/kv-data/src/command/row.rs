@@ -40,7 +40,7 @@ pub use merge::{FIELD_EXPIRY, How, Merge, NO_KEYS, Named};
 pub use rights::{Access, Categories, KeyFlags, Need, Scope};
 
 use super::{Args, CommandSpec, DataHandler, Flags, KeySpec, ROWS};
-use crate::keyspace::ValueRef;
+use crate::value::ValueRef;
 
 /// The name and the arguments of a command.
 pub type Words<'a> = Vec<Cow<'a, [u8]>>;

@@ -2,12 +2,11 @@
 
 use super::data::{counted, length, limit, positive};
 use super::long_reply::{Form, end_with};
-use super::sample;
 use super::scan::{Own, ScanOptions};
-use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
-use crate::keyspace::value::{Collection, Kind, Set, Text};
-use crate::keyspace::{At, Expire, Keyspace, ValueRef, WrongType};
+use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, sample};
+use crate::keyspace::{At, Expire, Keyspace, WrongType};
 use crate::resp::{Meter, Shortfall, element_bytes};
+use crate::value::{Collection, Kind, Set, Text, ValueRef};
 
 crate::commands! { DataHandler, Set;
     "sadd" -3 [WRITE DENYOOM FAST MEMBER] => sadd, keys: FIRST [Value(RW INSERT)], acl: [SET], proxy: Forward,
@@ -101,11 +100,11 @@ fn srem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn smembers(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let set = ctx.keyspace.read::<Set>(ctx.at(), args.at(1))?;
     ctx.reply.set(set.map_or(0, Set::len));
-    if let Some(parted) = set.and_then(Set::parted) {
+    if let Some(chunked) = set.and_then(Set::chunked) {
         return Ok(end_with(
             (&mut ctx.reply, ctx.effects),
-            (args.at(1), parted),
-            (0..parted.len(), false),
+            (args.at(1), chunked),
+            (0..chunked.len(), false),
             Form::Items,
         )?);
     }
@@ -293,7 +292,7 @@ fn store(
         return Ok(());
     }
     ctx.keyspace.insert(at, key, set.into_value(), Expire::Never);
-    ctx.keyspace.part_key_if_outgrown(at.db, key);
+    ctx.keyspace.chunk_key_if_outgrown(at.db, key);
     ctx.changed(key, Event::Set(event), 1);
     Ok(())
 }

@@ -6,9 +6,9 @@ use std::ops::Range;
 use kv_core::key_groups::KeyGroups;
 
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
-use crate::keyspace::value::{End, List};
-use crate::keyspace::{Expire, ExpiryMode, ValueRef};
+use crate::keyspace::{Expire, ExpiryMode};
 use crate::resp::{element_bytes, parse_f64};
+use crate::value::{End, List, ValueRef};
 
 crate::commands! { DataHandler, Generic;
     "sort" -2 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] => |ctx, args| run(ctx, args, true),
@@ -71,7 +71,7 @@ impl<'a> Pattern<'a> {
                 let hash = ctx.keyspace.read_hash(at, &key).ok().flatten();
                 let value = hash.and_then(|hash| hash.get(field)).map(|value| ctx.reply.meter().copy(&value));
                 if ctx.keyspace.tier().is_some() {
-                    ctx.keyspace.release_parts(at.db, &key);
+                    ctx.keyspace.release_chunks(at.db, &key);
                     ctx.keyspace.check_reads()?;
                 }
                 value
@@ -305,7 +305,7 @@ fn store(ctx: &mut Ctx<'_>, target: &[u8], items: Vec<Option<Element>>) {
     let mut list = List::default();
     items.iter().for_each(|item| list.push(End::Right, item.as_deref().unwrap_or_default()));
     ctx.keyspace.insert(at, target, list.into(), Expire::Never);
-    ctx.keyspace.part_key_if_outgrown(at.db, target);
+    ctx.keyspace.chunk_key_if_outgrown(at.db, target);
     ctx.changed(target, Event::List("sortstore"), items.len());
 }
 

@@ -6,10 +6,9 @@ use hashbrown::HashMap;
 use super::data::{limit, numbered_keys};
 use super::zranges::{reply_members, store_members};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
-use crate::keyspace::ValueRef;
 use crate::keyspace::WrongType;
-use crate::keyspace::value::ZSet;
 use crate::resp::{Meter, parse_f64};
+use crate::value::{ValueRef, ZSet};
 
 crate::commands! { DataHandler, SortedSet;
     "zunion" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Union, Purpose::Show),

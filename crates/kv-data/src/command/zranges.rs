@@ -6,8 +6,8 @@ use super::data::resolve_range;
 use super::long_reply::{Form, end_with};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
-use crate::keyspace::value::{Kind, Text, ZSet};
 use crate::resp::{Protocol, Reply, element_bytes, parse_f64};
+use crate::value::{Kind, Text, ZSet};
 
 crate::commands! { DataHandler, SortedSet;
     "zrange" -4 [READONLY] => |ctx, args| show(ctx, args, None, None),
@@ -326,7 +326,7 @@ pub(super) fn store_members<T: AsRef<[u8]>>(
     let mut set = ZSet::default();
     members.iter().for_each(|(score, member)| _ = set.set(member.as_ref(), *score));
     ctx.keyspace.insert(at, key, set.into_value(), Expire::Never);
-    ctx.keyspace.part_key_if_outgrown(at.db, key);
+    ctx.keyspace.chunk_key_if_outgrown(at.db, key);
     ctx.changed(key, Event::SortedSet(event), 1);
     Ok(())
 }
@@ -351,10 +351,10 @@ pub(super) fn touch(name: &str, args: Args<'_>, set: &ZSet) -> Option<()> {
         _ if name.starts_with("zrevrange") => Query::parse(args, 2, Some(by), Some(true), false),
         _ => return None,
     };
-    let (query, parted) = query.ok().zip(set.parted())?;
+    let (query, chunked) = query.ok().zip(set.chunked())?;
     set.each(query.positions(set), query.reverse, |_, member| {
         if name.starts_with("zrem") {
-            parted.touch(member);
+            chunked.touch(member);
         }
     });
     Some(())
@@ -368,10 +368,10 @@ fn show(ctx: &mut Ctx<'_>, args: Args<'_>, by: Option<By>, reverse: Option<bool>
     };
     let (positions, reply) = (query.positions(set), &mut ctx.reply);
     let layout = Layout::begin(reply, positions.len(), query.with_scores);
-    if let Some(parted) = set.parted() {
+    if let Some(chunked) = set.chunked() {
         return Ok(end_with(
             (reply, ctx.effects),
-            (args.at(1), parted),
+            (args.at(1), chunked),
             (positions, query.reverse),
             Form::Members(layout),
         )?);

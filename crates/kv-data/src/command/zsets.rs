@@ -1,12 +1,11 @@
 //! Sorted sets: members and scores, pops, random members.
 
 use super::data::{length, pop_count, pop_keys, positive, timeout_ms};
-use super::sample;
 use super::scan::{Own, ScanOptions};
 use super::zranges::{Layout, Members, copy_members};
-use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
-use crate::keyspace::value::{Text, ZSet};
+use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, sample};
 use crate::resp::{Protocol, Reply, format_float};
+use crate::value::{Text, ZSet};
 
 crate::commands! { DataHandler, SortedSet;
     "zadd" -4 [WRITE DENYOOM FAST LAST_MEMBER RANKED] => zadd, keys: FIRST [Value(RW UPDATE)], acl: [SORTEDSET],

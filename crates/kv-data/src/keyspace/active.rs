@@ -10,7 +10,9 @@ use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
 
-use super::{Address, EntryRef, ExpiryMode, Keyspace, Place, address_of, prefetch};
+use super::{Address, EntryRef, ExpiryMode, Keyspace, Place, address_of};
+use crate::page::StringEntry;
+use crate::prefetch;
 
 /// Hard limit on tombstone memory, in bytes. It is needed because a snapshot writes all tombstones in one
 /// step.
@@ -40,15 +42,6 @@ impl Layer {
 /// The slot metadata in a snapshot: each slot's context and absent atoms, and the slot ranges that have
 /// caught up.
 pub(crate) type StoredSlots = (Vec<(Slot, (Context, Option<Absent>))>, Vec<(Slot, Slot)>);
-
-/// The entry fields that the write fast path reads.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StringEntry<'a> {
-    pub(super) key: &'a [u8],
-    pub(crate) bytes: &'a [u8],
-    pub(crate) expire_at: u64,
-    pub(crate) dot: Option<Dot>,
-}
 
 /// Where an entry was found. It may have moved since.
 #[derive(Clone, Copy, Debug)]

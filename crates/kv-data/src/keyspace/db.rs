@@ -4,17 +4,18 @@ use foldhash::quality::RandomState;
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
-use super::compaction::{Cursor, Mover, Progress};
-use super::deadlines::Deadlines;
-use super::entry::{EntryRef, Meta};
+use super::WriteObserver;
 use super::groups::Placement;
-use super::page::{NewValue, Page, Room};
-use super::pages::{Owner, Pages};
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
 use super::tier::Accounts;
-use super::value::{Kind, Str, Value, ValueRef};
-use super::{WriteObserver, prefetch};
+use crate::page::entry::{EntryRef, Meta};
+use crate::page::table::{Owner, Pages};
+use crate::page::{NewValue, Page, Room};
+use crate::prefetch;
+use crate::value::compaction::{Cursor, Mover, Progress};
+use crate::value::deadlines::Deadlines;
+use crate::value::{Kind, Str, Value, ValueRef};
 
 /// The slot and hash of a key. The key need not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,14 +181,14 @@ impl Db {
         let has_accounts = self.accounts.is_some();
         if has_accounts {
             self.make_dirty(address.slot, place);
-            self.count_parts(address.slot, place, -1);
+            self.count_chunks(address.slot, place, -1);
         }
         let change = |value: &mut Value| (value.first_expiry(), change(value), value.first_expiry());
         let (before, result, after) =
             self.change(seen, address.slot, |table, watch| table.change_object(watch, place, change))??;
         self.hashes.change(key, before, after);
         if has_accounts {
-            self.count_parts(address.slot, place, 1);
+            self.count_chunks(address.slot, place, 1);
         }
         Some(result)
     }
@@ -207,7 +208,7 @@ impl Db {
         }
         if let NewValue::Object(value) = &value {
             self.hashes.change(key, 0, value.first_expiry());
-            value.parted().into_iter().for_each(|parted| self.count_new_parts(address.slot, parted));
+            value.chunked().into_iter().for_each(|chunked| self.count_new_chunks(address.slot, chunked));
         }
         self.change(seen, address.slot, |table, watch| {
             table.insert(watch, address.hash, found, key, value, meta)
@@ -313,7 +314,7 @@ impl Db {
         }
         if self.accounts.is_some() {
             self.give_up_record(address.slot, place);
-            self.count_parts(address.slot, place, -1);
+            self.count_chunks(address.slot, place, -1);
         }
     }
 

@@ -1,9 +1,9 @@
 //! In-place modification of values.
 
-use super::entry::{self, Meta};
-use super::value::{Kind, Str};
 use super::watch::Change;
-use super::{Address, At, Collection, Expire, Keyspace, Place, ValueRef, WrongType};
+use super::{Address, At, Expire, Keyspace, Place, WrongType};
+use crate::page::entry::{self, Meta};
+use crate::value::{Collection, Kind, Str, ValueRef};
 
 impl Keyspace {
     /// Changes the value of `key`, if the key exists. A collection that is empty afterwards is removed.
@@ -66,7 +66,7 @@ impl Keyspace {
         });
         let (result, empty, before) = changed.ok_or(WrongType)?;
         if let Some(before) = before.filter(|_| !empty) {
-            self.part_changed(at.db, address, place, before);
+            self.chunk_after_change(at.db, address, place, before);
         }
         if empty && let Some((db, seen)) = self.writable(at.db) {
             let gone = db.remove(seen, address, place);
@@ -95,7 +95,7 @@ impl Keyspace {
             let result = change(&mut value);
             let mut value = value.into_value();
             if !value.is_empty_collection() {
-                self.part_if_outgrown(&mut value);
+                self.chunk_if_outgrown(&mut value);
                 self.insert(at, key, value, Expire::Never);
             }
             return Ok(result);

@@ -5,7 +5,8 @@
 
 use super::db::Address;
 use super::table::Place;
-use super::{At, Change, Keyspace, Tracking, Usage, access};
+use super::{At, Change, Keyspace, Tracking, Usage};
+use crate::page::access;
 
 /// Size of the candidate pool.
 const POOL: usize = 16;

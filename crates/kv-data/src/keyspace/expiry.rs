@@ -2,8 +2,8 @@
 
 use kv_core::slot::{SLOT_COUNT, Slot};
 
-use super::page::Page;
 use super::{At, Keyspace};
+use crate::page::Page;
 
 /// What happens to an expired key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -7,10 +7,10 @@ use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{Slot, key_slot};
 
 use super::db::{Db, Seen};
-use super::entry::Meta;
-use super::page::NewValue;
-use super::value::Str;
 use super::{At, EntryRef, Keyspace};
+use crate::page::NewValue;
+use crate::page::entry::Meta;
+use crate::value::Str;
 
 /// Position of the two bits in a `SCAN` cursor that identify the key groups in effect when the scan started.
 const STAMP_SHIFT: u32 = 39;
@@ -169,20 +169,20 @@ impl Keyspace {
         at: At,
         cursor: u64,
         count: usize,
-        show: impl FnMut(EntryRef<'_>),
+        visit: impl FnMut(EntryRef<'_>),
     ) -> u64 {
         /// Minimum number of keys checked per call, to limit client round trips.
         const LEAST: usize = 1000;
         let stamp = u64::from(self.stamp) << STAMP_SHIFT;
         if stamp == 0 {
-            return self.scan(at, cursor, count, show);
+            return self.scan(at, cursor, count, visit);
         }
         self.regroup(count.max(LEAST));
         if self.is_regrouping {
             return stamp;
         }
         let from = cursor.checked_sub(stamp).filter(|from| from >> STAMP_SHIFT == 0).unwrap_or(0);
-        match self.scan(at, from, count, show) {
+        match self.scan(at, from, count, visit) {
             0 => 0,
             next => stamp | next,
         }

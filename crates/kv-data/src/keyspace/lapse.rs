@@ -4,8 +4,8 @@
 //! The master replicates either the removal or a command that overwrites the field, so a replica reaches the
 //! same state regardless of its clock.
 
-use super::value::{Hash, Unexpired};
 use super::{At, Change, ExpiryMode, ExpirySearch, Keyspace, WrongType};
+use crate::value::{Hash, Unexpired};
 
 /// Maximum number of pending load requests for cold hashes with expired fields.
 const WANTED: usize = 256;

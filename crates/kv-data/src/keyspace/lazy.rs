@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 
 use super::Keyspace;
 use super::db::Db;
-use super::value::Value;
+use crate::value::Value;
 
 /// Values with more allocations than this are freed in the background. Redis uses the same threshold.
 const WORTH_A_THREAD: usize = 64;
@@ -89,7 +89,7 @@ impl Freer {
     pub(super) fn value(&mut self, value: Option<Value>, lazily: bool) {
         // A value that is still being traversed incrementally is handed to the owner of the `Part` instead.
         if let Some(value) = value.and_then(Value::removed) {
-            let lazily = lazily || value.parted().is_some();
+            let lazily = lazily || value.chunked().is_some();
             self.free(Garbage::Value(value), lazily);
         }
     }

@@ -2,16 +2,16 @@
 
 use kv_core::slot::Slot;
 
-use super::entry::{Head, KEY_MAX, Meta};
-use super::page::{NewValue, Room};
-use super::value::Value;
 use super::{At, Keyspace, Tracking, Usage, address_of};
+use crate::page::entry::{Head, KEY_MAX, Meta};
+use crate::page::{NewValue, Room};
+use crate::value::Value;
 
 /// A key that is about to be loaded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Coming<'a> {
     pub(crate) key: &'a [u8],
-    /// The string value or stub, at most [`STRING_MAX`](super::STRING_MAX) bytes long. `None` for any other
+    /// The string value or stub, at most [`STRING_MAX`](crate::page::entry::STRING_MAX) bytes long. `None` for any other
     /// value.
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) expire_at: u64,

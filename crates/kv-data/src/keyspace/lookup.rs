@@ -1,7 +1,7 @@
 //! Key lookups for commands. A lookup removes the key first if it has expired, and records the access.
 
-use super::value::{Kind, Str};
-use super::{Address, At, Collection, EntryRef, Keyspace, Place, Tracking, WrongType};
+use super::{Address, At, EntryRef, Keyspace, Place, Tracking, WrongType};
+use crate::value::{Collection, Kind, Str};
 
 /// Lookup hit and miss counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

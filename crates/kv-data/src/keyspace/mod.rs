@@ -6,14 +6,11 @@
 //! how values are laid out. An observer is notified before a page changes, which lets a snapshot capture the
 //! state at the time it started.
 
-mod access;
 mod active;
 mod changes;
 mod compaction;
 mod db;
-mod deadlines;
 mod edit;
-mod entry;
 mod eviction;
 mod expiry;
 mod groups;
@@ -23,32 +20,24 @@ mod load;
 mod lookup;
 mod memo;
 mod observe;
-mod page;
-mod pages;
-mod prefetch;
 mod sizes;
 mod slots;
 mod table;
 pub mod tier;
 mod tuning;
-pub mod value;
 mod warm;
 mod watch;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
-pub use access::{Tracking, Usage};
 pub(crate) use active::{Active, Layer, Position, StoredSlots};
 pub use changes::Changes;
 pub use compaction::Compaction;
 use db::{Address, Db, Seen};
-pub use entry::EntryRef;
-use entry::Meta;
-pub(crate) use entry::STRING_MAX;
 pub use eviction::{Policy, Pool};
 use expiry::ExpiryCursor;
 pub use expiry::{ExpiryMode, ExpirySearch};
@@ -58,19 +47,22 @@ pub(crate) use load::Coming;
 pub use lookup::Lookups;
 use memo::Memo;
 pub use observe::WriteObserver;
-use page::NewValue;
-pub use page::{Page, Showing};
 pub use sizes::SlotSizes;
 use table::Place;
-pub(crate) use tier::{Stub, Unreadable};
 pub use tuning::Tuning;
-pub use value::{Collection, ValueRef};
-use value::{Str, Value};
 pub use warm::Member;
 use watch::Watches;
 pub use watch::{Change, Ticket};
 
+pub use crate::compat::keyspace::*;
+use crate::page::NewValue;
+pub use crate::page::Page;
+pub use crate::page::access::{Tracking, Usage};
+pub use crate::page::entry::EntryRef;
+use crate::page::entry::{Meta, STRING_MAX};
 use crate::rdb::Dialect;
+pub use crate::value::{Collection, Showing, ValueRef};
+use crate::value::{Str, Value};
 
 /// The database and time at which a command runs.
 #[derive(Clone, Copy, Debug)]
@@ -249,9 +241,9 @@ impl Keyspace {
     /// Memory used by keys and values, in bytes, excluding allocator overhead.
     #[must_use]
     pub fn used_memory(&self) -> usize {
-        let parts = self.tier.as_ref().map_or(0, |tier| tier.parts.memory());
+        let chunks = self.tier.as_ref().map_or(0, |tier| tier.parts.memory());
         self.dbs.iter().flatten().map(|db| db.memory()).sum::<usize>()
-            + parts
+            + chunks
             + self.active.as_ref().map_or(0, |active| active.memory())
     }
 
@@ -626,17 +618,17 @@ impl Keyspace {
         slots.flat_map(|table| table.iter()).filter(move |entry| !self.is_gone(entry, at.now))
     }
 
-    /// Calls `show` for a batch of a slot's entries starting at `cursor`, including expired entries. Returns
+    /// Calls `visit` for a batch of a slot's entries starting at `cursor`, including expired entries. Returns
     /// the next cursor, or 0 at the end. A key that exists for the whole scan is visited at least once.
-    pub fn scan_slot(&self, db: usize, slot: Slot, cursor: u64, mut show: impl FnMut(EntryRef<'_>)) -> u64 {
+    pub fn scan_slot(&self, db: usize, slot: Slot, cursor: u64, mut visit: impl FnMut(EntryRef<'_>)) -> u64 {
         let table = self.db(db).and_then(|db| db.slot(slot));
-        table.map_or(0, |table| table.scan(cursor, |page| page.iter().for_each(&mut show)))
+        table.map_or(0, |table| table.scan(cursor, |page| page.iter().for_each(&mut visit)))
     }
 
-    /// Calls `show` for entries starting at `cursor`, until at least `count` have been checked. Returns the
+    /// Calls `visit` for entries starting at `cursor`, until at least `count` have been checked. Returns the
     /// next cursor, or 0 at the end. A key that exists for the whole scan is always visited, regardless of
     /// concurrent changes. The low 14 bits of a cursor hold the slot.
-    pub fn scan(&self, at: At, cursor: u64, count: usize, mut show: impl FnMut(EntryRef<'_>)) -> u64 {
+    pub fn scan(&self, at: At, cursor: u64, count: usize, mut visit: impl FnMut(EntryRef<'_>)) -> u64 {
         let mut seen = 0;
         let mut from = (cursor % u64::from(SLOT_COUNT)) as Slot;
         let mut within = cursor / u64::from(SLOT_COUNT);
@@ -652,7 +644,7 @@ impl Keyspace {
                 continue;
             }
             within = table.scan(within, |page| {
-                page.iter().filter(|entry| !self.is_gone(entry, at.now)).for_each(&mut show);
+                page.iter().filter(|entry| !self.is_gone(entry, at.now)).for_each(&mut visit);
                 seen += page.len().max(1);
             });
             if within == 0 {

@@ -2,8 +2,8 @@
 
 use kv_core::slot::Slot;
 
-use super::value::{Part, Reader, Sink, Value, Whereabouts};
-use super::{Keyspace, Page, Showing};
+use super::{Keyspace, Page};
+use crate::value::{ElementCursor, Location, Reader, Showing, Sink, Value};
 
 /// Receives a notification before the keyspace changes.
 pub trait WriteObserver: Send {
@@ -23,14 +23,14 @@ impl Keyspace {
         std::mem::replace(&mut self.observer, observer)
     }
 
-    /// Passes a page to `show`, unless the observer has already seen it. Returns whether the page exists.
-    pub fn visit_page(&mut self, db: usize, slot: Slot, page: usize, show: impl FnOnce(&mut Page)) -> bool {
+    /// Passes a page to `visit`, unless the observer has already seen it. Returns whether the page exists.
+    pub fn visit_page(&mut self, db: usize, slot: Slot, page: usize, visit: impl FnOnce(&mut Page)) -> bool {
         let version = self.version;
         let found = self.db_mut(db).and_then(|db| db.slot_mut(slot)?.page_mut(page));
         let Some(page) = found else { return false };
         if page.version != version {
             page.version = version;
-            show(page);
+            visit(page);
         }
         true
     }
@@ -52,10 +52,10 @@ impl Keyspace {
     /// Starts an incremental traversal of a [`Showing::Elements`] collection for a slot migration,
     /// independently of any running snapshot. The traversal stops once the key no longer holds the
     /// collection. Returns `None` if the key does not exist.
-    pub fn show_to_move(&mut self, db: usize, key: &[u8], sink: Sink) -> Option<Part> {
+    pub fn show_to_move(&mut self, db: usize, key: &[u8], sink: Sink) -> Option<ElementCursor> {
         let elements = self.locate(db, key)?.2.value.elements();
-        let (part, tap) = Part::of(Reader::Move, db, key, elements, sink);
-        self.change_unseen(db, key, |value| value.set_tap(tap)).map(|()| part)
+        let (cursor, tap) = ElementCursor::of(Reader::Move, db, key, elements, sink);
+        self.change_unseen(db, key, |value| value.set_tap(tap)).map(|()| cursor)
     }
 
     /// Changes a value's taps. This is not a write, so the observer is not notified.
@@ -70,15 +70,15 @@ impl Keyspace {
     }
 
     /// Advances an incremental traversal by a few elements. Returns whether any elements remained.
-    pub fn show_more(&mut self, part: &Part) -> bool {
-        match part.whereabouts() {
-            Whereabouts::Key(db, key) => {
-                self.change_unseen(db, &key, |value| value.show_more(part.reader())) == Some(true)
+    pub fn show_more(&mut self, cursor: &ElementCursor) -> bool {
+        match cursor.location() {
+            Location::Key(db, key) => {
+                self.change_unseen(db, &key, |value| value.visit_more(cursor.reader())) == Some(true)
             }
-            Whereabouts::Removed(mut value) => {
-                let more = value.show_more(part.reader());
-                if more && part.left() > 0 {
-                    part.keep(value);
+            Location::Removed(mut value) => {
+                let more = value.visit_more(cursor.reader());
+                if more && cursor.left() > 0 {
+                    cursor.keep(value);
                 } else {
                     self.freer.value(Some(value), true);
                 }

@@ -4,12 +4,12 @@ use foldhash::quality::RandomState;
 use kv_core::slot::Slot;
 
 use super::WriteObserver;
-use super::compaction::{Cursor, Mover, Progress};
-use super::entry::{EntryRef, Meta};
-use super::page::{NewValue, Page, Room};
-pub(super) use super::pages::{KeyHash, Place};
-use super::pages::{Owner, Pages};
-use super::value::Value;
+use crate::page::entry::{EntryRef, Meta};
+pub(super) use crate::page::table::{KeyHash, Place};
+use crate::page::table::{Owner, Pages};
+use crate::page::{NewValue, Page, Room};
+use crate::value::Value;
+use crate::value::compaction::{Cursor, Mover, Progress};
 
 /// The observer to notify before a page changes, with the context for the notification.
 pub(super) struct Watch<'a> {
@@ -254,8 +254,8 @@ impl SlotTable {
     }
 
     /// See [`Pages::scan`].
-    pub(super) fn scan(&self, cursor: u64, show: impl FnMut(&Page)) -> u64 {
-        self.pages.scan(cursor, show)
+    pub(super) fn scan(&self, cursor: u64, visit: impl FnMut(&Page)) -> u64 {
+        self.pages.scan(cursor, visit)
     }
 
     pub(super) fn compact(&mut self, at: &mut Cursor, mover: &mut Mover<'_>) -> Progress {

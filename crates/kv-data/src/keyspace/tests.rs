@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use kv_core::slot::key_slot;
 use proptest::prelude::*;
 
-use super::value::{Hash, Kind, Set, Value};
 use super::*;
+use crate::value::{Hash, Kind, Set, Value};
 
 const AT: At = At { db: 0, now: 1000 };
 
@@ -262,7 +262,7 @@ fn encodings_of_strings() {
 }
 
 /// Configuration for slow property tests. They run the full number of cases only if `KV_TEST_LONG` is set.
-pub(super) fn slow_cases() -> proptest::test_runner::Config {
+pub(crate) fn slow_cases() -> proptest::test_runner::Config {
     let cases = if std::env::var_os("KV_TEST_LONG").is_some() { 256 } else { 48 };
     proptest::test_runner::Config::with_cases(cases)
 }

@@ -1,7 +1,7 @@
 //! Configuration directives that affect specific data commands.
 
-use super::value::bloom::Plan;
 use super::{ExpiryMode, Keyspace};
+use crate::value::bloom::Plan;
 
 /// The directives that a keyspace keeps for its commands.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -7,10 +7,10 @@
 use arrayvec::ArrayVec;
 use kv_core::slot::{Slot, key_slot};
 
-use super::page::Page;
-use super::pages::{KeyHash, Pages};
-use super::value::{Value, ZSet};
-use super::{Collection, Keyspace, ValueRef};
+use super::Keyspace;
+use crate::page::Page;
+use crate::page::table::{KeyHash, Pages};
+use crate::value::{Collection, Value, ValueRef, ZSet};
 
 /// Maximum number of keys or members prefetched at once.
 const MOST: usize = 64;
@@ -119,7 +119,7 @@ impl Keyspace {
 fn entries<'a>(hashes: impl Iterator<Item = (&'a Pages, KeyHash)>) {
     let mut homes: ArrayVec<(&Page, u8), MOST> = ArrayVec::new();
     for (page, tag) in hashes.take(MOST).filter_map(|(pages, hash)| pages.home(hash)) {
-        super::prefetch::whole(page);
+        crate::prefetch::whole(page);
         homes.push((page, tag));
     }
     homes.iter().for_each(|(page, _)| page.warm_directory());

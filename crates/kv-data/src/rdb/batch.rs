@@ -12,8 +12,10 @@ use kv_crdt::Dot;
 use super::reader::Packing;
 use super::source::NOT_LZF;
 use super::{Content, RdbErrorKind, lzf};
-use crate::keyspace::value::Value;
-use crate::keyspace::{At, Coming, Keyspace, STRING_MAX, Stub, Usage};
+use crate::keyspace::{At, Coming, Keyspace, Usage};
+use crate::page::Stub;
+use crate::page::entry::STRING_MAX;
+use crate::value::Value;
 
 /// Number of keys prefetched together.
 const AHEAD: usize = 32;

@@ -19,15 +19,15 @@ use crate::keyspace::tier::Spilling;
 const THREADS: usize = 3;
 /// Maximum batch size in bytes. With small keys, this gives a few keys per slot.
 const BATCH: usize = 8 << 20;
-/// With tiering, memory is scarce, so a batch uses at most 1/`BATCH_PART` of the memory budget.
-const BATCH_PART: usize = 256;
-/// Batches grow with the data: each is 1/`GROWTH_PART` of the data loaded so far, but at least `SMALLEST`
+/// With tiering, memory is scarce, so a batch uses at most 1/`BATCH_DIVISOR` of the memory budget.
+const BATCH_DIVISOR: usize = 256;
+/// Batches grow with the data: each is 1/`GROWTH_DIVISOR` of the data loaded so far, but at least `SMALLEST`
 /// bytes.
-const GROWTH_PART: usize = 64;
+const GROWTH_DIVISOR: usize = 64;
 const SMALLEST: usize = 256 * 1024;
 /// Keys in slot order do not need large batches. A sorted batch is cut at the first slot boundary after it
-/// reaches 1/`SORTED_PART` of the batch size.
-const SORTED_PART: usize = 4;
+/// reaches 1/`SORTED_DIVISOR` of the batch size.
+const SORTED_DIVISOR: usize = 4;
 
 /// The keyspace that is being loaded.
 pub(super) struct Inserter {
@@ -104,7 +104,7 @@ impl<'scope, 'env> Batches<'scope, 'env> {
     pub(super) fn new(shared: &'env Shared, scope: &'scope Scope<'scope, 'env>) -> Self {
         let keyspace = &lock(&shared.inserter).keyspace;
         let budget = keyspace.tier().and_then(|tier| tier.budget);
-        let largest = budget.map_or(BATCH, |budget| BATCH.min(budget / BATCH_PART));
+        let largest = budget.map_or(BATCH, |budget| BATCH.min(budget / BATCH_DIVISOR));
         let (threads, groups) = (VecDeque::new(), keyspace.groups().clone());
         Self { shared, scope, threads, groups, filling: Batch::default(), count: 0, memory: 0, largest }
     }
@@ -125,7 +125,8 @@ impl<'scope, 'env> Batches<'scope, 'env> {
         properties: Properties,
     ) -> Result<Room<'a>, RdbErrorKind> {
         let (slot, memory, size) = (self.groups.slot(key), self.filling.memory, self.size());
-        if memory > size || (memory > size / SORTED_PART && self.filling.ends_before(properties.db, slot)) {
+        if memory > size || (memory > size / SORTED_DIVISOR && self.filling.ends_before(properties.db, slot))
+        {
             self.pass_on()?;
         }
         Ok(Room { batch: &mut self.filling, slot, key, properties })
@@ -150,7 +151,7 @@ impl<'scope, 'env> Batches<'scope, 'env> {
     /// The size in bytes at which a batch is full.
     #[inline]
     fn size(&self) -> usize {
-        (self.memory / GROWTH_PART).max(SMALLEST).min(self.largest)
+        (self.memory / GROWTH_DIVISOR).max(SMALLEST).min(self.largest)
     }
 
     /// Waits until at most `left` threads remain.

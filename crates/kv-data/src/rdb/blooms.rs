@@ -12,8 +12,8 @@ use std::sync::Arc;
 use super::source::Source;
 use super::writer::push_length;
 use super::{RdbError, redis_blooms};
-use crate::keyspace::value::Bloom;
-use crate::keyspace::value::bloom::{Layer, Plan, Scheme};
+use crate::value::Bloom;
+use crate::value::bloom::{Layer, Plan, Scheme};
 
 /// The module type ID: `bloomfltr` as nine 6-bit characters, followed by version 1 in 10 bits.
 pub(super) const ID: u64 = 0x6e5a_2899_f96d_ac01;

@@ -6,8 +6,9 @@ use std::collections::HashSet;
 use kv_disk::Pin;
 
 use super::spool::Spool;
-use super::{Aux, PartedValue, RdbWriter, opcode};
-use crate::keyspace::{EntryRef, Keyspace, Stub};
+use super::{Aux, ChunkedValue, RdbWriter, opcode};
+use crate::keyspace::{EntryRef, Keyspace};
+use crate::page::Stub;
 
 /// The cold values that a snapshot has encountered.
 #[derive(Debug)]
@@ -23,7 +24,7 @@ enum Way {
         end: Option<u64>,
         /// Whether chunks are stored by reference. If no chunk has a record, the file must not depend on the
         /// value log, because tiering may be in the process of being disabled.
-        names_parts: bool,
+        references_chunks: bool,
     },
     Read(Spool),
 }
@@ -39,7 +40,7 @@ impl ColdValues {
                 pin,
                 segments: HashSet::new(),
                 end: None,
-                names_parts: keyspace.tier()?.parts.totals().records > 0,
+                references_chunks: keyspace.tier()?.parts.totals().records > 0,
             },
             false => Way::Read(Spool::new(pin, writer.aside())),
         }))
@@ -70,8 +71,8 @@ impl ColdValues {
     /// Returns an entry's value if it is chunked. The caller must write it before calling
     /// [`ColdValues::finish`].
     #[must_use]
-    pub fn parted(&self, writer: &RdbWriter, db: usize, entry: &EntryRef<'_>) -> Option<PartedValue> {
-        PartedValue::of(writer, db, entry, matches!(self.0, Way::Named { names_parts: true, .. }))
+    pub fn parted(&self, writer: &RdbWriter, db: usize, entry: &EntryRef<'_>) -> Option<ChunkedValue> {
+        ChunkedValue::of(writer, db, entry, matches!(self.0, Way::Named { references_chunks: true, .. }))
     }
 
     /// Continues the remaining work after the last entry. Returns whether the snapshot now covers all values.

@@ -7,8 +7,7 @@ use super::reader::{Builder, collection, skip_key_meta};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
 use super::{CRC, Dialect, Layout, RdbErrorKind, Text, WRITTEN_VERSION, kind, opcode};
-use crate::keyspace::ValueRef;
-use crate::keyspace::value::{Hash, Value};
+use crate::value::{Hash, Value, ValueRef};
 
 /// Why a payload is rejected. The messages start with the corresponding Redis error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

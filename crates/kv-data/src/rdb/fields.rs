@@ -12,9 +12,8 @@ use super::reader::{Growth, tell_growth};
 use super::source::Source;
 use super::writer::Piece;
 use super::{Dialect, RdbError, WRITTEN_VERSION, kind, packed};
-use crate::keyspace::ValueRef;
-use crate::keyspace::value::{Element, Hash};
 use crate::resp::parse_i64;
+use crate::value::{Element, Hash, ValueRef};
 
 /// The latest field expiry time that Redis accepts, in the year 4199. A later time makes Redis reject the
 /// whole file.

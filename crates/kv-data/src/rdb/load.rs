@@ -66,8 +66,8 @@ fn load_with(
     mut pass: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Loaded, RdbError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let parts = keyspace.tier().map(|tier| Arc::clone(&tier.parts));
-    let failures = parts.as_ref().map(|parts| (parts, parts.failures()));
+    let chunks = keyspace.tier().map(|tier| Arc::clone(&tier.parts));
+    let failures = chunks.as_ref().map(|chunks| (chunks, chunks.failures()));
     let (databases, stored) = (keyspace.databases(), keyspace.stored_databases());
     let shared = Shared::new(keyspace, u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
     let mut prepare = Some(prepare);
@@ -76,14 +76,14 @@ fn load_with(
     let aux = std::thread::scope(|scope| {
         let (batches, segments) = (Batches::new(&shared, scope), HashSet::default());
         let mut loader = Loader { batches, stored, began: Instant::now(), keys: 0, segments, dot: None };
-        let read = read_all(input, parts.as_ref(), &is_wanted, |found| match found {
+        let read = read_all(input, chunks.as_ref(), &is_wanted, |found| match found {
             Found::Begin(aux) => prepare(aux),
             Found::Growing(value) => {
-                if let Some((error, _)) = failures.and_then(|(parts, before)| parts.failure_since(before)) {
+                if let Some((error, _)) = failures.and_then(|(chunks, before)| chunks.failure_since(before)) {
                     return Err(RdbErrorKind::Io(io::Error::other(error)));
                 }
                 let mut inserter = loader.batches.inserter()?;
-                value.into_iter().for_each(|value| inserter.keyspace.part_if_outgrown(value));
+                value.into_iter().for_each(|value| inserter.keyspace.chunk_if_outgrown(value));
                 inserter.make_room()
             }
             Found::Item(item) if !is_wanted(item.key) => {
@@ -101,7 +101,7 @@ fn load_with(
                 Ok(())
             }
             Found::Segment { number, id } => {
-                let store = parts.as_ref().ok_or(NO_DISK)?.store();
+                let store = chunks.as_ref().ok_or(NO_DISK)?.store();
                 let found = u32::try_from(number).ok().filter(|number| store.id_of(*number) == Some(id));
                 loader.segments.insert(found.ok_or_else(|| missing_segment(number, id))?);
                 Ok(())

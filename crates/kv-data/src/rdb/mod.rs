@@ -5,6 +5,7 @@
 mod batch;
 mod batches;
 mod blooms;
+pub(crate) mod chunked;
 mod cold;
 pub mod dump;
 mod fields;
@@ -13,7 +14,6 @@ mod load;
 mod lzf;
 pub mod pace;
 mod packed;
-mod parted;
 mod reader;
 pub(crate) mod record;
 mod redis_blooms;
@@ -32,15 +32,18 @@ use kv_core::id::Epoch;
 
 pub use blooms::bloom_blocks;
 pub(crate) use blooms::decode_bloom;
+#[doc(hidden)]
+pub use chunked::ChunkedValue;
 pub use cold::ColdValues;
 pub use fields::Layout;
 pub use finish::{Finisher, Format};
 pub use load::{Loaded, load, load_after, load_some};
-pub use parted::PartedValue;
 pub use reader::{Content, Item, read};
 pub use redis_blooms::bloom_header;
 pub(crate) use redis_blooms::bloom_of_header;
 pub use writer::{Piece, RdbWriter};
+
+pub use crate::compat::rdb::*;
 
 /// The RDB version written when no hash has expiring fields. It is the oldest version with all the other
 /// types and fields that we use, so Redis 5 or later and all Valkey releases can read it. (Redis 7.0 rejects
@@ -91,7 +94,7 @@ mod opcode {
     /// Our extension, only in an AOF base file: a key and its stub.
     pub const COLD_KEY: u8 = 225;
     /// Our extension, only in an AOF base file: a key and its chunks.
-    pub const PARTED_KEY: u8 = 226;
+    pub const CHUNKED_KEY: u8 = 226;
     /// Our extension for active-active sites, written before the first key: the number of client-visible
     /// databases and the slot contexts.
     pub const CONTEXTS: u8 = 227;

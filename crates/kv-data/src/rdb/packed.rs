@@ -1,10 +1,10 @@
 //! Decoders for the packed encodings of small collections: ziplist, listpack, intset and zipmap. Each is
 //! stored as a string in the snapshot.
 //!
-//! The decoders accept untrusted input and pass each entry to `show`. They return `None` for invalid input,
+//! The decoders accept untrusted input and pass each entry to `visit`. They return `None` for invalid input,
 //! in which case the caller must discard the entries already received. Counts in the headers are not trusted.
 
-use crate::keyspace::value::listpack::{self, i24};
+use crate::value::listpack::{self, i24};
 
 /// A slice that is consumed from its front.
 struct Cursor<'a>(&'a [u8]);
@@ -35,17 +35,17 @@ enum Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// Passes the entry to `show` as text.
-    fn show(self, show: &mut impl FnMut(&[u8])) {
+    /// Passes the entry to `visit` as text.
+    fn visit(self, visit: &mut impl FnMut(&[u8])) {
         match self {
-            Self::Text(text) => show(text),
-            Self::Number(number) => show(itoa::Buffer::new().format(number).as_bytes()),
+            Self::Text(text) => visit(text),
+            Self::Number(number) => visit(itoa::Buffer::new().format(number).as_bytes()),
         }
     }
 }
 
 /// Decodes the entries of a ziplist.
-pub(super) fn ziplist(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
+pub(super) fn ziplist(data: &[u8], mut visit: impl FnMut(&[u8])) -> Option<()> {
     let mut cursor = Cursor(data);
     if cursor.u32()? != data.len() {
         return None;
@@ -59,7 +59,7 @@ pub(super) fn ziplist(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
             }
             _ => {}
         }
-        ziplist_entry(&mut cursor)?.show(&mut show);
+        ziplist_entry(&mut cursor)?.visit(&mut visit);
     }
 }
 
@@ -87,7 +87,7 @@ fn ziplist_entry<'a>(cursor: &mut Cursor<'a>) -> Option<Entry<'a>> {
 }
 
 /// Decodes the entries of a listpack.
-pub(super) fn listpack(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
+pub(super) fn listpack(data: &[u8], mut visit: impl FnMut(&[u8])) -> Option<()> {
     let mut cursor = Cursor(data);
     if cursor.u32()? != data.len() {
         return None;
@@ -96,13 +96,13 @@ pub(super) fn listpack(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
     while cursor.0 != [0xff] {
         let (entry, len) = listpack::first(cursor.0)?;
         cursor.take(len)?;
-        show(&entry.text());
+        visit(&entry.text());
     }
     Some(())
 }
 
 /// Decodes the integers of an intset.
-pub(super) fn intset(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
+pub(super) fn intset(data: &[u8], mut visit: impl FnMut(&[u8])) -> Option<()> {
     let mut cursor = Cursor(data);
     let width = cursor.u32()?;
     let count = cursor.u32()?;
@@ -115,23 +115,23 @@ pub(super) fn intset(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
         _ => bytes.try_into().ok().map(i64::from_le_bytes),
     };
     for bytes in cursor.0.chunks_exact(width) {
-        Entry::Number(number(bytes)?).show(&mut show);
+        Entry::Number(number(bytes)?).visit(&mut visit);
     }
     Some(())
 }
 
 /// Decodes a zipmap as alternating keys and values.
-pub(super) fn zipmap(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
+pub(super) fn zipmap(data: &[u8], mut visit: impl FnMut(&[u8])) -> Option<()> {
     let mut cursor = Cursor(data);
     cursor.byte()?;
     loop {
         let Some(len) = zipmap_length(&mut cursor)? else {
             return cursor.0.is_empty().then_some(());
         };
-        show(cursor.take(len)?);
+        visit(cursor.take(len)?);
         let len = zipmap_length(&mut cursor)??;
         let unused = usize::from(cursor.byte()?);
-        show(cursor.take(len)?);
+        visit(cursor.take(len)?);
         cursor.take(unused)?;
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn a_zipmap_with_free_bytes() {
         let data = b"\x02\x03foo\x03\x02bar..\x05hello\x05\x00world\xff";
-        assert_eq!(all(|data, show| zipmap(data, show), data).unwrap(), ["foo", "bar", "hello", "world"]);
+        assert_eq!(all(|data, visit| zipmap(data, visit), data).unwrap(), ["foo", "bar", "hello", "world"]);
     }
 
     #[test]
@@ -170,7 +170,7 @@ mod tests {
         let mut data = (body.len() as u32 + 6).to_le_bytes().to_vec();
         data.extend([5, 0]);
         data.extend(body);
-        assert_eq!(all(|data, show| listpack(data, show), &data).unwrap(), ["-1", "-2", "-3", "100", "x"]);
+        assert_eq!(all(|data, visit| listpack(data, visit), &data).unwrap(), ["-1", "-2", "-3", "100", "x"]);
     }
 
     proptest! {

@@ -9,15 +9,16 @@ use kv_crdt::{Dot, Wire};
 
 use super::source::{Source, split_plain, split_string};
 use super::{
-    Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, blooms, fields, kind, opcode,
-    packed, parted, streams,
+    Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, blooms, chunked, fields, kind,
+    opcode, packed, streams,
 };
-use crate::keyspace::tier::Parts;
-use crate::keyspace::value::{End, Hash, Kind, List, Set, Shape, Value, ZSet};
-use crate::keyspace::{EntryRef, Stub, Usage, ValueRef};
+use crate::keyspace::{EntryRef, Usage};
+use crate::page::Stub;
+use crate::value::chunked::ChunkTable;
+use crate::value::{End, Hash, Kind, List, Set, Shape, Value, ValueRef, ZSet};
 
 /// Keys in error messages are truncated to this many bytes.
-const SHOWN_KEY: usize = 128;
+const MAX_KEY_IN_ERRORS: usize = 128;
 
 /// The value of a key.
 #[derive(Debug)]
@@ -57,16 +58,16 @@ impl Item<'_> {
     }
 }
 
-/// Reads a whole snapshot, verifies its checksum and passes every item to `show`. Returns the auxiliary
+/// Reads a whole snapshot, verifies its checksum and passes every item to `visit`. Returns the auxiliary
 /// fields. No input past the end of the snapshot is consumed. For an active-active site, only client-visible
 /// keys are passed.
 ///
 /// # Errors
-/// If the snapshot is invalid or `show` rejects an item. The caller must then discard the items already
+/// If the snapshot is invalid or `visit` rejects an item. The caller must then discard the items already
 /// received.
 pub fn read(
     input: impl BufRead,
-    mut show: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
+    mut visit: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Aux, RdbError> {
     let mut shown = u64::MAX;
     read_all(
@@ -74,7 +75,7 @@ pub fn read(
         None,
         |_| false,
         |found| match found {
-            Found::Item(item) if item.db < shown => show(item),
+            Found::Item(item) if item.db < shown => visit(item),
             Found::Contexts(databases, _) => {
                 shown = databases as u64;
                 Ok(())
@@ -138,13 +139,13 @@ pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
     }
 }
 
-/// Like [`read`], for a snapshot that may refer to values on disk. Growth is only reported if `parts` is
+/// Like [`read`], for a snapshot that may refer to values on disk. Growth is only reported if `chunks` is
 /// given. `takes_packed` selects the keys whose strings may be passed on still compressed.
 pub(super) fn read_all(
     input: impl BufRead,
-    parts: Option<&Arc<Parts>>,
+    chunks: Option<&Arc<ChunkTable>>,
     takes_packed: impl Fn(&[u8]) -> bool,
-    mut show: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
+    mut visit: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Aux, RdbError> {
     let mut source = Source::new(input);
     let version = header(&mut source)?;
@@ -176,14 +177,14 @@ pub(super) fn read_all(
                 source.string(&mut text)?;
                 let (databases, contexts) =
                     Wire::decode(&text).map_err(|_| source.corrupt("the slot contexts are invalid"))?;
-                show(Found::Contexts(databases, contexts)).map_err(|kind| source.error(kind))?;
+                visit(Found::Contexts(databases, contexts)).map_err(|kind| source.error(kind))?;
             }
             opcode::DOT => {
-                show(Found::Dot(Dot::from_bytes(source.array()?))).map_err(|kind| source.error(kind))?
+                visit(Found::Dot(Dot::from_bytes(source.array()?))).map_err(|kind| source.error(kind))?
             }
             opcode::SEGMENT if aux.aof_base => {
                 let (number, id) = (source.length()?, u64::from_le_bytes(source.array()?));
-                show(Found::Segment { number, id }).map_err(|kind| source.error(kind))?;
+                visit(Found::Segment { number, id }).map_err(|kind| source.error(kind))?;
             }
             opcode::COLD_KEY if aux.aof_base => {
                 source.string(&mut key)?;
@@ -191,15 +192,15 @@ pub(super) fn read_all(
                 let stub = Stub::from_bytes(&text)
                     .ok_or_else(|| source.corrupt("the disk location of a value is invalid"))?;
                 let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
-                show(Found::Cold { db, key: &key, stub, expire_at, usage })
+                visit(Found::Cold { db, key: &key, stub, expire_at, usage })
                     .map_err(|kind| source.error(kind))?;
             }
-            opcode::PARTED_KEY if aux.aof_base => {
+            opcode::CHUNKED_KEY if aux.aof_base => {
                 source.string(&mut key)?;
-                let parts = parts.ok_or_else(|| source.error(NO_DISK))?;
-                let content = Content::Collection(parted::read(&mut source, parts, &mut show)?);
+                let chunks = chunks.ok_or_else(|| source.error(NO_DISK))?;
+                let content = Content::Collection(chunked::read(&mut source, chunks, &mut visit)?);
                 let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
-                show(Found::Item(Item { db, key: &key, content, expire_at, usage, aux: &aux }))
+                visit(Found::Item(Item { db, key: &key, content, expire_at, usage, aux: &aux }))
                     .map_err(|kind| source.error(kind))?;
             }
             opcode @ opcode::FIRST..=opcode::RESIZE_DB => {
@@ -217,7 +218,7 @@ pub(super) fn read_all(
                 {
                     let taken = ready.len() - rest.len();
                     let item = Item { db, key, content: Content::Text(text), expire_at, usage, aux: &aux };
-                    let shown = show(match len {
+                    let shown = visit(match len {
                         Some(len) => Found::Packed(item, Packing { len, offset: start + taken as u64 }),
                         None => Found::Item(item),
                     });
@@ -230,24 +231,24 @@ pub(super) fn read_all(
                     source.string(&mut text)?;
                     Content::Text(&text)
                 } else {
-                    let mut outcome = parts.map_or(Ok(()), |_| show(Found::Begin(&aux)));
+                    let mut outcome = chunks.map_or(Ok(()), |_| visit(Found::Begin(&aux)));
                     let mut tell = |value: &mut Value| {
                         if outcome.is_ok() {
-                            outcome = show(Found::Growing(Some(value)));
+                            outcome = visit(Found::Growing(Some(value)));
                         }
                         if outcome.is_err() {
                             // There is no memory for the rest of the value, so read and discard it.
                             *value = Value::string(b"");
                         }
                     };
-                    let growth = &mut parts.map(|_| &mut tell as _);
+                    let growth = &mut chunks.map(|_| &mut tell as _);
                     let value =
                         collection(&mut source, (kind, version), &key, &mut text, (&mut builder, growth));
                     outcome.map_err(|kind| source.error(kind))?;
                     Content::Collection(value?)
                 };
                 let item = Item { db, key: &key, content, expire_at, usage, aux: &aux };
-                show(Found::Item(item)).map_err(|kind| source.error(kind))?;
+                visit(Found::Item(item)).map_err(|kind| source.error(kind))?;
             }
         }
     }
@@ -255,7 +256,7 @@ pub(super) fn read_all(
         check(&mut source)?;
     }
     source.settle();
-    show(Found::End).map_err(|kind| source.error(kind))?;
+    visit(Found::End).map_err(|kind| source.error(kind))?;
     Ok(aux)
 }
 
@@ -338,7 +339,7 @@ fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> 
 }
 
 fn shown(key: &[u8]) -> String {
-    String::from_utf8_lossy(key.get(..SHOWN_KEY).unwrap_or(key)).into_owned()
+    String::from_utf8_lossy(key.get(..MAX_KEY_IN_ERRORS).unwrap_or(key)).into_owned()
 }
 
 /// Builds a collection from its entries.

@@ -7,8 +7,7 @@ use super::reader::{Builder, collection};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
 use super::{Dialect, FIRST_OF_VALKEY, Layout, kind};
-use crate::keyspace::ValueRef;
-use crate::keyspace::value::{Seed, Shape, Value};
+use crate::value::{Seed, Shape, Value, ValueRef};
 
 /// Value type names, indexed by record tag.
 const TYPES: [&str; 7] = ["string", "list", "hash", "set", "zset", "stream", "bloomfltr"];
@@ -43,19 +42,19 @@ pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> u8 {
     TYPES.iter().position(|name| *name == value.type_name()).unwrap_or_default() as u8
 }
 
-/// Calls `show` with a record's value, without copying it if it is a string. Returns `None` if the record is
+/// Calls `visit` with a record's value, without copying it if it is a string. Returns `None` if the record is
 /// invalid.
-pub(crate) fn show<R>(locator: Locator, record: &[u8], show: impl FnOnce(ValueRef<'_>) -> R) -> Option<R> {
+pub(crate) fn visit<R>(locator: Locator, record: &[u8], visit: impl FnOnce(ValueRef<'_>) -> R) -> Option<R> {
     match (locator.tag(), record.split_first()?) {
-        (0, (shape, bytes)) => Some(show(ValueRef::Str { bytes, edited: *shape != 0 })),
-        _ => decode(locator, record).map(|value| show((&value).into())),
+        (0, (shape, bytes)) => Some(visit(ValueRef::Str { bytes, edited: *shape != 0 })),
+        _ => decode(locator, record).map(|value| visit((&value).into())),
     }
 }
 
 /// Decodes a record. Returns `None` if it is invalid.
 pub(crate) fn decode(locator: Locator, record: &[u8]) -> Option<Value> {
     if locator.tag() == 0 {
-        return show(locator, record, |value| value.to_value());
+        return visit(locator, record, |value| value.to_value());
     }
     let (shape, rest) = match record.split_first()? {
         (0, rest) => (Shape::Usual, rest),

@@ -14,8 +14,8 @@ use super::RdbError;
 use super::blooms::{DOUBLE, END, STRING, UNSIGNED, expect, push_double, push_unsigned, take};
 use super::source::Source;
 use super::writer::push_length;
-use crate::keyspace::value::Bloom;
-use crate::keyspace::value::bloom::{Layer, Plan, Scheme, bits_per_item};
+use crate::value::Bloom;
+use crate::value::bloom::{Layer, Plan, Scheme, bits_per_item};
 
 /// The module type ID: `MBbloom--` as nine 6-bit characters, followed by version 4 in 10 bits.
 pub(super) const ID: u64 = 0x3016_e5a2_89be_f804;

@@ -15,7 +15,9 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel, sync_
 use kv_disk::{Locator, Pin, Store};
 
 use super::{RdbWriter, record};
-use crate::keyspace::{EntryRef, Stub, Unreadable};
+use crate::keyspace::EntryRef;
+use crate::page::Stub;
+use crate::value::Unreadable;
 
 const BUCKETS: usize = 64;
 /// A bucket is flushed when it reaches this many bytes.
@@ -204,7 +206,7 @@ impl Reader {
                 |key| key.locator,
                 |key, read| {
                     let written = read.and_then(|bytes| {
-                        let shown = record::show(key.locator, bytes, |value| {
+                        let shown = record::visit(key.locator, bytes, |value| {
                             piece.entry(key.db, &EntryRef::new(key.name, value, key.expire_at, key.access));
                         });
                         shown.ok_or_else(|| store.invalid(key.locator))

@@ -11,8 +11,8 @@ use super::reader::{Growth, tell_growth};
 use super::source::Source;
 use super::writer::Piece;
 use super::{RdbError, kind};
-use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::{Group, Marks, Node, StreamId};
+use crate::value::Stream;
+use crate::value::stream::{Group, Marks, Node, StreamId};
 
 impl Piece {
     pub(super) fn number(&mut self, number: u64) {

@@ -7,11 +7,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use super::{
     Aux, Content, Epoch, Finisher, Format, Loaded, RdbError, RdbErrorKind, RdbWriter, kind, lzf, opcode, read,
 };
-use crate::keyspace::value::stream::{Group, StreamId};
-use crate::keyspace::value::{End, Hash, Kind, List, Set, Stream, Value, ZSet};
 use crate::keyspace::{At, Keyspace, Tracking, Usage};
 use crate::testing::content::{content, shown};
 use crate::testing::redis::Redis;
+use crate::value::stream::{Group, StreamId};
+use crate::value::{End, Hash, Kind, List, Set, Stream, Value, ZSet};
 
 const BY_REDIS: &[u8] = include_bytes!("testdata/redis-7.0.rdb");
 

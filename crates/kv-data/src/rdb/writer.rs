@@ -7,9 +7,9 @@
 use kv_crdt::Wire;
 
 use super::{Aux, Dialect, Layout, Text, WRITTEN_VERSION, blooms, kind, lzf, opcode};
-use crate::keyspace::value::stream::StreamId;
-use crate::keyspace::value::{Element, Stream};
-use crate::keyspace::{EntryRef, Keyspace, Tracking, Usage, ValueRef};
+use crate::keyspace::{EntryRef, Keyspace, Tracking, Usage};
+use crate::value::stream::StreamId;
+use crate::value::{Element, Stream, ValueRef};
 
 /// A piece of snapshot output, ready for a [`Finisher`](super::Finisher).
 #[derive(Debug, Default)]
@@ -107,8 +107,8 @@ impl Piece {
         if !matches!(value, ValueRef::Str { .. } | ValueRef::Stream(_) | ValueRef::Bloom(_)) {
             self.length(value.elements());
         }
-        if let Some(parted) = value.parted().filter(|_| !matches!(value, ValueRef::Stream(_))) {
-            return parted.each(|element| layout.write(self, element));
+        if let Some(chunked) = value.chunked().filter(|_| !matches!(value, ValueRef::Stream(_))) {
+            return chunked.each(|element| layout.write(self, element));
         }
         match value {
             ValueRef::Str { bytes, .. } => self.string(bytes),

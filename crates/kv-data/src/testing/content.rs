@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::keyspace::Keyspace;
-use crate::keyspace::value::stream::StreamId;
-use crate::keyspace::value::{Stream, Value};
+use crate::value::stream::StreamId;
+use crate::value::{Stream, Value};
 
 /// All entries of a keyspace, in a fixed order.
 pub fn content(keyspace: &Keyspace) -> BTreeMap<(usize, String), (String, u64)> {
@@ -41,13 +41,13 @@ pub fn shown(value: &Value) -> String {
             .map(|(score, member)| format!("{score}:{}", text(&member)))
             .collect::<Vec<_>>()
             .join(" "),
-        Value::Stream(value) => shown_stream(value),
+        Value::Stream(value) => format_stream(value),
         Value::Bloom(value) => format!("{value:?}"),
     }
 }
 
 /// Formats a stream's entries, metadata and groups. Consumer timestamps are omitted.
-fn shown_stream(stream: &Stream) -> String {
+fn format_stream(stream: &Stream) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut all: Vec<_> = stream
         .entries(StreamId::MIN, StreamId::MAX)

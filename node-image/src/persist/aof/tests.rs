@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::keyspace::Tracking;
-use crate::keyspace::value::Value;
-use crate::keyspace::{At, Expire};
+use crate::keyspace::{At, Expire, Tracking};
 use crate::outside::request as resp;
 use crate::persist::rdb::Format;
 use crate::testing::redis::Redis;
+use crate::value::Value;
 
 const AT: At = At { db: 0, now: 0 };
 const OPTIONS: LoadOptions = LoadOptions { databases: 2, tracking: Tracking::Off, truncate: true };

@@ -3,9 +3,9 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keyspace::value::{LONG, Str, Value};
-use crate::keyspace::{At, Expire, ValueRef};
+use crate::keyspace::{At, Expire};
 use crate::persist::rdb;
+use crate::value::{LONG, Str, Value, ValueRef};
 
 /// A client operation.
 #[derive(Clone, Debug)]
@@ -177,8 +177,8 @@ fn a_long_string_is_saved_in_parts_as_it_was() {
 mod collections {
     use super::*;
     use crate::keyspace::Expire;
-    use crate::keyspace::value::stream::{Entry, StreamId};
-    use crate::keyspace::value::{End, Hash, List, Set, Stream, ZSet};
+    use crate::value::stream::{Entry, StreamId};
+    use crate::value::{End, Hash, List, Set, Stream, ZSet};
 
     /// The index of a key. There are two of each type.
     type Key = (usize, usize);

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait};
 use crate::config::Tunables;
-use crate::keyspace::{At, Keyspace, ValueRef};
+use crate::keyspace::{At, Keyspace};
+use crate::value::ValueRef;
 use crate::server::execution::run::Origin;
 use crate::server::gate::rights::Moment;
 use crate::server::gate::verdict::{Verdict, cluster_down};

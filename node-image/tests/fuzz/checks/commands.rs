@@ -7,11 +7,11 @@
 use std::sync::LazyLock;
 
 use kv_node::command::{CommandSpec, Flags, Handler, table};
-use kv_node::keyspace::value::Limits;
 use kv_node::keyspace::{At, ExpiryMode, Keyspace, Policy, Pool, Ticket, Tracking};
 use kv_node::persist::rdb::{Aux, Finisher, Format, load};
 use kv_node::persist::snapshot::Walker;
 use kv_node::resp::Protocol;
+use kv_node::value::Limits;
 
 use super::Bytes;
 use crate::commands::content::{self, Content, Contents, contents, snapshot};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::{count_delivery, end, id, ids, no_group, reply_entry, reply_id, since, start, stream_and_group};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event};
-use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::{Group, StreamId};
 use crate::keyspace::{At, Keyspace};
+use crate::value::Stream;
+use crate::value::stream::{Group, StreamId};
 
 /// How many entries XAUTOCLAIM checks for each one that it may claim.
 const ATTEMPTS: usize = 10;
@@ -251,10 +251,10 @@ impl Options {
 
 /// Loads the entries of a chunked stream before modifying the group, because the change could not be rolled
 /// back after a failed read.
-fn read_parts(ctx: &mut Ctx<'_>, key: &[u8], ids: &[StreamId]) -> CommandResult {
+fn read_chunks(ctx: &mut Ctx<'_>, key: &[u8], ids: &[StreamId]) -> CommandResult {
     let stream =
         ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_as::<Stream>(ctx.at(), key).ok().flatten());
-    if let Some(stream) = stream.filter(|stream| stream.parted().is_some()) {
+    if let Some(stream) = stream.filter(|stream| stream.chunked().is_some()) {
         ids.iter().for_each(|id| _ = stream.get(*id));
     }
     Ok(ctx.keyspace.check_reads()?)
@@ -269,7 +269,7 @@ pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let ids: Vec<_> = args.from(5).iter().map_while(|text| id(text, 0).ok()).collect();
     let now = ctx.now;
     let options = Options::parse(args, 5 + ids.len(), now as i64)?;
-    read_parts(ctx, taker.key, &ids)?;
+    read_chunks(ctx, taker.key, &ids)?;
     if !options.just_ids
         && let Some(stream) = ctx.keyspace.peek_as::<Stream>(ctx.at(), taker.key)?
     {

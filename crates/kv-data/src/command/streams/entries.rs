@@ -3,8 +3,8 @@
 use super::references::{Done, Policy};
 use super::{end, id, ids, invalid_id, reply_entries, reply_id, start, unsigned};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event};
-use crate::keyspace::value::stream::{Marks, StreamId, Trim};
-use crate::keyspace::value::{Limits, Stream};
+use crate::value::stream::{Marks, StreamId, Trim};
+use crate::value::{Limits, Stream};
 
 /// Maximum total size in bytes of an entry's fields and values.
 const ENTRY_MAX: usize = 1 << 30;

@@ -3,8 +3,8 @@
 use super::claims::Taker;
 use super::{bound, id};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event, help};
-use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::{Group, StreamId};
+use crate::value::Stream;
+use crate::value::stream::{Group, StreamId};
 
 /// `XGROUP CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER key group ...`
 pub(super) fn xgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {

@@ -3,9 +3,9 @@
 use super::groups::missing;
 use super::{reply_entries, reply_entry, reply_id, since};
 use crate::command::{Args, CommandError, CommandResult, Ctx, help};
-use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::{Consumer, Group, Marks, StreamId};
 use crate::resp::Reply;
+use crate::value::Stream;
+use crate::value::stream::{Consumer, Group, Marks, StreamId};
 
 /// How many entries FULL shows in each list by default.
 const SHOWN: usize = 10;

@@ -9,10 +9,10 @@ mod references;
 
 use super::data::length;
 use super::{CommandError, DataHandler};
-use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::{Entry, Group, StreamId};
 use crate::keyspace::{At, Keyspace};
 use crate::resp::{Meter, Reply, Shortfall};
+use crate::value::Stream;
+use crate::value::stream::{Entry, Group, StreamId};
 
 crate::commands! { DataHandler, Stream;
     "xadd" -5 [WRITE DENYOOM FAST] => entries::xadd, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,

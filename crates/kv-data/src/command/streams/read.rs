@@ -8,9 +8,9 @@ use super::{
     stream_and_group,
 };
 use crate::command::{Args, CommandError, CommandResult, Ctx, Wait};
-use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::{Entry, Group, Past, StreamId};
 use crate::resp::{Protocol, Reply};
+use crate::value::Stream;
+use crate::value::stream::{Entry, Group, Past, StreamId};
 
 /// The arguments of both commands.
 #[derive(Clone, Copy, Debug, Default)]
@@ -185,11 +185,11 @@ pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 /// Loads the chunks that hold the entries about to be delivered, so that delivery is all-or-nothing across
 /// streams.
-fn read_parts(ctx: &mut Ctx<'_>, request: &Request<'_>, key: &[u8], from: From) -> CommandResult {
+fn read_chunks(ctx: &mut Ctx<'_>, request: &Request<'_>, key: &[u8], from: From) -> CommandResult {
     let stream =
         ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_as::<Stream>(ctx.at(), key).ok().flatten());
     let Some((stream, (group, consumer))) =
-        stream.filter(|stream| stream.parted().is_some()).zip(request.reader)
+        stream.filter(|stream| stream.chunked().is_some()).zip(request.reader)
     else {
         return Ok(());
     };
@@ -212,7 +212,7 @@ fn read_parts(ctx: &mut Ctx<'_>, request: &Request<'_>, key: &[u8], from: From) 
                 .for_each(|id| _ = stream.get(*id));
         }
     }
-    ctx.keyspace.release_parts(ctx.db, key);
+    ctx.keyspace.release_chunks(ctx.db, key);
     Ok(ctx.keyspace.check_reads()?)
 }
 
@@ -221,7 +221,7 @@ pub(super) fn xreadgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let request = Request::parse(args, true)?;
     let starts = request.starts(ctx)?;
     for (key, from) in request.keys.iter().zip(&starts) {
-        read_parts(ctx, &request, key, *from)?;
+        read_chunks(ctx, &request, key, *from)?;
     }
     ensure_delivery(ctx, &request, &starts)?;
     let (mut found, mut retry_ms, now) = (Vec::new(), None, ctx.now);

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use super::ids;
 use crate::command::data::counted;
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event};
-use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::{StreamId, Trim};
+use crate::value::Stream;
+use crate::value::stream::{StreamId, Trim};
 
 /// Per-ID reply codes.
 const MISSING: i64 = -1;

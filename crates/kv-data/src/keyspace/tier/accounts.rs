@@ -6,14 +6,14 @@ use std::sync::Arc;
 use kv_core::slot::{SLOT_COUNT, Slot};
 use kv_disk::Store;
 
-use super::{Cold, Parts, Stub};
+use super::Cold;
 use crate::keyspace::Page;
 use crate::keyspace::db::{Address, Db, Seen};
-use crate::keyspace::entry::Meta;
-use crate::keyspace::page::{NewValue, Residence};
 use crate::keyspace::table::{Gone, Place};
-use crate::keyspace::value::Value;
-use crate::keyspace::value::parted::Parted;
+use crate::page::entry::Meta;
+use crate::page::{NewValue, Residence, Stub};
+use crate::value::Value;
+use crate::value::chunked::{ChunkTable, Chunked};
 
 /// Disk record accounting for one database.
 #[derive(Debug)]
@@ -21,15 +21,15 @@ pub(in crate::keyspace) struct Accounts {
     store: Arc<Store>,
     pub(super) totals: Cold,
     /// Total size of the chunked collections, whether in memory or on disk.
-    pub(super) part_bytes: usize,
+    pub(super) chunk_bytes: usize,
     /// Per-slot size of chunked collections and cold values, in bytes.
     slots: Box<[usize]>,
 }
 
 impl Accounts {
-    fn count_parts(&mut self, slot: Slot, bytes: usize, sign: isize) {
+    fn count_chunks(&mut self, slot: Slot, bytes: usize, sign: isize) {
         self.totals.in_parts = self.totals.in_parts.saturating_add_signed(sign);
-        for total in self.slots.get_mut(usize::from(slot)).into_iter().chain([&mut self.part_bytes]) {
+        for total in self.slots.get_mut(usize::from(slot)).into_iter().chain([&mut self.chunk_bytes]) {
             *total = total.saturating_add_signed(sign * bytes.cast_signed());
         }
     }
@@ -97,36 +97,41 @@ impl Db {
     fn accounts_for(&mut self, store: &Arc<Store>) -> &mut Accounts {
         self.accounts.get_or_insert_with(|| {
             let slots = vec![0; usize::from(SLOT_COUNT)].into();
-            Box::new(Accounts { store: Arc::clone(store), totals: Cold::default(), part_bytes: 0, slots })
+            Box::new(Accounts { store: Arc::clone(store), totals: Cold::default(), chunk_bytes: 0, slots })
         })
     }
 
     /// If the value at `place` is chunked, adds it to the totals, or subtracts it if `sign` is -1. Called
     /// before and after each change.
     #[inline(never)]
-    pub(in crate::keyspace) fn count_parts(&mut self, slot: Slot, place: Place, sign: isize) {
-        let bytes = self.slot(slot).and_then(|table| table.object(place)?.parted()).map(Parted::bytes);
+    pub(in crate::keyspace) fn count_chunks(&mut self, slot: Slot, place: Place, sign: isize) {
+        let bytes = self.slot(slot).and_then(|table| table.object(place)?.chunked()).map(Chunked::bytes);
         self.accounts
             .iter_mut()
             .zip(bytes)
-            .for_each(|(accounts, bytes)| accounts.count_parts(slot, bytes, sign));
+            .for_each(|(accounts, bytes)| accounts.count_chunks(slot, bytes, sign));
     }
 
     /// Accounts for a chunked collection that is about to be inserted.
     #[cold]
-    pub(in crate::keyspace) fn count_new_parts(&mut self, slot: Slot, parted: &Parted) {
-        self.accounts_for(parted.parts().store()).count_parts(slot, parted.bytes(), 1);
+    pub(in crate::keyspace) fn count_new_chunks(&mut self, slot: Slot, chunked: &Chunked) {
+        self.accounts_for(chunked.chunks().store()).count_chunks(slot, chunked.bytes(), 1);
     }
 
     /// Converts the collection at `place` to chunks and returns its previous representation. Observers are
     /// not notified.
-    pub(super) fn put_in_parts(&mut self, parts: &Arc<Parts>, slot: Slot, place: Place) -> Option<Value> {
-        self.accounts_for(parts.store());
+    pub(super) fn split_into_chunks(
+        &mut self,
+        chunks: &Arc<ChunkTable>,
+        slot: Slot,
+        place: Place,
+    ) -> Option<Value> {
+        self.accounts_for(chunks.store());
         self.make_dirty(slot, place);
         let old = self.change_page(slot, place.page, |page| {
-            page.change_object(place.index, |value| value.put_in_parts(parts))
+            page.change_object(place.index, |value| value.split_into_chunks(chunks))
         })???;
-        self.count_parts(slot, place, 1);
+        self.count_chunks(slot, place, 1);
         Some(old)
     }
 

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use kv_disk::{Locator, Pin, Store};
 
-use super::{Hand, Stub, Unreadable, checked};
-use crate::keyspace::entry::{KEY_MAX, Meta};
-use crate::keyspace::page::Residence;
+use super::Hand;
 use crate::keyspace::table::Place;
-use crate::keyspace::value::Value;
 use crate::keyspace::{At, EntryRef, Keyspace, Usage};
+use crate::page::entry::{KEY_MAX, Meta};
+use crate::page::{Residence, Stub};
 use crate::rdb::record;
+use crate::value::chunked::checked;
+use crate::value::{Unreadable, Value};
 
 /// A pending read of one value or chunk. It can run on any thread.
 #[derive(Debug)]
@@ -26,13 +27,13 @@ enum Owner {
     /// A key in the given database.
     Key(usize),
     /// The chunk in the given slot of the chunk table.
-    Part(u32),
+    Chunk(u32),
 }
 
 #[derive(Debug)]
 enum Found {
     Value(usize, Value),
-    Part(u32, Vec<u8>),
+    Chunk(u32, Vec<u8>),
 }
 
 /// The result of a [`Fetch`].
@@ -43,8 +44,8 @@ pub struct Fetched {
 }
 
 impl Fetch {
-    pub(super) fn of_part(pin: Pin, key: &[u8], slot: u32, locator: Locator) -> Self {
-        Self { pin, of: Owner::Part(slot), key: key.into(), locator }
+    pub(super) fn of_chunk(pin: Pin, key: &[u8], slot: u32, locator: Locator) -> Self {
+        Self { pin, of: Owner::Chunk(slot), key: key.into(), locator }
     }
 
     /// The record to read.
@@ -64,9 +65,9 @@ impl Fetch {
         let (store, key) = (self.pin.store(), &self.key);
         let found = match self.of {
             Owner::Key(db) => read(store, key, self.locator).map(|value| Found::Value(db, value)),
-            Owner::Part(slot) => store
+            Owner::Chunk(slot) => store
                 .read(self.locator)
-                .map(|bytes| Found::Part(slot, bytes))
+                .map(|bytes| Found::Chunk(slot, bytes))
                 .map_err(|cause| Unreadable::new(key, cause)),
         };
         Fetched { found, fetch: self }
@@ -111,20 +112,20 @@ impl Keyspace {
         entry.stub().zip(self.store()).map(|(stub, store)| read(store, entry.key, stub.locator)).transpose()
     }
 
-    /// Calls `show` with the entry and its value. A cold value is read temporarily, and the entry stays cold.
+    /// Calls `visit` with the entry and its value. A cold value is read temporarily, and the entry stays cold.
     ///
     /// # Errors
     /// If the value cannot be read.
     pub fn with_value<R>(
         &self,
         entry: &EntryRef<'_>,
-        show: impl FnOnce(&EntryRef<'_>) -> R,
+        visit: impl FnOnce(&EntryRef<'_>) -> R,
     ) -> Result<R, Unreadable> {
         // Read from a copy, so that any borrowed chunks are released when the copy is dropped.
         let copy = || entry.value.is_in_parts().then(|| entry.value.to_value());
         match self.read_cold(entry)?.or_else(copy) {
-            Some(value) => checked(entry.key, value.parted(), || show(&entry.with_value(&value))),
-            None => Ok(show(entry)),
+            Some(value) => checked(entry.key, value.chunked(), || visit(&entry.with_value(&value))),
+            None => Ok(visit(entry)),
         }
     }
 
@@ -141,9 +142,9 @@ impl Keyspace {
     /// If the value could not be read.
     pub fn accept(&mut self, Fetched { fetch, found }: Fetched, now: u64) -> Result<(), Unreadable> {
         match found? {
-            Found::Part(slot, bytes) => {
-                if let Some(parts) = self.parts() {
-                    parts.cache(slot, fetch.locator, Arc::new(bytes));
+            Found::Chunk(slot, bytes) => {
+                if let Some(chunks) = self.chunks() {
+                    chunks.cache(slot, fetch.locator, Arc::new(bytes));
                 }
             }
             Found::Value(db, value) => {
@@ -202,5 +203,13 @@ impl Keyspace {
     /// fields can only expire once they are loaded.
     pub fn take_wanted(&mut self) -> Vec<(usize, Box<[u8]>)> {
         std::mem::take(&mut self.wanted)
+    }
+}
+
+impl EntryRef<'_> {
+    /// The type name that `TYPE` returns. Works for cold values too.
+    #[must_use]
+    pub fn type_name(&self) -> &'static str {
+        self.stub().map_or_else(|| self.value.type_name(), |stub| record::type_name(stub.locator))
     }
 }

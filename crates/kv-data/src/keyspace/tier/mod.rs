@@ -7,11 +7,11 @@
 //!
 //! The caller must [load](Keyspace::load_value) the values that a command needs before running it; all other
 //! code sees a cold value as having the wrong type. A large collection never becomes cold as a whole, but is
-//! [split into chunks](parting), called *parts* in identifiers.
+//! [split into chunks](chunking).
 
 mod accounts;
+mod chunking;
 mod loading;
-mod parting;
 mod read_ahead;
 mod relocation;
 mod spilling;
@@ -19,80 +19,24 @@ mod spilling;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use arrayvec::ArrayVec;
 use kv_core::slot::Slot;
-use kv_disk::{Locator, ReadError, Store};
+use kv_disk::Store;
 
 pub(super) use accounts::Accounts;
+pub(super) use chunking::Running;
 pub use loading::{Fetch, Fetched};
-pub(super) use parting::Running;
-pub(crate) use parting::checked;
 pub use read_ahead::ReadAhead;
 pub use relocation::Relocation;
 pub use spilling::{Spilling, Swept};
 
-use super::value::Bloom;
-pub use super::value::parted::Parts;
-use super::{Keyspace, Page, ValueRef};
-use crate::command::CommandError;
-
-/// Stored in a cold entry instead of the value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stub {
-    /// The value's location on disk.
-    pub locator: Locator,
-    /// The earliest field expiry time of a hash, or 0 if no field expires.
-    pub(crate) first_expiry: u64,
-}
-
-impl Stub {
-    pub(crate) fn to_bytes(self) -> ArrayVec<u8, { Locator::BYTES + 8 }> {
-        let mut bytes = [0; Locator::BYTES + 8];
-        let (locator, time) = bytes.split_at_mut(Locator::BYTES);
-        locator.copy_from_slice(&self.locator.to_bytes());
-        time.copy_from_slice(&self.first_expiry.to_le_bytes());
-        let mut bytes = ArrayVec::from(bytes);
-        if self.first_expiry == 0 {
-            bytes.truncate(Locator::BYTES);
-        }
-        bytes
-    }
-
-    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (locator, rest) = bytes.split_first_chunk()?;
-        let first_expiry = if rest.is_empty() { 0 } else { u64::from_le_bytes(rest.try_into().ok()?) };
-        Some(Self { locator: Locator::from_bytes(*locator), first_expiry })
-    }
-}
-
-/// The placeholder value that a cold entry exposes.
-#[cold]
-pub(super) fn placeholder() -> ValueRef<'static> {
-    static EMPTY: LazyLock<Bloom> = LazyLock::new(Bloom::default);
-    ValueRef::Bloom(&EMPTY)
-}
-
-/// A value on disk that cannot be read.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("The value of key \"{key}\" cannot be read from the disk: {cause}")]
-pub struct Unreadable {
-    key: String,
-    cause: ReadError,
-}
-
-impl Unreadable {
-    pub(crate) fn new(key: &[u8], cause: ReadError) -> Self {
-        Self { key: key.get(..128).unwrap_or(key).escape_ascii().to_string(), cause }
-    }
-}
-
-impl From<Unreadable> for CommandError {
-    fn from(error: Unreadable) -> Self {
-        Self::text(format!("ERR {error}"))
-    }
-}
+use super::{Keyspace, Page};
+pub use crate::compat::tier::*;
+pub use crate::page::Stub;
+pub use crate::value::Unreadable;
+#[doc(hidden)]
+pub use crate::value::chunked::ChunkTable;
 
 /// The disk tier of a keyspace.
 #[derive(Clone, Debug)]
@@ -103,7 +47,7 @@ pub struct Tier {
     /// load.
     pub budget: Option<usize>,
     /// The chunk table, shared by all keyspaces that use this store.
-    pub parts: Arc<Parts>,
+    pub parts: Arc<ChunkTable>,
 }
 
 /// Totals for the values that have a disk record.
@@ -151,10 +95,10 @@ impl Keyspace {
     #[must_use]
     pub fn cold(&self) -> Cold {
         let all = self.dbs.iter().flatten().filter_map(|db| db.accounts.as_ref());
-        let parts = self.parts().map(|parts| parts.totals()).unwrap_or_default();
-        let in_parts: usize = all.clone().map(|accounts| accounts.part_bytes).sum();
-        let bytes = in_parts.saturating_sub(parts.cached + parts.changes);
-        all.fold(Cold { bytes, clean_bytes: parts.cached, ..Cold::default() }, |sum, accounts| Cold {
+        let chunks = self.chunks().map(|chunks| chunks.totals()).unwrap_or_default();
+        let in_parts: usize = all.clone().map(|accounts| accounts.chunk_bytes).sum();
+        let bytes = in_parts.saturating_sub(chunks.cached + chunks.changes);
+        all.fold(Cold { bytes, clean_bytes: chunks.cached, ..Cold::default() }, |sum, accounts| Cold {
             in_parts: sum.in_parts + accounts.totals.in_parts,
             keys: sum.keys + accounts.totals.keys,
             bytes: sum.bytes + accounts.totals.bytes,

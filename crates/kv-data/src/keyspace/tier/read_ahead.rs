@@ -6,10 +6,9 @@ use std::sync::{Arc, OnceLock};
 use foldhash::HashMap;
 use kv_disk::{Locator, Pin};
 
-use super::Unreadable;
-use crate::keyspace::value::Value;
 use crate::keyspace::{EntryRef, Keyspace};
 use crate::rdb::record;
+use crate::value::{Unreadable, Value};
 
 /// The values of a batch of records. Records are immutable, so the values remain valid even if their keys
 /// change.
@@ -65,11 +64,11 @@ impl ReadAhead {
         &self,
         keyspace: &Keyspace,
         entry: &EntryRef<'_>,
-        show: impl FnOnce(&EntryRef<'_>) -> R,
+        visit: impl FnOnce(&EntryRef<'_>) -> R,
     ) -> Result<R, Unreadable> {
         match self.0.as_ref().and_then(|reading| reading.values.get()?.get(&entry.stub()?.locator)) {
-            Some(value) => Ok(show(&entry.with_value(value))),
-            None => keyspace.with_value(entry, show),
+            Some(value) => Ok(visit(&entry.with_value(value))),
+            None => keyspace.with_value(entry, visit),
         }
     }
 }

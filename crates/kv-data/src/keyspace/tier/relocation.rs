@@ -10,14 +10,15 @@ use std::sync::mpsc::{Receiver, TryRecvError, channel};
 
 use kv_disk::{Locator, Pin, Store};
 
-use super::{Hand, Stub};
+use super::Hand;
 use crate::keyspace::Keyspace;
 use crate::keyspace::table::Place;
+use crate::page::Stub;
 
 /// Number of entries visited per step.
 const STEP: usize = 1024;
-/// Copies waiting to be written may use 1/`PENDING_PART` of a compaction's memory budget.
-const PENDING_PART: usize = 4;
+/// Copies waiting to be written may use 1/`PENDING_DIVISOR` of a compaction's memory budget.
+const PENDING_DIVISOR: usize = 4;
 
 /// Sorted pairs of records and their copies. Holds a reference to each copy until dropped.
 #[derive(Debug)]
@@ -82,7 +83,7 @@ impl Relocation {
         let (most, hand, phase) =
             (memory / (3 * size_of::<Locator>()), Hand::default(), Phase::Find(Vec::new()));
         let (pin, victims) = (store.pin(), store.victims(most));
-        let pending = (memory / PENDING_PART) as u64;
+        let pending = (memory / PENDING_DIVISOR) as u64;
         (!victims.is_empty()).then(|| Self {
             pin,
             victims: Victims::of(&victims),
@@ -119,7 +120,7 @@ impl Relocation {
         match &mut self.phase {
             Phase::Find(found) => {
                 let is_over = if let Some(slot) = &mut self.slot {
-                    keyspace.relocate_parts(victims, slot, |record| {
+                    keyspace.relocate_chunks(victims, slot, |record| {
                         found.push(record);
                         None
                     })
@@ -148,7 +149,7 @@ impl Relocation {
                 };
                 if let Some(slot) = &mut self.slot {
                     let point = |record| copy_of(record).inspect(|copy| self.copied += copy.size() as u64);
-                    return keyspace.relocate_parts(victims, slot, point).then_some(self.copied);
+                    return keyspace.relocate_chunks(victims, slot, point).then_some(self.copied);
                 }
                 let (some, is_over) = keyspace.records_in(victims, &mut self.hand);
                 for (at, index, stub) in some {
@@ -220,14 +221,14 @@ impl Keyspace {
 
     /// Scans the next few chunks and passes each record in `segments` to `replace`, which may return a copy
     /// to use instead. Returns whether the pass is complete.
-    fn relocate_parts(
+    fn relocate_chunks(
         &self,
         segments: &Victims,
         hand: &mut usize,
         mut replace: impl FnMut(Locator) -> Option<Locator>,
     ) -> bool {
         let visit = |record: Locator| segments.contains(record.segment()).then(|| replace(record)).flatten();
-        self.parts().is_none_or(|parts| parts.relocate(hand, visit))
+        self.chunks().is_none_or(|chunks| chunks.relocate(hand, visit))
     }
 
     /// Points an entry at the copy of its record.

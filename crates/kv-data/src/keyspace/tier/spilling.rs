@@ -4,14 +4,14 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::parting::IDLE;
-use super::{Hand, Stub};
-use crate::keyspace::entry::KEY_MAX;
-use crate::keyspace::page::Residence;
+use super::Hand;
+use super::chunking::IDLE;
 use crate::keyspace::table::Place;
-use crate::keyspace::value::Value;
-use crate::keyspace::{EntryRef, Keyspace, Page, Policy, ValueRef};
+use crate::keyspace::{EntryRef, Keyspace, Page, Policy};
+use crate::page::entry::KEY_MAX;
+use crate::page::{Residence, Stub};
 use crate::rdb::record;
+use crate::value::{Value, ValueRef};
 
 /// Number of candidates per batch, and the maximum number of entries scanned to find them.
 const CANDIDATES: usize = 24;
@@ -19,17 +19,17 @@ const ENTRIES: usize = 2048;
 
 /// Minimum size of a spilled value. Replacing a smaller value with a stub would save too little.
 const SMALLEST: usize = 24;
-/// Values larger than `LARGEST` bytes or 1/`LARGEST_PART` of the memory budget are not spilled, because
+/// Values larger than `LARGEST` bytes or 1/`LARGEST_DIVISOR` of the memory budget are not spilled, because
 /// writing them would stall all clients for too long.
 pub(super) const LARGEST: usize = 64 << 20;
-const LARGEST_PART: usize = 8;
+const LARGEST_DIVISOR: usize = 8;
 
-/// If a full sweep finds less than 1/`SCARCE_PART` of the memory budget to spill, further searching is not
+/// If a full sweep finds less than 1/`SCARCE_DIVISOR` of the memory budget to spill, further searching is not
 /// worth its cost.
-const SCARCE_PART: usize = 64;
+const SCARCE_DIVISOR: usize = 64;
 
 /// Bytes of chunks to spill per step.
-const PARTS_STEP: usize = 64 * 1024;
+const CHUNK_STEP_BYTES: usize = 64 * 1024;
 
 /// State of the spill sweep.
 #[derive(Debug, Default)]
@@ -73,14 +73,14 @@ struct Candidate {
 /// Returns an entry and the size of its value, if the value can be spilled.
 fn freeable(page: &Page, index: usize) -> Option<(EntryRef<'_>, usize)> {
     let entry = page.entry(index).filter(|entry| !entry.is_cold() && entry.key.len() <= KEY_MAX)?;
-    (!page.value(index).is_some_and(Value::is_shown) && !entry.value.is_in_parts())
+    (!page.value(index).is_some_and(Value::is_traversed) && !entry.value.is_in_parts())
         .then(|| (entry, entry.value.memory()))
 }
 
 /// Whether a value is spilled in chunks.
-fn goes_in_parts(page: &Page, index: usize) -> bool {
+fn spills_in_chunks(page: &Page, index: usize) -> bool {
     let is_large =
-        |value: &Value| (IDLE..=LARGEST).contains(&value.memory()) && ValueRef::from(value).can_be_parted();
+        |value: &Value| (IDLE..=LARGEST).contains(&value.memory()) && ValueRef::from(value).can_be_chunked();
     page.residence(index) == Residence::Dirty && page.value(index).is_some_and(is_large)
 }
 
@@ -88,31 +88,34 @@ impl Keyspace {
     /// Spills a batch of idle values or chunks. Unless `may_write` is set, only clean ones are dropped.
     /// `memory` is the memory budget for the data.
     pub fn spill(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
-        let Some(parts) = self.parts().map(Arc::clone) else { return Swept::Exhausted };
-        parts.forget_growth();
-        let totals = parts.totals();
+        let Some(chunks) = self.chunks().map(Arc::clone) else { return Swept::Exhausted };
+        chunks.forget_growth();
+        let totals = chunks.totals();
         let resident = totals.cached + totals.changes;
         // Spill chunks and whole values in proportion to their memory usage.
-        let others = self.used_memory().saturating_sub(parts.memory());
+        let others = self.used_memory().saturating_sub(chunks.memory());
         let is_due = resident > 0 && self.random.usize(..others + resident) < resident;
-        if is_due && resident >= memory / SCARCE_PART && parts.spill(PARTS_STEP, may_write).is_some() {
+        if is_due
+            && resident >= memory / SCARCE_DIVISOR
+            && chunks.spill(CHUNK_STEP_BYTES, may_write).is_some()
+        {
             return Swept::Partly;
         }
         match self.spill_values(state, memory, may_write, now) {
             Swept::Partly => Swept::Partly,
-            swept => match parts.spill(PARTS_STEP, may_write) {
-                Some(_) if resident >= memory / SCARCE_PART => Swept::Round,
+            swept => match chunks.spill(CHUNK_STEP_BYTES, may_write) {
+                Some(_) if resident >= memory / SCARCE_DIVISOR => Swept::Round,
                 _ => swept,
             },
         }
     }
 
     fn spill_values(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
-        let sizes = SMALLEST..=LARGEST.min(memory / LARGEST_PART);
+        let sizes = SMALLEST..=LARGEST.min(memory / LARGEST_DIVISOR);
         let (mut candidates, mut entries, mut swept) = (Vec::with_capacity(2 * CANDIDATES), 0, Swept::Partly);
         while candidates.len() < CANDIDATES && entries < ENTRIES {
             let Some((at, page)) = self.next_page(&mut state.hand) else {
-                let is_scarce = std::mem::take(&mut state.found) < memory / SCARCE_PART;
+                let is_scarce = std::mem::take(&mut state.found) < memory / SCARCE_DIVISOR;
                 let oversized = std::mem::take(&mut state.oversized);
                 state.evictable = if oversized.bytes > memory / 2 { oversized } else { Oversized::default() };
                 swept = if is_scarce { Swept::Exhausted } else { Swept::Round };
@@ -123,7 +126,7 @@ impl Keyspace {
                 let is_clean = page.residence(index) != Residence::Dirty;
                 let Some((entry, bytes)) = freeable(page, index) else { continue };
                 let idleness = self.tracking.idleness(entry.access, now);
-                if is_clean || sizes.contains(&bytes) || goes_in_parts(page, index) {
+                if is_clean || sizes.contains(&bytes) || spills_in_chunks(page, index) {
                     state.found += bytes;
                     candidates.extend((is_clean || may_write).then_some(Candidate { idleness, at, index }));
                 } else if bytes > *sizes.end().max(&IDLE) {
@@ -139,9 +142,9 @@ impl Keyspace {
             match self
                 .db(at.db)
                 .and_then(|db| db.page(at.slot, place))
-                .is_some_and(|page| goes_in_parts(page, index))
+                .is_some_and(|page| spills_in_chunks(page, index))
             {
-                true => self.put_in_parts(at.db, at.slot, place),
+                true => self.split_into_chunks(at.db, at.slot, place),
                 false => self.make_cold(at, index, &mut state.record),
             };
         }
@@ -165,9 +168,10 @@ impl Keyspace {
     /// Spills a key's value regardless of its size and idleness. Unless `may_write` is set, the value must be
     /// clean.
     pub fn spill_key(&mut self, db: usize, key: &[u8], may_write: bool) -> Option<()> {
-        if may_write && let Some(parts) = self.parts().filter(|parts| parts.is_all_cold()).map(Arc::clone) {
-            self.part_key_if_outgrown(db, key);
-            parts.spill_all();
+        if may_write && let Some(chunks) = self.chunks().filter(|chunks| chunks.is_all_cold()).map(Arc::clone)
+        {
+            self.chunk_key_if_outgrown(db, key);
+            chunks.spill_all();
         }
         let (address, place, _) = self.locate(db, key)?;
         let page = self.db(db)?.page(address.slot, place)?;
@@ -209,7 +213,7 @@ impl Keyspace {
         now: u64,
     ) -> Result<(), String> {
         let Some(budget) = self.tier.as_ref().and_then(|tier| tier.budget) else { return Ok(()) };
-        self.parts().into_iter().for_each(|parts| parts.forget_growth());
+        self.chunks().into_iter().for_each(|chunks| chunks.forget_growth());
         while self.used_memory() > budget.max(*floor) {
             if let Some(Err(error)) = self.store().map(|store| store.wait(budget as u64 / 32)) {
                 return if self.used_memory() > budget + budget / 8 { Err(error) } else { Ok(()) };

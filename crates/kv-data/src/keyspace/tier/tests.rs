@@ -3,8 +3,8 @@ use std::collections::BTreeMap;
 use kv_core::key_groups::KeyGroup;
 
 use super::*;
-use crate::keyspace::value::{End, Hash, List, Set, Value, ZSet};
 use crate::keyspace::{At, Expire, Tracking};
+use crate::value::{End, Hash, List, Set, Value, ZSet};
 
 const AT: At = At { db: 0, now: 1_900_000_000_000 };
 
@@ -14,7 +14,7 @@ fn tiered(dir: &tempfile::TempDir) -> (Keyspace, Arc<Store>) {
     keyspace.set_tier(Tier {
         store: Arc::clone(&store),
         budget: None,
-        parts: Parts::new(Arc::clone(&store)),
+        parts: ChunkTable::new(Arc::clone(&store)),
     });
     (keyspace, store)
 }

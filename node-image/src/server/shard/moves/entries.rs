@@ -7,10 +7,10 @@ use kv_data::active::Updates;
 use super::databases::in_database;
 use super::streams::StreamCursor;
 use crate::keyspace::tier::Unreadable;
-use crate::keyspace::value::Element;
-use crate::keyspace::{EntryRef, Tracking, Usage, ValueRef};
+use crate::keyspace::{EntryRef, Tracking, Usage};
 use crate::persist::rdb::dump::{LONGEST_REPEATED_KEY, dump};
 use crate::resp::{Protocol, Reply, encode, format_float};
+use crate::value::{Element, ValueRef};
 
 /// Approximate number of collection bytes per command.
 pub(super) const PART: usize = 64 * 1024;
@@ -236,9 +236,10 @@ impl<K: AsRef<[u8]>> Elements<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::value::stream::{Group, StreamId};
-    use crate::keyspace::value::{End, Hash, List, Set, Stream, ZSet};
-    use crate::keyspace::{At, Collection, Expire, Keyspace};
+    use crate::keyspace::{At, Expire, Keyspace};
+    use crate::value::Collection;
+    use crate::value::stream::{Group, StreamId};
+    use crate::value::{End, Hash, List, Set, Stream, ZSet};
 
     const AT: At = At { db: 0, now: 1 };
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::entries::{Elements, PART, is_indivisible, push_expiry, push_removal};
 use super::streams::StreamCursor;
 use crate::keyspace::tier::Unreadable;
-use crate::keyspace::value::{Bloom, Element, Part, Stream};
-use crate::keyspace::{At, Keyspace, Showing};
+use crate::keyspace::{At, Keyspace};
 use crate::persist::rdb::bloom_header;
 use crate::resp::encode;
+use crate::value::{Bloom, Element, ElementCursor, Showing, Stream};
 
 /// A lookup context that also finds expired keys. They are migrated too, because otherwise neither node might
 /// ever emit their expiry notification.
@@ -51,7 +51,7 @@ pub(super) enum Sent {
 /// The part of a value that is still to be sent.
 #[derive(Debug)]
 enum Rest {
-    Elements { shown: Arc<Mutex<Shown>>, part: Part },
+    Elements { shown: Arc<Mutex<Shown>>, part: ElementCursor },
     Bytes { bytes: Arc<Vec<u8>>, done: usize },
     Stream { stream: Stream, cursor: StreamCursor },
     Bloom { bloom: Bloom, done: usize },

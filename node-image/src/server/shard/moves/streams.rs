@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::entries::PART;
-use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::{Group, Marks, Pending, StreamId};
 use crate::resp::encode;
+use crate::value::Stream;
+use crate::value::stream::{Group, Marks, Pending, StreamId};
 
 /// Maximum number of entries per step.
 const TOGETHER: usize = 256;

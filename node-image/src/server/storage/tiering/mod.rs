@@ -29,7 +29,7 @@ pub(super) use self::ownership::Ownership;
 use super::footprint::Footprint;
 use crate::config::Tunables;
 use crate::keyspace::Keyspace;
-use crate::keyspace::tier::{Parts, Tier};
+use crate::keyspace::tier::{ChunkTable, Tier};
 use crate::server::write_log::Log;
 use crate::server::{ClientKey, Clients, Clock, Mailbox};
 use crate::warning;
@@ -37,7 +37,7 @@ use crate::warning;
 /// Tiering state of a node that has, or may have, cold values.
 pub(crate) struct Tiering {
     store: Arc<Store>,
-    parts: Arc<Parts>,
+    parts: Arc<ChunkTable>,
     pub(super) ownership: Ownership,
     /// `kv-tiering`. When it is off, values are loaded back but never spilled.
     is_on: bool,
@@ -85,7 +85,7 @@ impl Tiering {
         let for_store = mailbox.clone();
         let store = Store::open(dir, move || for_store.wake())?;
         Ok(Self {
-            parts: Parts::new(Arc::clone(&store)),
+            parts: ChunkTable::new(Arc::clone(&store)),
             ownership: Ownership::new(Arc::clone(&store)),
             long_replies: Vec::new(),
             store,

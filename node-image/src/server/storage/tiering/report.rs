@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Tiering;
 use crate::health::Metric;
 use crate::keyspace::Keyspace;
-use crate::keyspace::tier::{Parts, Unreadable};
+use crate::keyspace::tier::{ChunkTable, Unreadable};
 use crate::server::Clients;
 use crate::warning;
 
@@ -19,7 +19,7 @@ pub(super) struct Counts {
     /// Values prefetched for commands that have not run yet. Those commands will find the values in memory,
     /// but must not count as hits.
     unclaimed: u64,
-    /// Value of [`Parts::blocking_reads`] before the current command.
+    /// Value of [`ChunkTable::blocking_reads`] before the current command.
     part_reads: u64,
     last_error: String,
     pub(super) compacted: u64,
@@ -51,12 +51,12 @@ impl Counts {
         (self.read_errors, self.last_error) = (self.read_errors + 1, error.to_string());
     }
 
-    pub(super) fn begin_command(&mut self, parts: &Parts) {
+    pub(super) fn begin_command(&mut self, parts: &ChunkTable) {
         self.part_reads = parts.blocking_reads();
     }
 
     /// Counts the chunks that a command read synchronously.
-    pub(super) fn end_command(&mut self, parts: &Parts) {
+    pub(super) fn end_command(&mut self, parts: &ChunkTable) {
         let reads = parts.blocking_reads() - self.part_reads;
         (self.reads, self.blocking_reads) = (self.reads + reads, self.blocking_reads + reads);
     }

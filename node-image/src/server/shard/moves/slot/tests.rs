@@ -4,12 +4,12 @@ use kv_core::slot::key_slot;
 
 use super::*;
 use crate::command::{Ctx, Effects, Handler, Settings, table};
-use crate::keyspace::value::{Hash, Value};
-use crate::keyspace::{ExpiryMode, ValueRef};
+use crate::keyspace::ExpiryMode;
 use crate::persist::rdb::Aux;
 use crate::persist::rdb::dump::dump;
 use crate::persist::snapshot::Walker;
 use crate::resp::{Protocol, Reply};
+use crate::value::{Hash, Value, ValueRef};
 
 const DATABASES: usize = 3;
 const LATER: u64 = 4_000_000_000_000;

@@ -1,0 +1,3 @@
+//! Released items of `keyspace`.
+
+pub use super::value;

@@ -1,0 +1,3 @@
+//! Released items of `rdb`.
+
+pub use crate::rdb::chunked::ChunkedValue as PartedValue;

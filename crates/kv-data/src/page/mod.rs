@@ -1,0 +1,654 @@
+//! A page holds the entries of one hash bucket, packed into a single allocation.
+//!
+//! Entries grow from the front and the directory grows from the back, with free space in between. The
+//! directory consists of groups of eight one-byte tags and eight two-byte offsets, so a lookup compares eight
+//! tags at a time and rarely reads a non-matching entry.
+//!
+//! Small entries are stored inline and need no allocation of their own. Collections, long strings and long
+//! keys are stored out of line as *objects*, and their entries hold the object's index.
+
+pub(crate) mod access;
+mod compaction;
+mod edit;
+pub(crate) mod entry;
+mod split;
+mod stub;
+pub(crate) mod table;
+#[cfg(test)]
+mod tests;
+mod tier;
+
+use std::sync::LazyLock;
+
+use kv_crdt::Dot;
+use kv_disk::Locator;
+use smallvec::SmallVec;
+
+use crate::prefetch;
+use crate::value::{Bloom, Kind, Showing, Str, Tap, Value, ValueRef};
+pub(crate) use edit::StringEntry;
+use entry::{DOT_AT, EntryRef, Head, KEY_MAX, Meta, STRING_MAX};
+pub(crate) use split::Room;
+pub use stub::Stub;
+pub(crate) use tier::Residence;
+
+/// Number of entries per directory group.
+const LANES: usize = 8;
+/// Size of a directory group in bytes: tags followed by offsets.
+const GROUP: usize = LANES + 2 * LANES;
+/// Maximum page size, limited by the two-byte offsets.
+const PAGE_MAX: usize = 1 << 16;
+
+const LOW_BITS: u64 = 0x0101_0101_0101_0101;
+const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
+
+/// An out-of-line value, together with its key if the key is long.
+#[derive(Clone, Debug)]
+enum Object {
+    Value(Value),
+    Keyed(Box<(Box<[u8]>, Value)>),
+    /// A value that also has an up-to-date copy on disk.
+    Clean(Box<(Locator, Value)>),
+}
+
+impl Object {
+    fn value(&self) -> &Value {
+        match self {
+            Self::Value(value) => value,
+            Self::Keyed(keyed) => &keyed.1,
+            Self::Clean(clean) => &clean.1,
+        }
+    }
+
+    fn value_mut(&mut self) -> &mut Value {
+        match self {
+            Self::Value(value) => value,
+            Self::Keyed(keyed) => &mut keyed.1,
+            Self::Clean(clean) => &mut clean.1,
+        }
+    }
+
+    fn into_value(self) -> Value {
+        match self {
+            Self::Value(value) => value,
+            Self::Keyed(keyed) => keyed.1,
+            Self::Clean(clean) => clean.1,
+        }
+    }
+
+    fn memory(&self) -> usize {
+        match self {
+            Self::Value(value) => value.memory(),
+            Self::Keyed(keyed) => size_of_val(&**keyed) + keyed.0.len() + keyed.1.memory(),
+            Self::Clean(clean) => size_of_val(&**clean) + clean.1.memory(),
+        }
+    }
+}
+
+/// The objects of a page. The index of an object stays the same when others are removed.
+#[derive(Clone, Debug, Default)]
+struct Objects {
+    /// Many pages have a single object, which is stored inline to avoid allocating a list.
+    list: SmallVec<[Option<Object>; 1]>,
+    vacant: usize,
+    /// Memory used by the objects, in bytes.
+    memory: usize,
+}
+
+impl Objects {
+    fn add(&mut self, object: Object) -> usize {
+        self.memory += object.memory();
+        if self.vacant > 0
+            && let Some(index) = self.list.iter().position(Option::is_none)
+            && let Some(place) = self.list.get_mut(index)
+        {
+            self.vacant -= 1;
+            *place = Some(object);
+            return index;
+        }
+        if self.list.len() == self.list.capacity() {
+            self.list.reserve_exact(self.list.len() / 4 + 1);
+        }
+        self.list.push(Some(object));
+        self.list.len() - 1
+    }
+
+    fn take(&mut self, index: usize) -> Option<Object> {
+        let object = self.list.get_mut(index)?.take()?;
+        self.vacant += 1;
+        self.memory = self.memory.saturating_sub(object.memory());
+        Some(object)
+    }
+
+    fn get(&self, index: usize) -> Option<&Object> {
+        self.list.get(index)?.as_ref()
+    }
+}
+
+/// The entry would make the page too large. The table must split the page first.
+#[derive(Debug)]
+pub(crate) struct Full;
+
+/// A value to insert into a page.
+#[derive(Debug)]
+pub(crate) enum NewValue<'a> {
+    /// A string of at most [`STRING_MAX`] bytes.
+    Inline {
+        /// The bytes of the string.
+        bytes: &'a [u8],
+        /// Whether the string was changed in place.
+        edited: bool,
+    },
+    /// Any other value. It is stored out of line.
+    Object(Value),
+}
+
+impl<'a> NewValue<'a> {
+    /// Wraps a newly set string that has not been modified in place.
+    pub(crate) fn string(bytes: &'a [u8]) -> Self {
+        if bytes.len() <= STRING_MAX {
+            Self::Inline { bytes, edited: false }
+        } else {
+            Self::Object(Value::string(bytes))
+        }
+    }
+
+    /// Wraps a value of any type. A short string is moved to `scratch`, from where it is later copied into
+    /// the page.
+    pub(crate) fn of(value: Value, scratch: &'a mut Str) -> Self {
+        match value {
+            Value::Str(text) if text.len() <= STRING_MAX => {
+                *scratch = text;
+                Self::Inline { bytes: scratch.bytes(), edited: scratch.is_edited() }
+            }
+            other => Self::Object(other),
+        }
+    }
+}
+
+/// The entries of one hash bucket.
+#[derive(Clone, Debug, Default)]
+pub struct Page {
+    bytes: Box<[u8]>,
+    objects: Option<Box<Objects>>,
+    /// Sequence number of the last snapshot that visited this page.
+    pub(crate) version: u32,
+    /// Offset at which the free space begins.
+    used: u32,
+    /// Bytes before `used` that belong to removed entries.
+    garbage: u32,
+    count: u16,
+}
+
+impl Page {
+    /// Creates an empty page, marked as already visited by snapshot `version`.
+    pub(crate) fn new(version: u32) -> Self {
+        Self { version, ..Self::default() }
+    }
+
+    /// Number of entries.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        usize::from(self.count)
+    }
+
+    /// Whether the page has no entries.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Memory used by the page and its objects, in bytes. Excludes the space of removed entries, which new
+    /// entries can reuse.
+    pub(crate) fn memory(&self) -> usize {
+        let objects = self.objects.as_deref();
+        self.bytes.len() - self.garbage as usize
+            + objects.map_or(0, |objects| {
+                let spilled = if objects.list.spilled() { objects.list.capacity() } else { 0 };
+                size_of::<Objects>() + spilled * size_of::<Option<Object>>() + objects.memory
+            })
+    }
+
+    /// Size of the live entries in the page itself, in bytes.
+    pub(crate) fn live_bytes(&self) -> usize {
+        (self.used - self.garbage) as usize
+    }
+
+    /// The entries, including expired ones.
+    pub fn iter(&self) -> impl Iterator<Item = EntryRef<'_>> {
+        (0..self.len()).filter_map(|index| self.entry(index))
+    }
+
+    /// Calls `visit` with each entry and the way its value should be read. For a collection, `visit` may return
+    /// a tap to attach.
+    pub fn show(&mut self, mut visit: impl FnMut(&EntryRef<'_>, Showing) -> Option<Tap>) {
+        self.show_with_stubs(|entry, _, showing| visit(entry, showing));
+    }
+
+    /// Like [`Page::show`], but also passes the stub of every value that is on disk, even if it is also in
+    /// memory.
+    pub fn show_with_stubs(
+        &mut self,
+        mut visit: impl FnMut(&EntryRef<'_>, Option<Stub>, Showing) -> Option<Tap>,
+    ) {
+        let objects = self.objects.iter().flat_map(|objects| objects.list.iter().flatten());
+        objects.for_each(|object| object.value().warm());
+        for index in 0..self.len() {
+            let Some(entry) = self.entry(index) else { continue };
+            let showing = self.value(index).map_or(Showing::Whole, Value::showing);
+            let stub = if self.has_objects() { self.stub(index) } else { entry.stub() };
+            if let Some(tap) = visit(&entry, stub, showing) {
+                self.change_object(index, |value| value.set_tap(tap));
+            }
+        }
+    }
+
+    /// The object of an entry, if it has one.
+    pub(crate) fn value(&self, index: usize) -> Option<&Value> {
+        let objects = self.objects.as_deref()?;
+        objects.get(self.head(index)?.object_index()?).map(Object::value)
+    }
+
+    fn group_at(&self, group: usize) -> usize {
+        self.bytes.len().saturating_sub(GROUP * (group + 1))
+    }
+
+    fn group(&self, group: usize) -> Option<&[u8; GROUP]> {
+        self.bytes.get(self.group_at(group)..)?.first_chunk()
+    }
+
+    fn group_mut(&mut self, group: usize) -> Option<&mut [u8; GROUP]> {
+        let at = self.group_at(group);
+        self.bytes.get_mut(at..)?.first_chunk_mut()
+    }
+
+    #[inline]
+    fn offset(&self, index: usize) -> Option<usize> {
+        let from_end = GROUP * (index / LANES + 1) - LANES - 2 * (index % LANES);
+        let &[low, high] = self.bytes.get(self.bytes.len().wrapping_sub(from_end)..)?.first_chunk()?;
+        Some(usize::from(u16::from_le_bytes([low, high])))
+    }
+
+    fn tag(&self, index: usize) -> u8 {
+        self.group(index / LANES).and_then(|group| group.get(index % LANES).copied()).unwrap_or(0)
+    }
+
+    fn set_lane(&mut self, index: usize, tag: u8, offset: usize) {
+        let Some(group) = self.group_mut(index / LANES) else { return };
+        let lane = index % LANES;
+        let [low, high] = (offset as u16).to_le_bytes();
+        for (at, byte) in [(lane, tag), (LANES + 2 * lane, low), (LANES + 2 * lane + 1, high)] {
+            if let Some(place) = group.get_mut(at) {
+                *place = byte;
+            }
+        }
+    }
+
+    fn tail(&self, index: usize) -> Option<&[u8]> {
+        self.bytes.get(self.offset(index)?..)
+    }
+
+    #[inline]
+    fn head(&self, index: usize) -> Option<Head> {
+        Head::read(self.tail(index)?)
+    }
+
+    /// Iterates over the directory groups, yielding each group's tags as one word.
+    #[inline]
+    fn tags(&self) -> impl Iterator<Item = u64> {
+        let groups = self.bytes.rchunks_exact(GROUP).take(self.len().div_ceil(LANES));
+        groups.map(|group| group.first_chunk().map_or(0, |tags| u64::from_le_bytes(*tags)))
+    }
+
+    /// Returns the index of `key` and its expiry time (0 if it has no TTL). `tag` must not be 0.
+    #[inline(always)]
+    pub(crate) fn find(&self, tag: u8, key: &[u8]) -> Option<(usize, u64)> {
+        let wanted = LOW_BITS.wrapping_mul(u64::from(tag));
+        for (group, tags) in self.tags().enumerate() {
+            let tags = tags ^ wanted;
+            // Each matching tag yields a zero byte. A borrow in the subtraction can cause false positives,
+            // which the key comparison rejects.
+            let mut matches = tags.wrapping_sub(LOW_BITS) & !tags & HIGH_BITS;
+            while matches != 0 {
+                let index = group * LANES + (matches.trailing_zeros() / 8) as usize;
+                matches &= matches - 1;
+                if index < self.len()
+                    && let Some((found, head)) = self.key_and_head(index)
+                    && is_same(found, key)
+                {
+                    return Some((index, head.meta.expire_at));
+                }
+            }
+        }
+        None
+    }
+
+    /// Prefetches the directory and the object list header.
+    #[inline]
+    pub(crate) fn warm_directory(&self) {
+        let start = self.bytes.len().saturating_sub(self.len().div_ceil(LANES) * GROUP);
+        prefetch::whole(self.bytes.get(start..).unwrap_or_default());
+        if let Some(objects) = self.objects.as_deref() {
+            prefetch::whole(objects);
+        }
+    }
+
+    /// Returns the index of the first entry with this tag.
+    #[inline]
+    fn likely(&self, tag: u8) -> Option<usize> {
+        let wanted = LOW_BITS.wrapping_mul(u64::from(tag));
+        self.tags().enumerate().find_map(|(group, tags)| {
+            let tags = tags ^ wanted;
+            let matches = tags.wrapping_sub(LOW_BITS) & !tags & HIGH_BITS;
+            (matches != 0).then(|| group * LANES + (matches.trailing_zeros() / 8) as usize)
+        })
+    }
+
+    /// Prefetches the first entry with this tag and returns its index.
+    #[inline]
+    pub(crate) fn warm_entry(&self, tag: u8) -> Option<usize> {
+        /// Enough bytes to cover a typical key and its short value.
+        const USUAL: usize = 128;
+        let index = self.likely(tag)?;
+        prefetch::start(self.tail(index)?, USUAL);
+        Some(index)
+    }
+
+    /// Whether the page has, or once had, out-of-line values.
+    #[inline]
+    pub(crate) fn has_objects(&self) -> bool {
+        self.objects.is_some()
+    }
+
+    /// Prefetches an entry's object, if it has one.
+    #[inline]
+    pub(crate) fn warm_object(&self, index: usize) {
+        let object = || self.objects.as_deref()?.list.get(self.head(index)?.object_index()?);
+        if let Some(object) = object() {
+            prefetch::whole(object);
+        }
+    }
+
+    fn key(&self, index: usize) -> Option<&[u8]> {
+        self.key_and_head(index).map(|(key, _)| key)
+    }
+
+    #[inline(always)]
+    fn key_and_head(&self, index: usize) -> Option<(&[u8], Head)> {
+        let tail = self.tail(index)?;
+        let head = Head::read(tail)?;
+        let key = match head.is_key_in_object() {
+            true => self.object_key(&head)?,
+            false => tail.get(head.len()..head.len() + head.key_len())?,
+        };
+        Some((key, head))
+    }
+
+    fn object_key(&self, head: &Head) -> Option<&[u8]> {
+        match self.objects.as_ref()?.get(head.object_index()?)? {
+            Object::Keyed(keyed) => Some(&keyed.0),
+            Object::Value(_) | Object::Clean(_) => None,
+        }
+    }
+
+    /// Returns the entry at `index`.
+    #[inline]
+    pub(crate) fn entry(&self, index: usize) -> Option<EntryRef<'_>> {
+        let tail = self.tail(index)?;
+        let head = Head::read(tail)?;
+        let entry = tail.get(head.len()..head.entry_len())?;
+        let Meta { expire_at, access } = head.meta;
+        let (key, value) = match head.object_index() {
+            _ if head.is_string() => {
+                let (key, bytes) = entry.split_at_checked(head.key_len())?;
+                (key, ValueRef::Str { bytes, edited: head.is_edited() })
+            }
+            None => {
+                let (key, stub) = entry.split_at_checked(head.key_len())?;
+                return Some(EntryRef {
+                    key,
+                    value: placeholder(),
+                    expire_at,
+                    access,
+                    cold: Some(stub),
+                    dot: None,
+                });
+            }
+            Some(object) => {
+                let value = self.objects.as_ref()?.get(object)?.value().into();
+                (if head.is_key_in_object() { self.object_key(&head)? } else { entry }, value)
+            }
+        };
+        Some(EntryRef { key, value, expire_at, access, cold: None, dot: head.dot(tail) })
+    }
+
+    /// Returns the value at `index` if it is an in-memory string. Cheaper than [`Page::entry`].
+    #[inline]
+    pub(crate) fn string(&self, index: usize) -> Option<&[u8]> {
+        let tail = self.tail(index)?;
+        let head = Head::read(tail)?;
+        match head.is_string() {
+            true => tail.get(head.len() + head.key_len()..head.entry_len()),
+            false => Str::of(self.objects.as_ref()?.get(head.object_index()?)?.value()).map(Str::bytes),
+        }
+    }
+
+    /// The expiry time of the entry at `index`, or 0 if it has no TTL.
+    pub(crate) fn expire_at(&self, index: usize) -> u64 {
+        self.head(index).map_or(0, |head| head.meta.expire_at)
+    }
+
+    /// Modifies an entry's object, if it has one, and updates the memory accounting.
+    pub(crate) fn change_object<R>(
+        &mut self,
+        index: usize,
+        change: impl FnOnce(&mut Value) -> R,
+    ) -> Option<R> {
+        let object = self.head(index)?.object_index()?;
+        let objects = self.objects.as_deref_mut()?;
+        let object = objects.list.get_mut(object)?.as_mut()?;
+        let before = object.memory();
+        let result = change(object.value_mut());
+        objects.memory = (objects.memory + object.memory()).saturating_sub(before);
+        Some(result)
+    }
+
+    /// Makes room for one more entry of `len` bytes.
+    /// Fails if the page would be too large.
+    pub(crate) fn reserve(&mut self, len: usize) -> Result<(), Full> {
+        self.make_room(len, self.len() + 1)
+    }
+
+    /// Ensures `len` bytes of free space in addition to a directory for `entries` entries.
+    fn make_room(&mut self, len: usize, entries: usize) -> Result<(), Full> {
+        let directory = entries.div_ceil(LANES) * GROUP;
+        if self.used as usize + len + directory <= self.bytes.len() {
+            return Ok(());
+        }
+        let mut needed = self.live_bytes() + len + directory;
+        if self.garbage > 0 {
+            // Add 1/16 headroom. Otherwise, entries that keep changing length would trigger repeated
+            // rebuilds.
+            needed += needed / 16;
+        }
+        if needed > PAGE_MAX {
+            return Err(Full);
+        }
+        self.rebuild(size_class(needed));
+        Ok(())
+    }
+
+    /// Shrinks the allocation if much of it is unused.
+    fn trim(&mut self) {
+        let needed = self.live_bytes() + self.len().div_ceil(LANES) * GROUP;
+        if needed < self.bytes.len() * 5 / 8 {
+            self.rebuild(size_class(needed + needed / 8));
+        }
+    }
+
+    /// Moves all entries into a new block of `capacity` bytes, dropping the space of removed entries.
+    fn rebuild(&mut self, capacity: usize) {
+        if self.garbage == 0 && self.extend(capacity).is_some() {
+            return;
+        }
+        let mut fresh = Self {
+            bytes: vec![0; capacity].into_boxed_slice(),
+            objects: self.objects.take(),
+            version: self.version,
+            ..Self::default()
+        };
+        for index in 0..self.len() {
+            let raw = self.head(index).and_then(|head| self.tail(index)?.get(..head.entry_len()));
+            fresh.append(self.tag(index), raw.unwrap_or_default());
+        }
+        *self = fresh;
+    }
+
+    /// Copies entries and directory unchanged into a block of `capacity` bytes. Returns `None` if they do not fit.
+    fn extend(&mut self, capacity: usize) -> Option<()> {
+        let directory = self.bytes.get(self.group_at(self.len().div_ceil(LANES).checked_sub(1)?)..)?;
+        let entries = self.bytes.get(..self.used as usize)?;
+        let free = capacity.checked_sub(entries.len() + directory.len())?;
+        let mut bytes = Vec::with_capacity(capacity);
+        bytes.extend_from_slice(entries);
+        bytes.resize(entries.len() + free, 0);
+        bytes.extend_from_slice(directory);
+        self.bytes = bytes.into_boxed_slice();
+        Some(())
+    }
+
+    /// Writes an entry into the free space, and adds it to the directory.
+    fn append(&mut self, tag: u8, raw: &[u8]) {
+        let offset = self.used as usize;
+        if let Some(place) = self.bytes.get_mut(offset..offset + raw.len()) {
+            place.copy_from_slice(raw);
+            self.used += raw.len() as u32;
+            self.set_lane(self.len(), tag, offset);
+            self.count += 1;
+        }
+    }
+
+    /// Writes an entry's header, key and value into the free space. Returns its offset.
+    fn write(&mut self, head: &Head, key: &[u8], value: &[u8]) -> usize {
+        let offset = self.used as usize;
+        let target = self.bytes.get_mut(offset..offset + head.entry_len());
+        if let Some(rest) = target.and_then(|target| head.write(target))
+            && let Some((key_place, value_place)) = rest.split_at_mut_checked(key.len())
+            && value_place.len() == value.len()
+        {
+            key_place.copy_from_slice(key);
+            value_place.copy_from_slice(value);
+            self.used += head.entry_len() as u32;
+        }
+        offset
+    }
+
+    /// Writes the dot of the entry at `offset`. Its header must have space for a dot.
+    fn write_dot(&mut self, offset: usize, dot: &[u8; Dot::BYTES]) {
+        if let Some(place) = self.bytes.get_mut(offset + DOT_AT..).and_then(<[u8]>::first_chunk_mut) {
+            *place = *dot;
+        }
+    }
+
+    /// An upper bound on the entry's size within a page, in bytes.
+    pub(crate) fn entry_len(key: &[u8], value: &NewValue<'_>, meta: Meta) -> usize {
+        let key = (key.len() <= KEY_MAX).then_some(key);
+        match (value, key) {
+            (NewValue::Inline { bytes, .. }, Some(key)) => {
+                Head::string(key, bytes.len(), false, meta).entry_len()
+            }
+            _ => Head::object(key, u16::MAX, meta).entry_len(),
+        }
+    }
+
+    /// Writes an entry into the free space, which must be large enough. Returns its offset.
+    fn put(&mut self, key: &[u8], value: NewValue<'_>, meta: Meta) -> usize {
+        let short = key.len() <= KEY_MAX;
+        let object = match value {
+            NewValue::Inline { bytes, edited } if short => {
+                return self.write(&Head::string(key, bytes.len(), edited, meta), key, bytes);
+            }
+            NewValue::Inline { bytes, edited } => Value::Str(Str::with_history(bytes, edited)),
+            NewValue::Object(value) => value,
+        };
+        let object =
+            if short { Object::Value(object) } else { Object::Keyed(Box::new((key.into(), object))) };
+        let index = self.objects.get_or_insert_default().add(object);
+        let key = short.then_some(key);
+        // The index always fits into two bytes, because a page cannot hold more entries than that.
+        self.write(&Head::object(key, index as u16, meta), key.unwrap_or_default(), &[])
+    }
+
+    /// Adds an entry with a new key. [`Page::reserve`] must have made room for it.
+    pub(crate) fn insert(&mut self, tag: u8, key: &[u8], value: NewValue<'_>, meta: Meta) {
+        let offset = self.put(key, value, meta);
+        self.set_lane(self.len(), tag, offset);
+        self.count += 1;
+    }
+
+    /// Replaces an entry's value and expiry time, and returns its previous object. [`Page::reserve`] must
+    /// have been called first.
+    pub(crate) fn replace(
+        &mut self,
+        index: usize,
+        key: &[u8],
+        value: NewValue<'_>,
+        meta: Meta,
+    ) -> Option<Value> {
+        let displaced = self.discard(&self.head(index)?);
+        let offset = self.put(key, value, meta);
+        self.set_lane(index, self.tag(index), offset);
+        displaced
+    }
+
+    /// Marks the space of an entry as garbage, and returns the entry's object.
+    fn discard(&mut self, head: &Head) -> Option<Value> {
+        self.garbage += head.entry_len() as u32;
+        let object = self.objects.as_mut()?.take(head.object_index()?)?;
+        Some(object.into_value())
+    }
+
+    /// Removes an entry and returns its object. The page's last entry takes over the vacated index.
+    pub(crate) fn remove(&mut self, index: usize) -> Option<Value> {
+        let head = self.head(index)?;
+        let object = self.discard(&head);
+        let last = self.len().checked_sub(1)?;
+        self.set_lane(index, self.tag(last), self.offset(last)?);
+        self.count -= 1;
+        if self.is_empty() {
+            *self = Self::new(self.version);
+            return object;
+        }
+        self.trim();
+        object
+    }
+}
+
+/// Whether two keys are equal. Keys of typical lengths are compared by a fixed-size prefix and suffix, which
+/// avoids a function call.
+#[inline(always)]
+fn is_same(a: &[u8], b: &[u8]) -> bool {
+    fn ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
+        a.first_chunk::<N>() == b.first_chunk() && a.last_chunk::<N>() == b.last_chunk()
+    }
+    a.len() == b.len()
+        && match a.len() {
+            16..=32 => ends::<16>(a, b),
+            8..16 => ends::<8>(a, b),
+            _ => a == b,
+        }
+}
+
+/// Rounds `bytes` up to a size class of the node's allocator, wasting at most 1/16. With jemalloc's four size
+/// classes per power of two, pages use a fifth more memory.
+fn size_class(bytes: usize) -> usize {
+    let step = bytes.saturating_sub(1).max(1).ilog2().saturating_sub(4);
+    bytes.next_multiple_of(1 << step.max(4)).min(PAGE_MAX)
+}
+
+/// The placeholder value that a cold entry exposes.
+#[cold]
+fn placeholder() -> ValueRef<'static> {
+    static EMPTY: LazyLock<Bloom> = LazyLock::new(Bloom::default);
+    ValueRef::Bloom(&EMPTY)
+}

@@ -1,0 +1,663 @@
+//! Lists.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use either::Either;
+
+use super::Text;
+use super::chunked::Chunked;
+use super::compaction::{Mover, Progress, Within};
+use super::element::Encoded;
+use super::limits::Limits;
+use super::packed::Packed;
+use super::traversal::{ListCursor, Reader, Tap, Tapped};
+
+/// Size in bytes at which a chunk stops accepting elements. Operations within a chunk take linear time, so
+/// this is lower than the size limit for small lists.
+const CHUNK_BYTES: usize = 1024;
+
+/// A list with at least this many chunks allocates its first and last chunks at full size, so that pushes and
+/// pops do not reallocate.
+const MANY_CHUNKS: usize = 32;
+
+/// An end of a list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// The head.
+    Left,
+    /// The tail.
+    Right,
+}
+
+/// A list of strings.
+#[derive(Clone, Debug)]
+pub struct List(Form);
+
+#[derive(Clone, Debug)]
+enum Form {
+    One(Packed),
+    Many(Box<Chunks>),
+}
+
+/// A list of more than one chunk. No chunk is empty.
+#[derive(Clone, Debug, Default)]
+struct Chunks {
+    chunks: VecDeque<Packed>,
+    len: usize,
+    /// Total size of the chunks in bytes.
+    bytes: usize,
+    /// Whether the list has exceeded the small-list limit.
+    is_large: bool,
+    taps: Tapped<ListCursor>,
+    /// The tiered representation. If set, it holds all elements.
+    chunked: Option<Box<Chunked>>,
+}
+
+/// Whether a list with this many elements and bytes is within the limits divided by `part`.
+fn is_small(limits: Limits, len: usize, bytes: usize, part: usize) -> bool {
+    let (most, most_bytes) = limits.list();
+    len <= most / part && bytes <= most_bytes / part
+}
+
+fn has_room(chunk: &Packed, element: &Encoded<'_>) -> bool {
+    chunk.len() == 0 || chunk.size() + element.size() < CHUNK_BYTES
+}
+
+fn push(chunk: &mut Packed, end: End, element: &Encoded<'_>) {
+    match end {
+        End::Left => chunk.push_front(element),
+        End::Right => chunk.push_back(element),
+    }
+}
+
+/// Packs `texts` into as few chunks as possible.
+fn chunks<'a>(texts: impl Iterator<Item = Text<'a>>) -> Vec<Packed> {
+    let mut chunks: Vec<Packed> = Vec::new();
+    for text in texts {
+        let element = Encoded::text(&text);
+        match chunks.last_mut().filter(|chunk| has_room(chunk, &element)) {
+            Some(chunk) => chunk.push_back(&element),
+            None => {
+                let mut chunk = Packed::default();
+                chunk.push_back(&element);
+                chunks.push(chunk);
+            }
+        }
+    }
+    chunks
+}
+
+impl From<Packed> for Chunks {
+    fn from(chunk: Packed) -> Self {
+        let (len, bytes) = (chunk.len(), chunk.size());
+        let chunks = Some(chunk).filter(|chunk| chunk.len() > 0).into_iter().collect();
+        Self { chunks, len, bytes, ..Self::default() }
+    }
+}
+
+impl Chunks {
+    /// Takes the only chunk of a small list. Returns `None` if the list must keep the multi-chunk
+    /// representation.
+    fn only(&mut self) -> Option<Packed> {
+        let is_one = !self.is_large && self.chunks.len() <= 1 && self.taps.all().next().is_none();
+        let mut only = is_one.then(|| self.chunks.pop_front().unwrap_or_default())?;
+        only.tighten();
+        Some(only)
+    }
+
+    fn push(&mut self, end: End, element: &Encoded<'_>) {
+        let last = match end {
+            End::Left => 0,
+            End::Right => self.chunks.len().saturating_sub(1),
+        };
+        self.len += 1;
+        self.widen(last);
+        if let Some(chunk) = self.chunks.get_mut(last).filter(|chunk| has_room(chunk, element)) {
+            self.taps.all().for_each(|cursor| cursor.before(last, chunk));
+            self.bytes -= chunk.size();
+            push(chunk, end, element);
+            self.bytes += chunk.size();
+            return;
+        }
+        self.chunks.get_mut(last).into_iter().for_each(Packed::tighten);
+        let mut chunk = Packed::default();
+        push(&mut chunk, end, element);
+        self.bytes += chunk.size();
+        let index = if end == End::Left { 0 } else { self.chunks.len() };
+        self.insert(index, chunk);
+    }
+
+    /// Reserves spare capacity in an end chunk for repeated pushes and pops. Skips chunks with a few large
+    /// elements, which would not benefit.
+    fn widen(&mut self, index: usize) {
+        let is_long = self.chunks.len() >= MANY_CHUNKS;
+        if let Some(chunk) =
+            self.chunks.get_mut(index).filter(|chunk| is_long && chunk.size() < chunk.len() * CHUNK_BYTES / 4)
+        {
+            chunk.widen(CHUNK_BYTES);
+        }
+    }
+
+    fn insert(&mut self, index: usize, chunk: Packed) {
+        self.chunks.insert(index, chunk);
+        self.taps.all().for_each(|cursor| cursor.added(index));
+    }
+
+    fn pop(&mut self, end: End) -> Option<Box<[u8]>> {
+        let index = if end == End::Left { 0 } else { self.chunks.len().checked_sub(1)? };
+        self.widen(index);
+        self.change(index, |chunk| {
+            let (place, item) = if end == End::Left { chunk.first()? } else { chunk.last()? };
+            let text = item.text().into();
+            chunk.remove(place);
+            Some(text)
+        })?
+    }
+
+    /// Returns the chunk that holds the element at `index`, and the position within that chunk. Searches from
+    /// the nearer end.
+    fn locate(&self, index: usize) -> Option<(usize, usize)> {
+        if index < self.len / 2 {
+            let mut left = index;
+            for (chunk, packed) in self.chunks.iter().enumerate() {
+                if left < packed.len() {
+                    return Some((chunk, left));
+                }
+                left -= packed.len();
+            }
+            return None;
+        }
+        let mut end = self.len;
+        for (chunk, packed) in self.chunks.iter().enumerate().rev() {
+            end = end.checked_sub(packed.len())?;
+            if index >= end {
+                return (index < self.len).then_some((chunk, index - end));
+            }
+        }
+        None
+    }
+
+    /// Changes a chunk, and updates the totals. The chunk is split if it becomes far too large, and removed if it
+    /// becomes empty.
+    fn change<R>(&mut self, index: usize, change: impl FnOnce(&mut Packed) -> R) -> Option<R> {
+        let chunk = self.chunks.get_mut(index)?;
+        self.taps.all().for_each(|cursor| cursor.before(index, chunk));
+        self.len -= chunk.len();
+        self.bytes -= chunk.size();
+        let result = change(chunk);
+        self.len += chunk.len();
+        self.bytes += chunk.size();
+        if chunk.len() == 0 {
+            self.replace(index..index + 1, Vec::new());
+        } else if chunk.size() > 2 * CHUNK_BYTES && chunk.len() > 1 {
+            let parts = chunks(chunk.items().map(|item| item.text()));
+            self.replace(index..index + 1, parts);
+        } else if chunk.size() < CHUNK_BYTES / 4 {
+            self.merge(index);
+        }
+        Some(result)
+    }
+
+    fn replace(&mut self, range: Range<usize>, parts: Vec<Packed>) {
+        for cursor in self.taps.all() {
+            range
+                .clone()
+                .zip(self.chunks.range(range.clone()))
+                .for_each(|(index, chunk)| cursor.before(index, chunk));
+            cursor.removed(range.clone());
+        }
+        for chunk in self.chunks.drain(range.clone()) {
+            self.bytes -= chunk.size();
+        }
+        for chunk in parts.into_iter().rev() {
+            self.bytes += chunk.size();
+            self.insert(range.start, chunk);
+        }
+    }
+
+    /// Merges a chunk with the next one if both are small. The first and last chunks are never merged,
+    /// because they usually grow again.
+    fn merge(&mut self, index: usize) {
+        let size = |index: usize| self.chunks.get(index).map_or(CHUNK_BYTES, Packed::size);
+        if index == 0 || index + 2 >= self.chunks.len() || size(index) + size(index + 1) > CHUNK_BYTES / 2 {
+            return;
+        }
+        let both = self.chunks.range(index..index + 2).flat_map(Packed::items);
+        let parts = chunks(both.map(|item| item.text()));
+        self.replace(index..index + 2, parts);
+    }
+
+    /// Removes all elements outside a range of positions.
+    fn keep(&mut self, range: Range<usize>) {
+        let end = range.end.min(self.len);
+        for (from, mut surplus) in [(End::Right, self.len - end), (End::Left, range.start.min(end))] {
+            while surplus > 0 {
+                let left = from == End::Left;
+                let index = if left { 0 } else { self.chunks.len().saturating_sub(1) };
+                let Some(chunk) = self.chunks.get(index) else { break };
+                let cut = surplus.min(chunk.len());
+                let kept = if left { cut..chunk.len() } else { 0..chunk.len() - cut };
+                self.change(index, |chunk| chunk.keep(kept));
+                surplus -= cut;
+            }
+        }
+    }
+}
+
+impl Default for List {
+    fn default() -> Self {
+        Self(Form::One(Packed::default()))
+    }
+}
+
+impl List {
+    pub(super) fn from_chunks(chunked: Chunked) -> Self {
+        Self(Form::Many(Box::new(Chunks {
+            is_large: true,
+            chunked: Some(Box::new(chunked)),
+            ..Chunks::default()
+        })))
+    }
+
+    #[inline]
+    pub(crate) fn chunked(&self) -> Option<&Chunked> {
+        if let Form::Many(chunks) = &self.0 { chunks.chunked.as_deref() } else { None }
+    }
+
+    #[inline]
+    pub(super) fn chunked_mut(&mut self) -> Option<&mut Chunked> {
+        if let Form::Many(chunks) = &mut self.0 { chunks.chunked.as_deref_mut() } else { None }
+    }
+
+    /// Converts a tiered list back to the small encoding, at the same threshold as an in-memory list.
+    pub(super) fn unchunk_if_small(&mut self) {
+        let is_small =
+            |chunked: &&Chunked| is_small(Limits::current(), chunked.len(), chunked.packed_bytes(), 2);
+        if let Some(chunked) = self.chunked().filter(is_small).filter(|chunked| !chunked.is_traversed()) {
+            let mut small = Self::default();
+            if chunked.try_each_item(|item| small.push(End::Right, item)) {
+                *self = small;
+            }
+        }
+    }
+
+    /// Number of elements.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        match &self.0 {
+            Form::One(chunk) => chunk.len(),
+            Form::Many(chunks) => chunks.chunked.as_deref().map_or(chunks.len, Chunked::len),
+        }
+    }
+
+    /// Whether the list has no elements.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Pushes an element onto the given end.
+    pub fn push(&mut self, end: End, item: &[u8]) {
+        self.push_within(Limits::current(), end, item);
+    }
+
+    pub(super) fn push_within(&mut self, limits: Limits, end: End, item: &[u8]) {
+        let element = Encoded::text(item);
+        if let Form::One(chunk) = &mut self.0
+            && is_small(limits, chunk.len() + 1, chunk.size() + element.size(), 1)
+            && has_room(chunk, &element)
+        {
+            return push(chunk, end, &element);
+        }
+        if let Some(chunked) = self.chunked_mut() {
+            return chunked.insert(if end == End::Left { 0 } else { usize::MAX }, item);
+        }
+        self.change(limits, |chunks| chunks.push(end, &element));
+    }
+
+    /// Applies `change` to the multi-chunk representation, then picks the representation that fits the new
+    /// size. A large list only becomes small again at half the limit.
+    fn change<R>(&mut self, limits: Limits, change: impl FnOnce(&mut Chunks) -> R) -> R {
+        match &mut self.0 {
+            Form::One(chunk) => {
+                let mut chunks = Box::new(Chunks::from(std::mem::take(chunk)));
+                let result = change(&mut chunks);
+                chunks.is_large = !is_small(limits, chunks.len, chunks.bytes, 1);
+                self.0 = match chunks.only() {
+                    Some(chunk) => Form::One(chunk),
+                    None => Form::Many(chunks),
+                };
+                result
+            }
+            Form::Many(chunks) => {
+                let result = change(chunks);
+                let part = if chunks.is_large { 2 } else { 1 };
+                chunks.is_large = !is_small(limits, chunks.len, chunks.bytes, part);
+                if let Some(chunk) = chunks.only() {
+                    self.0 = Form::One(chunk);
+                } else if chunks.chunks.capacity() > 64 && chunks.chunks.len() < chunks.chunks.capacity() / 4
+                {
+                    chunks.chunks.shrink_to(chunks.chunks.len() * 2);
+                }
+                result
+            }
+        }
+    }
+
+    /// Pops an element from the given end.
+    pub fn pop(&mut self, end: End) -> Option<Box<[u8]>> {
+        self.pop_within(Limits::current(), end)
+    }
+
+    pub(super) fn pop_within(&mut self, limits: Limits, end: End) -> Option<Box<[u8]>> {
+        match &mut self.0 {
+            Form::One(chunk) => {
+                let (place, item) = if end == End::Left { chunk.first()? } else { chunk.last()? };
+                let text = item.text().into();
+                chunk.remove(place);
+                Some(text)
+            }
+            Form::Many(chunks) => match &mut chunks.chunked {
+                Some(chunked) => chunked.pop(end),
+                None => self.change(limits, |chunks| chunks.pop(end)),
+            },
+        }
+    }
+
+    /// The element at `index`.
+    #[must_use]
+    pub fn get(&self, index: usize) -> Option<Text<'_>> {
+        self.range(index..index.saturating_add(1)).next()
+    }
+
+    /// Replaces the element at `index`. Returns false if the index is out of range.
+    pub fn set(&mut self, index: usize, item: &[u8]) -> bool {
+        self.set_within(Limits::current(), index, item)
+    }
+
+    pub(super) fn set_within(&mut self, limits: Limits, index: usize, item: &[u8]) -> bool {
+        if let Some(chunked) = self.chunked_mut() {
+            return index < chunked.len() && chunked.splice(index..index + 1, Some(item)).is_some();
+        }
+        self.change(limits, |chunks| {
+            let Some((chunk, position)) = chunks.locate(index) else { return false };
+            let replaced = chunks.change(chunk, |chunk| {
+                let (place, _) = chunk.places().nth(position)?;
+                chunk.replace(place, &Encoded::text(item));
+                Some(())
+            });
+            replaced.flatten().is_some()
+        })
+    }
+
+    /// Inserts an element at `index`, or at the end if the list is shorter.
+    pub fn insert(&mut self, index: usize, item: &[u8]) {
+        self.insert_within(Limits::current(), index, item);
+    }
+
+    pub(super) fn insert_within(&mut self, limits: Limits, index: usize, item: &[u8]) {
+        if let Some(chunked) = self.chunked_mut() {
+            return chunked.insert(index, item);
+        }
+        let element = Encoded::text(item);
+        self.change(limits, |chunks| match chunks.locate(index) {
+            None => chunks.push(End::Right, &element),
+            Some((chunk, position)) => {
+                chunks.change(chunk, |chunk| {
+                    let place = chunk.places().nth(position);
+                    place
+                        .map(|(place, _)| place)
+                        .into_iter()
+                        .for_each(|place| chunk.insert_before(place, &element));
+                });
+            }
+        });
+    }
+
+    /// Removes up to `limit` elements equal to `item`, searching from `from`. Returns how many it removed.
+    pub fn remove(&mut self, from: End, limit: usize, item: &[u8]) -> usize {
+        self.remove_within(Limits::current(), from, limit, item)
+    }
+
+    pub(super) fn remove_within(&mut self, limits: Limits, from: End, limit: usize, item: &[u8]) -> usize {
+        if let Some(chunked) = self.chunked_mut() {
+            return chunked.remove_equal(from, limit, item);
+        }
+        let element = Encoded::text(item);
+        self.change(limits, |chunks| {
+            let mut left = limit;
+            let mut rest = chunks.chunks.len();
+            let mut index = 0;
+            while rest > 0 && left > 0 {
+                rest -= 1;
+                let before = chunks.chunks.len();
+                let at = if from == End::Left { index } else { rest };
+                chunks.change(at, |chunk| left -= chunk.remove_equal(from, left, &element));
+                // If the chunk was removed, the next one is now at the same index.
+                index += usize::from(chunks.chunks.len() == before);
+            }
+            limit - left
+        })
+    }
+
+    /// Removes all elements outside a range of positions.
+    pub fn keep(&mut self, range: Range<usize>) {
+        self.keep_within(Limits::current(), range);
+    }
+
+    pub(super) fn keep_within(&mut self, limits: Limits, range: Range<usize>) {
+        match &mut self.0 {
+            Form::One(chunk) => chunk.keep(range),
+            Form::Many(chunks) => match &mut chunks.chunked {
+                Some(chunked) => chunked.keep(range),
+                None => self.change(limits, |chunks| chunks.keep(range)),
+            },
+        }
+    }
+
+    fn chunks(&self) -> impl DoubleEndedIterator<Item = &Packed> {
+        match &self.0 {
+            Form::One(chunk) => Either::Left(std::iter::once(chunk)),
+            Form::Many(chunks) => Either::Right(chunks.chunks.iter()),
+        }
+    }
+
+    /// The elements from head to tail.
+    pub fn iter(&self) -> impl Iterator<Item = Text<'_>> {
+        match self.chunked() {
+            Some(chunked) => Either::Left(chunked.items(0..chunked.len()).map(Text::Bytes)),
+            None => Either::Right(self.chunks().flat_map(Packed::items).map(|item| item.text())),
+        }
+    }
+
+    /// The elements from tail to head.
+    pub fn iter_back(&self) -> impl Iterator<Item = Text<'_>> {
+        if let Some(chunked) = self.chunked() {
+            return Either::Left(chunked.items(0..chunked.len()).rev().map(Text::Bytes));
+        }
+        let items =
+            self.chunks().rev().flat_map(move |chunk| chunk.items().collect::<Vec<_>>().into_iter().rev());
+        Either::Right(items.map(|item| item.text()))
+    }
+
+    /// Visits elements from the given end until `visit` returns false. Unlike the iterators, this does not pin
+    /// tiered chunks in memory.
+    pub(crate) fn search(&self, from: End, mut visit: impl FnMut(&[u8]) -> bool) {
+        match (self.chunked(), from) {
+            (Some(chunked), _) => chunked.each_item(0..chunked.len(), from == End::Right, visit),
+            (None, End::Left) => _ = self.iter().all(|item| visit(&item)),
+            (None, End::Right) => _ = self.iter_back().all(|item| visit(&item)),
+        }
+    }
+
+    /// The bytes of the in-memory chunks that hold the `count` elements at one end.
+    pub(crate) fn chunk_bytes(&self, end: End, count: usize) -> usize {
+        let mut chunks = match &self.0 {
+            Form::One(chunk) => return chunk.size(),
+            Form::Many(many) => many.chunks.iter(),
+        };
+        let (mut bytes, mut elements) = (0, 0);
+        while elements < count
+            && let Some(chunk) = if end == End::Left { chunks.next() } else { chunks.next_back() }
+        {
+            bytes += chunk.size();
+            elements += chunk.len();
+        }
+        bytes
+    }
+
+    /// Iterates over the elements in an index range.
+    pub fn range(&self, range: Range<usize>) -> impl Iterator<Item = Text<'_>> {
+        if let Some(chunked) = self.chunked() {
+            return Either::Left(chunked.items(range).map(Text::Bytes));
+        }
+        let (chunk, skip) = match &self.0 {
+            Form::One(_) => (0, range.start),
+            Form::Many(chunks) => chunks.locate(range.start).unwrap_or((chunks.chunks.len(), 0)),
+        };
+        let chunks = match &self.0 {
+            Form::One(chunk) => Either::Left(std::iter::once(chunk)),
+            Form::Many(chunks) => Either::Right(chunks.chunks.range(chunk..)),
+        };
+        Either::Right(chunks.flat_map(Packed::items).skip(skip).take(range.len()).map(|item| item.text()))
+    }
+
+    pub(super) fn encoding(&self) -> &'static str {
+        if self.is_large() { "quicklist" } else { "listpack" }
+    }
+
+    /// Whether the list has exceeded the small-list limit.
+    pub(super) fn is_large(&self) -> bool {
+        matches!(&self.0, Form::Many(chunks) if chunks.is_large)
+    }
+
+    /// Marks the list as large until it shrinks to half the limit.
+    pub(super) fn make_large(&mut self) {
+        let mut chunks = match std::mem::take(self).0 {
+            Form::One(chunk) => Box::new(Chunks::from(chunk)),
+            Form::Many(chunks) => chunks,
+        };
+        chunks.is_large = true;
+        self.0 = Form::Many(chunks);
+    }
+
+    /// Whether the list is large enough for incremental traversal.
+    pub(super) fn can_tap(&self) -> bool {
+        matches!(self.0, Form::Many(_))
+    }
+
+    /// Starts an incremental traversal of the list.
+    pub(super) fn set_tap(&mut self, tap: Tap) {
+        if let Some(chunked) = self.chunked_mut() {
+            chunked.set_tap(tap);
+        } else if let Form::Many(chunks) = &mut self.0 {
+            chunks.taps.set(ListCursor::new(tap, chunks.chunks.len()));
+        }
+    }
+
+    pub(super) fn tap(&self, reader: Reader) -> Option<&Tap> {
+        let Form::Many(chunks) = &self.0 else { return None };
+        chunks.chunked.as_deref().map_or(chunks.taps.tap(reader), |chunked| chunked.tap(reader))
+    }
+
+    /// Emits the next few chunks to a reader. Returns whether any remained.
+    pub(super) fn visit_more(&mut self, reader: Reader) -> bool {
+        const CHUNKS: usize = 16;
+        let Form::Many(chunks) = &mut self.0 else { return false };
+        if let Some(chunked) = &mut chunks.chunked {
+            return chunked.visit_more(reader);
+        }
+        let Some(cursor) = chunks.taps.get(reader) else { return false };
+        (0..CHUNKS).take_while(|_| cursor.visit_next(&chunks.chunks)).count() > 0
+    }
+
+    /// Approximate number of allocations that the list owns.
+    pub(super) fn blocks(&self) -> usize {
+        match &self.0 {
+            Form::One(_) => 1,
+            Form::Many(chunks) => chunks.chunked.as_deref().map_or(chunks.chunks.len(), Chunked::len),
+        }
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        let form = match &self.0 {
+            Form::One(chunk) => chunk.size(),
+            Form::Many(chunks) => {
+                let chunked = chunks.chunked.as_deref().map_or(0, size_of_val);
+                size_of::<Chunks>() + chunks.chunks.capacity() * size_of::<Packed>() + chunks.bytes + chunked
+            }
+        };
+        size_of::<Self>() + form
+    }
+
+    /// Computes [`List::memory`] from scratch for tests.
+    #[cfg(test)]
+    pub(super) fn recounted(&self) -> usize {
+        let Form::Many(chunks) = &self.0 else { return self.memory() };
+        assert_eq!(chunks.len, self.iter().count());
+        assert!(chunks.chunks.iter().all(|chunk| chunk.len() > 0));
+        let mut inner = chunks.chunks.iter().skip(1).rev().skip(1);
+        assert!(inner.all(|chunk| chunk.block().len() == chunk.size()), "only the ends have spare bytes");
+        let bytes: usize = chunks.chunks.iter().map(Packed::size).sum();
+        self.memory() - chunks.bytes + bytes
+    }
+
+    pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
+        match &mut self.0 {
+            Form::One(chunk) => chunk.compact(mover),
+            Form::Many(chunks) => {
+                if let Some(chunked) = &mut chunks.chunked {
+                    return chunked.compact(at, mover);
+                }
+                if at.index == 0 {
+                    mover.boxed(chunks);
+                    mover.deque(&mut chunks.chunks);
+                }
+                mover.each(&mut at.index, &mut chunks.chunks, |mover, chunk| chunk.compact(mover))?;
+            }
+        }
+        Progress::Continue(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ends_of_a_long_list_take_every_change() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let (mut list, mut model) = (List::default(), VecDeque::<Vec<u8>>::new());
+        for round in 0..30_000 {
+            let len = if random.u8(..) == 0 { 1500 } else { random.usize(..40) };
+            let item = vec![random.u8(b'0'..); len];
+            let (is_left, near) = (random.bool(), random.usize(..10));
+            let (end, index) =
+                if is_left { (End::Left, near) } else { (End::Right, model.len().saturating_sub(near + 1)) };
+            match if model.len() < 2500 { 0 } else { random.u8(..9) } {
+                0..3 => {
+                    list.push(end, &item);
+                    model.insert(if is_left { 0 } else { model.len() }, item);
+                }
+                3 => {
+                    list.insert(index, &item);
+                    model.insert(index, item);
+                }
+                4 => {
+                    assert!(list.set(index, &item));
+                    model[index] = item;
+                }
+                _ => assert_eq!(
+                    list.pop(end).map(Vec::from),
+                    if is_left { model.pop_front() } else { model.pop_back() }
+                ),
+            }
+            if round % 1000 == 999 {
+                assert!(list.iter().map(|item| item.to_vec()).eq(model.iter().cloned()));
+                assert_eq!(list.recounted(), list.memory());
+            }
+        }
+        assert!(list.blocks() >= MANY_CHUNKS);
+    }
+}

@@ -1,0 +1,199 @@
+//! Strings.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use super::compaction::Mover;
+use crate::resp::parse_i64;
+
+/// Maximum length of a string that Redis stores with the `embstr` encoding.
+const EMBEDDED_MAX: usize = 44;
+
+/// Strings of at least this length are shared with snapshots, which write them incrementally.
+pub const LONG: usize = 1024 * 1024;
+
+#[derive(Clone, Debug)]
+enum Bytes {
+    Own(Vec<u8>),
+    /// The bytes of a long string. They are copied on write while a snapshot holds a reference.
+    Shared(Arc<Vec<u8>>),
+}
+
+impl Bytes {
+    fn edit(&mut self, change: impl FnOnce(&mut Vec<u8>)) {
+        match self {
+            Self::Own(bytes) => change(bytes),
+            Self::Shared(bytes) => change(Arc::make_mut(bytes)),
+        }
+        if let Self::Own(bytes) = self
+            && bytes.len() >= LONG
+        {
+            *self = Self::from(std::mem::take(bytes));
+        }
+    }
+}
+
+impl From<Vec<u8>> for Bytes {
+    fn from(bytes: Vec<u8>) -> Self {
+        if bytes.len() >= LONG { Self::Shared(Arc::new(bytes)) } else { Self::Own(bytes) }
+    }
+}
+
+impl Default for Bytes {
+    fn default() -> Self {
+        Self::Own(Vec::new())
+    }
+}
+
+/// The cached result of [`Str::count`] plus one, or 0 if unknown. It fits in otherwise unused padding in
+/// [`Str`].
+#[derive(Debug, Default)]
+struct Counted(AtomicU32);
+
+impl Clone for Counted {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+/// A byte string.
+#[derive(Clone, Debug, Default)]
+pub struct Str {
+    bytes: Bytes,
+    /// Whether the string was modified in place, which affects `OBJECT ENCODING`.
+    edited: bool,
+    counted: Counted,
+}
+
+impl Str {
+    /// Creates a string from `bytes`.
+    #[must_use]
+    pub fn new(bytes: &[u8]) -> Self {
+        Self::with_history(bytes, false)
+    }
+
+    /// Creates a string from `bytes`. `edited` marks it as having been modified in place.
+    #[must_use]
+    pub fn with_history(bytes: &[u8], edited: bool) -> Self {
+        Self { bytes: bytes.to_vec().into(), edited, counted: Counted::default() }
+    }
+
+    /// Whether the string was modified in place.
+    #[must_use]
+    pub fn is_edited(&self) -> bool {
+        self.edited
+    }
+
+    /// The string's contents.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        match &self.bytes {
+            Bytes::Own(bytes) => bytes,
+            Bytes::Shared(bytes) => bytes,
+        }
+    }
+
+    /// Returns a shared reference to a long string's bytes. Later changes do not affect it.
+    pub(crate) fn share(&self) -> Option<Arc<Vec<u8>>> {
+        if let Bytes::Shared(bytes) = &self.bytes { Some(Arc::clone(bytes)) } else { None }
+    }
+
+    /// The length in bytes.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.bytes().len()
+    }
+
+    /// Whether the string is empty.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.bytes().is_empty()
+    }
+
+    /// Replaces the contents.
+    pub fn set(&mut self, bytes: &[u8]) {
+        *self = Self::new(bytes);
+    }
+
+    /// Like [`Str::set`], but reuses the existing allocation. Returns false and changes nothing unless the
+    /// new length is close to the capacity.
+    pub(crate) fn refill(&mut self, bytes: &[u8]) -> bool {
+        let Bytes::Own(own) = &mut self.bytes else { return false };
+        let fits =
+            (bytes.len()..=bytes.len() + bytes.len() / 16).contains(&own.capacity()) && bytes.len() < LONG;
+        if fits {
+            own.clear();
+            own.extend_from_slice(bytes);
+            (self.edited, self.counted) = (false, Counted::default());
+        }
+        fits
+    }
+
+    /// Appends bytes.
+    pub fn append(&mut self, bytes: &[u8]) {
+        self.edit(|own| own.extend_from_slice(bytes));
+    }
+
+    fn edit(&mut self, change: impl FnOnce(&mut Vec<u8>)) {
+        self.bytes.edit(change);
+        (self.edited, self.counted) = (true, Counted::default());
+    }
+
+    /// Returns the result of `count` for the string. The result is cached until the string changes, so all
+    /// callers must pass an equivalent function.
+    pub(crate) fn count<E>(&self, count: impl FnOnce(&[u8]) -> Result<u64, E>) -> Result<u64, E> {
+        if let Some(known) = self.counted.0.load(Ordering::Relaxed).checked_sub(1) {
+            return Ok(known.into());
+        }
+        let count = count(self.bytes())?;
+        self.counted
+            .0
+            .store(u32::try_from(count).map_or(0, |count| count.wrapping_add(1)), Ordering::Relaxed);
+        Ok(count)
+    }
+
+    /// Overwrites bytes starting at `offset`. A shorter string is zero-padded first.
+    pub fn overwrite(&mut self, offset: usize, bytes: &[u8]) {
+        let end = offset + bytes.len();
+        self.edit(|own| {
+            if own.len() <= offset {
+                own.reserve(end - own.len());
+                own.resize(offset, 0);
+                return own.extend_from_slice(bytes);
+            }
+            if own.len() < end {
+                own.resize(end, 0);
+            }
+            if let Some(target) = own.get_mut(offset..end) {
+                target.copy_from_slice(bytes);
+            }
+        });
+    }
+
+    /// The name of the encoding, as `OBJECT ENCODING` returns it.
+    #[must_use]
+    pub fn encoding_of(bytes: &[u8], edited: bool) -> &'static str {
+        if edited {
+            "raw"
+        } else if parse_i64(bytes).is_some() {
+            "int"
+        } else if bytes.len() <= EMBEDDED_MAX {
+            "embstr"
+        } else {
+            "raw"
+        }
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        match &self.bytes {
+            Bytes::Own(bytes) => bytes.capacity(),
+            Bytes::Shared(bytes) => bytes.capacity() + size_of::<Vec<u8>>(),
+        }
+    }
+
+    pub(super) fn compact(&mut self, mover: &mut Mover<'_>) {
+        if let Bytes::Own(bytes) = &mut self.bytes {
+            mover.vec(bytes);
+        }
+    }
+}

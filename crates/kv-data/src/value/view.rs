@@ -1,0 +1,131 @@
+//! A borrowed view of a value in the keyspace.
+
+use super::fields::Fields;
+use super::{Bloom, Hash, List, Set, Str, Stream, Value, ZSet};
+
+/// A reference to a value in the keyspace.
+#[derive(Clone, Copy, Debug)]
+pub enum ValueRef<'a> {
+    /// A string.
+    Str {
+        /// The string's contents.
+        bytes: &'a [u8],
+        /// Whether the string was modified in place.
+        edited: bool,
+    },
+    /// A list.
+    List(&'a List),
+    /// A hash.
+    Hash(&'a Hash),
+    /// A set.
+    Set(&'a Set),
+    /// A sorted set.
+    ZSet(&'a ZSet),
+    /// A stream.
+    Stream(&'a Stream),
+    /// A Bloom filter.
+    Bloom(&'a Bloom),
+}
+
+impl<'a> From<&'a Value> for ValueRef<'a> {
+    fn from(value: &'a Value) -> Self {
+        match value {
+            Value::Str(value) => Self::Str { bytes: value.bytes(), edited: value.is_edited() },
+            Value::List(value) => Self::List(value),
+            Value::Hash(value) => Self::Hash(value),
+            Value::Set(value) => Self::Set(value),
+            Value::ZSet(value) => Self::ZSet(value),
+            Value::Stream(value) => Self::Stream(value),
+            Value::Bloom(value) => Self::Bloom(value),
+        }
+    }
+}
+
+impl<'a> ValueRef<'a> {
+    /// The contents, if the value is a string.
+    #[must_use]
+    pub fn string(self) -> Option<&'a [u8]> {
+        if let Self::Str { bytes, .. } = self { Some(bytes) } else { None }
+    }
+
+    /// The table of a large hash or set, unless it is chunked.
+    #[inline]
+    pub(crate) fn fields(self) -> Option<&'a Fields> {
+        match self {
+            Self::Hash(value) => value.fields(),
+            Self::Set(value) => value.fields(),
+            _ => None,
+        }
+    }
+
+    /// Number of elements in a collection.
+    #[must_use]
+    pub fn elements(self) -> usize {
+        match self {
+            Self::Str { .. } | Self::Bloom(_) => 0,
+            Self::List(value) => value.len(),
+            Self::Hash(value) => value.len(),
+            Self::Set(value) => value.len(),
+            Self::ZSet(value) => value.len(),
+            Self::Stream(value) => value.len(),
+        }
+    }
+
+    /// The value's size in bytes, excluding allocator overhead. Includes all of its chunks, even those on
+    /// disk.
+    #[must_use]
+    pub fn memory(self) -> usize {
+        let (inline, beside) = match self {
+            Self::Str { bytes, .. } => (0, bytes.len()),
+            Self::List(value) => (size_of::<Value>(), value.memory()),
+            Self::Hash(value) => (size_of::<Value>(), value.memory()),
+            Self::Set(value) => (size_of::<Value>(), value.memory()),
+            Self::ZSet(value) => (size_of::<Value>(), value.memory()),
+            Self::Stream(value) => (size_of::<Value>(), value.memory()),
+            Self::Bloom(value) => (size_of::<Value>(), value.memory()),
+        };
+        inline + beside + self.chunked().map_or(0, |chunked| chunked.bytes())
+    }
+
+    /// Returns an owned copy.
+    #[must_use]
+    pub fn to_value(self) -> Value {
+        match self {
+            Self::Str { bytes, edited } => Value::Str(Str::with_history(bytes, edited)),
+            Self::List(value) => Value::from(value.clone()),
+            Self::Hash(value) => Value::from(value.clone()),
+            Self::Set(value) => Value::from(value.clone()),
+            Self::ZSet(value) => Value::from(value.clone()),
+            Self::Stream(value) => Value::from(value.clone()),
+            Self::Bloom(value) => Value::from(value.clone()),
+        }
+    }
+
+    /// The name of the type, as `TYPE` returns it.
+    #[must_use]
+    pub fn type_name(self) -> &'static str {
+        match self {
+            Self::Str { .. } => "string",
+            Self::List(_) => "list",
+            Self::Hash(_) => "hash",
+            Self::Set(_) => "set",
+            Self::ZSet(_) => "zset",
+            Self::Stream(_) => "stream",
+            Self::Bloom(_) => "bloomfltr",
+        }
+    }
+
+    /// The name of the encoding, as `OBJECT ENCODING` returns it.
+    #[must_use]
+    pub fn encoding(self) -> &'static str {
+        match self {
+            Self::Str { bytes, edited } => Str::encoding_of(bytes, edited),
+            Self::List(value) => value.encoding(),
+            Self::Hash(value) => value.encoding(),
+            Self::Set(value) => value.encoding(),
+            Self::ZSet(value) => value.encoding(),
+            Self::Stream(value) => value.encoding(),
+            Self::Bloom(_) => "raw",
+        }
+    }
+}
