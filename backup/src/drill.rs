@@ -210,7 +210,7 @@ async fn loaded(port: u16, password: &str) -> Option<Client> {
 
 fn tally(path: &Path) -> Result<Tally> {
     let (file, mut tally) = (std::fs::File::open(path).map_err(Error::file(path))?, Tally::default());
-    let read = kv_data::rdb::read(BufReader::new(file), |item| {
+    let read = kv_data::rdb::read_keys(BufReader::new(file), |item| {
         tally.add(item.db, &item.entry());
         Ok(())
     });

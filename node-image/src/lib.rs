@@ -35,7 +35,7 @@ mod unmanaged;
 #[path = "../../crates/kv-data/src/testing/mod.rs"]
 mod testing;
 
-#[doc(hidden)]
-pub use kv_data::value;
 pub use kv_data::{keyspace, resp};
+#[doc(hidden)]
+pub use kv_data::{types, value};
 pub use unmanaged::{exchange, roster};

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use kv_core::backup::catalog::Moment;
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{SLOT_COUNT, SlotSet};
-use kv_data::command::digest::of_value;
+use kv_data::command::digest::of_entry;
 use kv_data::command::glob::glob_match;
-use kv_data::keyspace::{EntryRef, Tracking};
+use kv_data::keyspace::{ResidentEntry, Tracking};
 use kv_data::rdb::{Aux, Dialect, Finisher, Format, RdbWriter};
 use ring::digest::{Context, SHA256};
 
@@ -46,7 +46,7 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    pub(crate) fn add(&mut self, db: u64, entry: &EntryRef<'_>) {
+    pub(crate) fn add(&mut self, db: u64, entry: &ResidentEntry<'_>) {
         let mut context = Context::new(&SHA256);
         let value = of_value(entry).to_string();
         [&db.to_le_bytes()[..], &entry.expire_at.to_le_bytes(), value.as_bytes(), entry.key]
@@ -114,7 +114,7 @@ impl Files {
         Ok(Self { layout, outputs, by_slot, libraries: Libraries::default() })
     }
 
-    pub(super) fn add(&mut self, db: usize, entry: &EntryRef<'_>) -> Result<()> {
+    pub(super) fn add(&mut self, db: usize, entry: &ResidentEntry<'_>) -> Result<()> {
         let Layout { patterns, groups, has_digests, .. } = &self.layout;
         if !patterns.is_empty() && !patterns.iter().any(|pattern| glob_match(pattern.as_bytes(), entry.key)) {
             return Ok(());
@@ -123,7 +123,7 @@ impl Files {
         let output = self.by_slot.get(usize::from(slot)).and_then(|index| self.outputs.get_mut(*index));
         let output =
             output.ok_or_else(|| Error::Settings(format!("slot {slot} is not assigned to any shard")))?;
-        output.writer.entry(db, entry);
+        output.writer.write_entry(db, entry);
         output.share.memory += (entry.key.len() + entry.value.memory() + KEY_OVERHEAD) as u64;
         if *has_digests {
             output.share.tally.add(db as u64, entry);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use kv_data::command::Args;
 use kv_data::rdb::Text;
-use kv_data::rdb::dump::restore_libraries;
+use kv_data::rdb::payload::restore_libraries;
 
 #[derive(Default)]
 pub(super) struct Libraries(BTreeMap<Vec<u8>, Text>);
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn libraries_are_replaced_and_deleted_by_their_names() {
         let mut libraries = Libraries::of(vec![Text::from(&b"#!lua name=a\none"[..])]);
-        let dump = kv_data::rdb::dump::dump_libraries(&[Text::from(&b"#!lua name=c\nfour"[..])]);
+        let dump = kv_data::rdb::payload::dump_libraries(&[Text::from(&b"#!lua name=c\nfour"[..])]);
         for (words, expected) in [
             (&[&b"load"[..], b"replace", b"#!LUA  NAME=\"a\"\r\ntwo"][..], "two"),
             (&[b"LOAD", b"#!lua name=b\nthree"], "two three"),

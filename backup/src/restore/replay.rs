@@ -11,7 +11,7 @@ use kv_core::key_groups::KeyGroups;
 use kv_core::slot::SLOT_COUNT;
 use kv_data::command::row::Row;
 use kv_data::command::{Args, Ctx, DataHandler, Effects, Settings};
-use kv_data::keyspace::{EntryRef, ExpiryMode, Keyspace};
+use kv_data::keyspace::{ExpiryMode, Keyspace, ResidentEntry};
 use kv_data::rdb::{self, Loaded, RdbErrorKind};
 use kv_data::resp::{Protocol, Reply};
 
@@ -76,7 +76,7 @@ impl Shard {
         keyspace.set_expiry_mode(ExpiryMode::Ignore);
         let (mut passed, mut failure) = (0, None);
         let is_named = |key: &[u8]| named.contains(key);
-        let loaded = rdb::load_some(snapshot, keyspace, is_named, |item| {
+        let loaded = rdb::load_matching(snapshot, keyspace, is_named, |item| {
             let db = usize::try_from(item.db).map_err(|_| RdbErrorKind::Database(item.db))?;
             passed += 1;
             failure = self.add(db, &item.entry(), files).err();
@@ -94,8 +94,11 @@ impl Shard {
             )));
         }
         for db in keyspace.used_databases() {
-            let mut entries = (0..SLOT_COUNT).flat_map(|slot| keyspace.slot_entries(db, slot));
-            entries.try_for_each(|entry| self.add(db, &entry, files))?;
+            let mut entries = (0..SLOT_COUNT).flat_map(|slot| keyspace.iter_slot(db, slot));
+            entries.try_for_each(|entry| {
+                let added = keyspace.with_resident(&entry, |entry| self.add(db, entry, files));
+                added.map_err(|error| Error::damaged(&self.url, error))?
+            })?;
         }
         files.libraries.extend(libraries);
         Ok(())
@@ -103,7 +106,7 @@ impl Shard {
 
     /// Writes a key if the shard owned its slot. Other keys are copies from an incoming or outgoing slot
     /// migration.
-    fn add(&self, db: usize, entry: &EntryRef<'_>, files: &mut Files) -> Result<()> {
+    fn add(&self, db: usize, entry: &ResidentEntry<'_>, files: &mut Files) -> Result<()> {
         if self.cut.slots.contains(self.groups.slot(entry.key)) { files.add(db, entry) } else { Ok(()) }
     }
 

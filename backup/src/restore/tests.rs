@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use kv_core::backup::orders::StoreSettings;
 use kv_core::slot::SlotSet;
-use kv_data::rdb::{self, Content};
+use kv_data::rdb::{self, SnapshotValue};
 use tempfile::TempDir;
 
 use super::files::Layout;
@@ -57,9 +57,9 @@ impl Folder {
         let layout = Layout { shares: vec![(file.clone(), SlotSet::all())], patterns, ..Layout::default() };
         let written = super::write(&found, layout, scratch.path(), |_| {}).await?;
         let mut keys = Vec::new();
-        let aux = rdb::read(fs::read(file).unwrap().as_slice(), |item| {
+        let aux = rdb::read_keys(fs::read(file).unwrap().as_slice(), |item| {
             let db = if item.db == 0 { String::new() } else { format!("{}:", item.db) };
-            let value = if let Content::Text(text) = item.content {
+            let value = if let SnapshotValue::Text(text) = item.content {
                 format!("={}", text.escape_ascii())
             } else {
                 String::new()

@@ -6,10 +6,12 @@
 //!
 //! The modules form layers. `value` and `page` are at the bottom, and depend on each other because pages hold
 //! values and large hashes consist of pages. `keyspace` arranges pages into databases, `rdb` serializes them,
-//! and `command` and `active` are at the top. `compat` adapts released interfaces to the current ones.
+//! and `command` and `active` are at the top. `types` adds module types such as Bloom filters. `compat` adapts
+//! released interfaces to the current ones. Items hidden from this documentation are not a stable API.
 
 pub mod active;
 pub mod command;
+#[cfg_attr(clippy, deprecated = "kept for external programs only")]
 mod compat;
 pub mod keyspace;
 mod murmur;
@@ -17,6 +19,7 @@ mod page;
 mod prefetch;
 pub mod rdb;
 pub mod resp;
+pub mod types;
 pub mod value;
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ mod changes;
 mod dashboard;
 mod databases;
 mod differential;
+mod example_type;
 mod failovers;
 mod faults;
 mod found_groups;

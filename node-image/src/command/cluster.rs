@@ -265,7 +265,7 @@ fn keys_in_slot(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandR
     let slot = args.slot(2)?;
     let count =
         usize::try_from(args.integer(3)?).map_err(|_| CommandError::text("ERR Invalid number of keys"))?;
-    let entries = server.keyspace.slot_entries(selected(server, key), slot);
+    let entries = server.keyspace.iter_slot(selected(server, key), slot);
     let keys: Vec<Vec<u8>> = entries.take(count).map(|entry| entry.key.to_vec()).collect();
     server.reply(key).strings(&keys);
     Ok(())

@@ -17,9 +17,7 @@ use super::{Args, CommandError, CommandResult};
 use crate::keyspace::At;
 use crate::server::shard::groups::check_regrouped;
 use crate::server::{ClientKey, Server};
-
-/// The value type names.
-const TYPES: [&str; 7] = ["string", "list", "set", "zset", "hash", "stream", "bloomfltr"];
+use crate::types;
 
 /// The shortest alphanumeric hash tag for each slot. Ties go to the first one found.
 static TAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
@@ -75,7 +73,7 @@ impl<'a> Options<'a> {
                 }
                 b"match" => options.pattern = (value != b"*").then_some(value),
                 b"type" => {
-                    let known = TYPES.into_iter().find(|name| args.is(index + 1, name));
+                    let known = types::names().find(|name| args.is(index + 1, name));
                     let name = String::from_utf8_lossy(value.get(..128).unwrap_or(value));
                     let unknown = || CommandError::text(format!("ERR unknown type name '{name}'"));
                     options.type_name = Some(known.ok_or_else(unknown)?);
@@ -198,7 +196,7 @@ fn scan(
             return Next::Within(cursor);
         }
         let before = seen;
-        cursor = server.keyspace.scan(at, cursor, 1, |entry| {
+        cursor = server.keyspace.scan_entries(at, cursor, 1, |entry| {
             seen += 1;
             let of_type = options.type_name.is_none_or(|name| name == entry.type_name());
             if of_type && options.pattern.is_none_or(|pattern| glob_match(pattern, entry.key)) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::digest::{Digest, of_value, try_of_all};
 use super::{Args, CommandError, CommandResult, help};
 use crate::keyspace::{At, Expire};
-use crate::persist::rdb::dump::dump;
+use crate::persist::rdb::payload::dump;
 use crate::server::{Cause, ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
@@ -83,8 +83,8 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             let digest = |name: &&[u8]| {
                 server
                     .keyspace
-                    .peek(at, name)
-                    .map_or(Ok(Digest::default()), |entry| server.keyspace.with_value(&entry, of_value))
+                    .peek_entry(at, name)
+                    .map_or(Ok(Digest::default()), |entry| server.keyspace.with_resident(&entry, of_value))
             };
             let digests: Vec<_> = args.from(2).iter().map(digest).collect::<Result<_, _>>()?;
             let mut reply = server.reply(key);
@@ -110,10 +110,10 @@ const AROUND: usize = 1 + 2 + 8;
 /// length in an RDB snapshot.
 fn describe(server: &Server, key: ClientKey, name: &[u8]) -> Result<String, CommandError> {
     let at = At { db: server.clients.get(key).map_or(0, |client| client.db), now: server.clock.unix_ms };
-    let entry = server.keyspace.peek(At { now: 0, ..at }, name).ok_or(CommandError::NoSuchKey)?;
+    let entry = server.keyspace.peek_entry(At { now: 0, ..at }, name).ok_or(CommandError::NoSuchKey)?;
     let (encoding, len) = server
         .keyspace
-        .with_value(&entry, |entry| (entry.value.encoding(), dump(entry.value).len() - AROUND))?;
+        .with_resident(&entry, |entry| (entry.value.encoding(), dump(entry.value).len() - AROUND))?;
     let idle = server.keyspace.idle_seconds(at, name).unwrap_or(0);
     Ok(format!(
         "Value at:0x0 refcount:1 encoding:{encoding} serializedlength:{len} lru:0 lru_seconds_idle:{idle}"
@@ -158,7 +158,7 @@ fn populate(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     let at = At { db: server.clients.get(key).map_or(0, |client| client.db), now: server.clock.unix_ms };
     for number in 0..count {
         let name = [prefix, format!(":{number}").as_bytes()].concat();
-        if server.keyspace.find(at, &name).is_some() {
+        if server.keyspace.find_entry(at, &name).is_some() {
             continue;
         }
         let mut value = format!("value:{number}").into_bytes();

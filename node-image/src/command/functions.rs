@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::glob::glob_match;
 use super::scripts::arguments;
 use super::{Args, CommandError, CommandResult, help};
-use crate::persist::rdb::dump;
+use crate::persist::rdb::payload;
 use crate::resp::Reply;
 use crate::script::{Functions, Library, Policy};
 use crate::server::{ClientKey, Server, ServerHandler};
@@ -85,7 +85,7 @@ fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             server.functions = functions;
         }
         (b"dump", 2) => {
-            let payload = dump::dump_libraries(&server.functions.texts());
+            let payload = payload::dump_libraries(&server.functions.texts());
             server.reply(key).bulk(&payload);
         }
         (b"stats", 2) => {
@@ -157,7 +157,7 @@ pub fn change(
                     return Err(CommandError::text(text));
                 }
             };
-            let texts = dump::restore_libraries(args.at(2));
+            let texts = payload::restore_libraries(args.at(2));
             let texts = texts.map_err(|error| CommandError::text(error.to_string()))?;
             functions.restore(&texts, policy, until)?;
         }

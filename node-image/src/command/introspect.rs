@@ -10,6 +10,7 @@ use super::table::{self, Table};
 use super::{Args, CommandError, CommandResult, CommandSpec, Flags, Group, help, may_run_in_scripts};
 use crate::resp::Reply;
 use crate::server::{Client, ClientKey, Server};
+use crate::types;
 
 /// `COMMAND [COUNT | LIST | INFO name ... | DOCS name ... | GETKEYS command ... | GETKEYSANDFLAGS command ...]`
 pub(super) fn command(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -179,9 +180,10 @@ impl<'a> Filter<'a> {
     }
 }
 
-/// The name of a group in `COMMAND DOCS`.
-pub(super) fn group_name(group: Group) -> &'static str {
-    match group {
+/// The name of a command's group in `COMMAND DOCS`.
+pub(super) fn group_name(spec: &CommandSpec) -> &'static str {
+    match spec.group {
+        _ if let Some(group) = types::command_group(spec.name) => group,
         Group::Generic => "generic",
         Group::String => "string",
         Group::Bitmap => "bitmap",
@@ -209,7 +211,7 @@ fn document(reply: &mut Reply<'_>, spec: &CommandSpec) {
     let subcommands = table::subcommands_of(spec);
     let count = subcommands.clone().count();
     reply.bulk(spec.full_name.as_bytes());
-    let mut texts = vec![("summary", spec.summary), ("since", spec.since), ("group", group_name(spec.group))];
+    let mut texts = vec![("summary", spec.summary), ("since", spec.since), ("group", group_name(spec))];
     texts.extend((!complexity.is_empty()).then_some(("complexity", complexity)));
     reply.map(
         texts.len()

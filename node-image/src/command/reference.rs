@@ -57,7 +57,7 @@ fn page() -> String {
             let name = spec.full_name.replace('|', " ").to_ascii_uppercase();
             // The proxy queries only one master for ROLE.
             let handling = if spec.name == "role" { Handling::AtMaster } else { details.proxy };
-            lines.entry((group_name(spec.group), in_words(handling))).or_default().push(name);
+            lines.entry((group_name(spec), in_words(handling))).or_default().push(name);
         }
     }
     let mut text = PAGE.to_owned();

@@ -10,7 +10,7 @@ use zstd::bulk::Compressor;
 use super::control::{json as parse, shard_index, unsigned};
 use super::stream::json;
 use super::{Args, CommandError, CommandResult};
-use crate::persist::rdb::dump::dump_libraries;
+use crate::persist::rdb::payload::dump_libraries;
 use crate::resp::Reply;
 use crate::server::replication::peers::{context_page, copy_slots};
 use crate::server::{ClientKey, Server, ServerHandler};

@@ -261,11 +261,11 @@ fn tracking(settings: &Settings) -> Tracking {
 
 fn data_tuning(settings: &Settings) -> Tuning {
     let count = |name| usize::try_from(settings.number(name)).unwrap_or(usize::MAX);
-    let usual = value::bloom::Plan::default();
+    let usual = kv_data::types::bloom::Plan::default();
     Tuning {
         imports: settings.bool("import-mode"),
         sparse_bytes: count("hll-sparse-max-bytes"),
-        bloom: value::bloom::Plan {
+        bloom: kv_data::types::bloom::Plan {
             capacity: settings.number("bf.bloom-capacity"),
             error_rate: settings.text("bf.bloom-fp-rate").parse().unwrap_or(usual.error_rate),
             expansion: u32::try_from(settings.number("bf.bloom-expansion")).unwrap_or(u32::MAX),

@@ -195,8 +195,8 @@ fn write_all(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOptions) 
     for db in 0..keyspace.stored_databases() {
         let mut from = 0;
         while let Some(slot) = keyspace.next_occupied_slot(db, from).filter(|&slot| slot < SLOT_COUNT) {
-            for entry in keyspace.slot_entries(db, slot) {
-                if let Some(mut value) = cold.as_ref().and_then(|cold| cold.parted(&writer, db, &entry)) {
+            for entry in keyspace.iter_slot(db, slot) {
+                if let Some(mut value) = cold.as_ref().and_then(|cold| cold.chunked(&writer, db, &entry)) {
                     while !value.step(&mut writer).map_err(io::Error::other)? {
                         if writer.pending() >= PIECE {
                             file.write(writer.take(), false)?;
@@ -205,8 +205,10 @@ fn write_all(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOptions) 
                     continue;
                 }
                 match entry.stub().zip(cold.as_mut()) {
-                    Some((stub, cold)) => _ = cold.add(&mut writer, db, &entry, stub),
-                    None => writer.entry(db, &entry),
+                    Some((stub, cold)) => _ = cold.add_entry(&mut writer, db, &entry, stub),
+                    None => keyspace
+                        .with_resident(&entry, |entry| writer.write_entry(db, entry))
+                        .map_err(io::Error::other)?,
                 }
             }
             if writer.pending() >= PIECE {
@@ -405,7 +407,7 @@ mod tests {
     fn filled() -> Keyspace {
         let mut keyspace = Keyspace::new(1);
         for n in 0..5000 {
-            keyspace.insert_loaded(0, format!("k{n}").as_bytes(), Value::string(&[b'v'; 100]), 0);
+            keyspace.import_value(0, format!("k{n}").as_bytes(), Value::string(&[b'v'; 100]), 0);
         }
         keyspace
     }
@@ -436,7 +438,7 @@ mod tests {
         save_now(&keyspace, &path, &Aux::default(), OPTIONS).unwrap();
         assert_eq!(read_back(&path), 5000);
         let mut save = start_bgsave(&mut keyspace, &path, &Aux::default(), OPTIONS).unwrap();
-        keyspace.insert_loaded(0, b"later".as_slice(), Value::string(b"v"), 0);
+        keyspace.import_value(0, b"later".as_slice(), Value::string(b"v"), 0);
         wait(&mut save, &mut keyspace).unwrap();
         assert_eq!(read_back(&path), 5000);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -480,7 +482,7 @@ mod tests {
         let (done, waited) = channel();
         std::thread::spawn(move || {
             first.cancel(&mut keyspace);
-            keyspace.insert_loaded(0, b"later".as_slice(), Value::string(b"v"), 0);
+            keyspace.import_value(0, b"later".as_slice(), Value::string(b"v"), 0);
             let mut second = start_bgsave(&mut keyspace, &path, &Aux::default(), OPTIONS).unwrap();
             serialise(&mut second, &mut keyspace);
             done.send((second, keyspace, path)).unwrap();

@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 use kv_core::slot::{Slot, SlotSet};
 
 use super::pace;
-use super::rdb::{Aux, ChunkedValue, ColdValues, Layout, Piece, RdbWriter, bloom_blocks};
-use crate::keyspace::{EntryRef, Keyspace, Page, WriteObserver};
+use super::rdb::{Aux, ChunkedValue, ColdValues, Layout, Piece, RdbWriter};
+use crate::keyspace::{Keyspace, Page, ResidentEntry, WriteObserver};
 use crate::value::stream::StreamId;
-use crate::value::{Element, ElementCursor, Showing, Stream, Tap};
+use crate::value::{Element, ElementCursor, ReadMode, Stream, Tap};
 
 /// Time limit for one step, however little it has serialised. Data that is scattered in memory is slower to
 /// serialise.
@@ -93,7 +93,7 @@ enum Rest {
 
 impl Rest {
     /// Creates the state for a collection, along with the tap to install in that collection.
-    fn elements(db: usize, entry: &EntryRef<'_>, layout: Layout) -> (Self, Tap) {
+    fn elements(db: usize, entry: &ResidentEntry<'_>, layout: Layout) -> (Self, Tap) {
         let shown = Arc::new(Mutex::new(Piece::default()));
         let sink = Arc::clone(&shown);
         let sink = Box::new(move |elements: &mut dyn Iterator<Item = Element<'_>>| {
@@ -109,7 +109,7 @@ impl Rest {
         match self {
             Self::Elements { shown, part } => {
                 let left = part.left();
-                let is_lost = !keyspace.show_more(part) && left > 0;
+                let is_lost = !keyspace.advance_cursor(part) && left > 0;
                 writer.elements(&std::mem::take(&mut *lock(shown)));
                 if is_lost { Err(Aborted::Lost) } else { Ok(left == 0) }
             }
@@ -128,7 +128,7 @@ impl Rest {
                 *done = writer.stream_part(stream, *done, BLOCKS_PART);
                 if done.is_none() {
                     // This may be the last copy of the stream, if the key was removed.
-                    keyspace.release(std::mem::take(stream).into());
+                    keyspace.free_lazily(std::mem::take(stream).into());
                 }
                 Ok(done.is_none())
             }
@@ -294,31 +294,40 @@ impl Walk {
     fn visit(&mut self, db: usize, page: &mut Page) {
         let writer = self.aside.as_mut().unwrap_or(&mut self.writer);
         let (parts, parted, keys, cold) = (&mut self.parts, &mut self.parted, &mut self.keys, &mut self.cold);
-        page.show_with_stubs(|entry, stub, showing| {
+        let mut is_lost = false;
+        page.visit(|entry, stub, read_mode| {
             *keys += 1;
-            if stub.zip(cold.as_mut()).is_some_and(|(stub, cold)| cold.add(writer, db, entry, stub)) {
+            if stub.zip(cold.as_mut()).is_some_and(|(stub, cold)| cold.add_entry(writer, db, entry, stub)) {
                 return None;
             }
-            if let Some(value) = cold.as_ref().and_then(|cold| cold.parted(writer, db, entry)) {
+            if let Some(value) = cold.as_ref().and_then(|cold| cold.chunked(writer, db, entry)) {
                 parted.push_back(value);
                 return None;
             }
-            let (rest, tap) = match showing {
-                Showing::Whole => {
-                    writer.entry(db, entry);
+            let Some(entry) = &entry.resident() else {
+                is_lost = true;
+                return None;
+            };
+            let (rest, tap) = match read_mode {
+                ReadMode::Whole => {
+                    writer.write_entry(db, entry);
                     return None;
                 }
-                Showing::Elements => {
-                    let (rest, tap) = Rest::elements(db, entry, writer.layout(entry.value));
+                ReadMode::Elements => {
+                    let (rest, tap) = Rest::elements(db, entry, writer.layout_for(entry.value));
                     (rest, Some(tap))
                 }
-                Showing::Bytes(bytes) => (Rest::Bytes { bytes, done: 0 }, None),
-                Showing::Bloom(bloom) => (Rest::Blocks(bloom_blocks(&bloom).into_iter()), None),
-                Showing::Stream(stream) => (Rest::Stream { stream, done: None }, None),
+                ReadMode::Bytes(bytes) => (Rest::Bytes { bytes, done: 0 }, None),
+                ReadMode::Module(value) => (Rest::Blocks(value.rdb_blocks().into_iter()), None),
+                ReadMode::Stream(stream) => (Rest::Stream { stream, done: None }, None),
             };
-            parts.push_back(InParts { head: writer.head_of(db, entry), rest });
+            parts.push_back(InParts { head: writer.header_for(db, entry), rest });
             tap
         });
+        if is_lost {
+            // The value was spilled to a disk tier that did not exist when the snapshot started.
+            self.abort(Aborted::Lost);
+        }
     }
 
     /// Serialises the next part of the first queued large value.
@@ -342,7 +351,7 @@ impl Walk {
     fn step_parted(&mut self, keyspace: &mut Keyspace) {
         match self.parted.front_mut().map(|value| value.step(&mut self.writer)) {
             Some(Ok(true)) => {
-                self.parted.pop_front().into_iter().for_each(|value| keyspace.release(value.into_value()))
+                self.parted.pop_front().into_iter().for_each(|value| keyspace.free_lazily(value.into_copy()))
             }
             Some(Err(error)) => {
                 self.disk_error = Some(error.to_string());

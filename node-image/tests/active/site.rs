@@ -158,7 +158,9 @@ impl Site {
         let mut writer = RdbWriter::begin_for(&Aux::default(), &self.keyspace);
         for db in 0..self.keyspace.stored_databases() {
             for slot in self.slots() {
-                self.keyspace.slot_entries(db, slot).for_each(|entry| writer.entry(db, &entry));
+                self.keyspace
+                    .iter_slot(db, slot)
+                    .for_each(|entry| writer.write_entry(db, &entry.resident().unwrap()));
             }
         }
         writer.finish();

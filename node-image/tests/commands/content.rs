@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::slot::SLOT_COUNT;
-use kv_node::keyspace::{At, EntryRef, Keyspace};
+use kv_node::keyspace::{At, Keyspace, ResidentEntry};
 use kv_node::persist::rdb::{Aux, Finisher, Format, RdbWriter};
+use kv_node::types::bloom::Bloom;
 use kv_node::value::stream::{Marks, StreamId};
-use kv_node::value::{self, Bloom, ValueRef, ZSet};
+use kv_node::value::{self, Collection, ValueRef, ZSet};
 
 type Bytes = Vec<u8>;
 
@@ -21,7 +22,7 @@ pub enum Content {
     ZSet(BTreeMap<Bytes, u64>),
     Stream(Stream),
     /// The `DUMP` payload.
-    Bloom(Bytes),
+    Module(Bytes),
 }
 
 /// A stream's contents, excluding the consumers' seen times.
@@ -89,7 +90,7 @@ impl From<ValueRef<'_>> for Content {
                 set.iter().map(|(score, member)| (member.to_vec(), (score + 0.0).to_bits())).collect(),
             ),
             ValueRef::Stream(stream) => Self::Stream(stream.into()),
-            ValueRef::Bloom(_) => Self::Bloom(kv_node::persist::rdb::dump::dump(value)),
+            ValueRef::Module(_) => Self::Module(kv_node::persist::rdb::payload::dump(value)),
         }
     }
 }
@@ -106,25 +107,27 @@ pub fn contents(keyspace: &Keyspace) -> Contents {
 
 /// A key's value and expiry time in each database.
 pub fn of_key(keyspace: &Keyspace, key: &[u8]) -> Vec<Option<(Content, u64)>> {
-    let entry = |db| keyspace.peek(At { db, now: 0 }, key);
+    let entry = |db| keyspace.peek_entry(At { db, now: 0 }, key).map(|entry| entry.resident().unwrap());
     (0..keyspace.databases())
         .map(|db| entry(db).map(|entry| (Content::from(entry.value), entry.expire_at)))
         .collect()
 }
 
 /// All entries with their databases, including expired ones.
-fn entries(keyspace: &Keyspace) -> impl Iterator<Item = (usize, EntryRef<'_>)> {
+fn entries(keyspace: &Keyspace) -> impl Iterator<Item = (usize, ResidentEntry<'_>)> {
     (0..keyspace.databases()).flat_map(move |db| {
         let next = move |slot: u16| keyspace.next_occupied_slot(db, slot).filter(|slot| *slot < SLOT_COUNT);
         let slots = std::iter::successors(next(0), move |slot| next(slot + 1));
-        slots.flat_map(move |slot| keyspace.slot_entries(db, slot)).map(move |entry| (db, entry))
+        slots
+            .flat_map(move |slot| keyspace.iter_slot(db, slot))
+            .map(move |entry| (db, entry.resident().unwrap()))
     })
 }
 
 /// A snapshot of the keyspace.
 pub fn snapshot(keyspace: &Keyspace, aux: &Aux) -> Vec<u8> {
     let mut writer = RdbWriter::begin_for(aux, keyspace);
-    entries(keyspace).for_each(|(db, entry)| writer.entry(db, &entry));
+    entries(keyspace).for_each(|(db, entry)| writer.write_entry(db, &entry));
     writer.finish();
     let mut finisher = Finisher::new(Format::default());
     let mut bytes = finisher.finish(writer.take(), false);
@@ -139,15 +142,16 @@ pub fn check(keyspace: &Keyspace) {
         assert_eq!(keyspace.len(db), all.len(), "number of keys");
         let expiring = all.iter().filter(|entry| entry.expire_at != 0).count();
         assert_eq!(keyspace.expiring_len(db), expiring, "number of keys that expire");
-        let has_times = |entry: &&EntryRef<'_>| matches!(entry.value, ValueRef::Hash(hash) if hash.entries().any(|it| it.2 != 0));
+        let has_times = |entry: &&ResidentEntry<'_>| matches!(entry.value, ValueRef::Hash(hash) if hash.entries().any(|it| it.2 != 0));
         assert_eq!(
             keyspace.expiring_hashes(db),
             all.iter().filter(has_times).count(),
             "hashes whose fields expire"
         );
         for entry in all {
-            let found = keyspace.peek(At { db, now: 0 }, entry.key).expect("a key that is there is found");
-            assert_eq!(Content::from(found.value), Content::from(entry.value));
+            let found =
+                keyspace.peek_entry(At { db, now: 0 }, entry.key).expect("a key that is there is found");
+            assert_eq!(Content::from(found.value.resident().unwrap()), Content::from(entry.value));
             check_value(entry.value);
         }
     }
@@ -185,7 +189,7 @@ fn check_bloom(mut bloom: Bloom) {
 fn check_value(value: ValueRef<'_>) {
     let len = match value {
         ValueRef::Str { .. } => return,
-        ValueRef::Bloom(bloom) => return check_bloom(bloom.clone()),
+        ValueRef::Module(_) => return Bloom::of_ref(value).cloned().map_or((), check_bloom),
         ValueRef::Stream(stream) => return check_stream(stream),
         ValueRef::List(list) => {
             let items: Vec<_> = list.iter().map(|item| item.to_vec()).collect();

@@ -106,7 +106,7 @@ fn a_snapshot_of_a_replica_has_the_data_of_its_beginning() {
         file.extend(bytes);
         is_last
     });
-    let read = kv_data::rdb::read(file.as_slice(), |item| {
+    let read = kv_data::rdb::read_keys(file.as_slice(), |item| {
         keys.push(item.key.to_vec());
         Ok(())
     });

@@ -1,7 +1,7 @@
 //! Merges the replies to the parts of a split request.
 
-use kv_data::command::bloom_info::Form;
 use kv_data::resp::Protocol;
+use kv_data::types::bloom::info::Form;
 use kv_wire::Token;
 
 use super::{Combine, Cursor, Report, compute};

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use kv_core::slot::{Slot, key_slot};
 use kv_data::command::Args;
-use kv_data::command::bloom_info::Form;
+use kv_data::types::bloom::info::Form;
 
 use super::client::{Phase, Replies};
 use super::job::{Finish, Job, Route, Then, Traits};

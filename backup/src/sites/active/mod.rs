@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use kv_core::sites::{PeerReport, SiteReport};
 use kv_crdt::protocol::{Heard, State};
-use kv_data::rdb::dump::dump_libraries;
+use kv_data::rdb::payload::dump_libraries;
 use kv_wire::Command;
 use tokio::sync::watch;
 use tokio::time::sleep;

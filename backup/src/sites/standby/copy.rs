@@ -17,7 +17,7 @@ use kv_core::backup::stream::SnapshotStart;
 use kv_core::key_groups::KeyGroups;
 use kv_core::sites::{Batch, Hindrance, PIECE, Places, Position, Status};
 use kv_core::slot::{Slot, SlotSet};
-use kv_data::rdb::{self, RdbErrorKind, dump};
+use kv_data::rdb::{self, RdbErrorKind, payload};
 use kv_data::resp::encode;
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::sleep;
@@ -55,8 +55,8 @@ impl Spool {
         let mut out = BufWriter::with_capacity(PIECE, tempfile::tempfile_in(scratch)?);
         let (mut runs, mut end, mut command) = (BTreeMap::<Slot, Vec<Run>>::new(), 0, Vec::new());
         let input = BufReader::with_capacity(PIECE, zstd::Decoder::new(snapshot)?);
-        let read = rdb::read(input, |item| {
-            let (time, payload) = (item.expire_at.to_string(), dump::dump(item.entry().value));
+        let read = rdb::read_keys(input, |item| {
+            let (time, payload) = (item.expire_at.to_string(), payload::dump(item.entry().value));
             command.clear();
             encode(&mut command, &[b"RESTORE", item.key, time.as_bytes(), &payload, b"ABSTTL"]);
             out.write_all(&command).map_err(RdbErrorKind::Io)?;

@@ -8,7 +8,7 @@ use super::{eviction, strings};
 use crate::command::row::{self, Merge};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event, Flags};
 use crate::keyspace::{At, Keyspace, Layer};
-use crate::rdb::dump::restore;
+use crate::rdb::payload::restore;
 
 impl From<Malformed> for CommandError {
     fn from(error: Malformed) -> Self {

@@ -86,8 +86,8 @@ impl Walk {
         };
         let (db, cursor) =
             (stored % keyspace.databases(), if stored == self.stored { self.cursor } else { 0 });
-        self.cursor =
-            keyspace.scan_slot(stored, slot, cursor, |entry| self.found.push((layer, db, entry.key.into())));
+        self.cursor = keyspace
+            .scan_slot_entries(stored, slot, cursor, |entry| self.found.push((layer, db, entry.key.into())));
         self.stored = stored + usize::from(self.cursor == 0);
         true
     }
@@ -265,7 +265,7 @@ pub fn purge(keyspace: &Keyspace, slot: Slot) -> Updates {
     let mut out = Updates::default();
     let mut patch = Patch::new(slot, &mut out);
     for db in 0..keyspace.databases() {
-        let keys = |layer| keyspace.slot_entries(keyspace.stored(layer, db), slot).take(KEYS);
+        let keys = |layer| keyspace.iter_slot(keyspace.stored(layer, db), slot).take(KEYS);
         for name in keys(Layer::Headers).map(|entry| Name { db, key: entry.key }) {
             let header = name.header(keyspace).0;
             let mut seen = header.seen;

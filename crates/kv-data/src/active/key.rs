@@ -9,7 +9,7 @@ use kv_crdt::{Atom, Change, Clear, Content, Delta, Dot, Kind, Place, Register, S
 use super::MOST_CONFLICTS;
 use super::stored::{Header, Name, fill, shared, shown};
 use crate::keyspace::{At, Expire, Keyspace, Layer};
-use crate::rdb::dump::restore;
+use crate::rdb::payload::restore;
 use crate::value::{Hash, Set, ZSet};
 
 /// Key and element names in a conflict record are truncated to this many bytes.
@@ -227,21 +227,25 @@ impl<'k> Key<'k> {
         // sites were validated on arrival.
         let has_changed = keyspace.aside(false, |keyspace| match (place.kind, bytes) {
             (Kind::Hash, Some(bytes)) => {
-                keyspace.upsert(at, key, |hash: &mut Hash| hash.set(name, bytes)).is_ok()
+                keyspace.upsert_value(at, key, |hash: &mut Hash| hash.set(name, bytes)).is_ok()
             }
             (Kind::Hash, None) => {
-                keyspace.modify(at, key, |hash: &mut Hash| hash.remove(name)) == Ok(Some(true))
+                keyspace.modify_value(at, key, |hash: &mut Hash| hash.remove(name)) == Ok(Some(true))
             }
-            (Kind::Set, Some(_)) => keyspace.upsert(at, key, |set: &mut Set| set.insert(name)) == Ok(true),
-            (Kind::Set, None) => keyspace.modify(at, key, |set: &mut Set| set.remove(name)) == Ok(Some(true)),
-            (Kind::SortedSet, Some(bytes)) => {
-                keyspace.upsert(at, key, |set: &mut ZSet| set.set(name, score(bytes).unwrap_or(0.0))).is_ok()
+            (Kind::Set, Some(_)) => {
+                keyspace.upsert_value(at, key, |set: &mut Set| set.insert(name)) == Ok(true)
             }
+            (Kind::Set, None) => {
+                keyspace.modify_value(at, key, |set: &mut Set| set.remove(name)) == Ok(Some(true))
+            }
+            (Kind::SortedSet, Some(bytes)) => keyspace
+                .upsert_value(at, key, |set: &mut ZSet| set.set(name, score(bytes).unwrap_or(0.0)))
+                .is_ok(),
             (Kind::SortedSet, None) => {
-                keyspace.modify(at, key, |set: &mut ZSet| set.remove(name).is_some()) == Ok(Some(true))
+                keyspace.modify_value(at, key, |set: &mut ZSet| set.remove(name).is_some()) == Ok(Some(true))
             }
             (_, Some(bytes)) if is_dump => {
-                restore(bytes).map(|restored| keyspace.insert(at, key, restored.value, expire)).is_ok()
+                restore(bytes).map(|restored| keyspace.set_value(at, key, restored.value, expire)).is_ok()
             }
             (_, Some(bytes)) => {
                 keyspace.set_str(at, key, bytes, expire);

@@ -7,8 +7,8 @@ use std::borrow::Cow;
 
 use kv_crdt::{Atom, Content, Context, Dot, Kind, Malformed, Place, Reader, Register, Wire};
 
-use crate::keyspace::{At, EntryRef, Expire, Keyspace, Layer};
-use crate::rdb::dump::dump;
+use crate::keyspace::{At, Expire, Keyspace, Layer, ResidentEntry};
+use crate::rdb::payload::dump;
 use crate::value::{Hash, ValueRef};
 
 /// A key together with its database number.
@@ -37,7 +37,7 @@ pub(super) const fn kind_of(value: ValueRef<'_>) -> Kind {
         ValueRef::Hash(_) => Kind::Hash,
         ValueRef::Set(_) => Kind::Set,
         ValueRef::ZSet(_) => Kind::SortedSet,
-        ValueRef::Str { .. } | ValueRef::List(_) | ValueRef::Stream(_) | ValueRef::Bloom(_) => Kind::Whole,
+        ValueRef::Str { .. } | ValueRef::List(_) | ValueRef::Stream(_) | ValueRef::Module(_) => Kind::Whole,
     }
 }
 
@@ -111,7 +111,7 @@ impl Header {
 
     /// Builds the header of a key whose only atom is stored inline in its entry.
     #[inline]
-    fn of_entry(entry: &EntryRef<'_>) -> Option<Self> {
+    fn of_entry(entry: &ResidentEntry<'_>) -> Option<Self> {
         let (bytes, is_dump, expire_at) = (Cow::default(), is_dump(entry.value), entry.expire_at);
         let mut header = Self::default();
         header
@@ -144,7 +144,7 @@ impl Name<'_> {
 
     /// Returns the key's entry in a layer, even if it has expired.
     #[inline]
-    pub(super) fn entry(self, keyspace: &Keyspace, layer: Layer) -> Option<EntryRef<'_>> {
+    pub(super) fn entry(self, keyspace: &Keyspace, layer: Layer) -> Option<ResidentEntry<'_>> {
         keyspace.stored_entry(keyspace.stored(layer, self.db), self.key)
     }
 
@@ -225,7 +225,7 @@ impl Name<'_> {
             _ => hash.set(&field, &atoms.encode()),
         };
         // Cannot fail, because these layers contain only hashes.
-        let _ = keyspace.aside(true, |keyspace| keyspace.upsert(at, self.key, change));
+        let _ = keyspace.aside(true, |keyspace| keyspace.upsert_value(at, self.key, change));
     }
 
     /// Returns the places in a hidden layer whose atoms satisfy `wanted`.

@@ -15,7 +15,7 @@ use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
 use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
 use crate::keyspace::{ExpiryMode, Keyspace, Layer};
-use crate::rdb::dump::restore;
+use crate::rdb::payload::restore;
 use crate::value::ValueRef;
 
 /// When a string longer than this is modified in place, the command is sent instead of the full value.

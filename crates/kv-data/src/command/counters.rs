@@ -30,9 +30,9 @@ crate::commands! { DataHandler, String;
 
 fn add(ctx: &mut Ctx<'_>, key: &[u8], by: i64) -> CommandResult {
     let at = ctx.at();
-    let (before, expire) = match ctx.keyspace.find(at, key) {
+    let (before, expire) = match ctx.keyspace.find_entry(at, key) {
         Some(entry) => {
-            let text = entry.value.string().ok_or(CommandError::WrongType)?;
+            let text = entry.value.resident_string().ok_or(CommandError::WrongType)?;
             (parse_i64(text).ok_or(CommandError::NotInteger)?, Expire::time(entry.expire_at))
         }
         None => (0, Expire::Never),

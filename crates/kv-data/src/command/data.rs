@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use super::{Args, CommandError, CommandResult, Ctx, Event, Wait};
-use crate::keyspace::{At, WrongType};
+use crate::keyspace::{At, Entry, ResidentEntry, WrongType};
 use crate::resp::Shortfall;
-use crate::value::Collection;
+use crate::value::{Collection, ValueRef};
 
 impl From<WrongType> for CommandError {
     fn from(_: WrongType) -> Self {
@@ -23,18 +23,21 @@ impl From<Shortfall> for CommandError {
 impl Ctx<'_> {
     /// Memory used by a key's value, or 0 if the key does not exist.
     pub(super) fn value_bytes(&self, key: &[u8]) -> usize {
-        self.keyspace.peek(self.at(), key).map_or(0, |entry| entry.value.memory())
+        self.keyspace
+            .peek_entry(self.at(), key)
+            .and_then(|entry| entry.value.resident())
+            .map_or(0, ValueRef::memory)
     }
 
     /// The command's database and timestamp.
-    pub(super) fn at(&self) -> At {
+    pub(crate) fn at(&self) -> At {
         At { db: self.db, now: self.now }
     }
 
     /// Records `count` changes to a key, plus `event` if `count` is nonzero. A command that records no
     /// changes is not replicated.
     #[inline]
-    pub(super) fn changed(&mut self, key: &[u8], event: Event, count: usize) {
+    pub(crate) fn changed(&mut self, key: &[u8], event: Event, count: usize) {
         self.effects.changed(count);
         if count > 0 {
             self.notify(self.db, key, event);
@@ -55,14 +58,14 @@ impl Ctx<'_> {
         self.effects.note(db, key, event);
         let is_collection =
             matches!(event, Event::List(_) | Event::Set(_) | Event::Hash(_) | Event::SortedSet(_));
-        if is_collection && self.keyspace.peek(At { db, now: self.now }, key).is_none() {
+        if is_collection && self.keyspace.peek_entry(At { db, now: self.now }, key).is_none() {
             self.effects.note(db, key, Event::DEL);
         }
     }
 
     /// Records [`Event::Miss`] if a key does not exist. Commands with `READONLY` or `LOOKUP` need not call this.
     pub(super) fn notify_if_missing(&mut self, key: &[u8]) {
-        if self.keyspace.notes_touched() && self.keyspace.peek(self.at(), key).is_none() {
+        if self.keyspace.notes_touched() && self.keyspace.peek_entry(self.at(), key).is_none() {
             self.effects.note(self.db, key, Event::Miss);
         }
     }
@@ -88,7 +91,7 @@ impl Ctx<'_> {
     }
 
     /// Fails if a string of `len` bytes would exceed `proto-max-bulk-len`.
-    pub(super) fn check_length(&self, len: usize) -> Result<(), CommandError> {
+    pub(crate) fn check_length(&self, len: usize) -> Result<(), CommandError> {
         if len > self.settings.max_bulk {
             return Err(CommandError::text("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
         }
@@ -124,7 +127,7 @@ pub(super) fn length<C: Collection>(
     args: Args<'_>,
     len: fn(&C) -> usize,
 ) -> CommandResult {
-    let len = ctx.keyspace.read::<C>(ctx.at(), args.at(1))?.map_or(0, len);
+    let len = ctx.keyspace.read_value::<C>(ctx.at(), args.at(1))?.map_or(0, len);
     ctx.reply.count(len);
     Ok(())
 }
@@ -230,4 +233,10 @@ mod tests {
         assert_eq!(resolve_index(i64::MIN, 5), None);
         assert_eq!(resolve_index(5, 5), None);
     }
+}
+
+/// Returns the entry of a key whose value the command needs. Such values are loaded before the command runs.
+/// If one is cold nevertheless, this fails like the typed accessors of the keyspace.
+pub(super) fn loaded(entry: Option<Entry<'_>>) -> Result<Option<ResidentEntry<'_>>, CommandError> {
+    entry.map(|entry| entry.resident().ok_or(CommandError::WrongType)).transpose()
 }

@@ -4,7 +4,8 @@
 
 use sha1::{Digest as _, Sha1};
 
-use crate::keyspace::{At, EntryRef, Keyspace};
+pub use crate::compat::digest::*;
+use crate::keyspace::{At, Keyspace, ResidentEntry};
 use crate::resp::format_shortest;
 use crate::value::stream::StreamId;
 use crate::value::{Element, Unreadable, ValueRef};
@@ -39,14 +40,14 @@ impl Digest {
         pair
     }
 
-    fn append_value(&mut self, entry: &EntryRef<'_>) {
+    fn append_value(&mut self, entry: &ResidentEntry<'_>) {
         let kind: u32 = match entry.value {
             ValueRef::Str { .. } => 0,
             ValueRef::List(_) => 1,
             ValueRef::Set(_) => 2,
             ValueRef::ZSet(_) => 3,
             ValueRef::Hash(_) => 4,
-            ValueRef::Bloom(_) => 5,
+            ValueRef::Module(_) => 5,
             ValueRef::Stream(_) => 6,
         };
         self.append(&kind.to_be_bytes());
@@ -78,9 +79,7 @@ impl Digest {
             ValueRef::Hash(hash) => {
                 hash.iter().for_each(|(field, value)| self.add(&Self::pair(&field, &value).0));
             }
-            ValueRef::Bloom(bloom) => {
-                crate::rdb::bloom_blocks(bloom).iter().for_each(|block| self.append(block))
-            }
+            ValueRef::Module(value) => value.digest(&mut |bytes| self.append(bytes)),
             ValueRef::Stream(stream) => {
                 for entry in stream.entries(StreamId::MIN, StreamId::MAX) {
                     self.append(format!("{}.{}", entry.id.ms, entry.id.seq).as_bytes());
@@ -99,7 +98,8 @@ impl Digest {
 
 /// The digest of a key's value, without the key's name.
 #[must_use]
-pub fn of_value(entry: &EntryRef<'_>) -> Digest {
+#[doc(hidden)]
+pub fn of_entry(entry: &ResidentEntry<'_>) -> Digest {
     let mut digest = Digest::default();
     digest.append_value(entry);
     digest
@@ -119,10 +119,10 @@ pub fn try_of_all(keyspace: &Keyspace, now: u64) -> Result<Digest, Unreadable> {
     let mut digest = Digest::default();
     for db in (0..keyspace.databases()).filter(|db| keyspace.len(*db) > 0) {
         digest.append(&u32::try_from(db).unwrap_or(u32::MAX).to_be_bytes());
-        for entry in keyspace.entries(At { db, now }) {
+        for entry in keyspace.iter(At { db, now }) {
             let mut whole = Digest::default();
             whole.append(entry.key);
-            keyspace.with_value(&entry, |entry| whole.append_value(entry))?;
+            keyspace.with_resident(&entry, |entry| whole.append_value(entry))?;
             digest.add(&whole.0);
         }
     }

@@ -1,9 +1,10 @@
 //! DUMP and RESTORE, which serialize values for transfer between servers.
 
-use super::data::invalid_expire;
-use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, blooms};
+use super::data::{invalid_expire, loaded};
+use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::{Expire, Usage};
-use crate::rdb::dump;
+use crate::rdb::payload;
+use crate::types;
 use crate::value::stream::StreamId;
 use crate::value::{Hash, ValueRef};
 
@@ -29,7 +30,8 @@ fn dump(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (at, dialect) = (ctx.at(), ctx.keyspace.dialect());
     // The payload is built first, and then copied into the reply.
     ctx.reply.ensure(2 * ctx.value_bytes(args.at(1)))?;
-    let payload = ctx.keyspace.use_key(at, args.at(1)).map(|entry| dump::dump_in(dialect, entry.value));
+    let payload =
+        loaded(ctx.keyspace.use_entry(at, args.at(1)))?.map(|entry| payload::dump_in(dialect, entry.value));
     ctx.reply.bulk_or_nil(payload.as_deref());
     Ok(())
 }
@@ -78,7 +80,7 @@ impl Options {
 /// than the value it decodes to.
 fn check_limits(ctx: &Ctx<'_>, value: ValueRef<'_>) -> CommandResult {
     let longest = match value {
-        ValueRef::Bloom(bloom) => return blooms::check_size(ctx, bloom),
+        ValueRef::Module(value) => return types::check_limits(ctx, value),
         _ if value.memory() <= ctx.settings.max_bulk => None,
         ValueRef::Str { bytes, .. } => Some(bytes.len()),
         ValueRef::List(list) => list.iter().map(|item| item.len()).max(),
@@ -98,13 +100,13 @@ fn check_limits(ctx: &Ctx<'_>, value: ValueRef<'_>) -> CommandResult {
 fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = Options::parse(args)?;
     let (at, key, payload) = (ctx.at(), args.at(1), args.at(3));
-    let exists = ctx.keyspace.find(at, key).is_some();
+    let exists = ctx.keyspace.find_entry(at, key).is_some();
     if exists && !options.replace {
         return Err(CommandError::text("BUSYKEY Target key name already exists."));
     }
     let time = u64::try_from(args.integer(2)?)
         .map_err(|_| CommandError::text("ERR Invalid TTL value, must be >= 0"))?;
-    let restored = dump::restore(payload).map_err(|error| CommandError::text(error.to_string()))?;
+    let restored = payload::restore(payload).map_err(|error| CommandError::text(error.to_string()))?;
     check_limits(ctx, (&restored.value).into())?;
     let expire_at = if time == 0 || options.absolute { Some(time) } else { time.checked_add(ctx.now) };
     let expire_at = expire_at.filter(|at| i64::try_from(*at).is_ok()).ok_or_else(|| invalid_expire(args))?;
@@ -118,19 +120,19 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Ok(());
     }
     match options.usage {
-        None => ctx.keyspace.insert(at, key, restored.value, Expire::time(expire_at)),
-        usage => ctx.keyspace.load(at, key, restored.value, expire_at, usage),
+        None => ctx.keyspace.set_value(at, key, restored.value, Expire::time(expire_at)),
+        usage => ctx.keyspace.import_with_usage(at, key, restored.value, expire_at, usage),
     }
     ctx.changed(key, Event::Generic("restore"), 1);
     // Replicas may run a different Redis version. If some versions cannot read this payload, serialize the
     // value again in a format that all of them support.
-    let times_follow = key.len() <= dump::LONGEST_REPEATED_KEY;
-    let common = match ctx.keyspace.find(at, key).map(|entry| entry.value) {
+    let times_follow = key.len() <= payload::LONGEST_REPEATED_KEY;
+    let common = match loaded(ctx.keyspace.find_entry(at, key))?.map(|entry| entry.value) {
         // Field TTLs have no portable encoding, so they are replicated as separate commands.
         Some(ValueRef::Hash(hash)) if hash.first_expiry() != 0 && times_follow => {
-            Some(dump::dump_without_times(hash))
+            Some(payload::dump_without_times(hash))
         }
-        Some(value) if !restored.is_common => Some(dump::dump(value)),
+        Some(value) if !restored.is_common => Some(payload::dump(value)),
         _ => None,
     };
     let time = expire_at.to_string();
@@ -140,7 +142,7 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     effect.extend(args.from(4));
     effect.extend((!options.absolute).then_some(&b"ABSTTL"[..]));
     ctx.effects.replicate(&effect);
-    let hash = ctx.keyspace.peek_as::<Hash>(at, key).ok().flatten().filter(|_| times_follow);
+    let hash = ctx.keyspace.peek_value::<Hash>(at, key).ok().flatten().filter(|_| times_follow);
     for (time, field) in hash.into_iter().flat_map(Hash::expiring) {
         ctx.effects.replicate(&[b"HPEXPIREAT", key, time.to_string().as_bytes(), b"FIELDS", b"1", field]);
     }

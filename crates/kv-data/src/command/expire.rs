@@ -95,7 +95,8 @@ fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, seconds: bool, base: u64) -> Co
     let time = args.integer(2)?.checked_mul(scale).and_then(|time| time.checked_add(base));
     let time = time.ok_or_else(|| invalid_expire(args))?;
     let at = ctx.at();
-    let current = ctx.keyspace.find(at, key).map(|entry| i64::try_from(entry.expire_at).unwrap_or(i64::MAX));
+    let current =
+        ctx.keyspace.find_entry(at, key).map(|entry| i64::try_from(entry.expire_at).unwrap_or(i64::MAX));
     let changes = current.is_some_and(|current| conditions.allow(current, time));
     ctx.reply.one_or_zero(changes);
     if !changes {
@@ -115,7 +116,7 @@ fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, seconds: bool, base: u64) -> Co
 
 fn persist(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    let expires = ctx.keyspace.find(at, args.at(1)).is_some_and(|entry| entry.expire_at != 0);
+    let expires = ctx.keyspace.find_entry(at, args.at(1)).is_some_and(|entry| entry.expire_at != 0);
     if expires {
         ctx.keyspace.set_expire(at, args.at(1), 0);
         ctx.changed(args.at(1), Event::Generic("persist"), 1);
@@ -128,7 +129,7 @@ fn persist(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 /// expiry and the present time.
 fn reply_expiry(ctx: &mut Ctx<'_>, key: &[u8], show: fn(u64, u64) -> u64) -> CommandResult {
     let at = ctx.at();
-    let number = match ctx.keyspace.find(at, key).map(|entry| entry.expire_at) {
+    let number = match ctx.keyspace.find_entry(at, key).map(|entry| entry.expire_at) {
         None => -2,
         Some(0) => -1,
         Some(time) => i64::try_from(show(time, at.now)).unwrap_or(i64::MAX),

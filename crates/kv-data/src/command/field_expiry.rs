@@ -130,7 +130,7 @@ fn retime(ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], time: u64) -> Command
     if ctx.keyspace.is_past(time, ctx.now) {
         ctx.keyspace.lapse(ctx.at(), key, fields.iter().copied().map(Box::from).collect());
     } else if !fields.is_empty() {
-        ctx.keyspace.modify(ctx.at(), key, |hash: &mut Hash| {
+        ctx.keyspace.modify_value(ctx.at(), key, |hash: &mut Hash| {
             fields.iter().for_each(|field| hash.set_expiry(field, time));
         })?;
         ctx.changed(key, Event::Hash(if time == 0 { "hpersist" } else { "hexpire" }), fields.len());
@@ -322,7 +322,7 @@ fn hsetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Ok(());
     }
     if time.is_some_and(|time| ctx.keyspace.is_past(time, ctx.now)) {
-        ctx.keyspace.upsert(ctx.at(), key, |hash: &mut Hash| {
+        ctx.keyspace.upsert_value(ctx.at(), key, |hash: &mut Hash| {
             fields.clone().for_each(|field| _ = hash.set(field, b""))
         })?;
         ctx.keyspace.lapse_as(Lapse::SetInPast, ctx.at(), key, fields.map(Box::from).collect());
@@ -332,7 +332,7 @@ fn hsetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         Some(_) => _ = ctx.keyspace.overwrite_due(ctx.at(), key, fields.clone()),
         None => ctx.keyspace.lapse_if_due(ctx.at(), key, fields.clone()),
     }
-    ctx.keyspace.upsert(ctx.at(), key, |hash: &mut Hash| {
+    ctx.keyspace.upsert_value(ctx.at(), key, |hash: &mut Hash| {
         for (field, value) in fields.zip(words.iter().skip(1).step_by(2)) {
             let time = time.unwrap_or_else(|| hash.get_expiring(field).map_or(0, |(_, time)| time));
             hash.set_expiring(field, value, time);

@@ -147,7 +147,7 @@ fn geodist(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         _ => return Err(CommandError::Syntax),
     };
     let at = ctx.at();
-    let set = ctx.keyspace.read::<ZSet>(at, args.at(1))?;
+    let set = ctx.keyspace.read_value::<ZSet>(at, args.at(1))?;
     let places = set.and_then(|set| Some((place_of(set, args.at(2))?, place_of(set, args.at(3))?)));
     ctx.reply.or_nil(places, |reply, (from, to)| reply_distance(reply, from.distance(to) / unit));
     Ok(())
@@ -155,7 +155,7 @@ fn geodist(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn geohash(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    let set = ctx.keyspace.read::<ZSet>(at, args.at(1))?;
+    let set = ctx.keyspace.read_value::<ZSet>(at, args.at(1))?;
     ctx.reply.array(args.len() - 2);
     for member in args.from(2) {
         let text = set.and_then(|set| place_of(set, member)).map(Place::text);
@@ -166,7 +166,7 @@ fn geohash(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn geopos(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    let set = ctx.keyspace.read::<ZSet>(at, args.at(1))?;
+    let set = ctx.keyspace.read_value::<ZSet>(at, args.at(1))?;
     ctx.reply.array(args.len() - 2);
     for member in args.from(2) {
         match set.and_then(|set| place_of(set, member)) {
@@ -460,7 +460,7 @@ struct Found<'a> {
 fn search(ctx: &mut Ctx<'_>, args: Args<'_>, form: Form) -> CommandResult {
     let key = args.at(if form == Form::SearchStore { 2 } else { 1 });
     let at = ctx.at();
-    let set = ctx.keyspace.read::<ZSet>(at, key)?;
+    let set = ctx.keyspace.read_value::<ZSet>(at, key)?;
     let query = Query::parse(args, form, set)?;
     let mut meter = ctx.reply.meter();
     let found = set.map_or_else(Vec::new, |set| query.run(set, &mut meter));

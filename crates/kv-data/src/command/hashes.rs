@@ -81,7 +81,7 @@ fn set_fields(ctx: &mut Ctx<'_>, args: Args<'_>) -> Result<usize, CommandError> 
     let pairs = args.from(2).chunks_exact(2);
     let changes = pairs.len();
     let expired = ctx.keyspace.overwrite_due(ctx.at(), args.at(1), args.from(2).iter().copied().step_by(2));
-    let added = ctx.keyspace.upsert(ctx.at(), args.at(1), |hash: &mut Hash| {
+    let added = ctx.keyspace.upsert_value(ctx.at(), args.at(1), |hash: &mut Hash| {
         let pairs = pairs.filter_map(|pair| Some((pair.first()?, pair.get(1)?)));
         pairs.filter(|(field, value)| hash.set(field, value)).count()
     })?;
@@ -103,7 +103,7 @@ fn hmset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn hsetnx(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let expired = ctx.keyspace.overwrite_due(ctx.at(), args.at(1), args.get(2).into_iter()) > 0;
-    let set = ctx.keyspace.upsert(ctx.at(), args.at(1), |hash: &mut Hash| {
+    let set = ctx.keyspace.upsert_value(ctx.at(), args.at(1), |hash: &mut Hash| {
         let is_free = expired || hash.get(args.at(2)).is_none();
         is_free.then(|| hash.set(args.at(2), args.at(3))).is_some()
     })?;
@@ -165,7 +165,7 @@ fn all_fields(ctx: &mut Ctx<'_>, args: Args<'_>, names: bool, values: bool) -> C
 fn hdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     // Expired fields are deleted too, but are not counted in the reply.
     let expired = ctx.keyspace.due(ctx.at(), args.at(1), args.from(2).iter().copied()).len();
-    let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |hash: &mut Hash| {
+    let removed = ctx.keyspace.modify_value(ctx.at(), args.at(1), |hash: &mut Hash| {
         args.from(2).iter().filter(|field| hash.remove(field)).count()
     })?;
     let removed = removed.unwrap_or(0);
@@ -191,7 +191,7 @@ fn hgetdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         ctx.reply
             .bulk_or_nil(hash.and_then(|hash| hash.get(field)).filter(|_| seen.insert(field)).as_deref());
     }
-    let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |hash: &mut Hash| {
+    let removed = ctx.keyspace.modify_value(ctx.at(), args.at(1), |hash: &mut Hash| {
         fields.iter().filter(|field| hash.remove(field)).count()
     })?;
     if let Some(removed) = removed.filter(|removed| *removed > 0) {
@@ -242,7 +242,8 @@ fn hincrby(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if ctx.keyspace.overwrite_due(ctx.at(), key, std::iter::once(field)) > 0 {
         ctx.effects.replicate(&[b"HSET", key, field, digits]);
     }
-    ctx.keyspace.upsert(ctx.at(), key, |hash: &mut Hash| hash.set_expiring(field, digits, expire_at))?;
+    ctx.keyspace
+        .upsert_value(ctx.at(), key, |hash: &mut Hash| hash.set_expiring(field, digits, expire_at))?;
     ctx.changed(key, Event::Hash("hincrby"), 1);
     ctx.reply.integer(after);
     Ok(())
@@ -261,8 +262,9 @@ fn hincrbyfloat(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         NoSum::NotFinite => CommandError::text("ERR increment would produce NaN or Infinity"),
     })?;
     ctx.keyspace.overwrite_due(ctx.at(), key, std::iter::once(field));
-    ctx.keyspace
-        .upsert(ctx.at(), key, |hash: &mut Hash| hash.set_expiring(field, after.as_bytes(), expire_at))?;
+    ctx.keyspace.upsert_value(ctx.at(), key, |hash: &mut Hash| {
+        hash.set_expiring(field, after.as_bytes(), expire_at)
+    })?;
     ctx.changed(key, Event::Hash("hincrbyfloat"), 1);
     // Replicate the result, so that a replica with different floating-point arithmetic stores the same value.
     if expire_at == 0 {

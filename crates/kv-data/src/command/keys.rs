@@ -1,7 +1,9 @@
 //! Commands on keys of any type: existence, type, renaming, moving and removal.
 
-use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, blooms, help};
+use super::data::loaded;
+use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, help};
 use crate::keyspace::{At, Expire, Tracking};
+use crate::types;
 use crate::value::Value;
 
 crate::commands! { DataHandler, Generic;
@@ -93,21 +95,21 @@ fn delete(ctx: &mut Ctx<'_>, args: Args<'_>, lazily: bool) -> CommandResult {
 
 fn touch(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    let found = args.from(1).iter().filter(|key| ctx.keyspace.use_key(at, key).is_some()).count();
+    let found = args.from(1).iter().filter(|key| ctx.keyspace.use_entry(at, key).is_some()).count();
     ctx.reply.count(found);
     Ok(())
 }
 
 fn exists(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    let found = args.from(1).iter().filter(|key| ctx.keyspace.find(at, key).is_some()).count();
+    let found = args.from(1).iter().filter(|key| ctx.keyspace.find_entry(at, key).is_some()).count();
     ctx.reply.count(found);
     Ok(())
 }
 
 fn type_(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    let name = ctx.keyspace.find(at, args.at(1)).map_or("none", |entry| entry.type_name());
+    let name = ctx.keyspace.find_entry(at, args.at(1)).map_or("none", |entry| entry.type_name());
     ctx.reply.simple(name);
     Ok(())
 }
@@ -117,14 +119,14 @@ fn type_(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn rename_key(ctx: &mut Ctx<'_>, args: Args<'_>, replace: bool) -> Result<bool, CommandError> {
     let (from, to) = (args.at(1), args.at(2));
     let at = ctx.at();
-    if ctx.keyspace.find(at, from).is_none() {
+    if ctx.keyspace.find_entry(at, from).is_none() {
         return Err(CommandError::NoSuchKey);
     }
-    if from == to || (!replace && ctx.keyspace.find(at, to).is_some()) {
+    if from == to || (!replace && ctx.keyspace.find_entry(at, to).is_some()) {
         return Ok(false);
     }
-    if let Some((value, expire_at)) = ctx.keyspace.take(at, from) {
-        ctx.keyspace.insert_loaded(at.db, to, value, expire_at);
+    if let Some((value, expire_at)) = ctx.keyspace.take_value(at, from) {
+        ctx.keyspace.import_value(at.db, to, value, expire_at);
         ctx.changed(from, Event::Generic("rename_from"), 1);
         ctx.notify(at.db, to, Event::Generic("rename_to"));
     }
@@ -195,18 +197,21 @@ fn copy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
     ctx.notify_if_missing(from);
     // Copying a chunked collection does not load its chunks from disk.
-    let in_memory = ctx.keyspace.peek(at, from).filter(|entry| entry.value.chunked().is_none());
+    let in_memory =
+        loaded(ctx.keyspace.peek_entry(at, from))?.filter(|entry| entry.value.chunked().is_none());
     ctx.reply.ensure(in_memory.map_or(0, |entry| entry.value.memory()))?;
-    let source = ctx.keyspace.find(at, from).map(|entry| (entry.value.to_value(), entry.expire_at));
-    let Some((value, expire_at)) = source.filter(|_| replace || ctx.keyspace.find(target, to).is_none())
+    let source =
+        loaded(ctx.keyspace.find_entry(at, from))?.map(|entry| (entry.value.to_value(), entry.expire_at));
+    let Some((value, expire_at)) =
+        source.filter(|_| replace || ctx.keyspace.find_entry(target, to).is_none())
     else {
         ctx.reply.one_or_zero(false);
         return Ok(());
     };
-    if let Value::Bloom(bloom) = &value {
-        blooms::check_size(ctx, bloom)?;
+    if let Value::Module(value) = &value {
+        types::check_limits(ctx, &**value)?;
     }
-    ctx.keyspace.insert_loaded(target.db, to, value, expire_at);
+    ctx.keyspace.import_value(target.db, to, value, expire_at);
     ctx.effects.changed(1);
     ctx.notify(target.db, to, Event::Generic("copy_to"));
     ctx.reply.one_or_zero(true);
@@ -222,11 +227,11 @@ fn move_(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if target.db == ctx.db {
         return Err(SAME_OBJECT);
     }
-    let free = ctx.keyspace.find(target, key).is_none();
-    let moved = if free { ctx.keyspace.take(ctx.at(), key) } else { None };
+    let free = ctx.keyspace.find_entry(target, key).is_none();
+    let moved = if free { ctx.keyspace.take_value(ctx.at(), key) } else { None };
     ctx.reply.one_or_zero(moved.is_some());
     if let Some((value, expire_at)) = moved {
-        ctx.keyspace.insert(target, key, value, Expire::time(expire_at));
+        ctx.keyspace.set_value(target, key, value, Expire::time(expire_at));
         ctx.changed(key, Event::Generic("move_from"), 1);
         ctx.notify(target.db, key, Event::Generic("move_to"));
     }
@@ -289,14 +294,14 @@ fn object(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(CommandError::Arity(format!("object|{name}")));
     }
     let (at, key) = (ctx.at(), args.at(2));
-    let Some(entry) = ctx.keyspace.find(at, key) else {
+    let Some(entry) = ctx.keyspace.find_entry(at, key) else {
         ctx.reply.nil();
         return Ok(());
     };
-    let encoding = entry.value.encoding();
+    let encoding = entry.value.resident().map(|value| value.encoding());
     let by_frequency = matches!(ctx.keyspace.tracking(), Tracking::Frequency { .. });
     match &*name {
-        "encoding" => ctx.reply.bulk(encoding.as_bytes()),
+        "encoding" => ctx.reply.bulk(encoding.ok_or(CommandError::WrongType)?.as_bytes()),
         "refcount" => ctx.reply.integer(1),
         "idletime" if by_frequency => return Err(not_tracked("is selected, idle time")),
         "idletime" => ctx.reply.integer(ctx.keyspace.idle_seconds(at, key).unwrap_or(0).into()),

@@ -119,12 +119,12 @@ fn popped(end: End) -> Event {
 fn push(ctx: &mut Ctx<'_>, args: Args<'_>, end: End, create: bool) -> CommandResult {
     let key = args.at(1);
     let at = ctx.at();
-    if !create && ctx.keyspace.read::<List>(at, key)?.is_none() {
+    if !create && ctx.keyspace.read_value::<List>(at, key)?.is_none() {
         ctx.reply.integer(0);
         return Ok(());
     }
     let items = args.from(2);
-    let len = ctx.keyspace.upsert(at, key, |list: &mut List| {
+    let len = ctx.keyspace.upsert_value(at, key, |list: &mut List| {
         items.iter().for_each(|item| list.push(end, item));
         list.len()
     })?;
@@ -135,7 +135,7 @@ fn push(ctx: &mut Ctx<'_>, args: Args<'_>, end: End, create: bool) -> CommandRes
 
 /// Checks that there is enough memory to pop `count` elements and reply with them.
 fn ensure_pop(ctx: &Ctx<'_>, key: &[u8], end: End, count: usize) -> CommandResult {
-    let Some(list) = ctx.keyspace.peek_as::<List>(ctx.at(), key)? else { return Ok(()) };
+    let Some(list) = ctx.keyspace.peek_value::<List>(ctx.at(), key)? else { return Ok(()) };
     let (len, count) = (list.len(), count.min(list.len()));
     let bytes = match list.chunked() {
         // Measuring the elements would load them from disk.
@@ -154,10 +154,10 @@ fn take(
 ) -> Result<Option<Vec<Box<[u8]>>>, CommandError> {
     let at = ctx.at();
     if count == 0 {
-        return Ok(ctx.keyspace.read::<List>(at, key)?.map(|_| Vec::new()));
+        return Ok(ctx.keyspace.read_value::<List>(at, key)?.map(|_| Vec::new()));
     }
     ensure_pop(ctx, key, end, count)?;
-    let items = ctx.keyspace.modify(at, key, |list: &mut List| {
+    let items = ctx.keyspace.modify_value(at, key, |list: &mut List| {
         let count = count.min(list.len());
         (0..count).map_while(|_| list.pop(end)).collect::<Vec<_>>()
     })?;
@@ -171,7 +171,8 @@ fn pop(ctx: &mut Ctx<'_>, args: Args<'_>, end: End) -> CommandResult {
     }
     if args.len() == 2 {
         ensure_pop(ctx, args.at(1), end, 1)?;
-        let item = ctx.keyspace.modify(ctx.at(), args.at(1), |list: &mut List| list.pop(end))?.flatten();
+        let item =
+            ctx.keyspace.modify_value(ctx.at(), args.at(1), |list: &mut List| list.pop(end))?.flatten();
         ctx.changed(args.at(1), popped(end), usize::from(item.is_some()));
         ctx.reply.bulk_or_nil(item.as_deref());
         return Ok(());
@@ -228,7 +229,7 @@ fn blocking_pop(ctx: &mut Ctx<'_>, args: Args<'_>, end: End) -> CommandResult {
 
 fn lrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (start, stop) = (args.integer(2)?, args.integer(3)?);
-    let Some(list) = ctx.keyspace.read::<List>(ctx.at(), args.at(1))? else {
+    let Some(list) = ctx.keyspace.read_value::<List>(ctx.at(), args.at(1))? else {
         ctx.reply.array(0);
         return Ok(());
     };
@@ -247,7 +248,7 @@ fn lrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn lindex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let Some(list) = ctx.keyspace.read::<List>(ctx.at(), args.at(1))? else {
+    let Some(list) = ctx.keyspace.read_value::<List>(ctx.at(), args.at(1))? else {
         ctx.reply.nil();
         return Ok(());
     };
@@ -258,9 +259,10 @@ fn lindex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn lset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    let len = ctx.keyspace.read::<List>(at, args.at(1))?.map(List::len).ok_or(CommandError::NoSuchKey)?;
+    let len =
+        ctx.keyspace.read_value::<List>(at, args.at(1))?.map(List::len).ok_or(CommandError::NoSuchKey)?;
     let index = resolve_index(args.integer(2)?, len).ok_or(CommandError::IndexOutOfRange)?;
-    ctx.keyspace.modify(at, args.at(1), |list: &mut List| list.set(index, args.at(3)))?;
+    ctx.keyspace.modify_value(at, args.at(1), |list: &mut List| list.set(index, args.at(3)))?;
     ctx.changed(args.at(1), Event::List("lset"), 1);
     ctx.reply.ok();
     Ok(())
@@ -269,7 +271,7 @@ fn lset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn linsert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let after = args.choice(2, [("BEFORE", 0), ("AFTER", 1)]).ok_or(CommandError::Syntax)?;
     let at = ctx.at();
-    let Some(list) = ctx.keyspace.read::<List>(at, args.at(1))? else {
+    let Some(list) = ctx.keyspace.read_value::<List>(at, args.at(1))? else {
         ctx.reply.integer(0);
         return Ok(());
     };
@@ -277,7 +279,7 @@ fn linsert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         ctx.reply.integer(-1);
         return Ok(());
     };
-    let len = ctx.keyspace.modify(at, args.at(1), |list: &mut List| {
+    let len = ctx.keyspace.modify_value(at, args.at(1), |list: &mut List| {
         list.insert(pivot + after, args.at(4));
         list.len()
     })?;
@@ -290,8 +292,9 @@ fn lrem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let count = negatable(args, 2)?;
     let from = if count < 0 { End::Right } else { End::Left };
     let limit = usize::try_from(count.unsigned_abs()).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let removed =
-        ctx.keyspace.modify(ctx.at(), args.at(1), |list: &mut List| list.remove(from, limit, args.at(3)));
+    let removed = ctx
+        .keyspace
+        .modify_value(ctx.at(), args.at(1), |list: &mut List| list.remove(from, limit, args.at(3)));
     let removed = removed?.unwrap_or(0);
     ctx.changed(args.at(1), Event::List("lrem"), removed);
     ctx.reply.count(removed);
@@ -300,7 +303,7 @@ fn lrem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn ltrim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (start, stop) = (args.integer(2)?, args.integer(3)?);
-    let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |list: &mut List| {
+    let removed = ctx.keyspace.modify_value(ctx.at(), args.at(1), |list: &mut List| {
         let before = list.len();
         list.keep(resolve_range(start, stop, before));
         before - list.len()
@@ -367,7 +370,7 @@ impl Search {
 
 fn lpos(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let search = Search::parse(args)?;
-    let list = ctx.keyspace.read::<List>(ctx.at(), args.at(1))?;
+    let list = ctx.keyspace.read_value::<List>(ctx.at(), args.at(1))?;
     let found = list.map(|list| search.run(list, args.at(2))).unwrap_or_default();
     if search.count.is_some() {
         ctx.reply.array(found.len());
@@ -382,31 +385,31 @@ fn lpos(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Result<bool, CommandError> {
     let (from, to) = (args.at(1), args.at(2));
     let at = ctx.at();
-    if ctx.keyspace.read::<List>(at, from)?.is_none() {
+    if ctx.keyspace.read_value::<List>(at, from)?.is_none() {
         ctx.reply.nil();
         return Ok(false);
     }
     ensure_pop(ctx, from, from_end, 1)?;
     let item = if from == to {
-        ctx.keyspace.modify(at, from, |list: &mut List| {
+        ctx.keyspace.modify_value(at, from, |list: &mut List| {
             let item = list.pop(from_end)?;
             list.push(to_end, &item);
             Some(item)
         })?
     } else {
         // Make sure that the push can succeed before popping the element.
-        if let Some(chunked) = ctx.keyspace.read::<List>(at, to)?.and_then(List::chunked) {
+        if let Some(chunked) = ctx.keyspace.read_value::<List>(at, to)?.and_then(List::chunked) {
             let end = if to_end == End::Left { 0 } else { chunked.len() - 1 };
             chunked.touch_items(end..end + 1);
         }
-        ctx.keyspace.modify(at, from, |list: &mut List| list.pop(from_end))?
+        ctx.keyspace.modify_value(at, from, |list: &mut List| list.pop(from_end))?
     };
     let Some(item) = item.flatten() else {
         ctx.reply.nil();
         return Ok(false);
     };
     if from != to {
-        ctx.keyspace.upsert(at, to, |list: &mut List| list.push(to_end, &item))?;
+        ctx.keyspace.upsert_value(at, to, |list: &mut List| list.push(to_end, &item))?;
     }
     ctx.changed(to, pushed(to_end), 1);
     ctx.notify(at.db, from, popped(from_end));

@@ -6,9 +6,7 @@
 mod args;
 mod bitfields;
 mod bitmaps;
-#[doc(hidden)]
-pub mod bloom_info;
-mod blooms;
+pub mod chunks;
 mod comparison;
 mod counters;
 mod data;
@@ -29,7 +27,6 @@ mod keys;
 mod lcs;
 mod lists;
 mod long_reply;
-pub mod parts;
 mod polygon;
 mod popcount;
 #[doc(hidden)]
@@ -44,6 +41,7 @@ mod sort;
 mod spec;
 mod streams;
 pub(crate) mod strings;
+mod table;
 mod zcombine;
 mod zranges;
 mod zsets;
@@ -53,37 +51,9 @@ pub use effects::{Effects, Event, Wait};
 pub use error::CommandError;
 pub use long_reply::LongReply;
 pub use spec::{CommandSpec, Ctx, DataHandler, Flags, Group, KeySpec, Settings};
+pub use table::{COMMANDS, ROWS};
+
+pub use crate::compat::command::*;
 
 /// The result of a command. On success the reply was written; otherwise the error is the reply.
 pub type CommandResult = Result<(), CommandError>;
-
-/// All data commands.
-pub const COMMANDS: &[&[CommandSpec<DataHandler>]] = &[&row::specs::<_, { row::count(ROWS) }>(ROWS)];
-
-/// The command table entries of all data commands, grouped by module.
-#[doc(hidden)]
-pub const ROWS: &[&[row::Row<DataHandler>]] = &[
-    strings::COMMANDS,
-    comparison::COMMANDS,
-    counters::COMMANDS,
-    bitmaps::COMMANDS,
-    bitfields::COMMANDS,
-    lcs::COMMANDS,
-    hyperloglog::COMMANDS,
-    keys::COMMANDS,
-    dump::COMMANDS,
-    expire::COMMANDS,
-    scan::COMMANDS,
-    hashes::COMMANDS,
-    field_expiry::COMMANDS,
-    lists::COMMANDS,
-    sets::COMMANDS,
-    zsets::COMMANDS,
-    sort::COMMANDS,
-    zranges::COMMANDS,
-    zcombine::COMMANDS,
-    geo::COMMANDS,
-    streams::COMMANDS,
-    blooms::COMMANDS,
-    sites::COMMANDS,
-];

@@ -176,9 +176,12 @@ pub const fn count<H>(lists: &[&[Row<H>]]) -> usize {
 pub const fn specs<H: Copy, const N: usize>(lists: &[&[Row<H>]]) -> [CommandSpec<H>; N] {
     let (mut all, mut done, mut list, mut index) = ([lists[0][0].spec; N], 0, 0, 0);
     while done < N {
-        all[done] = lists[list][index].spec;
-        (list, index) = if index + 1 < lists[list].len() { (list, index + 1) } else { (list + 1, 0) };
-        done += 1;
+        if index < lists[list].len() {
+            all[done] = lists[list][index].spec;
+            (done, index) = (done + 1, index + 1);
+        } else {
+            (list, index) = (list + 1, 0);
+        }
     }
     all
 }

@@ -4,6 +4,7 @@ use super::glob::glob_match;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
 use crate::keyspace::{At, ExpiryMode};
 use crate::resp::Reply;
+use crate::types;
 
 crate::commands! { DataHandler, Generic;
     "scan" -2 [READONLY] => scan, keys: None, acl: [KEYSPACE], proxy: Scan,
@@ -26,9 +27,6 @@ crate::commands! { DataHandler, Generic;
 
 /// The options that omit values or scores from the reply, and the command that accepts each.
 const BARE: [(&str, &str); 2] = [("NOVALUES", "HSCAN"), ("NOSCORES", "ZSCAN")];
-
-/// All type names, as returned by TYPE.
-const TYPES: [&str; 7] = ["string", "list", "set", "zset", "hash", "stream", "bloomfltr"];
 
 /// The command-specific option that a scan command accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +81,7 @@ impl<'a> ScanOptions<'a> {
             } else if args.is(index, "MATCH") {
                 options.pattern = (value != b"*").then_some(value);
             } else if args.is(index, "TYPE") && own == Own::Type {
-                if !TYPES.iter().any(|name| args.is(index + 1, name)) {
+                if !types::names().any(|name| args.is(index + 1, name)) {
                     let name = String::from_utf8_lossy(value);
                     return Err(CommandError::text(format!("ERR unknown type name '{name}'")));
                 }
@@ -150,7 +148,7 @@ fn scan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn keys(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let pattern = args.at(1);
-    let names = ctx.keyspace.entries(ctx.at()).map(|entry| entry.key);
+    let names = ctx.keyspace.iter(ctx.at()).map(|entry| entry.key);
     let found =
         ctx.reply.meter().collect(names.filter(|name| pattern == b"*" || glob_match(pattern, name)))?;
     ctx.reply.strings(&found);
@@ -164,7 +162,9 @@ fn randomkey(ctx: &mut Ctx<'_>, _args: Args<'_>) -> CommandResult {
     let (at, mut drawn) = (ctx.at(), None::<Box<[u8]>>);
     for _ in 0..ATTEMPTS {
         drawn = ctx.keyspace.random_key(At { now: 0, ..at }, ctx.random).map(Box::from);
-        let Some(key) = drawn.as_ref().filter(|key| ctx.keyspace.peek(at, key).is_none()) else { break };
+        let Some(key) = drawn.as_ref().filter(|key| ctx.keyspace.peek_entry(at, key).is_none()) else {
+            break;
+        };
         ctx.keyspace.expire_if_due(at, key);
         drawn = drawn.filter(|_| ctx.keyspace.expiry_mode() != ExpiryMode::Delete);
     }

@@ -79,7 +79,7 @@ crate::commands! { DataHandler, Set;
 }
 
 fn sadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let added = ctx.keyspace.upsert(ctx.at(), args.at(1), |set: &mut Set| {
+    let added = ctx.keyspace.upsert_value(ctx.at(), args.at(1), |set: &mut Set| {
         args.from(2).iter().filter(|member| set.insert(member)).count()
     })?;
     ctx.changed(args.at(1), Event::Set("sadd"), added);
@@ -88,7 +88,7 @@ fn sadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn srem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |set: &mut Set| {
+    let removed = ctx.keyspace.modify_value(ctx.at(), args.at(1), |set: &mut Set| {
         args.from(2).iter().filter(|member| set.remove(member)).count()
     })?;
     let removed = removed.unwrap_or(0);
@@ -98,7 +98,7 @@ fn srem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn smembers(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let set = ctx.keyspace.read::<Set>(ctx.at(), args.at(1))?;
+    let set = ctx.keyspace.read_value::<Set>(ctx.at(), args.at(1))?;
     ctx.reply.set(set.map_or(0, Set::len));
     if let Some(chunked) = set.and_then(Set::chunked) {
         return Ok(end_with(
@@ -113,13 +113,13 @@ fn smembers(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn sismember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let set = ctx.keyspace.read::<Set>(ctx.at(), args.at(1))?;
+    let set = ctx.keyspace.read_value::<Set>(ctx.at(), args.at(1))?;
     ctx.reply.one_or_zero(set.is_some_and(|set| set.contains(args.at(2))));
     Ok(())
 }
 
 fn smismember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let set = ctx.keyspace.read::<Set>(ctx.at(), args.at(1))?;
+    let set = ctx.keyspace.read_value::<Set>(ctx.at(), args.at(1))?;
     ctx.reply.array(args.len() - 2);
     for member in args.from(2) {
         ctx.reply.one_or_zero(set.is_some_and(|set| set.contains(member)));
@@ -134,14 +134,14 @@ const MOST_ARGS: usize = 1024 * 1024 - 2;
 /// Removes `count` random members, and replicates their names.
 fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, CommandError> {
     let at = ctx.at();
-    if let Some(set) = ctx.keyspace.peek_as::<Set>(at, key)? {
+    if let Some(set) = ctx.keyspace.peek_value::<Set>(at, key)? {
         // Estimate from the average size, since the members are not chosen yet. Each is copied out of the
         // set, into the reply, and twice for replication.
         let average = ValueRef::Set(set).memory() / set.len().max(1) + element_bytes(&[]);
         ctx.reply.ensure(4 * average * count.min(set.len()))?;
     }
     let random = &mut *ctx.random;
-    let members = ctx.keyspace.modify(at, key, |set: &mut Set| {
+    let members = ctx.keyspace.modify_value(at, key, |set: &mut Set| {
         let count = count.min(set.len());
         (0..count).map_while(|_| set.take_nth(random.usize(..set.len()))).collect::<Vec<_>>()
     })?;
@@ -151,7 +151,7 @@ fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, C
     }
     ctx.changed(key, Event::Set("spop"), members.len());
     ctx.note_taken(key, |_| members.clone());
-    if count > 1 && ctx.keyspace.peek(at, key).is_none() {
+    if count > 1 && ctx.keyspace.peek_entry(at, key).is_none() {
         ctx.replicate_removal(key);
     } else {
         for some in members.chunks(MOST_ARGS) {
@@ -183,13 +183,13 @@ fn srandmember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(CommandError::Syntax);
     }
     if args.len() == 2 {
-        let set = ctx.keyspace.read::<Set>(ctx.at(), args.at(1))?;
+        let set = ctx.keyspace.read_value::<Set>(ctx.at(), args.at(1))?;
         let member = set.and_then(|set| set.nth(ctx.random.usize(..set.len().max(1))));
         ctx.reply.bulk_or_nil(member.as_deref());
         return Ok(());
     }
     let count = sample::count(args, 2)?;
-    let set = ctx.keyspace.read::<Set>(ctx.at(), args.at(1))?;
+    let set = ctx.keyspace.read_value::<Set>(ctx.at(), args.at(1))?;
     let len = set.map_or(0, Set::len);
     sample::ensure::<Text<'_>>(&ctx.reply, len, count)?;
     let picked = sample::pick(ctx.random, len, count);
@@ -203,17 +203,17 @@ fn smove(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (from, to, member) = (args.at(1), args.at(2), args.at(3));
     let at = ctx.at();
     ctx.keyspace.expire_if_due(at, to);
-    let Some(entry) = ctx.keyspace.find(at, from) else {
+    let Some(entry) = ctx.keyspace.find_entry(at, from) else {
         ctx.reply.integer(0);
         return Ok(());
     };
-    let found = Set::of_ref(entry.value).ok_or(WrongType)?.contains(member);
-    let has = ctx.keyspace.peek_as::<Set>(at, to)?.is_some_and(|set| set.contains(member));
+    let found = entry.value.resident().and_then(Set::of_ref).ok_or(WrongType)?.contains(member);
+    let has = ctx.keyspace.peek_value::<Set>(at, to)?.is_some_and(|set| set.contains(member));
     if found && from != to {
-        ctx.keyspace.modify(at, from, |set: &mut Set| set.remove(member))?;
+        ctx.keyspace.modify_value(at, from, |set: &mut Set| set.remove(member))?;
         ctx.changed(from, Event::Set("srem"), 1);
         if !has {
-            ctx.keyspace.upsert(at, to, |set: &mut Set| set.insert(member))?;
+            ctx.keyspace.upsert_value(at, to, |set: &mut Set| set.insert(member))?;
             ctx.notify(at.db, to, Event::Set("sadd"));
         }
     }
@@ -227,9 +227,9 @@ fn sets<'k>(
     at: At,
     keys: &[&[u8]],
 ) -> Result<Vec<Option<&'k Set>>, CommandError> {
-    keys.iter().for_each(|key| _ = keyspace.use_key(at, key));
+    keys.iter().for_each(|key| _ = keyspace.use_entry(at, key));
     let keyspace = &*keyspace;
-    keys.iter().map(|key| Ok(keyspace.peek_as::<Set>(at, key)?)).collect()
+    keys.iter().map(|key| Ok(keyspace.peek_value::<Set>(at, key)?)).collect()
 }
 
 /// The intersection of the sets, computed by iterating over the smallest.
@@ -291,7 +291,7 @@ fn store(
         ctx.changed(key, Event::DEL, usize::from(removed));
         return Ok(());
     }
-    ctx.keyspace.insert(at, key, set.into_value(), Expire::Never);
+    ctx.keyspace.set_value(at, key, set.into_value(), Expire::Never);
     ctx.keyspace.chunk_key_if_outgrown(at.db, key);
     ctx.changed(key, Event::Set(event), 1);
     Ok(())
@@ -332,7 +332,7 @@ fn sintercard(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn sscan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let cursor = ScanOptions::cursor(args, 2)?;
-    let Some(set) = ctx.keyspace.read::<Set>(ctx.at(), args.at(1))? else {
+    let Some(set) = ctx.keyspace.read_value::<Set>(ctx.at(), args.at(1))? else {
         ctx.reply_scan::<&[u8]>(0, &[]);
         return Ok(());
     };

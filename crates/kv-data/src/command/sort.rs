@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use kv_core::key_groups::KeyGroups;
 
+use super::data::loaded;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::{Expire, ExpiryMode};
 use crate::resp::{element_bytes, parse_f64};
@@ -240,7 +241,7 @@ fn elements(
 ) -> Result<(Vec<Element>, bool), CommandError> {
     let at = ctx.at();
     let mut meter = ctx.reply.meter();
-    Ok(match ctx.keyspace.use_key(at, key).map(|entry| entry.value) {
+    Ok(match loaded(ctx.keyspace.use_entry(at, key))?.map(|entry| entry.value) {
         None => (Vec::new(), false),
         Some(ValueRef::List(list)) => {
             let range = options.window(list.len(), false);
@@ -304,7 +305,7 @@ fn store(ctx: &mut Ctx<'_>, target: &[u8], items: Vec<Option<Element>>) {
     }
     let mut list = List::default();
     items.iter().for_each(|item| list.push(End::Right, item.as_deref().unwrap_or_default()));
-    ctx.keyspace.insert(at, target, list.into(), Expire::Never);
+    ctx.keyspace.set_value(at, target, list.into(), Expire::Never);
     ctx.keyspace.chunk_key_if_outgrown(at.db, target);
     ctx.changed(target, Event::List("sortstore"), items.len());
 }

@@ -233,7 +233,7 @@ fn set(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         ctx.notify_if_missing(key);
         reply_string(ctx, key)?;
     }
-    let found = (options.nx || options.xx) && ctx.keyspace.find(at, key).is_some();
+    let found = (options.nx || options.xx) && ctx.keyspace.find_entry(at, key).is_some();
     if (options.nx && found) || (options.xx && !found) || differs {
         if !options.get {
             ctx.reply.nil();
@@ -271,7 +271,7 @@ fn store(ctx: &mut Ctx<'_>, key: &[u8], value: &[u8], expire: Expire, rewrite: b
 }
 
 fn setnx(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let absent = ctx.keyspace.find(ctx.at(), args.at(1)).is_none();
+    let absent = ctx.keyspace.find_entry(ctx.at(), args.at(1)).is_none();
     if absent {
         ctx.check_length(args.at(2).len())?;
         store(ctx, args.at(1), args.at(2), Expire::Never, true);
@@ -325,17 +325,20 @@ fn delex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if ![2, 4].contains(&args.len()) {
         return Err(CommandError::Arity("delex".to_owned()));
     }
-    let deletes = match ctx.keyspace.find(ctx.at(), args.at(1)).map(|entry| entry.value.string()) {
-        None => false,
-        Some(_) if args.len() == 2 => true,
-        Some(None) => {
-            return Err(CommandError::text("ERR Key should be of string type if conditions are specified"));
-        }
-        Some(value) => {
-            let unknown = CommandError::text("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
-            Comparison::at(args, 2).ok_or(unknown)?.holds(value)?
-        }
-    };
+    let deletes =
+        match ctx.keyspace.find_entry(ctx.at(), args.at(1)).map(|entry| entry.value.resident_string()) {
+            None => false,
+            Some(_) if args.len() == 2 => true,
+            Some(None) => {
+                return Err(CommandError::text(
+                    "ERR Key should be of string type if conditions are specified",
+                ));
+            }
+            Some(value) => {
+                let unknown = CommandError::text("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
+                Comparison::at(args, 2).ok_or(unknown)?.holds(value)?
+            }
+        };
     if deletes {
         delete(ctx, args.at(1));
     }
@@ -380,7 +383,9 @@ fn getex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             ctx.changed(key, Event::Generic("expire"), 1);
             ctx.effects.replicate(&[b"PEXPIREAT", key, itoa::Buffer::new().format(time).as_bytes()]);
         }
-        (Ttl::Persist, None) if ctx.keyspace.peek(at, key).is_some_and(|entry| entry.expire_at != 0) => {
+        (Ttl::Persist, None)
+            if ctx.keyspace.peek_entry(at, key).is_some_and(|entry| entry.expire_at != 0) =>
+        {
             ctx.keyspace.set_expire(at, key, 0);
             ctx.changed(key, Event::Generic("persist"), 1);
             ctx.effects.replicate(&[b"PERSIST", key]);
@@ -425,7 +430,7 @@ fn mset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn msetnx(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let pairs = pairs(ctx, args)?;
     let at = ctx.at();
-    let free = pairs.iter().all(|(key, _)| ctx.keyspace.find(at, key).is_none());
+    let free = pairs.iter().all(|(key, _)| ctx.keyspace.find_entry(at, key).is_none());
     if free {
         for (key, value) in pairs {
             store(ctx, key, value, Expire::Never, false);
@@ -446,7 +451,7 @@ fn msetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     let expire = options.expire(ctx, args)?;
     let (at, pairs) = (ctx.at(), paired(ctx, words)?);
-    let mut exists = pairs.iter().map(|(key, _)| ctx.keyspace.find(at, key).is_some());
+    let mut exists = pairs.iter().map(|(key, _)| ctx.keyspace.find_entry(at, key).is_some());
     let fits =
         if options.nx { !exists.any(|exists| exists) } else { !options.xx || exists.all(|exists| exists) };
     if fits {

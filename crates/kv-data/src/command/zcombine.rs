@@ -3,7 +3,7 @@
 
 use hashbrown::HashMap;
 
-use super::data::{limit, numbered_keys};
+use super::data::{limit, loaded, numbered_keys};
 use super::zranges::{reply_members, store_members};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
 use crate::keyspace::WrongType;
@@ -188,9 +188,9 @@ impl Input<'_> {
 
 fn inputs<'c>(ctx: &'c mut Ctx<'_>, keys: &[&[u8]]) -> Result<Vec<Input<'c>>, CommandError> {
     let at = ctx.at();
-    keys.iter().for_each(|key| _ = ctx.keyspace.use_key(at, key));
+    keys.iter().for_each(|key| _ = ctx.keyspace.use_entry(at, key));
     let keyspace = &*ctx.keyspace;
-    let input = |key: &&[u8]| match keyspace.peek(at, key).map(|entry| entry.value) {
+    let input = |key: &&[u8]| match loaded(keyspace.peek_entry(at, key))?.map(|entry| entry.value) {
         None => Ok(Input::Missing),
         Some(value @ (ValueRef::ZSet(_) | ValueRef::Set(_))) => Ok(Input::Value(value)),
         Some(_) => Err(WrongType.into()),

@@ -247,7 +247,7 @@ impl<'a> Query<'a> {
 
     /// The requested members, in the requested order.
     fn run(&self, ctx: &mut Ctx<'_>, key: &[u8]) -> Result<Members, CommandError> {
-        let Some(set) = ctx.keyspace.read::<ZSet>(ctx.at(), key)? else { return Ok(Vec::new()) };
+        let Some(set) = ctx.keyspace.read_value::<ZSet>(ctx.at(), key)? else { return Ok(Vec::new()) };
         let mut members = copy_members(&ctx.reply, set.range(self.positions(set)))?;
         if self.reverse {
             members.reverse();
@@ -325,7 +325,7 @@ pub(super) fn store_members<T: AsRef<[u8]>>(
     ctx.reply.ensure(members.iter().map(|(_, member)| element_bytes(member.as_ref())).sum())?;
     let mut set = ZSet::default();
     members.iter().for_each(|(score, member)| _ = set.set(member.as_ref(), *score));
-    ctx.keyspace.insert(at, key, set.into_value(), Expire::Never);
+    ctx.keyspace.set_value(at, key, set.into_value(), Expire::Never);
     ctx.keyspace.chunk_key_if_outgrown(at.db, key);
     ctx.changed(key, Event::SortedSet(event), 1);
     Ok(())
@@ -362,7 +362,7 @@ pub(super) fn touch(name: &str, args: Args<'_>, set: &ZSet) -> Option<()> {
 
 fn show(ctx: &mut Ctx<'_>, args: Args<'_>, by: Option<By>, reverse: Option<bool>) -> CommandResult {
     let query = Query::parse(args, 2, by, reverse, false)?;
-    let Some(set) = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))? else {
+    let Some(set) = ctx.keyspace.read_value::<ZSet>(ctx.at(), args.at(1))? else {
         ctx.reply.array(0);
         return Ok(());
     };
@@ -390,7 +390,7 @@ fn zrangestore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn count(ctx: &mut Ctx<'_>, args: Args<'_>, by: By) -> CommandResult {
     let bounds = Bounds::parse(by, args, 2, 3)?;
-    let set = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))?;
+    let set = ctx.keyspace.read_value::<ZSet>(ctx.at(), args.at(1))?;
     ctx.reply.count(set.map_or(0, |set| bounds.positions(set, false).len()));
     Ok(())
 }
@@ -398,15 +398,15 @@ fn count(ctx: &mut Ctx<'_>, args: Args<'_>, by: By) -> CommandResult {
 fn remove(ctx: &mut Ctx<'_>, args: Args<'_>, by: By, event: &'static str) -> CommandResult {
     let bounds = Bounds::parse(by, args, 2, 3)?;
     ctx.note_taken(args.at(1), |ctx| {
-        let set = ctx.keyspace.peek_as::<ZSet>(ctx.at(), args.at(1)).ok().flatten();
+        let set = ctx.keyspace.peek_value::<ZSet>(ctx.at(), args.at(1)).ok().flatten();
         set.into_iter()
             .flat_map(|set| set.range(bounds.positions(set, false)))
             .map(|(_, member)| (*member).into())
             .collect()
     });
-    let removed = ctx
-        .keyspace
-        .modify(ctx.at(), args.at(1), |set: &mut ZSet| set.remove_range(bounds.positions(set, false)))?;
+    let removed = ctx.keyspace.modify_value(ctx.at(), args.at(1), |set: &mut ZSet| {
+        set.remove_range(bounds.positions(set, false))
+    })?;
     let removed = removed.unwrap_or(0);
     ctx.changed(args.at(1), Event::SortedSet(event), removed);
     ctx.reply.count(removed);

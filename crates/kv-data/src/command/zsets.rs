@@ -166,7 +166,7 @@ fn add(
     options: AddOptions,
     pairs: &[(f64, &[u8])],
 ) -> Result<Added, CommandError> {
-    let done = ctx.keyspace.upsert(ctx.at(), key, |set: &mut ZSet| {
+    let done = ctx.keyspace.upsert_value(ctx.at(), key, |set: &mut ZSet| {
         let mut done = Added::default();
         for (score, member) in pairs {
             let Some(score) = options.score(set, member, *score)? else { continue };
@@ -211,7 +211,7 @@ fn zincrby(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn zrem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |set: &mut ZSet| {
+    let removed = ctx.keyspace.modify_value(ctx.at(), args.at(1), |set: &mut ZSet| {
         args.from(2).iter().filter(|member| set.remove(member).is_some()).count()
     })?;
     let removed = removed.unwrap_or(0);
@@ -221,14 +221,14 @@ fn zrem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn zscore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let set = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))?;
+    let set = ctx.keyspace.read_value::<ZSet>(ctx.at(), args.at(1))?;
     let score = set.and_then(|set| set.score(args.at(2)));
     ctx.reply.or_nil(score, Reply::double);
     Ok(())
 }
 
 fn zmscore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let set = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))?;
+    let set = ctx.keyspace.read_value::<ZSet>(ctx.at(), args.at(1))?;
     let scores: Vec<_> = args.from(2).iter().map(|member| set.and_then(|set| set.score(member))).collect();
     ctx.reply.array(scores.len());
     scores.into_iter().for_each(|score| ctx.reply.or_nil(score, Reply::double));
@@ -243,7 +243,7 @@ fn rank(ctx: &mut Ctx<'_>, args: Args<'_>, reverse: bool) -> CommandResult {
     if with_score && !args.is(3, "WITHSCORE") {
         return Err(CommandError::Syntax);
     }
-    let set = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))?;
+    let set = ctx.keyspace.read_value::<ZSet>(ctx.at(), args.at(1))?;
     let found = set.and_then(|set| {
         let (rank, score) = set.locate(args.at(2))?;
         Some((if reverse { set.len() - 1 - rank } else { rank }, score))
@@ -264,7 +264,7 @@ fn rank(ctx: &mut Ctx<'_>, args: Args<'_>, reverse: bool) -> CommandResult {
 /// Removes up to `count` members from one end. Returns `None` if there is no such key.
 fn take(ctx: &mut Ctx<'_>, key: &[u8], max: bool, count: usize) -> Result<Option<Members>, CommandError> {
     let at = ctx.at();
-    let Some(set) = ctx.keyspace.read::<ZSet>(at, key)? else { return Ok(None) };
+    let Some(set) = ctx.keyspace.read_value::<ZSet>(at, key)? else { return Ok(None) };
     let len = set.len();
     let count = count.min(len);
     let range = if max { len - count..len } else { 0..count };
@@ -273,7 +273,7 @@ fn take(ctx: &mut Ctx<'_>, key: &[u8], max: bool, count: usize) -> Result<Option
         popped.reverse();
     }
     if !popped.is_empty() {
-        ctx.keyspace.modify(at, key, |set: &mut ZSet| {
+        ctx.keyspace.modify_value(at, key, |set: &mut ZSet| {
             popped.iter().for_each(|(_, member)| _ = set.remove(member));
         })?;
         ctx.changed(key, Event::SortedSet(if max { "zpopmax" } else { "zpopmin" }), popped.len());
@@ -345,13 +345,13 @@ fn pop_first(ctx: &mut Ctx<'_>, args: Args<'_>, waits: bool) -> CommandResult {
 
 fn zrandmember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if args.len() == 2 {
-        let set = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))?;
+        let set = ctx.keyspace.read_value::<ZSet>(ctx.at(), args.at(1))?;
         let member = set.and_then(|set| set.nth(ctx.random.usize(..set.len().max(1))));
         ctx.reply.bulk_or_nil(member.as_ref().map(|(_, member)| &**member));
         return Ok(());
     }
     let (count, with_scores) = sample::count_with(args, "WITHSCORES")?;
-    let set = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))?;
+    let set = ctx.keyspace.read_value::<ZSet>(ctx.at(), args.at(1))?;
     let len = set.map_or(0, ZSet::len);
     sample::ensure::<(f64, Text<'_>)>(&ctx.reply, len, count)?;
     let picked = sample::pick(ctx.random, len, count);
@@ -364,7 +364,7 @@ fn zrandmember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn zscan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let cursor = ScanOptions::cursor(args, 2)?;
-    let Some(set) = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))? else {
+    let Some(set) = ctx.keyspace.read_value::<ZSet>(ctx.at(), args.at(1))? else {
         ctx.reply_scan::<&[u8]>(0, &[]);
         return Ok(());
     };

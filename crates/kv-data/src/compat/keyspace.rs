@@ -1,3 +1,300 @@
 //! Released items of `keyspace`.
 
-pub use super::value;
+use std::sync::Arc;
+
+use kv_core::slot::Slot;
+
+pub use super::value::{self, Collection, ValueRef};
+use super::value::{Bloom, PLACEHOLDER, Part, Sink, Stream, Tap, Value};
+use crate::keyspace::tier::Stub;
+use crate::keyspace::{At, Entry, Expire, Keyspace, Page, ResidentEntry, Stored, Tracking, Usage, WrongType};
+use crate::value::{self as current, ReadMode};
+
+/// A key with its value, borrowed from the keyspace.
+#[derive(Clone, Copy, Debug)]
+pub struct EntryRef<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// The value. Not meaningful if the entry [is cold](EntryRef::is_cold).
+    pub value: ValueRef<'a>,
+    /// Expiry time in Unix milliseconds, or 0 for no expiry.
+    pub expire_at: u64,
+    original: Entry<'a>,
+}
+
+impl<'a> EntryRef<'a> {
+    /// Whether the value is only on disk.
+    #[must_use]
+    pub fn is_cold(&self) -> bool {
+        self.original.is_cold()
+    }
+
+    /// The value's location on disk, if the entry is cold.
+    #[must_use]
+    pub fn stub(&self) -> Option<Stub> {
+        self.original.stub()
+    }
+
+    /// The type name that `TYPE` returns. Works for cold values too.
+    #[must_use]
+    pub fn type_name(&self) -> &'static str {
+        self.current().type_name()
+    }
+
+    /// The entry's access metadata as of `now` (Unix milliseconds), in snapshot form.
+    #[must_use]
+    pub fn usage(&self, tracking: Tracking, now: u64) -> Option<Usage> {
+        self.original.usage(tracking, now)
+    }
+
+    /// Whether the entry has expired.
+    #[must_use]
+    pub fn is_expired(&self, now: u64) -> bool {
+        self.current().is_expired(now)
+    }
+
+    fn of(original: Entry<'a>) -> Self {
+        let value = original.value.resident().and_then(ValueRef::of).unwrap_or(ValueRef::Bloom(&PLACEHOLDER));
+        Self { key: original.key, value, expire_at: original.expire_at, original }
+    }
+
+    pub(super) fn of_resident(entry: &ResidentEntry<'a>) -> Self {
+        Self::of(entry.with_value(Stored::Resident(entry.value)))
+    }
+
+    /// Converts the entry back, including any changes to its public fields.
+    pub(super) fn current(&self) -> Entry<'a> {
+        let value = match self.value {
+            ValueRef::Bloom(bloom) if std::ptr::eq(bloom, &*PLACEHOLDER) => self.original.value,
+            value => Stored::Resident(value.current()),
+        };
+        Entry { key: self.key, value, expire_at: self.expire_at, ..self.original }
+    }
+
+    pub(super) fn assume_resident(&self) -> ResidentEntry<'a> {
+        let entry = self.current();
+        entry.resident().unwrap_or_else(|| entry.with_value(self.value.current()))
+    }
+}
+
+/// How an observer should read a value.
+#[derive(Debug)]
+pub enum Showing {
+    /// All at once.
+    Whole,
+    /// Incrementally, through a [`Tap`]. Used for large collections.
+    Elements,
+    /// Incrementally, from this immutable buffer. Used for long strings.
+    Bytes(Arc<Vec<u8>>),
+    /// Incrementally, from this copy. Used for large streams.
+    Stream(Stream),
+    /// Incrementally, from this copy. Used for large Bloom filters.
+    Bloom(Bloom),
+}
+
+impl Showing {
+    fn of(mode: ReadMode) -> Self {
+        match mode {
+            ReadMode::Whole => Self::Whole,
+            ReadMode::Elements => Self::Elements,
+            ReadMode::Bytes(bytes) => Self::Bytes(bytes),
+            ReadMode::Stream(stream) => Self::Stream(stream),
+            ReadMode::Module(value) => match Value::take(&mut current::Value::Module(value)) {
+                Some(Value::Bloom(bloom)) => Self::Bloom(bloom),
+                _ => Self::Whole,
+            },
+        }
+    }
+}
+
+impl Page {
+    /// The entries, including expired ones.
+    pub fn iter(&self) -> impl Iterator<Item = EntryRef<'_>> {
+        self.entries().map(EntryRef::of)
+    }
+
+    /// Calls `show` with each entry and the way to read it. For a collection, it may return a tap to attach.
+    pub fn show(&mut self, mut show: impl FnMut(&EntryRef<'_>, Showing) -> Option<Tap>) {
+        self.show_with_stubs(|entry, _, showing| show(entry, showing));
+    }
+
+    /// Like [`Page::show`], but also passes the stub of every value that has a disk record.
+    pub fn show_with_stubs(
+        &mut self,
+        mut show: impl FnMut(&EntryRef<'_>, Option<Stub>, Showing) -> Option<Tap>,
+    ) {
+        self.visit(|entry, stub, mode| show(&EntryRef::of(*entry), stub, Showing::of(mode)));
+    }
+}
+
+impl Keyspace {
+    /// Returns the entry for `key`, or `None` if the key is missing or has expired.
+    #[must_use]
+    pub fn peek(&self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {
+        self.peek_entry(at, key).map(EntryRef::of)
+    }
+
+    /// Like [`Keyspace::peek`], but removes the key first if it has expired.
+    pub fn find(&mut self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {
+        self.find_entry(at, key).map(EntryRef::of)
+    }
+
+    /// Like [`Keyspace::find`], but also records the access.
+    pub fn use_key(&mut self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {
+        self.use_entry(at, key).map(EntryRef::of)
+    }
+
+    /// Returns the value of `key`. Fails if it is not of type `T`.
+    pub fn peek_as<T: Collection>(&self, at: At, key: &[u8]) -> Result<Option<&T>, WrongType> {
+        self.peek_entry(at, key).map(typed).transpose()
+    }
+
+    /// Like [`Keyspace::peek_as`], but removes the key first if it has expired.
+    pub fn read<T: Collection>(&mut self, at: At, key: &[u8]) -> Result<Option<&T>, WrongType> {
+        self.use_entry(at, key).map(typed).transpose()
+    }
+
+    /// Changes the value of an existing key, and removes it if it ends up empty. Fails if it is not of type `T`.
+    pub fn modify<T: Collection, R>(
+        &mut self,
+        at: At,
+        key: &[u8],
+        change: impl FnOnce(&mut T) -> R,
+    ) -> Result<Option<R>, WrongType> {
+        self.peek_as::<T>(at, key)?;
+        self.modify_value(at, key, |value| change_as(value, change))?.transpose()
+    }
+
+    /// Like [`Keyspace::modify`], but does not notify clients that watch the key or are blocked on it.
+    pub fn tend<T: Collection, R>(
+        &mut self,
+        at: At,
+        key: &[u8],
+        change: impl FnOnce(&mut T) -> R,
+    ) -> Result<Option<R>, WrongType> {
+        self.peek_as::<T>(at, key)?;
+        self.modify_silently(at, key, |value| change_as(value, change))?.transpose()
+    }
+
+    /// Like [`Keyspace::modify`], but starts from an empty value if the key does not exist.
+    pub fn upsert<T: Collection, R>(
+        &mut self,
+        at: At,
+        key: &[u8],
+        change: impl FnOnce(&mut T) -> R,
+    ) -> Result<R, WrongType> {
+        let is_new = self.peek_as::<T>(at, key)?.is_none();
+        self.upsert_value(at, key, |value| {
+            if is_new {
+                *value = T::default().into_value().into_current();
+            }
+            change_as(value, change)
+        })?
+    }
+
+    /// Sets the value of `key`, replacing any existing value regardless of its type.
+    pub fn insert(&mut self, at: At, key: &[u8], value: Value, expire: Expire) {
+        self.set_value(at, key, value.into_current(), expire);
+    }
+
+    /// Sets `key` to a value loaded from a file or received from a master, without checking for expiry.
+    pub fn insert_loaded(&mut self, db: usize, key: &[u8], value: Value, expire_at: u64) {
+        self.import_value(db, key, value.into_current(), expire_at);
+    }
+
+    /// Like [`Keyspace::insert_loaded`], but also restores the key's access metadata if it is tracked.
+    pub fn load(&mut self, at: At, key: &[u8], value: Value, expire_at: u64, usage: Option<Usage>) {
+        self.import_with_usage(at, key, value.into_current(), expire_at, usage);
+    }
+
+    /// Removes `key` and returns its value and expiry time (0 if it has no TTL).
+    pub fn take(&mut self, at: At, key: &[u8]) -> Option<(Value, u64)> {
+        if let Some(entry) = self.peek_entry(at, key) {
+            ValueRef::of(entry.value.resident()?)?;
+        }
+        let (mut value, expire_at) = self.take_value(at, key)?;
+        Some((Value::take(&mut value)?, expire_at))
+    }
+
+    /// Frees a value. Large values are freed in the background.
+    pub fn release(&mut self, value: Value) {
+        self.free_lazily(value.into_current());
+    }
+
+    /// Returns how to read a point-in-time view of a key's value while writes continue.
+    #[must_use]
+    pub fn showing(&self, db: usize, key: &[u8]) -> Showing {
+        Showing::of(self.read_mode(db, key))
+    }
+
+    /// Starts an incremental traversal of a [`Showing::Elements`] collection for a slot migration.
+    pub fn show_to_move(&mut self, db: usize, key: &[u8], sink: Sink) -> Option<Part> {
+        self.migration_cursor(db, key, sink)
+    }
+
+    /// Advances an incremental traversal by a few elements. Returns whether any elements remained.
+    pub fn show_more(&mut self, part: &Part) -> bool {
+        self.advance_cursor(part)
+    }
+
+    /// The entries of a slot, including expired ones.
+    pub fn slot_entries(&self, db: usize, slot: Slot) -> impl Iterator<Item = EntryRef<'_>> {
+        self.iter_slot(db, slot).map(EntryRef::of)
+    }
+
+    /// Iterates over the visible entries of a database in slot order.
+    pub fn entries(&self, at: At) -> impl Iterator<Item = EntryRef<'_>> {
+        self.iter(at).map(EntryRef::of)
+    }
+
+    /// Calls `show` for a batch of a slot's entries. Returns the next cursor, or 0 at the end.
+    pub fn scan_slot(&self, db: usize, slot: Slot, cursor: u64, mut show: impl FnMut(EntryRef<'_>)) -> u64 {
+        self.scan_slot_entries(db, slot, cursor, |entry| show(EntryRef::of(entry)))
+    }
+
+    /// Calls `show` for about `count` entries. Returns the next cursor, or 0 at the end.
+    pub fn scan(&self, at: At, cursor: u64, count: usize, mut show: impl FnMut(EntryRef<'_>)) -> u64 {
+        self.scan_entries(at, cursor, count, |entry| show(EntryRef::of(entry)))
+    }
+}
+
+fn typed<T: Collection>(entry: Entry<'_>) -> Result<&T, WrongType> {
+    entry.value.resident().and_then(ValueRef::of).and_then(T::of_ref).ok_or(WrongType)
+}
+
+fn change_as<T: Collection, R>(
+    value: &mut current::Value,
+    change: impl FnOnce(&mut T) -> R,
+) -> Result<R, WrongType> {
+    let mut released = Value::take(value).ok_or(WrongType)?;
+    let result = T::of_mut(&mut released).map(change);
+    *value = released.into_current();
+    result.ok_or(WrongType)
+}
+
+// These implementations let the adapters above modify a value of any type.
+impl Default for current::Value {
+    fn default() -> Self {
+        Self::string(b"")
+    }
+}
+
+impl current::Kind for current::Value {
+    fn of(value: &Self) -> Option<&Self> {
+        Some(value)
+    }
+
+    fn of_mut(value: &mut Self) -> Option<&mut Self> {
+        Some(value)
+    }
+
+    fn into_value(self) -> Self {
+        self
+    }
+}
+
+impl current::Collection for current::Value {
+    fn of_ref(_: current::ValueRef<'_>) -> Option<&Self> {
+        None
+    }
+}

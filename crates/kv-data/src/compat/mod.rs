@@ -1,6 +1,12 @@
 //! Released interfaces that kvcluster itself no longer uses. Each submodule is re-exported from the module of
-//! the same name.
+//! the same name. Clippy reports any use from within the workspace.
+//!
+//! The released value enums are exhaustive, and cannot represent cold values or module types other than Bloom
+//! filters. Borrowed views expose such a value as an empty Bloom filter, and functions that return an owned
+//! value reject it.
 
+pub mod command;
+pub mod digest;
 pub mod keyspace;
 pub mod rdb;
 pub mod tier;

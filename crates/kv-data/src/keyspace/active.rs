@@ -10,7 +10,7 @@ use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
 
-use super::{Address, EntryRef, ExpiryMode, Keyspace, Place, address_of};
+use super::{Address, ExpiryMode, Keyspace, Place, ResidentEntry, address_of};
 use crate::page::StringEntry;
 use crate::prefetch;
 
@@ -285,9 +285,10 @@ impl Keyspace {
 
     /// Returns a key's entry, even if it has expired.
     #[inline]
-    pub(crate) fn stored_entry(&self, db: usize, key: &[u8]) -> Option<EntryRef<'_>> {
+    pub(crate) fn stored_entry(&self, db: usize, key: &[u8]) -> Option<ResidentEntry<'_>> {
         self.db(db).filter(|db| db.len() > 0)?;
-        self.locate(db, key).map(|(.., entry)| entry)
+        // Active-active sites do not support tiering, so none of their values are cold.
+        self.locate(db, key).and_then(|(.., entry)| entry.resident())
     }
 
     /// Sets or clears the dot in a key's entry.

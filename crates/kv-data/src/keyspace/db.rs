@@ -9,7 +9,7 @@ use super::groups::Placement;
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
 use super::tier::Accounts;
-use crate::page::entry::{EntryRef, Meta};
+use crate::page::entry::{Entry, Meta, Stored};
 use crate::page::table::{Owner, Pages};
 use crate::page::{NewValue, Page, Room};
 use crate::prefetch;
@@ -131,7 +131,7 @@ impl Db {
     }
 
     #[inline]
-    pub(super) fn find(&self, address: Address, key: &[u8]) -> Option<(Place, EntryRef<'_>)> {
+    pub(super) fn find(&self, address: Address, key: &[u8]) -> Option<(Place, Entry<'_>)> {
         let table = self.slot(address.slot)?;
         let place = table.find(address.hash, key)?;
         Some((place, table.entry(place)?))
@@ -305,8 +305,9 @@ impl Db {
         if self.hashes.len() > 0
             && let Some(entry) = self.slot(address.slot).and_then(|table| table.entry(place))
             && let before @ 1.. = match entry.value {
-                ValueRef::Hash(hash) => hash.first_expiry(),
-                _ => entry.stub().map_or(0, |stub| stub.first_expiry),
+                Stored::Resident(ValueRef::Hash(hash)) => hash.first_expiry(),
+                Stored::Resident(_) => 0,
+                Stored::Cold(stub) => stub.first_expiry,
             }
         {
             let key = entry.key.to_vec();
@@ -382,7 +383,7 @@ impl Db {
         volatile: bool,
         spared: Option<&SlotSet>,
         is_even: bool,
-    ) -> Option<EntryRef<'_>> {
+    ) -> Option<Entry<'_>> {
         const ATTEMPTS: usize = 64;
         let slots = if volatile { &self.expiring } else { &self.occupied };
         let may_go = |slot: &Slot| spared.is_none_or(|spared| !spared.contains(*slot));
@@ -397,7 +398,7 @@ impl Db {
     }
 
     /// Returns the entry at `index`, or `None` if the index is out of range.
-    pub(super) fn nth(&self, mut index: usize) -> Option<EntryRef<'_>> {
+    pub(super) fn nth(&self, mut index: usize) -> Option<Entry<'_>> {
         for slot in self.occupied() {
             let table = self.slot(slot)?;
             if index < table.len() {

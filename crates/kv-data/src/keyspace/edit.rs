@@ -10,7 +10,8 @@ impl Keyspace {
     ///
     /// # Errors
     /// If the key holds a value of another type.
-    pub fn modify<T: Collection, R>(
+    #[doc(hidden)]
+    pub fn modify_value<T: Collection, R>(
         &mut self,
         at: At,
         key: &[u8],
@@ -19,12 +20,13 @@ impl Keyspace {
         self.place(at, key).map(|found| self.change(at, key, found, true, change)).transpose()
     }
 
-    /// Like [`Keyspace::modify`], for changes that are invisible to readers. Clients that watch the key or
+    /// Like [`Keyspace::modify_value`], for changes that are invisible to readers. Clients that watch the key or
     /// are blocked on it are not notified.
     ///
     /// # Errors
     /// If the key holds a value of another type.
-    pub fn tend<T: Collection, R>(
+    #[doc(hidden)]
+    pub fn modify_silently<T: Collection, R>(
         &mut self,
         at: At,
         key: &[u8],
@@ -83,7 +85,8 @@ impl Keyspace {
     ///
     /// # Errors
     /// If the key holds a value of another type.
-    pub fn upsert<T: Collection, R>(
+    #[doc(hidden)]
+    pub fn upsert_value<T: Collection, R>(
         &mut self,
         at: At,
         key: &[u8],
@@ -96,7 +99,7 @@ impl Keyspace {
             let mut value = value.into_value();
             if !value.is_empty_collection() {
                 self.chunk_if_outgrown(&mut value);
-                self.insert(at, key, value, Expire::Never);
+                self.set_value(at, key, value, Expire::Never);
             }
             return Ok(result);
         };
@@ -134,12 +137,12 @@ impl Keyspace {
         let Some((address, place)) = self.place(at, key) else {
             let mut text = Str::default();
             let result = change(&mut text);
-            self.insert(at, key, text.into_value(), Expire::Never);
+            self.set_value(at, key, text.into_value(), Expire::Never);
             return Ok(result);
         };
         let entry = self.db(at.db).and_then(|db| db.slot(address.slot)?.entry(place)).ok_or(WrongType)?;
         let (expire_at, access) = (entry.expire_at, entry.access);
-        let ValueRef::Str { bytes, edited } = entry.value else { return Err(WrongType) };
+        let Some(ValueRef::Str { bytes, edited }) = entry.value.resident() else { return Err(WrongType) };
         // A long string is stored out of line and modified in place. It stays out of line even if it becomes
         // short.
         let mut text =

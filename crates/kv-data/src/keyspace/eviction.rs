@@ -100,14 +100,14 @@ impl Keyspace {
     /// Returns a key's access frequency from 0 to 255 (`OBJECT FREQ`), or `None` if the key does not exist.
     #[must_use]
     pub fn frequency(&self, at: At, key: &[u8]) -> Option<u32> {
-        self.peek(at, key).map(|entry| self.tracking.frequency(entry.access, at.now))
+        self.peek_entry(at, key).map(|entry| self.tracking.frequency(entry.access, at.now))
     }
 
     /// Seconds since a key was last used (`OBJECT IDLETIME`), or 0 if that is not recorded. `None` if there is no such
     /// key.
     #[must_use]
     pub fn idle_seconds(&self, at: At, key: &[u8]) -> Option<u32> {
-        let entry = self.peek(at, key)?;
+        let entry = self.peek_entry(at, key)?;
         Some(entry.access.map_or(0, |account| access::idle_seconds(Some(account), at.now)))
     }
 
@@ -179,7 +179,7 @@ impl Keyspace {
             else {
                 continue;
             };
-            if self.is_active() && !entry.value.string().is_some_and(kv_crdt::is_evictable) {
+            if self.is_active() && !entry.value.resident_string().is_some_and(kv_crdt::is_evictable) {
                 continue;
             }
             let idleness = match policy.by {

@@ -127,7 +127,7 @@ impl Keyspace {
         let Some(db) = self.db(db) else { return 0 };
         let step = db.expiring.iter().count().div_ceil(SLOTS).max(1);
         let tables = db.expiring.iter().step_by(step).filter_map(|slot| db.slot(slot));
-        let some = tables.flat_map(|table| table.pages().iter().flat_map(Page::iter).take(ENTRIES));
+        let some = tables.flat_map(|table| table.pages().iter().flat_map(Page::entries).take(ENTRIES));
         let ttls = some.filter(|entry| entry.expire_at != 0).map(|entry| entry.expire_at.saturating_sub(now));
         let (count, sum) = ttls.fold((0_u128, 0), |(count, sum), ttl| (count + 1, sum + u128::from(ttl)));
         u64::try_from(sum / count.max(1)).unwrap_or(u64::MAX)

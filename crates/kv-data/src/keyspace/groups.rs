@@ -7,7 +7,7 @@ use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{Slot, key_slot};
 
 use super::db::{Db, Seen};
-use super::{At, EntryRef, Keyspace};
+use super::{At, Entry, Keyspace};
 use crate::page::NewValue;
 use crate::page::entry::Meta;
 use crate::value::Str;
@@ -83,7 +83,7 @@ impl Db {
         let (mut checked, mut leaving) = (0, Vec::<(Box<[u8]>, Slot)>::new());
         let within = table.scan(if slot == from { within } else { 0 }, |page| {
             checked += page.len();
-            let slots = page.iter().map(|entry| (entry.key, groups.slot(entry.key)));
+            let slots = page.entries().map(|entry| (entry.key, groups.slot(entry.key)));
             leaving.extend(slots.filter(|(_, to)| *to != slot).map(|(key, to)| (key.into(), to)));
         });
         for (key, to) in leaving {
@@ -99,9 +99,9 @@ impl Db {
     fn relocate(&mut self, mut seen: Seen<'_>, key: &[u8], from: Slot, to: Slot) -> Option<()> {
         let address = self.address(from, key);
         let (place, entry) = self.find(address, key)?;
-        if entry.is_cold() {
+        let Some(entry) = entry.resident() else {
             return self.relocate_cold(seen, key, (address, self.address(to, key)));
-        }
+        };
         let (meta, dot) = (Meta { expire_at: entry.expire_at, access: entry.access }, entry.dot());
         let in_page = self.slot(from)?.object(place).is_none().then(|| entry.value.to_value());
         let value = self.remove(seen.again(), address, place)?.object.or(in_page)?;
@@ -161,7 +161,7 @@ impl Keyspace {
         }
     }
 
-    /// Like [`Keyspace::scan`], but tolerates key group changes. After a change, the scan restarts once all
+    /// Like [`Keyspace::scan_entries`], but tolerates key group changes. After a change, the scan restarts once all
     /// keys are in their new slots. Until then, each call returns no keys and advances the regrouping
     /// instead, so that a scan inside a script still terminates.
     pub(crate) fn scan_across_changes(
@@ -169,20 +169,20 @@ impl Keyspace {
         at: At,
         cursor: u64,
         count: usize,
-        visit: impl FnMut(EntryRef<'_>),
+        visit: impl FnMut(Entry<'_>),
     ) -> u64 {
         /// Minimum number of keys checked per call, to limit client round trips.
         const LEAST: usize = 1000;
         let stamp = u64::from(self.stamp) << STAMP_SHIFT;
         if stamp == 0 {
-            return self.scan(at, cursor, count, visit);
+            return self.scan_entries(at, cursor, count, visit);
         }
         self.regroup(count.max(LEAST));
         if self.is_regrouping {
             return stamp;
         }
         let from = cursor.checked_sub(stamp).filter(|from| from >> STAMP_SHIFT == 0).unwrap_or(0);
-        match self.scan(at, from, count, visit) {
+        match self.scan_entries(at, from, count, visit) {
             0 => 0,
             next => stamp | next,
         }
@@ -213,7 +213,7 @@ mod tests {
         for round in 0..30_000_u64 {
             let at = At { db: random.usize(..2), ..AT };
             let key = format!("{}{}", random.char('a'..='c'), random.u16(..1000)).into_bytes();
-            let found = keyspace.peek(at, &key).map(|entry| entry.expire_at);
+            let found = keyspace.peek_entry(at, &key).map(|entry| entry.expire_at);
             assert_eq!(found.as_ref(), model.get(&(at.db, key.clone())));
             match random.u16(..1000) {
                 0 => keyspace.set_groups(random.choice(&choices).unwrap().clone()),
@@ -231,7 +231,7 @@ mod tests {
             (model.len(), model.len())
         );
         for (db, slot) in (0..2).flat_map(|db| (0..SLOT_COUNT).map(move |slot| (db, slot))) {
-            assert!(keyspace.slot_entries(db, slot).all(|entry| keyspace.groups().slot(entry.key) == slot));
+            assert!(keyspace.iter_slot(db, slot).all(|entry| keyspace.groups().slot(entry.key) == slot));
         }
     }
 
@@ -259,7 +259,7 @@ mod tests {
         loaded.set_str(AT, b"b1", b"v", Expire::Never);
         let mut keyspace = Keyspace::new(1).grouped_by(&groups(&["b"]));
         keyspace.replace_all(loaded);
-        assert!(keyspace.is_regrouping() && keyspace.peek(AT, b"b1").is_some());
+        assert!(keyspace.is_regrouping() && keyspace.peek_entry(AT, b"b1").is_some());
         keyspace.regroup(usize::MAX);
         assert_eq!(keyspace.slot_len(0, key_slot(b"b")), 1);
     }

@@ -52,7 +52,7 @@ impl Keyspace {
     #[inline]
     pub fn read_hash(&mut self, at: At, key: &[u8]) -> Result<Option<Unexpired<'_>>, WrongType> {
         let now = if self.expiry == ExpiryMode::Ignore { 0 } else { at.now };
-        Ok(self.read::<Hash>(at, key)?.map(|hash| Unexpired::new(hash, now)))
+        Ok(self.read_value::<Hash>(at, key)?.map(|hash| Unexpired::new(hash, now)))
     }
 
     /// The number of hashes with expiring fields in a database.
@@ -103,7 +103,7 @@ impl Keyspace {
         if self.expiring_hashes(at.db) == 0 || self.expiry == ExpiryMode::Ignore {
             return Vec::new();
         }
-        let hash = self.peek_as::<Hash>(at, key).ok().flatten();
+        let hash = self.peek_value::<Hash>(at, key).ok().flatten();
         let Some(hash) = hash.filter(|hash| Unexpired::new(hash, at.now).hides_any()) else {
             return Vec::new();
         };
@@ -124,7 +124,7 @@ impl Keyspace {
         if fields.is_empty() {
             return;
         }
-        let removal = self.tend(at, key, |hash: &mut Hash| {
+        let removal = self.modify_silently(at, key, |hash: &mut Hash| {
             fields.retain(|field| hash.remove(field));
             hash.is_empty()
         });
@@ -148,12 +148,12 @@ impl Keyspace {
             for key in keys {
                 let at = At { db, now };
                 self.expire_if_due(at, &key);
-                if self.peek(at, &key).is_some_and(|entry| entry.is_cold()) {
+                if self.peek_entry(at, &key).is_some_and(|entry| entry.is_cold()) {
                     self.wanted.extend((self.wanted.len() < WANTED).then_some((db, key)));
                     continue;
                 }
                 self.begin_command();
-                let hash = self.peek_as::<Hash>(at, &key).ok().flatten();
+                let hash = self.peek_value::<Hash>(at, &key).ok().flatten();
                 let fields = hash.into_iter().flat_map(|hash| hash.expired(now));
                 let fields: Vec<_> = fields.take(budget - removed).map(Box::from).collect();
                 let count = fields.len();

@@ -178,7 +178,7 @@ mod tests {
     fn with(lazily: LazyFree) -> Keyspace {
         let mut keyspace = Keyspace::new(1);
         keyspace.set_lazily(lazily);
-        keyspace.insert(AT, b"k", large(), Expire::At(2000));
+        keyspace.set_value(AT, b"k", large(), Expire::At(2000));
         keyspace
     }
 
@@ -224,7 +224,7 @@ mod tests {
         for len in [1, 50] {
             let mut set = Set::default();
             (0..len).for_each(|member| _ = set.insert(format!("member:{member}").as_bytes()));
-            keyspace.insert(AT, b"k", set.into(), Expire::Never);
+            keyspace.set_value(AT, b"k", set.into(), Expire::Never);
             keyspace.delete(AT, b"k", true);
         }
         keyspace.set_str(AT, b"k", &[b'x'; 10_000], Expire::Never);

@@ -62,7 +62,8 @@ impl Keyspace {
     }
 
     /// Sets `key` to a value loaded from a file or received from a master, without checking for expiry.
-    pub fn insert_loaded(&mut self, db: usize, key: &[u8], value: Value, expire_at: u64) {
+    #[doc(hidden)]
+    pub fn import_value(&mut self, db: usize, key: &[u8], value: Value, expire_at: u64) {
         let noted = self.memo.recall(db, key);
         let Some((found, _)) = self.writable(db) else { return };
         let address = address_of(noted, found, key);
@@ -70,8 +71,16 @@ impl Keyspace {
         self.put(db, address, place, key, value, Meta::expiring(expire_at));
     }
 
-    /// Like [`Keyspace::insert_loaded`], but also restores the key's access metadata if it is tracked.
-    pub fn load(&mut self, at: At, key: &[u8], value: Value, expire_at: u64, usage: Option<Usage>) {
+    /// Like [`Keyspace::import_value`], but also restores the key's access metadata if it is tracked.
+    #[doc(hidden)]
+    pub fn import_with_usage(
+        &mut self,
+        at: At,
+        key: &[u8],
+        value: Value,
+        expire_at: u64,
+        usage: Option<Usage>,
+    ) {
         let access = self.tracking.restored(usage, at.now);
         let noted = self.memo.recall(at.db, key);
         let Some((found, _)) = self.writable(at.db) else { return };
@@ -80,7 +89,7 @@ impl Keyspace {
         self.put(at.db, address, place, key, value, Meta { expire_at, access });
     }
 
-    /// Like [`Keyspace::load`], for a string.
+    /// Like [`Keyspace::import_with_usage`], for a string.
     pub fn load_str(&mut self, at: At, key: &[u8], text: &[u8], expire_at: u64, usage: Option<Usage>) {
         let access = self.tracking.restored(usage, at.now);
         let noted = self.memo.recall(at.db, key);

@@ -1,6 +1,6 @@
 //! Key lookups for commands. A lookup removes the key first if it has expired, and records the access.
 
-use super::{Address, At, EntryRef, Keyspace, Place, Tracking, WrongType};
+use super::{Address, At, Entry, Keyspace, Place, Tracking, WrongType};
 use crate::value::{Collection, Kind, Str};
 
 /// Lookup hit and miss counters.
@@ -38,21 +38,23 @@ impl Keyspace {
         found
     }
 
-    /// Like [`Keyspace::peek`], but removes the key first if it has expired.
+    /// Like [`Keyspace::peek_entry`], but removes the key first if it has expired.
     #[inline]
-    pub fn find(&mut self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {
+    #[doc(hidden)]
+    pub fn find_entry(&mut self, at: At, key: &[u8]) -> Option<Entry<'_>> {
         let (address, place) = self.look_up(at, key)?;
         self.db(at.db)?.slot(address.slot)?.entry(place)
     }
 
-    /// Like [`Keyspace::find`], but also records the access.
+    /// Like [`Keyspace::find_entry`], but also records the access.
     #[inline]
-    pub fn use_key(&mut self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {
+    #[doc(hidden)]
+    pub fn use_entry(&mut self, at: At, key: &[u8]) -> Option<Entry<'_>> {
         let (address, place) = self.use_place(at, key)?;
         self.db(at.db)?.slot(address.slot)?.entry(place)
     }
 
-    /// Like [`Keyspace::use_key`], but returns the key's location.
+    /// Like [`Keyspace::use_entry`], but returns the key's location.
     #[inline]
     pub(super) fn use_place(&mut self, at: At, key: &[u8]) -> Option<(Address, Place)> {
         let (address, place) = self.look_up(at, key)?;
@@ -62,12 +64,15 @@ impl Keyspace {
         Some((address, place))
     }
 
-    /// Like [`Keyspace::peek_as`], but removes the key first if it has expired.
+    /// Like [`Keyspace::peek_value`], but removes the key first if it has expired.
     ///
     /// # Errors
     /// If the key holds a value of another type.
-    pub fn read<T: Collection>(&mut self, at: At, key: &[u8]) -> Result<Option<&T>, WrongType> {
-        self.use_key(at, key).map(|entry| T::of_ref(entry.value).ok_or(WrongType)).transpose()
+    #[doc(hidden)]
+    pub fn read_value<T: Collection>(&mut self, at: At, key: &[u8]) -> Result<Option<&T>, WrongType> {
+        self.use_entry(at, key)
+            .map(|entry| entry.value.resident().and_then(T::of_ref).ok_or(WrongType))
+            .transpose()
     }
 
     /// The string that `key` holds. The key is removed first if it has expired.
@@ -93,7 +98,9 @@ impl Keyspace {
         let table = self.db(at.db).and_then(|db| db.slot(address.slot)).ok_or(WrongType)?;
         match table.object(place).and_then(Str::of) {
             Some(long) => long.count(count),
-            None => count(table.entry(place).and_then(|entry| entry.value.string()).ok_or(WrongType)?),
+            None => {
+                count(table.entry(place).and_then(|entry| entry.value.resident_string()).ok_or(WrongType)?)
+            }
         }
         .map(Some)
     }

@@ -2,7 +2,7 @@
 //!
 //! Keys are packed into pages ([`Page`]). Pages form a slot's hash table, and slots form a database. Commands
 //! access strings through [`Keyspace::read_str`] and [`Keyspace::set_str`], and other values through typed
-//! accessors ([`Keyspace::read`], [`Keyspace::modify`], [`Keyspace::upsert`]). Only the `value` module knows
+//! accessors ([`Keyspace::read_value`], [`Keyspace::modify_value`], [`Keyspace::upsert_value`]). Only the `value` module knows
 //! how values are laid out. An observer is notified before a page changes, which lets a snapshot capture the
 //! state at the time it started.
 
@@ -58,11 +58,10 @@ pub use crate::compat::keyspace::*;
 use crate::page::NewValue;
 pub use crate::page::Page;
 pub use crate::page::access::{Tracking, Usage};
-pub use crate::page::entry::EntryRef;
+pub use crate::page::entry::{Entry, ResidentEntry, Stored};
 use crate::page::entry::{Meta, STRING_MAX};
 use crate::rdb::Dialect;
-pub use crate::value::{Collection, Showing, ValueRef};
-use crate::value::{Str, Value};
+use crate::value::{Collection, Str, Value, ValueRef};
 
 /// The database and time at which a command runs.
 #[derive(Clone, Copy, Debug)]
@@ -273,11 +272,11 @@ impl Keyspace {
         Some((found, Seen { db, version: self.version, observer: self.observer.as_mut() }))
     }
 
-    fn is_gone(&self, entry: &EntryRef<'_>, now: u64) -> bool {
+    fn is_gone(&self, entry: &Entry<'_>, now: u64) -> bool {
         self.expiry != ExpiryMode::Ignore && entry.is_expired(now)
     }
 
-    fn locate(&self, db: usize, key: &[u8]) -> Option<(Address, Place, EntryRef<'_>)> {
+    fn locate(&self, db: usize, key: &[u8]) -> Option<(Address, Place, Entry<'_>)> {
         let noted = self.memo.recall(db, key);
         let db = self.db(db)?;
         let address = address_of(noted, db, key);
@@ -287,7 +286,8 @@ impl Keyspace {
 
     /// Returns the entry for `key`, or `None` if the key is missing or has expired.
     #[must_use]
-    pub fn peek(&self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {
+    #[doc(hidden)]
+    pub fn peek_entry(&self, at: At, key: &[u8]) -> Option<Entry<'_>> {
         let (_, _, entry) = self.locate(at.db, key)?;
         (!self.is_gone(&entry, at.now)).then_some(entry)
     }
@@ -296,8 +296,11 @@ impl Keyspace {
     ///
     /// # Errors
     /// If the key holds a value of another type.
-    pub fn peek_as<T: Collection>(&self, at: At, key: &[u8]) -> Result<Option<&T>, WrongType> {
-        self.peek(at, key).map(|entry| T::of_ref(entry.value).ok_or(WrongType)).transpose()
+    #[doc(hidden)]
+    pub fn peek_value<T: Collection>(&self, at: At, key: &[u8]) -> Result<Option<&T>, WrongType> {
+        self.peek_entry(at, key)
+            .map(|entry| entry.value.resident().and_then(T::of_ref).ok_or(WrongType))
+            .transpose()
     }
 
     /// Removes `key` if it has expired and the mode is [`ExpiryMode::Delete`].
@@ -349,9 +352,10 @@ impl Keyspace {
     }
 
     /// Sets the value of `key`, replacing any existing value regardless of its type.
-    pub fn insert(&mut self, at: At, key: &[u8], value: Value, expire: Expire) {
+    #[doc(hidden)]
+    pub fn set_value(&mut self, at: At, key: &[u8], value: Value, expire: Expire) {
         let expire_at = self.expiry_after(at, key, expire);
-        self.insert_loaded(at.db, key, value, expire_at);
+        self.import_value(at.db, key, value, expire_at);
         if self.tracking != Tracking::Off
             && let Some((address, place, _)) = self.locate(at.db, key)
         {
@@ -398,7 +402,7 @@ impl Keyspace {
         }
         match expire {
             Expire::Never => 0,
-            Expire::Keep => self.find(at, key).map_or(0, |entry| entry.expire_at),
+            Expire::Keep => self.find_entry(at, key).map_or(0, |entry| entry.expire_at),
             Expire::At(time) => time,
         }
     }
@@ -451,10 +455,11 @@ impl Keyspace {
     }
 
     /// Removes `key` and returns its value and expiry time (0 if it has no TTL). Returns `None` if the key is
-    /// missing or has expired.
-    pub fn take(&mut self, at: At, key: &[u8]) -> Option<(Value, u64)> {
+    /// missing or has expired, or if its value is cold.
+    #[doc(hidden)]
+    pub fn take_value(&mut self, at: At, key: &[u8]) -> Option<(Value, u64)> {
         let (address, place) = self.place(at, key)?;
-        let entry = self.db(at.db)?.slot(address.slot)?.entry(place)?;
+        let entry = self.db(at.db)?.slot(address.slot)?.entry(place)?.resident()?;
         let text = match entry.value {
             ValueRef::Str { bytes, .. } if bytes.len() <= STRING_MAX => Some(entry.value.to_value()),
             _ => None,
@@ -484,7 +489,7 @@ impl Keyspace {
         if self.observer.is_some() && is_small {
             self.watches.mark_all();
             let slots: Vec<Slot> = self.db(db).into_iter().flat_map(Db::occupied).collect();
-            let entries = slots.iter().flat_map(|slot| self.slot_entries(db, *slot));
+            let entries = slots.iter().flat_map(|slot| self.iter_slot(db, *slot));
             let keys: Vec<Box<[u8]>> = entries.map(|entry| entry.key.into()).collect();
             keys.iter().for_each(|key| _ = self.delete(At { db, now: 0 }, key, lazily));
             return;
@@ -599,7 +604,8 @@ impl Keyspace {
     }
 
     /// The entries of a slot, including expired ones.
-    pub fn slot_entries(&self, db: usize, slot: Slot) -> impl Iterator<Item = EntryRef<'_>> {
+    #[doc(hidden)]
+    pub fn iter_slot(&self, db: usize, slot: Slot) -> impl Iterator<Item = Entry<'_>> {
         self.db(db).and_then(|db| db.slot(slot)).into_iter().flat_map(|table| table.iter())
     }
 
@@ -610,7 +616,8 @@ impl Keyspace {
     }
 
     /// Iterates over the visible entries of a database in slot order.
-    pub fn entries(&self, at: At) -> impl Iterator<Item = EntryRef<'_>> {
+    #[doc(hidden)]
+    pub fn iter(&self, at: At) -> impl Iterator<Item = Entry<'_>> {
         let db = self.db(at.db);
         let shown = |slot: &Slot| !self.is_staged(*slot);
         let slots =
@@ -620,15 +627,23 @@ impl Keyspace {
 
     /// Calls `visit` for a batch of a slot's entries starting at `cursor`, including expired entries. Returns
     /// the next cursor, or 0 at the end. A key that exists for the whole scan is visited at least once.
-    pub fn scan_slot(&self, db: usize, slot: Slot, cursor: u64, mut visit: impl FnMut(EntryRef<'_>)) -> u64 {
+    #[doc(hidden)]
+    pub fn scan_slot_entries(
+        &self,
+        db: usize,
+        slot: Slot,
+        cursor: u64,
+        mut visit: impl FnMut(Entry<'_>),
+    ) -> u64 {
         let table = self.db(db).and_then(|db| db.slot(slot));
-        table.map_or(0, |table| table.scan(cursor, |page| page.iter().for_each(&mut visit)))
+        table.map_or(0, |table| table.scan(cursor, |page| page.entries().for_each(&mut visit)))
     }
 
     /// Calls `visit` for entries starting at `cursor`, until at least `count` have been checked. Returns the
     /// next cursor, or 0 at the end. A key that exists for the whole scan is always visited, regardless of
     /// concurrent changes. The low 14 bits of a cursor hold the slot.
-    pub fn scan(&self, at: At, cursor: u64, count: usize, mut visit: impl FnMut(EntryRef<'_>)) -> u64 {
+    #[doc(hidden)]
+    pub fn scan_entries(&self, at: At, cursor: u64, count: usize, mut visit: impl FnMut(Entry<'_>)) -> u64 {
         let mut seen = 0;
         let mut from = (cursor % u64::from(SLOT_COUNT)) as Slot;
         let mut within = cursor / u64::from(SLOT_COUNT);
@@ -644,7 +659,7 @@ impl Keyspace {
                 continue;
             }
             within = table.scan(within, |page| {
-                page.iter().filter(|entry| !self.is_gone(entry, at.now)).for_each(&mut visit);
+                page.entries().filter(|entry| !self.is_gone(entry, at.now)).for_each(&mut visit);
                 seen += page.len().max(1);
             });
             if within == 0 {
@@ -668,7 +683,7 @@ impl Keyspace {
         // Fallback for when staged keys far outnumber visible keys.
         let among_first = || {
             let count = self.staged.as_ref().map(|_| self.shown_len(at.db)).filter(|count| *count > 0)?;
-            self.entries(at).take(random.usize(1..=count.min(ATTEMPTS))).last()
+            self.iter(at).take(random.usize(1..=count.min(ATTEMPTS))).last()
         };
         found.or_else(among_first).map(|entry| entry.key)
     }

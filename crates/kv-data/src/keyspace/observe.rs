@@ -3,7 +3,7 @@
 use kv_core::slot::Slot;
 
 use super::{Keyspace, Page};
-use crate::value::{ElementCursor, Location, Reader, Showing, Sink, Value};
+use crate::value::{ElementCursor, Location, ReadMode, Reader, Sink, Value};
 
 /// Receives a notification before the keyspace changes.
 pub trait WriteObserver: Send {
@@ -36,24 +36,27 @@ impl Keyspace {
     }
 
     /// Frees a value that an observer no longer needs. Large values are freed in the background.
-    pub fn release(&mut self, value: Value) {
+    #[doc(hidden)]
+    pub fn free_lazily(&mut self, value: Value) {
         self.freer.value(Some(value), true);
     }
 
     /// Returns how to read a point-in-time view of a key's value while writes continue.
     #[must_use]
-    pub fn showing(&self, db: usize, key: &[u8]) -> Showing {
+    #[doc(hidden)]
+    pub fn read_mode(&self, db: usize, key: &[u8]) -> ReadMode {
         let value = self
             .locate(db, key)
             .and_then(|(address, place, _)| self.db(db)?.slot(address.slot)?.object(place));
-        value.map_or(Showing::Whole, Value::showing)
+        value.map_or(ReadMode::Whole, Value::read_mode)
     }
 
-    /// Starts an incremental traversal of a [`Showing::Elements`] collection for a slot migration,
+    /// Starts an incremental traversal of a [`ReadMode::Elements`] collection for a slot migration,
     /// independently of any running snapshot. The traversal stops once the key no longer holds the
     /// collection. Returns `None` if the key does not exist.
-    pub fn show_to_move(&mut self, db: usize, key: &[u8], sink: Sink) -> Option<ElementCursor> {
-        let elements = self.locate(db, key)?.2.value.elements();
+    #[doc(hidden)]
+    pub fn migration_cursor(&mut self, db: usize, key: &[u8], sink: Sink) -> Option<ElementCursor> {
+        let elements = self.locate(db, key)?.2.value.resident()?.elements();
         let (cursor, tap) = ElementCursor::of(Reader::Move, db, key, elements, sink);
         self.change_unseen(db, key, |value| value.set_tap(tap)).map(|()| cursor)
     }
@@ -70,7 +73,8 @@ impl Keyspace {
     }
 
     /// Advances an incremental traversal by a few elements. Returns whether any elements remained.
-    pub fn show_more(&mut self, cursor: &ElementCursor) -> bool {
+    #[doc(hidden)]
+    pub fn advance_cursor(&mut self, cursor: &ElementCursor) -> bool {
         match cursor.location() {
             Location::Key(db, key) => {
                 self.change_unseen(db, &key, |value| value.visit_more(cursor.reader())) == Some(true)

@@ -4,7 +4,7 @@ use foldhash::quality::RandomState;
 use kv_core::slot::Slot;
 
 use super::WriteObserver;
-use crate::page::entry::{EntryRef, Meta};
+use crate::page::entry::{Entry, Meta};
 pub(super) use crate::page::table::{KeyHash, Place};
 use crate::page::table::{Owner, Pages};
 use crate::page::{NewValue, Page, Room};
@@ -94,12 +94,12 @@ impl SlotTable {
         self.pages.page_mut(page)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = EntryRef<'_>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = Entry<'_>> {
         self.pages.iter()
     }
 
     /// Returns the entry at `index`, or `None` if the index is out of range.
-    pub(super) fn nth(&self, mut index: usize) -> Option<EntryRef<'_>> {
+    pub(super) fn nth(&self, mut index: usize) -> Option<Entry<'_>> {
         for page in self.pages() {
             if index < page.len() {
                 return page.entry(index);
@@ -121,7 +121,7 @@ impl SlotTable {
     }
 
     #[inline]
-    pub(super) fn entry(&self, place: Place) -> Option<EntryRef<'_>> {
+    pub(super) fn entry(&self, place: Place) -> Option<Entry<'_>> {
         self.pages.entry(place)
     }
 
@@ -232,8 +232,8 @@ impl SlotTable {
     pub(super) fn sample(
         &self,
         random: &mut fastrand::Rng,
-        only: impl Fn(&EntryRef<'_>) -> bool,
-    ) -> Option<EntryRef<'_>> {
+        only: impl Fn(&Entry<'_>) -> bool,
+    ) -> Option<Entry<'_>> {
         const PAGES: usize = 32;
         let pages = self.pages();
         let first = random.usize(..pages.len().max(1));

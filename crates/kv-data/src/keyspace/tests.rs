@@ -27,10 +27,10 @@ fn expired_keys_by_mode() {
     {
         let mut keyspace = Keyspace::new(16);
         keyspace.set_expiry_mode(mode);
-        keyspace.insert(AT, b"k", Value::string(b"v"), Expire::At(1500));
-        assert!(keyspace.find(later(1500), b"k").is_some());
-        assert_eq!(keyspace.find(later(1501), b"k").is_some(), seen, "{mode:?}");
-        assert_eq!(keyspace.entries(later(1501)).count(), usize::from(seen), "{mode:?}");
+        keyspace.set_value(AT, b"k", Value::string(b"v"), Expire::At(1500));
+        assert!(keyspace.find_entry(later(1500), b"k").is_some());
+        assert_eq!(keyspace.find_entry(later(1501), b"k").is_some(), seen, "{mode:?}");
+        assert_eq!(keyspace.iter(later(1501)).count(), usize::from(seen), "{mode:?}");
         assert_eq!(keyspace.len(0), kept, "{mode:?}");
         assert_eq!(keyspace.take_expired().len(), recorded, "{mode:?}");
     }
@@ -40,7 +40,7 @@ fn expired_keys_by_mode() {
 fn the_removal_of_a_hidden_key_is_a_change_to_who_watched_it() {
     let mut keyspace = Keyspace::new(1);
     keyspace.set_expiry_mode(ExpiryMode::Hide);
-    keyspace.insert(AT, b"k", Value::string(b"v"), Expire::At(1500));
+    keyspace.set_value(AT, b"k", Value::string(b"v"), Expire::At(1500));
     let ticket = keyspace.watch(AT, b"k");
     assert!(!keyspace.remove(later(2000), b"k"));
     assert!(keyspace.changed_since(later(2000), b"k", ticket));
@@ -52,7 +52,7 @@ fn the_expiry_cycle_removes_what_is_due_within_its_budget() {
     for i in 0..1000u64 {
         let expire = if i % 2 == 0 { Expire::At(2000 + i) } else { Expire::Never };
         let at = At { db: (i % 4 / 2) as usize, now: 1000 };
-        keyspace.insert(at, format!("key:{i}").as_bytes(), Value::string(b"v"), expire);
+        keyspace.set_value(at, format!("key:{i}").as_bytes(), Value::string(b"v"), expire);
     }
     let found = keyspace.expire_cycle(2000, 100_000);
     assert_eq!(found, ExpirySearch { round: true, ..found });
@@ -70,7 +70,7 @@ fn the_expiry_cycle_removes_what_is_due_within_its_budget() {
 fn many_expired_keys_of_one_slot_go_bit_by_bit() {
     let mut keyspace = Keyspace::new(1);
     for i in 0..500 {
-        keyspace.insert(AT, format!("{{tag}}{i}").as_bytes(), Value::string(b"v"), Expire::At(1001));
+        keyspace.set_value(AT, format!("{{tag}}{i}").as_bytes(), Value::string(b"v"), Expire::At(1001));
     }
     let mut rounds = 0;
     while !keyspace.is_empty() {
@@ -86,12 +86,12 @@ fn many_expired_keys_of_one_slot_go_bit_by_bit() {
 fn a_scan_shows_every_key_once() {
     let mut keyspace = Keyspace::new(1);
     for i in 0..1000 {
-        keyspace.insert(AT, format!("key:{i}").as_bytes(), Value::string(b"v"), Expire::Never);
+        keyspace.set_value(AT, format!("key:{i}").as_bytes(), Value::string(b"v"), Expire::Never);
     }
     let mut seen = Vec::new();
     let mut cursor = 0;
     loop {
-        cursor = keyspace.scan(AT, cursor, 10, |entry| seen.push(entry.key.to_vec()));
+        cursor = keyspace.scan_entries(AT, cursor, 10, |entry| seen.push(entry.key.to_vec()));
         if cursor == 0 {
             break;
         }
@@ -104,7 +104,7 @@ fn a_scan_shows_every_key_once() {
 #[test]
 fn flush_swap_and_replace() {
     let mut keyspace = Keyspace::new(2);
-    keyspace.insert(AT, b"a", Value::string(b"1"), Expire::Never);
+    keyspace.set_value(AT, b"a", Value::string(b"1"), Expire::Never);
     assert!(keyspace.swap_databases(0, 1));
     assert!(!keyspace.swap_databases(0, 2));
     assert_eq!((keyspace.len(0), keyspace.len(1)), (0, 1));
@@ -126,8 +126,8 @@ fn a_collection_takes_the_place_of_a_string_of_any_length() {
         for _ in 0..20 {
             let mut set = Set::default();
             set.insert(b"m");
-            keyspace.insert(AT, b"{t}k", set.into_value(), Expire::Never);
-            assert_eq!(keyspace.read::<Set>(AT, b"{t}k").unwrap().unwrap().len(), 1);
+            keyspace.set_value(AT, b"{t}k", set.into_value(), Expire::Never);
+            assert_eq!(keyspace.read_value::<Set>(AT, b"{t}k").unwrap().unwrap().len(), 1);
             keyspace.set_str(AT, b"{t}k", &vec![b'x'; len], Expire::Never);
             assert_eq!(keyspace.read_str(AT, b"{t}k").unwrap().unwrap().len(), len);
         }
@@ -157,7 +157,9 @@ fn what_was_noted_of_keys_does_not_outlive_their_database() {
         change(&mut keyspace);
         for key in &keys {
             keyspace.set_str(AT, key, b"v", Expire::Never);
-            keyspace.upsert(AT, &[key, b"s".as_slice()].concat(), |set: &mut Set| set.insert(b"m")).unwrap();
+            keyspace
+                .upsert_value(AT, &[key, b"s".as_slice()].concat(), |set: &mut Set| set.insert(b"m"))
+                .unwrap();
         }
         keyspace.forget();
         for key in [b"a".as_slice(), b"b"] {
@@ -172,11 +174,11 @@ fn any_number_of_members_of_any_keys_can_be_loaded_in_advance() {
     let mut keyspace = Keyspace::new(1);
     let names: Vec<_> = (0..600).map(|number| format!("name {number}").into_bytes()).collect();
     for name in &names {
-        keyspace.upsert(AT, b"hash", |hash: &mut Hash| hash.set(name, &[0; 600])).unwrap();
-        keyspace.upsert(AT, b"set", |set: &mut Set| set.insert(name)).unwrap();
-        keyspace.upsert(AT, b"sorted", |set: &mut value::ZSet| set.set(name, 1.0)).unwrap();
+        keyspace.upsert_value(AT, b"hash", |hash: &mut Hash| hash.set(name, &[0; 600])).unwrap();
+        keyspace.upsert_value(AT, b"set", |set: &mut Set| set.insert(name)).unwrap();
+        keyspace.upsert_value(AT, b"sorted", |set: &mut value::ZSet| set.set(name, 1.0)).unwrap();
     }
-    keyspace.upsert(AT, b"small", |set: &mut Set| set.insert(b"m")).unwrap();
+    keyspace.upsert_value(AT, b"small", |set: &mut Set| set.insert(b"m")).unwrap();
     keyspace.set_str(AT, b"string", b"v", Expire::Never);
     let keys: [&[u8]; 6] = [b"hash", b"set", b"sorted", b"small", b"string", b"missing"];
     assert_eq!(keys.map(|key| keyspace.has_many_members(0, key)), [true, true, true, false, false, false]);
@@ -203,23 +205,23 @@ impl WriteObserver for Seen {
 fn an_observer_sees_each_page_once_and_before_it_changes() {
     type Change = fn(&mut Keyspace);
     let changes: [Change; 6] = [
-        |keyspace| keyspace.insert(AT, b"k", Value::string(b"w"), Expire::Never),
+        |keyspace| keyspace.set_value(AT, b"k", Value::string(b"w"), Expire::Never),
         |keyspace| _ = keyspace.set_expire(AT, b"k", 1002).unwrap(),
-        |keyspace| _ = keyspace.find(later(2000), b"k").is_none(),
+        |keyspace| _ = keyspace.find_entry(later(2000), b"k").is_none(),
         |keyspace| _ = keyspace.remove(AT, b"k"),
         |keyspace| keyspace.set_str(AT, b"{k}new", b"", Expire::Never),
         |keyspace| keyspace.update_str(AT, b"k", |text| text.append(b"+")).unwrap(),
     ];
     for change in changes {
         let mut keyspace = Keyspace::new(1);
-        keyspace.insert(AT, b"k", Value::string(b"v"), Expire::At(1500));
+        keyspace.set_value(AT, b"k", Value::string(b"v"), Expire::At(1500));
         let seen = Seen::default();
         keyspace.observe(Some(Box::new(seen.clone())));
-        keyspace.find(AT, b"k");
+        keyspace.find_entry(AT, b"k");
         assert!(seen.0.lock().unwrap().is_empty());
         change(&mut keyspace);
         assert_eq!(*seen.0.lock().unwrap(), [(0, key_slot(b"k"), 1)]);
-        keyspace.insert(AT, b"k", Value::string(b"x"), Expire::Never);
+        keyspace.set_value(AT, b"k", Value::string(b"x"), Expire::Never);
         assert_eq!(seen.0.lock().unwrap().len(), 1, "once is enough");
     }
 }
@@ -234,7 +236,7 @@ fn a_scan_of_one_slot_misses_no_key_that_stays_while_its_table_grows_and_shrinks
         let (mut cursor, mut at) = (0, before);
         let mut rounds = 0;
         loop {
-            cursor = keyspace.scan(AT, cursor, 10, |entry| _ = missing.remove(entry.key));
+            cursor = keyspace.scan_entries(AT, cursor, 10, |entry| _ = missing.remove(entry.key));
             rounds += 1;
             for _ in 0..100 {
                 if at < after {
@@ -276,9 +278,9 @@ proptest! {
         for (key, action, len) in changes {
             let key = [b"{t}".as_slice(), &[key]].concat();
             match action {
-                0 => keyspace.insert(AT, &key, Value::string(&vec![b'x'; len]), Expire::Never),
+                0 => keyspace.set_value(AT, &key, Value::string(&vec![b'x'; len]), Expire::Never),
                 1 => _ = keyspace.remove(AT, &key),
-                _ => _ = keyspace.upsert(AT, &key, |hash: &mut Hash| hash.set(&[len as u8], &vec![0; len])),
+                _ => _ = keyspace.upsert_value(AT, &key, |hash: &mut Hash| hash.set(&[len as u8], &vec![0; len])),
             }
         }
         let tables = (0..SLOT_COUNT).filter_map(|slot| keyspace.db(0)?.slot(slot));
@@ -336,7 +338,12 @@ fn compaction_in_slices_reaches_all_blocks_and_changes_no_data() {
         }
         let values = [list.into(), hash.into(), set.into(), zset.into(), Value::string(&[b'x'; 900])];
         for (n, value) in values.into_iter().enumerate() {
-            keyspace.insert(At { db, now: 0 }, &[b'a' + n as u8].repeat(1 + n * 200), value, Expire::Never);
+            keyspace.set_value(
+                At { db, now: 0 },
+                &[b'a' + n as u8].repeat(1 + n * 200),
+                value,
+                Expire::Never,
+            );
         }
     }
     (0..3000).for_each(|n| keyspace.set_str(AT, &[b"{a}", &name(n)[..]].concat(), b"v", Expire::At(5000)));
@@ -344,7 +351,7 @@ fn compaction_in_slices_reaches_all_blocks_and_changes_no_data() {
     for (key, fields) in (0..600).map(|n| (name(n), if n == 0 { 600 } else { 1 })) {
         let mut hash = Hash::default();
         (0..fields).for_each(|n| _ = hash.set_expiring(&name(n), b"v", 9000 + n as u64 % 3));
-        keyspace.insert(AT, &key, hash.into(), Expire::Never);
+        keyspace.set_value(AT, &key, hash.into(), Expire::Never);
     }
     let before = crate::testing::content::content(&keyspace);
     let mut pass = |bytes, moves: bool| {

@@ -1,7 +1,7 @@
 //! Configuration directives that affect specific data commands.
 
 use super::{ExpiryMode, Keyspace};
-use crate::value::bloom::Plan;
+use crate::types::bloom::Plan;
 
 /// The directives that a keyspace keeps for its commands.
 #[derive(Clone, Copy, Debug, PartialEq)]

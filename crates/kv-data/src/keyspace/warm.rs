@@ -93,7 +93,7 @@ impl Keyspace {
     /// Returns a key's value if it is a hash, set or sorted set with the large encoding.
     fn large(&self, db: usize, key: &[u8]) -> Option<ValueRef<'_>> {
         let db = self.db(db)?;
-        let value = db.find(db.address(db.slot_of(key), key), key)?.1.value;
+        let value = db.find(db.address(db.slot_of(key), key), key)?.1.value.resident()?;
         (value.fields().is_some() || ZSet::of_ref(value).is_some_and(ZSet::is_large)).then_some(value)
     }
 

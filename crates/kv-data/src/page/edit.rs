@@ -115,7 +115,7 @@ impl Page {
         let head = Head::read(tail)?;
         let (key, bytes) = match head.is_string() {
             true => tail.get(head.len()..head.entry_len())?.split_at_checked(head.key_len())?,
-            false => self.entry(index).and_then(|entry| Some((entry.key, entry.value.string()?)))?,
+            false => self.entry(index).and_then(|entry| Some((entry.key, entry.value.resident_string()?)))?,
         };
         let dot = head.dot(tail).map(|bytes| Dot::from_bytes(*bytes));
         Some(StringEntry { key, bytes, expire_at: head.meta.expire_at, dot })

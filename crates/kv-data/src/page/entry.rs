@@ -13,7 +13,7 @@ use kv_crdt::Dot;
 
 use super::Stub;
 use super::access::{Tracking, Usage};
-use crate::value::{Value, ValueRef};
+use crate::value::ValueRef;
 
 /// Maximum length of an inline key. Longer keys are stored out of line.
 pub(crate) const KEY_MAX: usize = 512;
@@ -64,36 +64,88 @@ impl Meta {
     }
 }
 
-/// A key with its value, borrowed from the keyspace.
+/// Where a key's value is stored.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
-pub struct EntryRef<'a> {
+pub enum Stored<'a> {
+    /// In memory. Individual chunks of a chunked collection may still be on disk.
+    Resident(ValueRef<'a>),
+    /// Only on disk.
+    Cold(Stub),
+}
+
+impl<'a> Stored<'a> {
+    /// The value, unless it is cold.
+    #[inline]
+    #[must_use]
+    pub fn resident(self) -> Option<ValueRef<'a>> {
+        if let Self::Resident(value) = self { Some(value) } else { None }
+    }
+
+    /// The contents, if the value is a string and is not cold.
+    #[inline]
+    #[must_use]
+    pub fn resident_string(self) -> Option<&'a [u8]> {
+        self.resident()?.string()
+    }
+}
+
+/// A key with its value, borrowed from the keyspace.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct Entry<'a, V = Stored<'a>> {
     /// The key.
     pub key: &'a [u8],
-    /// The value. Not meaningful if the entry [is cold](EntryRef::is_cold).
-    pub value: ValueRef<'a>,
+    /// The value.
+    pub value: V,
     /// Expiry time in Unix milliseconds, or 0 for no expiry.
     pub expire_at: u64,
     /// Access metadata, if tracked.
     pub(crate) access: Option<u32>,
-    /// The encoded stub, if the value is only on disk.
-    pub(crate) cold: Option<&'a [u8]>,
     /// The encoded dot, if the entry has one.
     pub(crate) dot: Option<&'a [u8; Dot::BYTES]>,
 }
 
-impl<'a> EntryRef<'a> {
-    /// Creates an entry whose value is in memory.
-    pub(crate) fn new(key: &'a [u8], value: ValueRef<'a>, expire_at: u64, access: Option<u32>) -> Self {
-        Self { key, value, expire_at, access, cold: None, dot: None }
-    }
+/// An entry whose value is known to be in memory.
+#[doc(hidden)]
+pub type ResidentEntry<'a> = Entry<'a, ValueRef<'a>>;
 
-    /// Returns this entry with a value that was read from disk.
-    pub(crate) fn with_value(&self, value: &'a Value) -> Self {
-        Self { value: value.into(), cold: None, ..*self }
+impl<'a> ResidentEntry<'a> {
+    pub(crate) fn new(key: &'a [u8], value: ValueRef<'a>, expire_at: u64, access: Option<u32>) -> Self {
+        Self { key, value, expire_at, access, dot: None }
     }
 }
 
-impl EntryRef<'_> {
+impl<'a> Entry<'a> {
+    /// This entry, unless its value is cold.
+    #[inline]
+    #[must_use]
+    pub fn resident(&self) -> Option<ResidentEntry<'a>> {
+        self.value.resident().map(|value| self.with_value(value))
+    }
+
+    /// Whether the value is only on disk.
+    #[inline]
+    #[must_use]
+    pub fn is_cold(&self) -> bool {
+        matches!(self.value, Stored::Cold(_))
+    }
+
+    /// The value's location on disk, if the entry is cold.
+    #[inline]
+    #[must_use]
+    pub fn stub(&self) -> Option<Stub> {
+        if let Stored::Cold(stub) = self.value { Some(stub) } else { None }
+    }
+}
+
+impl<'a, V> Entry<'a, V> {
+    /// Returns this entry's key and metadata with another value.
+    #[inline]
+    pub(crate) fn with_value<W>(&self, value: W) -> Entry<'a, W> {
+        Entry { key: self.key, value, expire_at: self.expire_at, access: self.access, dot: self.dot }
+    }
+
     pub(crate) fn access(&self) -> Option<u32> {
         self.access
     }
@@ -102,20 +154,6 @@ impl EntryRef<'_> {
     #[inline]
     pub(crate) fn dot(&self) -> Option<Dot> {
         self.dot.map(|bytes| Dot::from_bytes(*bytes))
-    }
-
-    /// Whether the value is only on disk.
-    #[inline]
-    #[must_use]
-    pub fn is_cold(&self) -> bool {
-        self.cold.is_some()
-    }
-
-    /// The value's location on disk, if the entry is cold.
-    #[inline]
-    #[must_use]
-    pub fn stub(&self) -> Option<Stub> {
-        self.cold.and_then(Stub::from_bytes)
     }
 
     /// The entry's access metadata as of `now` (Unix milliseconds), in snapshot form.

@@ -18,16 +18,14 @@ pub(crate) mod table;
 mod tests;
 mod tier;
 
-use std::sync::LazyLock;
-
 use kv_crdt::Dot;
 use kv_disk::Locator;
 use smallvec::SmallVec;
 
 use crate::prefetch;
-use crate::value::{Bloom, Kind, Showing, Str, Tap, Value, ValueRef};
+use crate::value::{Kind, ReadMode, Str, Tap, Value, ValueRef};
 pub(crate) use edit::StringEntry;
-use entry::{DOT_AT, EntryRef, Head, KEY_MAX, Meta, STRING_MAX};
+use entry::{DOT_AT, Entry, Head, KEY_MAX, Meta, STRING_MAX, Stored};
 pub(crate) use split::Room;
 pub use stub::Stub;
 pub(crate) use tier::Residence;
@@ -215,29 +213,22 @@ impl Page {
     }
 
     /// The entries, including expired ones.
-    pub fn iter(&self) -> impl Iterator<Item = EntryRef<'_>> {
+    #[doc(hidden)]
+    pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
         (0..self.len()).filter_map(|index| self.entry(index))
     }
 
-    /// Calls `visit` with each entry and the way its value should be read. For a collection, `visit` may return
-    /// a tap to attach.
-    pub fn show(&mut self, mut visit: impl FnMut(&EntryRef<'_>, Showing) -> Option<Tap>) {
-        self.show_with_stubs(|entry, _, showing| visit(entry, showing));
-    }
-
-    /// Like [`Page::show`], but also passes the stub of every value that is on disk, even if it is also in
-    /// memory.
-    pub fn show_with_stubs(
-        &mut self,
-        mut visit: impl FnMut(&EntryRef<'_>, Option<Stub>, Showing) -> Option<Tap>,
-    ) {
+    /// Calls `visit` with each entry, its stub if the value has a disk record, and the way the value should be
+    /// read. For a collection, `visit` may return a tap to attach.
+    #[doc(hidden)]
+    pub fn visit(&mut self, mut visit: impl FnMut(&Entry<'_>, Option<Stub>, ReadMode) -> Option<Tap>) {
         let objects = self.objects.iter().flat_map(|objects| objects.list.iter().flatten());
         objects.for_each(|object| object.value().warm());
         for index in 0..self.len() {
             let Some(entry) = self.entry(index) else { continue };
-            let showing = self.value(index).map_or(Showing::Whole, Value::showing);
+            let read_mode = self.value(index).map_or(ReadMode::Whole, Value::read_mode);
             let stub = if self.has_objects() { self.stub(index) } else { entry.stub() };
-            if let Some(tap) = visit(&entry, stub, showing) {
+            if let Some(tap) = visit(&entry, stub, read_mode) {
                 self.change_object(index, |value| value.set_tap(tap));
             }
         }
@@ -393,7 +384,7 @@ impl Page {
 
     /// Returns the entry at `index`.
     #[inline]
-    pub(crate) fn entry(&self, index: usize) -> Option<EntryRef<'_>> {
+    pub(crate) fn entry(&self, index: usize) -> Option<Entry<'_>> {
         let tail = self.tail(index)?;
         let head = Head::read(tail)?;
         let entry = tail.get(head.len()..head.entry_len())?;
@@ -405,21 +396,15 @@ impl Page {
             }
             None => {
                 let (key, stub) = entry.split_at_checked(head.key_len())?;
-                return Some(EntryRef {
-                    key,
-                    value: placeholder(),
-                    expire_at,
-                    access,
-                    cold: Some(stub),
-                    dot: None,
-                });
+                let value = Stored::Cold(Stub::from_bytes(stub)?);
+                return Some(Entry { key, value, expire_at, access, dot: None });
             }
             Some(object) => {
                 let value = self.objects.as_ref()?.get(object)?.value().into();
                 (if head.is_key_in_object() { self.object_key(&head)? } else { entry }, value)
             }
         };
-        Some(EntryRef { key, value, expire_at, access, cold: None, dot: head.dot(tail) })
+        Some(Entry { key, value: Stored::Resident(value), expire_at, access, dot: head.dot(tail) })
     }
 
     /// Returns the value at `index` if it is an in-memory string. Cheaper than [`Page::entry`].
@@ -644,11 +629,4 @@ fn is_same(a: &[u8], b: &[u8]) -> bool {
 fn size_class(bytes: usize) -> usize {
     let step = bytes.saturating_sub(1).max(1).ilog2().saturating_sub(4);
     bytes.next_multiple_of(1 << step.max(4)).min(PAGE_MAX)
-}
-
-/// The placeholder value that a cold entry exposes.
-#[cold]
-fn placeholder() -> ValueRef<'static> {
-    static EMPTY: LazyLock<Bloom> = LazyLock::new(Bloom::default);
-    ValueRef::Bloom(&EMPTY)
 }

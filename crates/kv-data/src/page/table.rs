@@ -11,7 +11,7 @@ use std::hash::BuildHasher;
 
 use smallvec::SmallVec;
 
-use super::entry::{EntryRef, Meta};
+use super::entry::{Entry, Meta};
 use super::{NewValue, Page, Room};
 use crate::value::Value;
 use crate::value::compaction::{Cursor, Mover, Progress};
@@ -110,8 +110,8 @@ impl Pages {
         self.list.get_mut(page)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = EntryRef<'_>> {
-        self.list.iter().flat_map(Page::iter)
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Entry<'_>> {
+        self.list.iter().flat_map(Page::entries)
     }
 
     /// The number of low hash bits that select a page. Pages that have already been split use one more bit.
@@ -150,7 +150,7 @@ impl Pages {
     }
 
     #[inline]
-    pub(crate) fn entry(&self, place: Place) -> Option<EntryRef<'_>> {
+    pub(crate) fn entry(&self, place: Place) -> Option<Entry<'_>> {
         self.list.get(place.page)?.entry(place.index)
     }
 

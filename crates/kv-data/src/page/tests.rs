@@ -31,9 +31,9 @@ fn put(page: &mut Page, key: &[u8], value: &[u8], expire_at: u64) {
 type Content = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
 fn content(page: &Page) -> Content {
-    let entries = page
-        .iter()
-        .map(|entry| (entry.key.to_vec(), (entry.value.string().unwrap().to_vec(), entry.expire_at)));
+    let entries = page.entries().map(|entry| {
+        (entry.key.to_vec(), (entry.value.resident_string().unwrap().to_vec(), entry.expire_at))
+    });
     entries.collect()
 }
 
@@ -143,7 +143,10 @@ fn an_entry_that_cannot_grow_stays_as_it_is() {
     assert!((120..=130).contains(&grown), "{grown}");
     for (index, key) in keys().enumerate() {
         let entry = page.entry(index_of(&page, &key).unwrap()).unwrap();
-        assert_eq!(entry.value.string().unwrap(), if index < grown { &[7; 500][..] } else { b"short" });
+        assert_eq!(
+            entry.value.resident_string().unwrap(),
+            if index < grown { &[7; 500][..] } else { b"short" }
+        );
     }
 }
 

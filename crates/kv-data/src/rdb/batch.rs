@@ -11,7 +11,7 @@ use kv_crdt::Dot;
 
 use super::reader::Packing;
 use super::source::NOT_LZF;
-use super::{Content, RdbErrorKind, lzf};
+use super::{RdbErrorKind, SnapshotValue, lzf};
 use crate::keyspace::{At, Coming, Keyspace, Usage};
 use crate::page::Stub;
 use crate::page::entry::STRING_MAX;
@@ -81,7 +81,7 @@ impl Entry {
             }
             Held::Object(index) => {
                 if let Some(value) = objects.get_mut(*index).and_then(Option::take) {
-                    keyspace.load(at, key, value, expire_at, usage);
+                    keyspace.import_with_usage(at, key, value, expire_at, usage);
                 }
             }
         }
@@ -117,18 +117,18 @@ pub(super) struct Room<'a> {
 impl Room<'_> {
     /// Adds the key with its value. `packing` is set if the value is a compressed string.
     #[inline]
-    pub(super) fn add(self, content: Content<'_>, packing: Option<Packing>) {
+    pub(super) fn add(self, content: SnapshotValue<'_>, packing: Option<Packing>) {
         let batch = &mut *self.batch;
         let held = match (content, packing) {
-            (Content::Text(text), Some(packing)) => {
+            (SnapshotValue::Text(text), Some(packing)) => {
                 batch.packed.push((batch.entries.len(), packing));
                 batch.memory += packing.len;
                 Held::Text(batch.copy(text))
             }
-            (Content::Text(text), None) => batch.keep_text(text),
+            (SnapshotValue::Text(text), None) => batch.keep_text(text),
             // Keys must not hold empty collections, but files from old servers may contain them.
-            (Content::Collection(value), _) if value.is_empty_collection() => return,
-            (Content::Collection(value), _) => batch.keep(value),
+            (SnapshotValue::Collection(value), _) if value.is_empty_collection() => return,
+            (SnapshotValue::Collection(value), _) => batch.keep(value),
         };
         self.fill(held);
     }

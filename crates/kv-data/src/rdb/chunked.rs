@@ -16,7 +16,7 @@ use kv_disk::Locator;
 use super::reader::Found;
 use super::source::Source;
 use super::{Layout, Piece, RdbError, RdbErrorKind, RdbWriter, kind, opcode, streams};
-use crate::keyspace::EntryRef;
+use crate::keyspace::ResidentEntry;
 use crate::value::chunked::{Assembly, ChunkTable, Excerpt, Filter, StoredChunk};
 use crate::value::stream::{Marks, StreamId};
 use crate::value::{Unreadable, Value, ValueRef};
@@ -49,7 +49,7 @@ impl ChunkedValue {
     pub(super) fn of(
         writer: &RdbWriter,
         db: usize,
-        entry: &EntryRef<'_>,
+        entry: &ResidentEntry<'_>,
         names_records: bool,
     ) -> Option<Self> {
         let chunked = entry.value.chunked()?;
@@ -63,8 +63,8 @@ impl ChunkedValue {
                 head.out.number(first_expiry);
                 (head, Rest::Names(0, HashSet::new()))
             }
-            ValueRef::Stream(_) => (writer.head_of(db, entry), Rest::Blocks(None)),
-            value => (writer.head_of(db, entry), Rest::Elements(chunked.all(), writer.layout(value))),
+            ValueRef::Stream(_) => (writer.header_for(db, entry), Rest::Blocks(None)),
+            value => (writer.header_for(db, entry), Rest::Elements(chunked.all(), writer.layout_for(value))),
         };
         Some(Self { key: entry.key.into(), copy: entry.value.to_value(), head: Some(head), rest })
     }
@@ -101,7 +101,8 @@ impl ChunkedValue {
 
     /// Returns the copy of the collection. It may be the last reference, and therefore slow to free.
     #[must_use]
-    pub fn into_value(self) -> Value {
+    #[doc(hidden)]
+    pub fn into_copy(self) -> Value {
         self.copy
     }
 }

@@ -7,7 +7,7 @@ use kv_disk::Pin;
 
 use super::spool::Spool;
 use super::{Aux, ChunkedValue, RdbWriter, opcode};
-use crate::keyspace::{EntryRef, Keyspace};
+use crate::keyspace::{Entry, Keyspace};
 use crate::page::Stub;
 
 /// The cold values that a snapshot has encountered.
@@ -48,7 +48,8 @@ impl ColdValues {
 
     /// Handles an entry whose value has a disk record. Returns false if the caller should write the in-memory
     /// value instead.
-    pub fn add(&mut self, writer: &mut RdbWriter, db: usize, entry: &EntryRef<'_>, stub: Stub) -> bool {
+    #[doc(hidden)]
+    pub fn add_entry(&mut self, writer: &mut RdbWriter, db: usize, entry: &Entry<'_>, stub: Stub) -> bool {
         match &mut self.0 {
             Way::Named { pin, segments, .. } => {
                 let number = stub.locator.segment();
@@ -71,8 +72,14 @@ impl ColdValues {
     /// Returns an entry's value if it is chunked. The caller must write it before calling
     /// [`ColdValues::finish`].
     #[must_use]
-    pub fn parted(&self, writer: &RdbWriter, db: usize, entry: &EntryRef<'_>) -> Option<ChunkedValue> {
-        ChunkedValue::of(writer, db, entry, matches!(self.0, Way::Named { references_chunks: true, .. }))
+    #[doc(hidden)]
+    pub fn chunked(&self, writer: &RdbWriter, db: usize, entry: &Entry<'_>) -> Option<ChunkedValue> {
+        ChunkedValue::of(
+            writer,
+            db,
+            &entry.resident()?,
+            matches!(self.0, Way::Named { references_chunks: true, .. }),
+        )
     }
 
     /// Continues the remaining work after the last entry. Returns whether the snapshot now covers all values.

@@ -29,7 +29,8 @@ impl Layout {
 
     /// Returns the layout for a value. The dialect only affects hashes with expiring fields.
     #[must_use]
-    pub fn of(value: ValueRef<'_>, dialect: Dialect) -> Self {
+    #[doc(hidden)]
+    pub fn for_value(value: ValueRef<'_>, dialect: Dialect) -> Self {
         let earliest = if let ValueRef::Hash(hash) = value { hash.first_expiry() } else { 0 };
         Self((earliest != 0).then_some((dialect, earliest.min(LATEST_OF_REDIS))))
     }

@@ -11,7 +11,7 @@ use super::batch::Properties;
 use super::batches::{Batches, Shared};
 use super::pace;
 use super::reader::{Found, NO_DISK, Packing, read_all};
-use super::{Aux, Item, RdbError, RdbErrorKind};
+use super::{Aux, RdbError, RdbErrorKind, SnapshotKey};
 use crate::keyspace::{Keyspace, StoredSlots};
 
 /// A loaded snapshot.
@@ -49,11 +49,12 @@ pub fn load_after(
 ///
 /// # Errors
 /// If [`load`] would fail, or `pass` fails.
-pub fn load_some(
+#[doc(hidden)]
+pub fn load_matching(
     input: impl BufRead,
     keyspace: Keyspace,
     is_wanted: impl Fn(&[u8]) -> bool,
-    pass: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
+    pass: impl FnMut(SnapshotKey<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Loaded, RdbError> {
     load_with(input, keyspace, |_| Ok(()), is_wanted, pass)
 }
@@ -63,7 +64,7 @@ fn load_with(
     keyspace: Keyspace,
     prepare: impl FnOnce(&Aux) -> io::Result<()>,
     is_wanted: impl Fn(&[u8]) -> bool,
-    mut pass: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
+    mut pass: impl FnMut(SnapshotKey<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Loaded, RdbError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let chunks = keyspace.tier().map(|tier| Arc::clone(&tier.parts));
@@ -151,8 +152,8 @@ impl Loader<'_, '_> {
     }
 
     #[inline]
-    fn add(&mut self, item: Item<'_>, packing: Option<Packing>) -> Result<(), RdbErrorKind> {
-        let Item { db, key, content, expire_at, usage, .. } = item;
+    fn add(&mut self, item: SnapshotKey<'_>, packing: Option<Packing>) -> Result<(), RdbErrorKind> {
+        let SnapshotKey { db, key, content, expire_at, usage, .. } = item;
         let properties = Properties { db: self.begin_key(db)?, expire_at, usage, dot: self.dot.take() };
         self.batches.room_for(key, properties)?.add(content, packing);
         Ok(())

@@ -4,19 +4,18 @@
 
 mod batch;
 mod batches;
-mod blooms;
 pub(crate) mod chunked;
 mod cold;
-pub mod dump;
 mod fields;
 mod finish;
 mod load;
 mod lzf;
+pub(crate) mod module;
 pub mod pace;
 mod packed;
+pub mod payload;
 mod reader;
 pub(crate) mod record;
-mod redis_blooms;
 mod source;
 mod spool;
 mod streams;
@@ -30,17 +29,13 @@ use std::sync::Arc;
 use crc_fast::CrcAlgorithm;
 use kv_core::id::Epoch;
 
-pub use blooms::bloom_blocks;
-pub(crate) use blooms::decode_bloom;
 #[doc(hidden)]
 pub use chunked::ChunkedValue;
 pub use cold::ColdValues;
 pub use fields::Layout;
 pub use finish::{Finisher, Format};
-pub use load::{Loaded, load, load_after, load_some};
-pub use reader::{Content, Item, read};
-pub use redis_blooms::bloom_header;
-pub(crate) use redis_blooms::bloom_of_header;
+pub use load::{Loaded, load, load_after, load_matching};
+pub use reader::{SnapshotKey, SnapshotValue, read_keys};
 pub use writer::{Piece, RdbWriter};
 
 pub use crate::compat::rdb::*;

@@ -9,11 +9,12 @@ use kv_crdt::{Dot, Wire};
 
 use super::source::{Source, split_plain, split_string};
 use super::{
-    Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, blooms, chunked, fields, kind,
-    opcode, packed, streams,
+    Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, chunked, fields, kind, opcode,
+    packed, streams,
 };
-use crate::keyspace::{EntryRef, Usage};
+use crate::keyspace::{ResidentEntry, Usage};
 use crate::page::Stub;
+use crate::types;
 use crate::value::chunked::ChunkTable;
 use crate::value::{End, Hash, Kind, List, Set, Shape, Value, ValueRef, ZSet};
 
@@ -22,7 +23,8 @@ const MAX_KEY_IN_ERRORS: usize = 128;
 
 /// The value of a key.
 #[derive(Debug)]
-pub enum Content<'a> {
+#[doc(hidden)]
+pub enum SnapshotValue<'a> {
     /// A string.
     Text(&'a [u8]),
     /// Any other value. It may be an empty collection.
@@ -31,13 +33,14 @@ pub enum Content<'a> {
 
 /// A key with its value.
 #[derive(Debug)]
-pub struct Item<'a> {
+#[doc(hidden)]
+pub struct SnapshotKey<'a> {
     /// The database.
     pub db: u64,
     /// The key.
     pub key: &'a [u8],
     /// The value.
-    pub content: Content<'a>,
+    pub content: SnapshotValue<'a>,
     /// Expiry time in Unix milliseconds, or 0 for no expiry.
     pub expire_at: u64,
     /// Access metadata, if the snapshot contains any.
@@ -46,15 +49,15 @@ pub struct Item<'a> {
     pub aux: &'a Aux,
 }
 
-impl Item<'_> {
+impl SnapshotKey<'_> {
     /// Returns the item as an entry for writing to another snapshot, without its access metadata.
     #[must_use]
-    pub fn entry(&self) -> EntryRef<'_> {
+    pub fn entry(&self) -> ResidentEntry<'_> {
         let value = match &self.content {
-            Content::Text(bytes) => ValueRef::Str { bytes, edited: false },
-            Content::Collection(value) => value.into(),
+            SnapshotValue::Text(bytes) => ValueRef::Str { bytes, edited: false },
+            SnapshotValue::Collection(value) => value.into(),
         };
-        EntryRef::new(self.key, value, self.expire_at, None)
+        ResidentEntry::new(self.key, value, self.expire_at, None)
     }
 }
 
@@ -65,9 +68,10 @@ impl Item<'_> {
 /// # Errors
 /// If the snapshot is invalid or `visit` rejects an item. The caller must then discard the items already
 /// received.
-pub fn read(
+#[doc(hidden)]
+pub fn read_keys(
     input: impl BufRead,
-    mut visit: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
+    mut visit: impl FnMut(SnapshotKey<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Aux, RdbError> {
     let mut shown = u64::MAX;
     read_all(
@@ -101,9 +105,9 @@ pub(super) struct Packing {
 
 /// An event produced while reading a snapshot.
 pub(super) enum Found<'a> {
-    Item(Item<'a>),
+    Item(SnapshotKey<'a>),
     /// An item whose string is still compressed.
-    Packed(Item<'a>, Packing),
+    Packed(SnapshotKey<'a>, Packing),
     /// The snapshot comes from an active-active site with this many client-visible databases.
     Contexts(usize, crate::keyspace::StoredSlots),
     /// The dot of the next item.
@@ -139,7 +143,7 @@ pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
     }
 }
 
-/// Like [`read`], for a snapshot that may refer to values on disk. Growth is only reported if `chunks` is
+/// Like [`read_keys`], for a snapshot that may refer to values on disk. Growth is only reported if `chunks` is
 /// given. `takes_packed` selects the keys whose strings may be passed on still compressed.
 pub(super) fn read_all(
     input: impl BufRead,
@@ -198,9 +202,9 @@ pub(super) fn read_all(
             opcode::CHUNKED_KEY if aux.aof_base => {
                 source.string(&mut key)?;
                 let chunks = chunks.ok_or_else(|| source.error(NO_DISK))?;
-                let content = Content::Collection(chunked::read(&mut source, chunks, &mut visit)?);
+                let content = SnapshotValue::Collection(chunked::read(&mut source, chunks, &mut visit)?);
                 let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
-                visit(Found::Item(Item { db, key: &key, content, expire_at, usage, aux: &aux }))
+                visit(Found::Item(SnapshotKey { db, key: &key, content, expire_at, usage, aux: &aux }))
                     .map_err(|kind| source.error(kind))?;
             }
             opcode @ opcode::FIRST..=opcode::RESIZE_DB => {
@@ -217,7 +221,14 @@ pub(super) fn read_all(
                     && (len.is_none() || takes_packed(key))
                 {
                     let taken = ready.len() - rest.len();
-                    let item = Item { db, key, content: Content::Text(text), expire_at, usage, aux: &aux };
+                    let item = SnapshotKey {
+                        db,
+                        key,
+                        content: SnapshotValue::Text(text),
+                        expire_at,
+                        usage,
+                        aux: &aux,
+                    };
                     let shown = visit(match len {
                         Some(len) => Found::Packed(item, Packing { len, offset: start + taken as u64 }),
                         None => Found::Item(item),
@@ -229,7 +240,7 @@ pub(super) fn read_all(
                 source.string(&mut key)?;
                 let content = if kind == kind::STRING {
                     source.string(&mut text)?;
-                    Content::Text(&text)
+                    SnapshotValue::Text(&text)
                 } else {
                     let mut outcome = chunks.map_or(Ok(()), |_| visit(Found::Begin(&aux)));
                     let mut tell = |value: &mut Value| {
@@ -245,9 +256,9 @@ pub(super) fn read_all(
                     let value =
                         collection(&mut source, (kind, version), &key, &mut text, (&mut builder, growth));
                     outcome.map_err(|kind| source.error(kind))?;
-                    Content::Collection(value?)
+                    SnapshotValue::Collection(value?)
                 };
-                let item = Item { db, key: &key, content, expire_at, usage, aux: &aux };
+                let item = SnapshotKey { db, key: &key, content, expire_at, usage, aux: &aux };
                 visit(Found::Item(item)).map_err(|kind| source.error(kind))?;
             }
         }
@@ -367,7 +378,7 @@ impl Builder {
 
     fn add(&mut self, value: &mut Value, entry: &[u8]) {
         match value {
-            Value::Str(_) | Value::Stream(_) | Value::Bloom(_) => {}
+            Value::Str(_) | Value::Stream(_) | Value::Module(_) => {}
             Value::List(list) => list.push(End::Right, entry),
             Value::Set(set) => _ = set.insert(entry),
             Value::Hash(_) | Value::ZSet(_) if !self.half => {
@@ -409,10 +420,8 @@ pub(super) fn collection<R: BufRead>(
         |source: &Source<R>, what| source.error(RdbErrorKind::CorruptValue { key: shown(key), what });
     let module = if kind == kind::MODULE { source.length()? } else { 0 };
     let mut value = match kind {
-        kind::MODULE if [blooms::ID, super::redis_blooms::ID].contains(&module) => {
-            let read = if module == blooms::ID { blooms::bloom } else { super::redis_blooms::bloom };
-            let bloom = read(source, text)?;
-            return bloom.map(Value::from).ok_or_else(|| corrupt(source, "the Bloom filter is inconsistent"));
+        kind::MODULE if let Some(found) = types::by_rdb_id(module) => {
+            return (found.read)(module, source)?.ok_or_else(|| corrupt(source, found.invalid));
         }
         _ if fields::is_expiring(kind, version) => {
             let empty = Hash::of_mut(&mut builder.empty::<Hash>()).map(std::mem::take).unwrap_or_default();

@@ -7,18 +7,17 @@ use super::reader::{Builder, collection};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
 use super::{Dialect, FIRST_OF_VALKEY, Layout, kind};
+use crate::types;
 use crate::value::{Seed, Shape, Value, ValueRef};
-
-/// Value type names, indexed by record tag.
-const TYPES: [&str; 7] = ["string", "list", "hash", "set", "zset", "stream", "bloomfltr"];
 
 /// Returns a record's type name, as reported by `TYPE`.
 pub(crate) fn type_name(locator: Locator) -> &'static str {
-    TYPES.get(usize::from(locator.tag())).unwrap_or(&"none")
+    types::name_of_tag(locator.tag()).unwrap_or("none")
 }
 
-/// Encodes a value into `out`, replacing its contents. Returns the record tag.
-pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> u8 {
+/// Encodes a value into `out`, replacing its contents. Returns the record tag, or `None` if the type is not
+/// registered and could therefore not be decoded.
+pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> Option<u8> {
     out.clear();
     match Shape::of(value) {
         Shape::Usual => out.push(0),
@@ -26,7 +25,7 @@ pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> u8 {
         Shape::Table(Seed(seed)) => out.extend(std::iter::once(2).chain(seed.to_le_bytes())),
     }
     let mut piece = Piece { bytes: std::mem::take(out), strings: Vec::new() };
-    let layout = Layout::of(value, Dialect::Valkey);
+    let layout = Layout::for_value(value, Dialect::Valkey);
     match value {
         ValueRef::Str { bytes, .. } => piece.bytes.extend_from_slice(bytes),
         ValueRef::Stream(stream) => {
@@ -39,7 +38,7 @@ pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> u8 {
         }
     }
     *out = piece.bytes;
-    TYPES.iter().position(|name| *name == value.type_name()).unwrap_or_default() as u8
+    types::tag_of(value.type_name())
 }
 
 /// Calls `visit` with a record's value, without copying it if it is a string. Returns `None` if the record is

@@ -15,7 +15,7 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel, sync_
 use kv_disk::{Locator, Pin, Store};
 
 use super::{RdbWriter, record};
-use crate::keyspace::EntryRef;
+use crate::keyspace::Entry;
 use crate::page::Stub;
 use crate::value::Unreadable;
 
@@ -58,7 +58,7 @@ impl Spool {
         Self { buckets: vec![Vec::new(); BUCKETS], keys: Some(keys), output, ready }
     }
 
-    pub(super) fn add(&mut self, db: usize, entry: &EntryRef<'_>, stub: Stub) {
+    pub(super) fn add(&mut self, db: usize, entry: &Entry<'_>, stub: Stub) {
         let index = stub.locator.segment() as usize % BUCKETS;
         let (Some(bucket), Some(keys)) = (self.buckets.get_mut(index), &self.keys) else { return };
         Key {
@@ -207,7 +207,8 @@ impl Reader {
                 |key, read| {
                     let written = read.and_then(|bytes| {
                         let shown = record::visit(key.locator, bytes, |value| {
-                            piece.entry(key.db, &EntryRef::new(key.name, value, key.expire_at, key.access));
+                            piece
+                                .write_entry(key.db, &Entry::new(key.name, value, key.expire_at, key.access));
                         });
                         shown.ok_or_else(|| store.invalid(key.locator))
                     });

@@ -5,7 +5,8 @@ use std::io::{BufRead, BufReader, Read};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::{
-    Aux, Content, Epoch, Finisher, Format, Loaded, RdbError, RdbErrorKind, RdbWriter, kind, lzf, opcode, read,
+    Aux, Epoch, Finisher, Format, Loaded, RdbError, RdbErrorKind, RdbWriter, SnapshotValue, kind, lzf,
+    opcode, read_keys,
 };
 use crate::keyspace::{At, Keyspace, Tracking, Usage};
 use crate::testing::content::{content, shown};
@@ -29,7 +30,7 @@ fn write_as(keyspace: &Keyspace, aux: &Aux, format: Format) -> Vec<u8> {
     let mut out = Vec::new();
     for db in 0..keyspace.databases() {
         for slot in 0..kv_core::slot::SLOT_COUNT {
-            keyspace.slot_entries(db, slot).for_each(|entry| writer.entry(db, &entry));
+            keyspace.iter_slot(db, slot).for_each(|entry| writer.write_entry(db, &entry.resident().unwrap()));
             out.append(&mut finisher.finish(writer.take(), false));
         }
     }
@@ -60,13 +61,13 @@ fn stream() -> Stream {
 fn sample() -> Keyspace {
     let mut keyspace = Keyspace::new(16);
     for text in ["", "plain", "0", "-1", "127", "128", "-32769", "2147483647", "2147483648", "007", "-0"] {
-        keyspace.insert_loaded(0, text.as_bytes(), Value::string(text.as_bytes()), 0);
+        keyspace.import_value(0, text.as_bytes(), Value::string(text.as_bytes()), 0);
     }
     let long = "x".repeat(70_000);
-    keyspace.insert_loaded(3, long.as_bytes(), Value::string(long.as_bytes()), 4_102_444_800_123);
+    keyspace.import_value(3, long.as_bytes(), Value::string(long.as_bytes()), 4_102_444_800_123);
     let mut list = List::default();
     (0..100).for_each(|n| list.push(End::Left, n.to_string().as_bytes()));
-    keyspace.insert_loaded(3, b"list".as_slice(), list.into_value(), 1);
+    keyspace.import_value(3, b"list".as_slice(), list.into_value(), 1);
     let (mut set, mut hash, mut zset) = (Set::default(), Hash::default(), ZSet::default());
     for n in 0..20_000_u32 {
         set.insert(format!("m{n}").as_bytes());
@@ -74,10 +75,10 @@ fn sample() -> Keyspace {
         zset.set(n.to_string().as_bytes(), f64::from(n) / 3.0);
     }
     zset.set(b"low", f64::NEG_INFINITY);
-    keyspace.insert_loaded(15, b"set".as_slice(), set.into_value(), 0);
-    keyspace.insert_loaded(15, b"hash".as_slice(), hash.into_value(), 0);
-    keyspace.insert_loaded(15, b"zset".as_slice(), zset.into_value(), 0);
-    keyspace.insert_loaded(15, b"stream".as_slice(), stream().into_value(), 0);
+    keyspace.import_value(15, b"set".as_slice(), set.into_value(), 0);
+    keyspace.import_value(15, b"hash".as_slice(), hash.into_value(), 0);
+    keyspace.import_value(15, b"zset".as_slice(), zset.into_value(), 0);
+    keyspace.import_value(15, b"stream".as_slice(), stream().into_value(), 0);
     keyspace
 }
 
@@ -190,10 +191,12 @@ fn compression_and_checksum_are_a_matter_of_taste() {
 #[test]
 fn a_piece_that_has_to_go_fast_is_not_compressed() {
     let mut keyspace = Keyspace::new(1);
-    keyspace.insert_loaded(0, b"k", Value::string(&[b'v'; 1000]), 0);
+    keyspace.import_value(0, b"k", Value::string(&[b'v'; 1000]), 0);
     let piece = || {
         let mut writer = RdbWriter::begin(&Aux::default(), keyspace.tracking());
-        keyspace.slot_entries(0, kv_core::slot::key_slot(b"k")).for_each(|entry| writer.entry(0, &entry));
+        keyspace
+            .iter_slot(0, kv_core::slot::key_slot(b"k"))
+            .for_each(|entry| writer.write_entry(0, &entry.resident().unwrap()));
         writer.finish();
         writer.take()
     };
@@ -213,7 +216,7 @@ fn strings_of_every_length_are_compressed_and_come_back() {
         let mut keyspace = Keyspace::new(1);
         let (short, long) = ("s".repeat(lzf::TOO_SHORT), "l".repeat(len));
         for (key, text) in [(&short, &short), (&long, &long)] {
-            keyspace.insert_loaded(0, key.as_bytes(), Value::string(text.as_bytes()), 0);
+            keyspace.import_value(0, key.as_bytes(), Value::string(text.as_bytes()), 0);
         }
         let bytes = write(&keyspace, &Aux::default());
         assert!(bytes.len() < 4000, "{len}: {}", bytes.len());
@@ -229,7 +232,7 @@ fn keys_of_many_batches_all_arrive_and_take_no_more_memory_than_when_they_were_s
         let key = format!("{{{}}}{n}", n % 30);
         let value =
             vec![n as u8; if n % 500 == 0 { 20_000 } else { random.choice([0, 8, 300, 600]).unwrap() }];
-        keyspace.insert_loaded(
+        keyspace.import_value(
             n % 4,
             key.as_bytes(),
             Value::string(&value),
@@ -240,7 +243,7 @@ fn keys_of_many_batches_all_arrive_and_take_no_more_memory_than_when_they_were_s
     assert!(content(&loaded) == content(&keyspace));
     assert!(loaded.used_memory() <= keyspace.used_memory() / 100 * 101);
     for at in (0..16).map(|db| At { db, now: 0 }) {
-        keyspace.entries(at).for_each(|entry| assert!(loaded.remove(at, entry.key)));
+        keyspace.iter(at).for_each(|entry| assert!(loaded.remove(at, entry.key)));
     }
     assert_eq!((loaded.total(), loaded.used_memory()), (0, 0));
 }
@@ -255,7 +258,7 @@ fn how_keys_were_used_comes_back_if_the_policy_asks_for_it() {
         keyspace.load_str(at, b"k", b"v", 0, Some(usage));
         let aux = Aux { ctime: Some((now / 1000) as i64), ..Aux::default() };
         let bytes = write(&keyspace, &aux);
-        let usage_of = |keyspace: &Keyspace| keyspace.peek(at, b"k").unwrap().usage(tracking, now);
+        let usage_of = |keyspace: &Keyspace| keyspace.peek_entry(at, b"k").unwrap().usage(tracking, now);
         let same = super::load(bytes.as_slice(), Keyspace::new(1).tracking_as(tracking)).unwrap();
         match (usage_of(&same.keyspace), usage) {
             (Some(Usage::Idle(found)), Usage::Idle(wanted)) => {
@@ -281,10 +284,10 @@ fn a_cut_file_is_an_error_at_every_byte() {
 
 fn items(bytes: &[u8]) -> Result<(Vec<String>, Aux), RdbError> {
     let mut items = Vec::new();
-    let aux = read(bytes, |item| {
+    let aux = read_keys(bytes, |item| {
         let value = match item.content {
-            Content::Text(text) => format!("{text:?}"),
-            Content::Collection(value) => shown(&value),
+            SnapshotValue::Text(text) => format!("{text:?}"),
+            SnapshotValue::Collection(value) => shown(&value),
         };
         items.push(format!("{} {:?} {value} {} {:?}", item.db, item.key, item.expire_at, item.usage));
         Ok(())
@@ -513,7 +516,7 @@ fn streams_of_redis_8_6_and_8_8_are_read_with_the_keys_behind_them() {
     for (file, owners) in files {
         let keyspace = load(file, 16).unwrap().keyspace;
         assert_eq!((keyspace.len(0), keyspace.len(1)), (2, 1));
-        let stream = keyspace.peek_as::<Stream>(At { db: 0, now: 0 }, b"events").unwrap().unwrap();
+        let stream = keyspace.peek_value::<Stream>(At { db: 0, now: 0 }, b"events").unwrap().unwrap();
         let pending = stream.groups().flat_map(|(_, group)| group.pending().values());
         assert_eq!(
             (stream.len(), pending.map(|one| &*one.consumer).collect::<Vec<_>>()),

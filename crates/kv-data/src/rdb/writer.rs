@@ -6,8 +6,8 @@
 
 use kv_crdt::Wire;
 
-use super::{Aux, Dialect, Layout, Text, WRITTEN_VERSION, blooms, kind, lzf, opcode};
-use crate::keyspace::{EntryRef, Keyspace, Tracking, Usage};
+use super::{Aux, Dialect, Layout, Text, WRITTEN_VERSION, kind, lzf, opcode};
+use crate::keyspace::{Entry, Keyspace, ResidentEntry, Tracking, Usage};
 use crate::value::stream::StreamId;
 use crate::value::{Element, Stream, ValueRef};
 
@@ -104,7 +104,7 @@ impl Piece {
     /// Writes a value without its type.
     pub(super) fn value(&mut self, value: ValueRef<'_>, layout: Layout) {
         layout.begin(self);
-        if !matches!(value, ValueRef::Str { .. } | ValueRef::Stream(_) | ValueRef::Bloom(_)) {
+        if !matches!(value, ValueRef::Str { .. } | ValueRef::Stream(_) | ValueRef::Module(_)) {
             self.length(value.elements());
         }
         if let Some(chunked) = value.chunked().filter(|_| !matches!(value, ValueRef::Stream(_))) {
@@ -132,9 +132,9 @@ impl Piece {
                 value.iter().for_each(|(score, member)| self.element(Element::Scored(&member, score)));
             }
             ValueRef::Stream(value) => self.stream(value, kind::STREAM_2),
-            ValueRef::Bloom(value) => {
-                self.number(blooms::id_of(value));
-                blooms::bloom_blocks(value).iter().for_each(|block| self.bytes.extend_from_slice(block));
+            ValueRef::Module(value) => {
+                self.number(value.rdb_id());
+                value.rdb_blocks().iter().for_each(|block| self.bytes.extend_from_slice(block));
             }
         }
     }
@@ -149,7 +149,7 @@ pub(super) fn kind_of(value: ValueRef<'_>, layout: Layout) -> u8 {
         ValueRef::Hash(_) => layout.kind().unwrap_or(kind::HASH),
         ValueRef::ZSet(_) => kind::ZSET_2,
         ValueRef::Stream(_) => kind::STREAM_2,
-        ValueRef::Bloom(_) => kind::MODULE,
+        ValueRef::Module(_) => kind::MODULE,
     }
 }
 
@@ -218,8 +218,9 @@ impl RdbWriter {
 
     /// Returns the layout in which a value's elements must be written.
     #[must_use]
-    pub fn layout(&self, value: ValueRef<'_>) -> Layout {
-        Layout::of(value, self.dialect)
+    #[doc(hidden)]
+    pub fn layout_for(&self, value: ValueRef<'_>) -> Layout {
+        Layout::for_value(value, self.dialect)
     }
 
     fn aux(&mut self, name: &str, value: Option<impl ToString>) {
@@ -231,21 +232,21 @@ impl RdbWriter {
     }
 
     /// Writes one key. Keys should be grouped by database, because each database switch costs a few bytes.
-    pub fn entry(&mut self, db: usize, entry: &EntryRef<'_>) {
+    #[doc(hidden)]
+    pub fn write_entry(&mut self, db: usize, entry: &ResidentEntry<'_>) {
         self.head(db, entry);
-        self.out.value(entry.value, self.layout(entry.value));
+        self.out.value(entry.value, self.layout_for(entry.value));
     }
 
     /// Writes an entry without its value.
-    fn head(&mut self, db: usize, entry: &EntryRef<'_>) {
-        debug_assert!(!entry.is_cold(), "a cold value must be loaded before it is written");
+    fn head(&mut self, db: usize, entry: &ResidentEntry<'_>) {
         self.before_key(db, entry);
-        self.out.bytes.push(kind_of(entry.value, self.layout(entry.value)));
+        self.out.bytes.push(kind_of(entry.value, self.layout_for(entry.value)));
         self.out.string(entry.key);
     }
 
     /// Writes an entry's database, expiry time and access metadata.
-    pub(super) fn before_key(&mut self, db: usize, entry: &EntryRef<'_>) {
+    pub(super) fn before_key<V>(&mut self, db: usize, entry: &Entry<'_, V>) {
         if self.db != Some(db) {
             self.db = Some(db);
             self.out.bytes.push(opcode::SELECT_DB);
@@ -275,14 +276,15 @@ impl RdbWriter {
     /// stream's blocks or a long string's bytes. The caller must [append](RdbWriter::append) the header
     /// before the contents.
     #[must_use]
-    pub fn head_of(&self, db: usize, entry: &EntryRef<'_>) -> Self {
+    #[doc(hidden)]
+    pub fn header_for(&self, db: usize, entry: &ResidentEntry<'_>) -> Self {
         let mut head = self.aside();
         head.head(db, entry);
-        self.layout(entry.value).begin(&mut head.out);
+        self.layout_for(entry.value).begin(&mut head.out);
         head.out.length(match entry.value {
             ValueRef::Str { bytes, .. } => bytes.len(),
             ValueRef::Stream(stream) => stream.nodes().len(),
-            ValueRef::Bloom(bloom) => usize::try_from(blooms::id_of(bloom)).unwrap_or(usize::MAX),
+            ValueRef::Module(value) => usize::try_from(value.rdb_id()).unwrap_or(usize::MAX),
             collection => collection.elements(),
         });
         head
@@ -305,7 +307,7 @@ impl RdbWriter {
         self.out.append(piece);
     }
 
-    /// Appends uncompressed bytes of the string or Bloom filter whose header was written last.
+    /// Appends uncompressed bytes of the string or module value whose header was written last.
     pub fn text(&mut self, part: &[u8]) {
         self.out.bytes.extend_from_slice(part);
     }

@@ -12,9 +12,10 @@ pub fn content(keyspace: &Keyspace) -> BTreeMap<(usize, String), (String, u64)> 
     for db in 0..keyspace.databases() {
         let mut from = 0;
         while let Some(slot) = keyspace.next_occupied_slot(db, from) {
-            for entry in keyspace.slot_entries(db, slot) {
+            for entry in keyspace.iter_slot(db, slot) {
                 let key = String::from_utf8_lossy(entry.key).into_owned();
-                content.insert((db, key), (shown(&entry.value.to_value()), entry.expire_at));
+                content
+                    .insert((db, key), (shown(&entry.value.resident().unwrap().to_value()), entry.expire_at));
             }
             from = slot + 1;
         }
@@ -42,7 +43,7 @@ pub fn shown(value: &Value) -> String {
             .collect::<Vec<_>>()
             .join(" "),
         Value::Stream(value) => format_stream(value),
-        Value::Bloom(value) => format!("{value:?}"),
+        Value::Module(value) => format!("{value:?}"),
     }
 }
 

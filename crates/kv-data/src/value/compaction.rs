@@ -19,7 +19,8 @@ pub(crate) struct Cursor {
 
 /// A position within a value. Each value type uses only the fields that it needs.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Within {
+#[doc(hidden)]
+pub struct Within {
     pub(crate) stage: usize,
     pub(crate) index: usize,
     pub(crate) id: StreamId,
@@ -31,7 +32,8 @@ pub(crate) type Progress = ControlFlow<()>;
 
 /// Reallocates the selected blocks and tracks the work budget of a slice. Lengths and capacities are
 /// preserved.
-pub(crate) struct Mover<'a> {
+#[doc(hidden)]
+pub struct Mover<'a> {
     moves: &'a dyn Fn(usize) -> bool,
     /// Remaining budget, in bytes visited.
     left: usize,

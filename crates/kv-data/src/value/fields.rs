@@ -6,7 +6,7 @@ use super::compaction::{Cursor, Mover, Progress, Within};
 use super::counts::Counts;
 use super::deadlines::Deadlines;
 use super::traversal::{Element, PageCursor, Reader, Tap, TapNumbers, Tapped};
-use crate::page::entry::{EntryRef, Meta};
+use crate::page::entry::{Entry, Meta};
 use crate::page::table::{KeyHash, Owner, Pages, Place};
 use crate::page::{NewValue, Page};
 
@@ -44,8 +44,8 @@ impl Owner for Hasher {
     }
 }
 
-fn texts(entry: EntryRef<'_>) -> (&[u8], &[u8]) {
-    (entry.key, entry.value.string().unwrap_or_default())
+fn texts(entry: Entry<'_>) -> (&[u8], &[u8]) {
+    (entry.key, entry.value.resident_string().unwrap_or_default())
 }
 
 fn reschedule(deadlines: &mut Option<Box<Deadlines>>, field: &[u8], before: u64, after: u64) {
@@ -190,7 +190,7 @@ impl Fields {
         loop {
             cursor = self.pages.scan(cursor, |page| {
                 seen += page.len();
-                page.iter().map(texts).for_each(|(field, value)| visit(field, value));
+                page.entries().map(texts).for_each(|(field, value)| visit(field, value));
             });
             if cursor == 0 || seen >= count {
                 return cursor;

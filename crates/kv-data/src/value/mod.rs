@@ -1,5 +1,5 @@
-//! Value types: strings, lists, hashes, sets, sorted sets, streams and Bloom filters. Their memory layout is
-//! private to these modules.
+//! Value types: strings, lists, hashes, sets, sorted sets, streams and module values. Their memory layout is
+//! private to these modules. External programs should use the stable interface in `keyspace::value`.
 //!
 //! | type | small encoding | large encoding |
 //! |---|---|---|
@@ -14,7 +14,6 @@
 //! large value moves at most a few hundred elements. With tiering, the largest collections are [split into
 //! chunks](chunked).
 
-pub mod bloom;
 pub(crate) mod chunked;
 pub(crate) mod compaction;
 mod counts;
@@ -27,6 +26,7 @@ mod large;
 mod limits;
 mod list;
 pub mod listpack;
+mod module;
 mod name;
 mod packed;
 mod scored;
@@ -48,19 +48,20 @@ mod boundaries;
 #[cfg(test)]
 mod tests;
 
-pub use bloom::Bloom;
 pub use hash::Hash;
 pub use limits::Limits;
 pub use list::{End, List};
+pub use module::{MigrationChunks, ModuleValue};
 pub(crate) use seed::{Seed, Shape};
 pub use set::Set;
 pub use stream::Stream;
 pub use string::{LONG, Str};
 pub use text::Text;
-pub use traversal::{Element, ElementCursor, Showing, Sink, Tap};
+pub use traversal::{Element, ElementCursor, ReadMode, Sink, Tap};
 pub(crate) use traversal::{Location, Reader};
 pub use unexpired::Unexpired;
 pub use unreadable::Unreadable;
+pub(crate) use view::BUILT_IN_TYPES;
 pub use view::ValueRef;
 pub use zset::ZSet;
 
@@ -72,6 +73,7 @@ const WALK_FROM: usize = 8;
 
 /// The value of a key.
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub enum Value {
     /// A string.
     Str(Str),
@@ -85,11 +87,12 @@ pub enum Value {
     ZSet(ZSet),
     /// A stream.
     Stream(Stream),
-    /// A Bloom filter.
-    Bloom(Bloom),
+    /// A value of a [module type](crate::types).
+    Module(Box<dyn ModuleValue>),
 }
 
 /// A concrete value type.
+#[doc(hidden)]
 pub trait Kind: Default {
     /// The value, if it is of this type.
     fn of(value: &Value) -> Option<&Self>;
@@ -102,6 +105,7 @@ pub trait Kind: Default {
 }
 
 /// A value type that is always stored out of line and modified in place. This is every type except strings.
+#[doc(hidden)]
 pub trait Collection: Kind {
     /// The value, if it is of this type.
     fn of_ref(value: ValueRef<'_>) -> Option<&Self>;
@@ -117,7 +121,7 @@ macro_rules! collections {
     )*};
 }
 
-collections! { List Hash Set ZSet Stream Bloom }
+collections! { List Hash Set ZSet Stream }
 
 macro_rules! kinds {
     ($($variant:ident($type:ty);)*) => {$(
@@ -150,7 +154,6 @@ kinds! {
     Set(Set);
     ZSet(ZSet);
     Stream(Stream);
-    Bloom(Bloom);
 }
 
 impl Value {
@@ -197,7 +200,7 @@ impl Value {
             Self::Set(value) => value.memory(),
             Self::ZSet(value) => value.memory(),
             Self::Stream(value) => value.memory(),
-            Self::Bloom(value) => value.memory(),
+            Self::Module(value) => value.memory(),
         }
     }
 
@@ -212,7 +215,7 @@ impl Value {
             Self::Set(value) => value.blocks(),
             Self::ZSet(value) => value.blocks(),
             Self::Stream(value) => value.blocks(),
-            Self::Bloom(value) => value.layers().len(),
+            Self::Module(value) => value.allocations(),
         };
         blocks.max(self.memory() / LARGE)
     }
@@ -227,7 +230,7 @@ impl Value {
     #[must_use]
     pub fn is_empty_collection(&self) -> bool {
         match self {
-            Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => false,
+            Self::Str(_) | Self::Stream(_) | Self::Module(_) => false,
             Self::List(value) => value.is_empty(),
             Self::Hash(value) => value.is_empty(),
             Self::Set(value) => value.is_empty(),
@@ -244,7 +247,7 @@ impl Value {
             Self::Set(value) => value.compact(at, mover)?,
             Self::ZSet(value) => value.compact(at, mover)?,
             Self::Stream(value) => value.compact(at, mover)?,
-            Self::Bloom(value) => value.compact(at, mover)?,
+            Self::Module(value) => module::compact(value, at, mover)?,
         }
         Progress::Continue(())
     }

@@ -47,7 +47,7 @@ impl Shape {
             ValueRef::Set(set) => (set.fields().map(|fields| fields.seed()), set.packed().is_some()),
             ValueRef::Hash(hash) => (hash.fields().map(|fields| fields.seed()), false),
             ValueRef::ZSet(set) => (set.seed(), false),
-            ValueRef::Stream(_) | ValueRef::Bloom(_) => (None, false),
+            ValueRef::Stream(_) | ValueRef::Module(_) => (None, false),
         };
         seed.map_or(if is_grown { Self::Grown } else { Self::Usual }, Self::Table)
     }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use kv_disk::ReadError;
 
 use super::packed::Packed;
-use super::{Bloom, Stream, Unreadable, Value};
+use super::{ModuleValue, Stream, Unreadable, Value};
 use crate::page::Page;
 
 /// Collections larger than this many bytes are traversed incrementally.
@@ -22,7 +22,8 @@ const INCREMENTAL_BYTES: usize = 16 * 1024;
 
 /// How an observer should read a value.
 #[derive(Debug)]
-pub enum Showing {
+#[doc(hidden)]
+pub enum ReadMode {
     /// All at once.
     Whole,
     /// Incrementally, through a [`Tap`]. Used for large collections.
@@ -31,8 +32,8 @@ pub enum Showing {
     Bytes(Arc<Vec<u8>>),
     /// Incrementally, from this copy. Used for large streams.
     Stream(Stream),
-    /// Incrementally, from this copy. Used for large Bloom filters.
-    Bloom(Bloom),
+    /// Incrementally, from this copy. Used for large module values.
+    Module(Box<dyn ModuleValue>),
 }
 
 /// One element of a collection.
@@ -303,7 +304,8 @@ impl PageCursor {
             page.version = version;
             let element = self.element;
             self.tap.visit(
-                page.iter().map(|it| element(it.key, it.value.string().unwrap_or_default(), it.expire_at)),
+                page.entries()
+                    .map(|it| element(it.key, it.value.resident_string().unwrap_or_default(), it.expire_at)),
             );
         }
     }
@@ -420,31 +422,33 @@ impl ScoreCursor {
 
 impl Value {
     /// How an observer should read this value.
-    pub(crate) fn showing(&self) -> Showing {
+    pub(crate) fn read_mode(&self) -> ReadMode {
         let is_large = match self {
-            Self::Str(value) => return value.share().map_or(Showing::Whole, Showing::Bytes),
+            Self::Str(value) => return value.share().map_or(ReadMode::Whole, ReadMode::Bytes),
             Self::List(value) => value.can_tap(),
             Self::Hash(value) => value.can_tap(),
             Self::Set(value) => value.can_tap(),
             Self::ZSet(value) => value.is_large(),
             // Cloning a stream is cheap, because the clone shares its blocks.
             Self::Stream(value) if value.memory() > INCREMENTAL_BYTES || value.chunked().is_some() => {
-                return Showing::Stream(value.clone());
+                return ReadMode::Stream(value.clone());
             }
-            Self::Bloom(value) if value.memory() > INCREMENTAL_BYTES => return Showing::Bloom(value.clone()),
-            Self::Stream(_) | Self::Bloom(_) => false,
+            Self::Module(value) if value.memory() > INCREMENTAL_BYTES => {
+                return ReadMode::Module(value.clone());
+            }
+            Self::Stream(_) | Self::Module(_) => false,
         };
         if is_large && (self.memory() > INCREMENTAL_BYTES || self.chunked().is_some()) {
-            Showing::Elements
+            ReadMode::Elements
         } else {
-            Showing::Whole
+            ReadMode::Whole
         }
     }
 
     /// Attaches a tap to the collection, replacing any previous tap of the same reader.
     pub(crate) fn set_tap(&mut self, tap: Tap) {
         match self {
-            Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => {}
+            Self::Str(_) | Self::Stream(_) | Self::Module(_) => {}
             Self::List(value) => value.set_tap(tap),
             Self::Hash(value) => value.set_tap(tap),
             Self::Set(value) => value.set_tap(tap),
@@ -455,7 +459,7 @@ impl Value {
     /// Returns a reader's tap, if any.
     fn tap(&self, reader: Reader) -> Option<&Tap> {
         match self {
-            Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => None,
+            Self::Str(_) | Self::Stream(_) | Self::Module(_) => None,
             Self::List(value) => value.tap(reader),
             Self::Hash(value) => value.tap(reader),
             Self::Set(value) => value.tap(reader),
@@ -474,7 +478,7 @@ impl Value {
     /// Emits a few more kilobytes of elements to a reader. Returns whether any remained.
     pub(crate) fn visit_more(&mut self, reader: Reader) -> bool {
         match self {
-            Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => false,
+            Self::Str(_) | Self::Stream(_) | Self::Module(_) => false,
             Self::List(value) => value.visit_more(reader),
             Self::Hash(value) => value.visit_more(reader),
             Self::Set(value) => value.visit_more(reader),

@@ -1,10 +1,14 @@
 //! A borrowed view of a value in the keyspace.
 
 use super::fields::Fields;
-use super::{Bloom, Hash, List, Set, Str, Stream, Value, ZSet};
+use super::{Hash, List, ModuleValue, Set, Str, Stream, Value, ZSet};
 
-/// A reference to a value in the keyspace.
+/// The names of the built-in types. Disk records identify a type by its index here, so the order is fixed.
+pub(crate) const BUILT_IN_TYPES: [&str; 6] = ["string", "list", "hash", "set", "zset", "stream"];
+
+/// A reference to a value in memory.
 #[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
 pub enum ValueRef<'a> {
     /// A string.
     Str {
@@ -23,8 +27,8 @@ pub enum ValueRef<'a> {
     ZSet(&'a ZSet),
     /// A stream.
     Stream(&'a Stream),
-    /// A Bloom filter.
-    Bloom(&'a Bloom),
+    /// A value of a [module type](crate::types).
+    Module(&'a dyn ModuleValue),
 }
 
 impl<'a> From<&'a Value> for ValueRef<'a> {
@@ -36,7 +40,7 @@ impl<'a> From<&'a Value> for ValueRef<'a> {
             Value::Set(value) => Self::Set(value),
             Value::ZSet(value) => Self::ZSet(value),
             Value::Stream(value) => Self::Stream(value),
-            Value::Bloom(value) => Self::Bloom(value),
+            Value::Module(value) => Self::Module(&**value),
         }
     }
 }
@@ -62,7 +66,7 @@ impl<'a> ValueRef<'a> {
     #[must_use]
     pub fn elements(self) -> usize {
         match self {
-            Self::Str { .. } | Self::Bloom(_) => 0,
+            Self::Str { .. } | Self::Module(_) => 0,
             Self::List(value) => value.len(),
             Self::Hash(value) => value.len(),
             Self::Set(value) => value.len(),
@@ -82,7 +86,7 @@ impl<'a> ValueRef<'a> {
             Self::Set(value) => (size_of::<Value>(), value.memory()),
             Self::ZSet(value) => (size_of::<Value>(), value.memory()),
             Self::Stream(value) => (size_of::<Value>(), value.memory()),
-            Self::Bloom(value) => (size_of::<Value>(), value.memory()),
+            Self::Module(value) => (size_of::<Value>(), value.memory()),
         };
         inline + beside + self.chunked().map_or(0, |chunked| chunked.bytes())
     }
@@ -97,21 +101,22 @@ impl<'a> ValueRef<'a> {
             Self::Set(value) => Value::from(value.clone()),
             Self::ZSet(value) => Value::from(value.clone()),
             Self::Stream(value) => Value::from(value.clone()),
-            Self::Bloom(value) => Value::from(value.clone()),
+            Self::Module(value) => Value::Module(value.clone_boxed()),
         }
     }
 
     /// The name of the type, as `TYPE` returns it.
     #[must_use]
     pub fn type_name(self) -> &'static str {
+        let [string, list, hash, set, zset, stream] = BUILT_IN_TYPES;
         match self {
-            Self::Str { .. } => "string",
-            Self::List(_) => "list",
-            Self::Hash(_) => "hash",
-            Self::Set(_) => "set",
-            Self::ZSet(_) => "zset",
-            Self::Stream(_) => "stream",
-            Self::Bloom(_) => "bloomfltr",
+            Self::Str { .. } => string,
+            Self::List(_) => list,
+            Self::Hash(_) => hash,
+            Self::Set(_) => set,
+            Self::ZSet(_) => zset,
+            Self::Stream(_) => stream,
+            Self::Module(value) => value.type_name(),
         }
     }
 
@@ -125,7 +130,7 @@ impl<'a> ValueRef<'a> {
             Self::Set(value) => value.encoding(),
             Self::ZSet(value) => value.encoding(),
             Self::Stream(value) => value.encoding(),
-            Self::Bloom(_) => "raw",
+            Self::Module(_) => "raw",
         }
     }
 }

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Cluster, Result};
-use kv_e2e::scenario::{Size, settled};
+use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
 use kv_e2e::store::Store;
 use serde_json::json;
 
 use super::ledger::Writers;
-use super::{PAUSE, archiving, restored};
+use super::{PAUSE, SMALL, archiving, restored};
+use crate::example_type;
 
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('answer', function() return 42 end)";
 
@@ -52,5 +53,29 @@ async fn three_shards_are_destroyed_under_load_and_restored_into_five() -> Resul
         span_us / 1000
     );
     Writers::start(&local, PAUSE).await?.write(100).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn module_values_are_restored_from_a_snapshot_and_from_the_stream() -> Result<()> {
+    if example_type::is_unavailable() {
+        return Ok(());
+    }
+    let store = Store::folder()?;
+    let local = Local::up(&archiving(&store, SMALL, json!({}))).await?;
+    settled(&local, SMALL).await?;
+    example_type::write(&local, "saved").await?;
+    local.archived().await?;
+    local.json("backup").await?;
+    example_type::write(&local, "streamed").await?;
+    local.archived().await?;
+    local.destroy();
+
+    let local = Local::up(&restored::restoring(&store, SMALL, json!({}))).await?;
+    local.wait("Restored", SETTLE_WITHIN, |view| view.holds("Restored")).await?;
+    settled(&local, SMALL).await?;
+    for key in ["saved", "streamed"] {
+        assert!(example_type::is_intact(&local, key).await?, "{key}");
+    }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use super::ledger::Writers;
 use super::*;
+use crate::example_type;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sites_change_their_shards_and_switch_over_meanwhile() -> Result<()> {
@@ -145,5 +146,18 @@ async fn an_outage_beyond_the_backlog_leads_to_a_copy() -> Result<()> {
     })
     .await;
     assert_eq!(us.ask(0, &["EXISTS", "gone", "large", "large"]).await, Ok(2));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn module_values_reach_a_standby_by_copy_and_by_stream() -> Result<()> {
+    if example_type::is_unavailable() {
+        return Ok(());
+    }
+    let [eu, us] =
+        pair([ONE, ONE], Duration::ZERO, async |eu| example_type::write(&eu.local, "copied").await).await?;
+    assert!(example_type::is_intact(&us.local, "copied").await?);
+    example_type::write(&eu.local, "streamed").await?;
+    until("the write", async || example_type::is_intact(&us.local, "streamed").await.unwrap()).await;
     Ok(())
 }

@@ -37,10 +37,12 @@ fn usage(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         _ => return Err(CommandError::Syntax),
     }
     let at = At { db: server.clients.get(key).map_or(0, |client| client.db), now: server.clock.unix_ms };
-    let entry = server.keyspace.peek(at, args.at(2));
+    let entry = server.keyspace.peek_entry(at, args.at(2));
     let bytes = entry
         .map(|entry| {
-            server.keyspace.with_value(&entry, |entry| entry.key.len() + entry.value.memory() + KEY_OVERHEAD)
+            server
+                .keyspace
+                .with_resident(&entry, |entry| entry.key.len() + entry.value.memory() + KEY_OVERHEAD)
         })
         .transpose()?
         .map(|bytes| bytes + kv_data::active::hidden_memory(&server.keyspace, at.db, args.at(2)));

@@ -30,7 +30,7 @@ impl Node {
     }
 
     fn set(&mut self, aof: &mut Aof, key: &str, value: &str) {
-        self.keyspace.insert(AT, key.as_bytes(), Value::string(value.as_bytes()), Expire::Never);
+        self.keyspace.set_value(AT, key.as_bytes(), Value::string(value.as_bytes()), Expire::Never);
         let stream = resp(&["SET", key, value]);
         self.offset += stream.len() as u64;
         aof.append(&stream);
@@ -39,8 +39,8 @@ impl Node {
     fn content(&self) -> Content {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         self.keyspace
-            .entries(AT)
-            .map(|entry| (text(entry.key), text(entry.value.string().unwrap())))
+            .iter(AT)
+            .map(|entry| (text(entry.key), text(entry.value.resident_string().unwrap())))
             .collect()
     }
 
@@ -76,7 +76,7 @@ fn load_node(dir: &Path, options: LoadOptions) -> Result<Option<(Node, LoadedAof
         match step {
             Step::Base(loaded) => node.keyspace.replace_all(loaded.keyspace),
             Step::Command([b"SET", key, value]) => {
-                node.keyspace.insert(AT, key, Value::string(value), Expire::Never);
+                node.keyspace.set_value(AT, key, Value::string(value), Expire::Never);
             }
             Step::Command([b"SELECT", ..]) | Step::Read(_) => {}
             Step::Command(other) => return Err(format!("unknown command {other:?}")),
@@ -191,7 +191,7 @@ fn a_reset_shows_the_old_data_until_the_new_is_whole() {
     aof.flush(Instant::now()).unwrap();
     let old = node.content();
     node.keyspace.flush_all(true);
-    node.keyspace.insert(AT, b"synced", Value::string(b"1"), Expire::Never);
+    node.keyspace.set_value(AT, b"synced", Value::string(b"1"), Expire::Never);
     node.offset = 50_000;
     node.reset(&mut aof, 9);
     node.set(&mut aof, "streamed", "1");
@@ -235,7 +235,7 @@ fn a_refused_reset_is_an_error_until_a_rewrite_heals_it() {
 fn it_can_be_enabled_while_serving() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new();
-    node.keyspace.insert(AT, b"a", Value::string(b"1"), Expire::Never);
+    node.keyspace.set_value(AT, b"a", Value::string(b"1"), Expire::Never);
     let aux = node.aux(1);
     let mut aof = Aof::enable(
         location(dir.path()),
@@ -261,7 +261,7 @@ fn the_first_base_is_written_as_the_directives_say() {
             SaveOptions { format: Format { compress, ..Format::default() }, ..SaveOptions::default() };
         let (created, enabled) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let mut node = Node::new();
-        node.keyspace.insert(AT, b"a", Value::string(&[b'x'; 10_000]), Expire::Never);
+        node.keyspace.set_value(AT, b"a", Value::string(&[b'x'; 10_000]), Expire::Never);
         let aux = node.aux(1);
         Aof::create(location(created.path()), FsyncPolicy::No, &node.keyspace, &aux, options).unwrap();
         let mut aof =
@@ -379,8 +379,8 @@ fn redis_reads_our_files_and_we_read_its() {
     }
     redis.stop();
 
-    node.keyspace.insert(AT, b"c", Value::string(b"5"), Expire::Never);
-    node.keyspace.insert(AT, b"d", Value::string(b"4"), Expire::Never);
+    node.keyspace.set_value(AT, b"c", Value::string(b"5"), Expire::Never);
+    node.keyspace.set_value(AT, b"d", Value::string(b"4"), Expire::Never);
     let (after, loaded) = reload(dir.path());
     assert_eq!(after.content(), node.content());
     assert_eq!(loaded.write_epoch, Epoch(4));
@@ -404,7 +404,7 @@ fn redis_reads_what_an_interrupted_rewrite_leaves_and_adds_to_it() {
     }
     redis.stop();
 
-    node.keyspace.insert(AT, b"c", Value::string(b"3"), Expire::Never);
+    node.keyspace.set_value(AT, b"c", Value::string(b"3"), Expire::Never);
     let (mut after, loaded) = reload(dir.path());
     assert_eq!(after.content(), node.content());
     // Redis wrote no checksum. The next write adds one.

@@ -36,7 +36,7 @@ fn apply(keyspace: &mut Keyspace, write: &Write, number: usize) {
     match *write {
         Write::Set(db, key) => {
             let value = Value::string(number.to_string().as_bytes());
-            keyspace.insert(At { db, now: 0 }, &name(key), value, Expire::Never);
+            keyspace.set_value(At { db, now: 0 }, &name(key), value, Expire::Never);
         }
         Write::Append(db, key) => {
             keyspace.update_str(At { db, now: 0 }, &name(key), |value| value.append(b"+")).unwrap();
@@ -54,9 +54,13 @@ type Content = BTreeMap<(usize, Vec<u8>), (Vec<u8>, u64)>;
 
 fn content(keyspace: &Keyspace) -> Content {
     let entries = (0..keyspace.databases())
-        .flat_map(|db| keyspace.entries(At { db, now: 0 }).map(move |entry| (db, entry)));
+        .flat_map(|db| keyspace.iter(At { db, now: 0 }).map(move |entry| (db, entry)));
     let text = |value: ValueRef<'_>| value.string().unwrap().to_vec();
-    entries.map(|(db, entry)| ((db, entry.key.to_vec()), (text(entry.value), entry.expire_at))).collect()
+    entries
+        .map(|(db, entry)| {
+            ((db, entry.key.to_vec()), (text(entry.value.resident().unwrap()), entry.expire_at))
+        })
+        .collect()
 }
 
 proptest! {
@@ -140,8 +144,8 @@ fn a_long_string_is_saved_in_parts_as_it_was() {
         |keyspace| keyspace.set_str(AT, b"long", &vec![b'n'; LEN], Expire::Never),
         |keyspace| assert!(keyspace.delete(AT, b"long", true)),
         |keyspace| {
-            let (value, _) = keyspace.take(AT, b"long").unwrap();
-            keyspace.insert(AT, b"other name", value, Expire::Never);
+            let (value, _) = keyspace.take_value(AT, b"long").unwrap();
+            keyspace.set_value(AT, b"other name", value, Expire::Never);
         },
     ];
     for (number, change) in changes.iter().enumerate() {
@@ -238,18 +242,18 @@ mod collections {
         let name = name(key);
         // After a rename, a key may hold a different type, in which case this is a no-op.
         elements.for_each(|element| match key.0 {
-            0 => _ = keyspace.upsert(AT, &name, |v: &mut Hash| v.set(&text(element), &text(number))),
-            1 => _ = keyspace.upsert(AT, &name, |v: &mut Set| v.insert(&text(element))),
+            0 => _ = keyspace.upsert_value(AT, &name, |v: &mut Hash| v.set(&text(element), &text(number))),
+            1 => _ = keyspace.upsert_value(AT, &name, |v: &mut Set| v.insert(&text(element))),
             2 => {
                 let end = if element % 2 == 0 { End::Left } else { End::Right };
-                _ = keyspace.upsert(AT, &name, |v: &mut List| v.push(end, &text(element)));
+                _ = keyspace.upsert_value(AT, &name, |v: &mut List| v.push(end, &text(element)));
             }
             3 => {
                 let score = (element * 7 % 50 + number) as f64;
-                _ = keyspace.upsert(AT, &name, |v: &mut ZSet| v.set(&text(element), score));
+                _ = keyspace.upsert_value(AT, &name, |v: &mut ZSet| v.set(&text(element), score));
             }
             _ => {
-                _ = keyspace.upsert(AT, &name, |v: &mut Stream| {
+                _ = keyspace.upsert_value(AT, &name, |v: &mut Stream| {
                     let id = v.marks().last.next().unwrap();
                     v.push(id, &[&text(element), &text(number)]);
                 });
@@ -260,19 +264,20 @@ mod collections {
     fn remove(keyspace: &mut Keyspace, key: Key, elements: impl Iterator<Item = usize>) {
         let name = name(key);
         elements.for_each(|element| match key.0 {
-            0 => _ = keyspace.modify(AT, &name, |v: &mut Hash| v.remove(&text(element))),
-            1 => _ = keyspace.modify(AT, &name, |v: &mut Set| v.remove(&text(element))),
+            0 => _ = keyspace.modify_value(AT, &name, |v: &mut Hash| v.remove(&text(element))),
+            1 => _ = keyspace.modify_value(AT, &name, |v: &mut Set| v.remove(&text(element))),
             2 => {
                 let end = if element % 2 == 0 { End::Left } else { End::Right };
-                _ = keyspace.modify(AT, &name, |v: &mut List| match element % 3 {
+                _ = keyspace.modify_value(AT, &name, |v: &mut List| match element % 3 {
                     0 => v.remove(end, 1, &text(element)) > 0,
                     _ => v.pop(end).is_some(),
                 });
             }
-            3 => _ = keyspace.modify(AT, &name, |v: &mut ZSet| v.remove(&text(element))),
+            3 => _ = keyspace.modify_value(AT, &name, |v: &mut ZSet| v.remove(&text(element))),
             _ => {
-                _ = keyspace
-                    .modify(AT, &name, |v: &mut Stream| v.delete(StreamId { ms: 0, seq: element as u64 }));
+                _ = keyspace.modify_value(AT, &name, |v: &mut Stream| {
+                    v.delete(StreamId { ms: 0, seq: element as u64 })
+                });
             }
         });
     }
@@ -282,29 +287,32 @@ mod collections {
             Change::Put(key, from, count) => put(keyspace, key, from..from + count, number),
             Change::Remove(key, from, count) => remove(keyspace, key, from..from + count),
             Change::Insert(list, at) => {
-                _ = keyspace.modify(AT, &name((2, list)), |v: &mut List| {
+                _ = keyspace.modify_value(AT, &name((2, list)), |v: &mut List| {
                     v.insert(at, &text(number));
                     v.set(at / 2, &text(number))
                 });
             }
             Change::Trim(list, from, len) => {
-                _ = keyspace.modify(AT, &name((2, list)), |v: &mut List| v.keep(from..from + len));
+                _ = keyspace.modify_value(AT, &name((2, list)), |v: &mut List| v.keep(from..from + len));
             }
             Change::Delete(key) => _ = keyspace.delete(AT, &name(key), true),
             Change::Rename(from, to) => {
-                if let Some((value, expire_at)) = keyspace.take(AT, &name(from)) {
-                    keyspace.insert_loaded(0, &name(to), value, expire_at);
+                if let Some((value, expire_at)) = keyspace.take_value(AT, &name(from)) {
+                    keyspace.import_value(0, &name(to), value, expire_at);
                 }
             }
             Change::Copy(from, to) => {
-                if let Some(value) = keyspace.find(AT, &name(from)).map(|entry| entry.value.to_value()) {
-                    keyspace.insert(AT, &name(to), value, Expire::Never);
+                if let Some(value) = keyspace
+                    .find_entry(AT, &name(from))
+                    .map(|entry| entry.value.resident().unwrap().to_value())
+                {
+                    keyspace.set_value(AT, &name(to), value, Expire::Never);
                 }
             }
             Change::Move(key) => {
-                let (from, to) = if keyspace.find(AT, &name(key)).is_some() { (0, 1) } else { (1, 0) };
-                if let Some((value, expire_at)) = keyspace.take(At { db: from, ..AT }, &name(key)) {
-                    keyspace.insert_loaded(to, &name(key), value, expire_at);
+                let (from, to) = if keyspace.find_entry(AT, &name(key)).is_some() { (0, 1) } else { (1, 0) };
+                if let Some((value, expire_at)) = keyspace.take_value(At { db: from, ..AT }, &name(key)) {
+                    keyspace.import_value(to, &name(key), value, expire_at);
                 }
             }
             Change::Overwrite(key) => keyspace.set_str(AT, &name(key), b"text", Expire::Never),
@@ -321,7 +329,7 @@ mod collections {
 
     fn all(keyspace: &Keyspace) -> All {
         let entries = (0..keyspace.databases())
-            .flat_map(|db| keyspace.entries(At { db, now: 0 }).map(move |entry| (db, entry)));
+            .flat_map(|db| keyspace.iter(At { db, now: 0 }).map(move |entry| (db, entry)));
         let elements = |value: ValueRef<'_>| -> Vec<Vec<u8>> {
             let mut elements: Vec<Vec<u8>> = match value {
                 ValueRef::Str { bytes, .. } => vec![bytes.to_vec()],
@@ -334,7 +342,7 @@ mod collections {
                     .iter()
                     .map(|(score, member)| [score.to_string().as_bytes(), &*member].concat())
                     .collect(),
-                ValueRef::Bloom(bloom) => vec![format!("{bloom:?}").into_bytes()],
+                ValueRef::Module(value) => vec![format!("{value:?}").into_bytes()],
                 ValueRef::Stream(stream) => {
                     let fields = |entry: Entry<'_>| {
                         entry.fields().map(|(f, v)| [&*f, b"=", &*v].concat()).collect::<Vec<_>>().concat()
@@ -347,7 +355,9 @@ mod collections {
             elements.sort();
             elements
         };
-        entries.map(|(db, e)| ((db, e.key.to_vec()), (e.expire_at, elements(e.value)))).collect()
+        entries
+            .map(|(db, e)| ((db, e.key.to_vec()), (e.expire_at, elements(e.value.resident().unwrap()))))
+            .collect()
     }
 
     proptest! {

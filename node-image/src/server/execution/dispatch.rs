@@ -1,6 +1,6 @@
 //! Dispatches requests that pass the admission checks.
 
-use kv_data::command::bloom_info::Form;
+use kv_data::types::bloom::info::Form;
 
 use super::Execution;
 use super::run::Origin;

@@ -56,7 +56,7 @@ impl Server {
                 self.keyspace.touched().iter().find(|(of, name, _)| *of == db && **name == *key);
             let was_missing = match first_change {
                 Some((.., change)) => *change == Change::Created,
-                None => self.keyspace.peek(at, key).is_none(),
+                None => self.keyspace.peek_entry(at, key).is_none(),
             };
             if was_missing {
                 self.tell_event(db, key, (Events::MISS, "keymiss"), by);

@@ -216,7 +216,7 @@ impl Server {
                 }
                 if opens && spec.has_keys() {
                     found.several |= *first.get_or_insert(key) != key;
-                    *(if self.keyspace.peek(at, key).is_some() {
+                    *(if self.keyspace.peek_entry(at, key).is_some() {
                         &mut found.here
                     } else {
                         &mut found.missing

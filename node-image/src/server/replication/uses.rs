@@ -99,12 +99,12 @@ impl Server {
         let count = u8::try_from(count).unwrap_or(u8::MAX).min(MOST_USES);
         let at = At { db, now: self.clock.unix_ms };
         // Accessing an expired key would delete it, and this path would not replicate the deletion.
-        if self.keyspace.peek(at, key).is_none() {
+        if self.keyspace.peek_entry(at, key).is_none() {
             return;
         }
         let times = if self.keyspace.tracking() == Tracking::Recency { 1 } else { count };
         for _ in 0..times {
-            self.keyspace.use_key(at, key);
+            self.keyspace.use_entry(at, key);
         }
         self.note_use(db, key, count);
     }

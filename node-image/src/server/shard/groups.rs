@@ -140,7 +140,7 @@ impl Shard {
         let (present, Count { groups, keys, .. }) = (keyspace.groups(), &mut running.count);
         while running.db < keyspace.databases() && began.elapsed() < SLICE {
             let at = At { db: running.db, now: clock.unix_ms };
-            running.cursor = keyspace.scan(at, running.cursor, BATCH, |entry| {
+            running.cursor = keyspace.scan_entries(at, running.cursor, BATCH, |entry| {
                 // A source that already uses these groups sends keys that hash outside this shard until the
                 // groups take effect.
                 let is_awaited = || config.source.is_some() && config.slots.contains(groups.slot(entry.key));

@@ -9,7 +9,7 @@ use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
 use crate::courier::{Courier, Parcel, Receipt};
 use crate::keyspace::{At, ExpiryMode};
 use crate::outside::Login;
-use crate::persist::rdb::dump;
+use crate::persist::rdb::payload;
 use crate::resp::encode;
 use crate::server::{Blocked, Cause, ClientKey, Event, Mailbox, Server};
 
@@ -134,12 +134,12 @@ impl Server {
         let at = At { db, now: self.clock.unix_ms };
         let name: &[u8] = if self.tunables.cluster_enabled { b"RESTORE-ASKING" } else { b"RESTORE" };
         for key in &asked.keys {
-            let Some(entry) = self.keyspace.peek(at, key) else { continue };
+            let Some(entry) = self.keyspace.peek_entry(at, key) else { continue };
             // The expiry is sent as an absolute time, because the transfer may be slow.
             let (time, payload) = (
                 entry.expire_at.to_string(),
                 self.keyspace
-                    .with_value(&entry, |entry| dump::dump_in(self.keyspace.dialect(), entry.value))?,
+                    .with_resident(&entry, |entry| payload::dump_in(self.keyspace.dialect(), entry.value))?,
             );
             let words: [&[u8]; 6] = [name, key, time.as_bytes(), &payload, b"ABSTTL", b"REPLACE"];
             encode(&mut requests, words.get(..5 + usize::from(asked.replace)).unwrap_or(&words));

@@ -316,7 +316,8 @@ impl Server {
         let now = self.clock.unix_ms;
         let databases = (0..loaded.databases()).map(|db| At { db, now });
         let entries = || databases.clone().flat_map(|at| loaded.entries(at).map(move |entry| (at, entry)));
-        let taken = entries().find(|(at, entry)| !replaces && self.keyspace.peek(*at, entry.key).is_some());
+        let taken =
+            entries().find(|(at, entry)| !replaces && self.keyspace.peek_entry(*at, entry.key).is_some());
         if let Some((_, entry)) = taken {
             return Err(LoadError::Conflict(format!("the key \"{}\" exists", entry.key.escape_ascii())));
         }
@@ -325,11 +326,11 @@ impl Server {
             .restore(&libraries, policy, None)
             .map_err(|error| LoadError::Conflict(error.to_string()))?;
         for (at, entry) in entries() {
-            let value = loaded.with_value(&entry, |entry| entry.value.to_value());
+            let value = loaded.with_resident(&entry, |entry| entry.value.to_value());
             let path = || self.storage.persistence.dump.clone();
             let value = value
                 .map_err(|error| LoadError::Open { path: path(), error: std::io::Error::other(error) })?;
-            self.keyspace.insert_loaded(at.db, entry.key, value, entry.expire_at);
+            self.keyspace.import_value(at.db, entry.key, value, entry.expire_at);
             self.keyspace.settle_touched(true);
         }
         Ok(())

@@ -87,7 +87,7 @@ impl LocalKeys {
 
 /// A key's expiry time, or 0 if it has none or does not exist.
 fn expiry(keyspace: &Keyspace, (db, key): &Name) -> u64 {
-    keyspace.peek(At { db: *db, now: 0 }, key).map_or(0, |entry| entry.expire_at)
+    keyspace.peek_entry(At { db: *db, now: 0 }, key).map_or(0, |entry| entry.expire_at)
 }
 
 impl Server {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait};
 use crate::config::Tunables;
-use crate::keyspace::{At, Keyspace};
+use crate::keyspace::{At, Keyspace, Stored};
 use crate::value::ValueRef;
 use crate::server::execution::run::Origin;
 use crate::server::gate::rights::Moment;
@@ -251,7 +251,7 @@ impl Server {
             served = serial;
             // A command that needs an unreadable value gets the error when it runs.
             let is_unreadable = self.storage.is_tiered() && self.keyspace.load_value(at, &arrival.1).is_err();
-            let value = self.keyspace.peek(at, &arrival.1).map(|entry| entry.value);
+            let value = self.keyspace.peek_entry(at, &arrival.1).map(|entry| entry.value);
             if value.is_none() && self.waits.queues.keys.get(arrival).is_none_or(|queue| queue.need_key == 0)
             {
                 return;
@@ -261,9 +261,9 @@ impl Server {
                 continue;
             };
             let Some(session) = &mut client.session else { continue };
-            if let Some(waiting) =
-                session.waiting.take_if(|waiting| is_unreadable || waiting.concerns(&arrival.1, value))
-            {
+            if let Some(waiting) = session.waiting.take_if(|waiting| {
+                is_unreadable || waiting.concerns(&arrival.1, value.and_then(Stored::resident))
+            }) {
                 self.run_again(key, waiting, &arrival.1);
             }
         }

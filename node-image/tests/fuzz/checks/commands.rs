@@ -255,7 +255,10 @@ impl World<'_> {
     }
 
     fn visible(&self, at: At, key: &[u8]) -> Option<Content> {
-        self.node.keyspace.peek(at, key).map(|entry| Content::from(entry.value).visible())
+        self.node
+            .keyspace
+            .peek_entry(at, key)
+            .map(|entry| Content::from(entry.value.resident().unwrap()).visible())
     }
 
     fn evict(&mut self) {

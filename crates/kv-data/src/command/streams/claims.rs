@@ -42,7 +42,7 @@ impl Taker<'_> {
     ) -> Result<Option<R>, CommandError> {
         let at = ctx.at();
         let change = |stream: &mut Stream| stream.change_group(self.group, change);
-        Ok(ctx.keyspace.tend(at, self.key, change)?.flatten())
+        Ok(ctx.keyspace.modify_silently(at, self.key, change)?.flatten())
     }
 
     /// Assigns entries to the consumer with the given delivery counts, and replicates the assignment.
@@ -105,7 +105,7 @@ impl Taker<'_> {
             taken.iter().for_each(|(id, _)| reply_id(&mut ctx.reply, *id));
             return Ok(());
         }
-        let stream = ctx.keyspace.read::<Stream>(ctx.at(), self.key)?;
+        let stream = ctx.keyspace.read_value::<Stream>(ctx.at(), self.key)?;
         let entries = taken.iter().filter_map(|(id, _)| stream?.get(*id));
         entries.for_each(|entry| reply_entry(&mut ctx.reply, &entry));
         Ok(())
@@ -253,7 +253,7 @@ impl Options {
 /// back after a failed read.
 fn read_chunks(ctx: &mut Ctx<'_>, key: &[u8], ids: &[StreamId]) -> CommandResult {
     let stream =
-        ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_as::<Stream>(ctx.at(), key).ok().flatten());
+        ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_value::<Stream>(ctx.at(), key).ok().flatten());
     if let Some(stream) = stream.filter(|stream| stream.chunked().is_some()) {
         ids.iter().for_each(|id| _ = stream.get(*id));
     }
@@ -271,7 +271,7 @@ pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = Options::parse(args, 5 + ids.len(), now as i64)?;
     read_chunks(ctx, taker.key, &ids)?;
     if !options.just_ids
-        && let Some(stream) = ctx.keyspace.peek_as::<Stream>(ctx.at(), taker.key)?
+        && let Some(stream) = ctx.keyspace.peek_value::<Stream>(ctx.at(), taker.key)?
     {
         count_delivery(&mut ctx.reply.meter(), ids.iter().filter_map(|id| stream.get(*id)))?;
     }

@@ -171,7 +171,7 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(CommandError::text("ERR The ID specified in XADD must be greater than 0-0"));
     }
     let (at, key) = (ctx.at(), args.at(1));
-    let last = ctx.keyspace.read::<Stream>(at, key)?.map(|stream| stream.marks().last);
+    let last = ctx.keyspace.read_value::<Stream>(at, key)?.map(|stream| stream.marks().last);
     if options.must_exist && last.is_none() {
         ctx.reply.nil();
         return Ok(());
@@ -188,7 +188,7 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(CommandError::text("ERR Elements are too large to be stored"));
     }
     let mut done = None;
-    let (len, trimmed) = ctx.keyspace.upsert(at, key, |stream: &mut Stream| {
+    let (len, trimmed) = ctx.keyspace.upsert_value(at, key, |stream: &mut Stream| {
         stream.push(id, fields);
         done = options.careful().map(|(policy, it)| Done::trim(stream, policy, it.trim, it.most));
         let trimmed = options.trimming.filter(|_| done.is_none()).map_or(0, |trimming| trimming.run(stream));
@@ -223,8 +223,9 @@ pub(super) fn xtrim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     };
     let (at, key) = (ctx.at(), args.at(1));
     if let Some((policy, Trimming { trim, most, .. })) = options.careful() {
-        let done =
-            ctx.keyspace.modify(at, key, |stream: &mut Stream| Done::trim(stream, policy, trim, most))?;
+        let done = ctx
+            .keyspace
+            .modify_value(at, key, |stream: &mut Stream| Done::trim(stream, policy, trim, most))?;
         let done = done.unwrap_or_default();
         done.replicate(ctx, key);
         if done.removed() > 0 {
@@ -233,7 +234,8 @@ pub(super) fn xtrim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         ctx.reply.count(done.removed());
         return Ok(());
     }
-    let trimmed = ctx.keyspace.modify(at, key, |stream: &mut Stream| (trimming.run(stream), stream.len()))?;
+    let trimmed =
+        ctx.keyspace.modify_value(at, key, |stream: &mut Stream| (trimming.run(stream), stream.len()))?;
     let (trimmed, len) = trimmed.unwrap_or_default();
     ctx.changed(key, Event::Stream("xtrim"), trimmed);
     if (trimming.roughly || options.policy.is_some()) && trimmed > 0 {
@@ -247,12 +249,12 @@ pub(super) fn xtrim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 /// `XDEL key id ...`
 pub(super) fn xdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    if ctx.keyspace.read::<Stream>(at, args.at(1))?.is_none() {
+    if ctx.keyspace.read_value::<Stream>(at, args.at(1))?.is_none() {
         ctx.reply.integer(0);
         return Ok(());
     }
     let ids = ids(args.from(2))?;
-    let deleted = ctx.keyspace.modify(at, args.at(1), |stream: &mut Stream| {
+    let deleted = ctx.keyspace.modify_value(at, args.at(1), |stream: &mut Stream| {
         ids.into_iter().filter(|id| stream.delete(*id)).count()
     })?;
     ctx.changed(args.at(1), Event::Stream("xdel"), deleted.unwrap_or(0));
@@ -272,7 +274,7 @@ pub(super) fn range(ctx: &mut Ctx<'_>, args: Args<'_>, backwards: bool) -> Comma
         count = usize::try_from(args.integer(index + 1)?).unwrap_or(0);
         index += 2;
     }
-    let Some(stream) = ctx.keyspace.read::<Stream>(ctx.at(), args.at(1))? else {
+    let Some(stream) = ctx.keyspace.read_value::<Stream>(ctx.at(), args.at(1))? else {
         ctx.reply.array(0);
         return Ok(());
     };
@@ -307,7 +309,7 @@ pub(super) fn xsetid(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         index += 2;
     }
     let (at, key) = (ctx.at(), args.at(1));
-    let stream = ctx.keyspace.read::<Stream>(at, key)?.ok_or(CommandError::NoSuchKey)?;
+    let stream = ctx.keyspace.read_value::<Stream>(at, key)?.ok_or(CommandError::NoSuchKey)?;
     if last < stream.marks().deleted {
         let text = "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id";
         return Err(CommandError::text(text));
@@ -320,7 +322,7 @@ pub(super) fn xsetid(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         let text = "ERR The entries_added specified in XSETID is smaller than the target stream length";
         return Err(CommandError::text(text));
     }
-    ctx.keyspace.tend(at, key, |stream: &mut Stream| {
+    ctx.keyspace.modify_silently(at, key, |stream: &mut Stream| {
         stream.set_marks(|marks| {
             let deleted = if deleted == StreamId::MIN { marks.deleted } else { deleted };
             *marks = Marks { last, deleted, added: added.unwrap_or(marks.added), ..*marks };

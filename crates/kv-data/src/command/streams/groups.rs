@@ -53,7 +53,7 @@ fn existing<'k>(
     ctx: &'k mut Ctx<'_>,
     args: Args<'_>,
 ) -> Result<(&'k Stream, Option<&'k Group>), CommandError> {
-    let stream = ctx.keyspace.read::<Stream>(ctx.at(), args.at(2))?.ok_or(CommandError::text(
+    let stream = ctx.keyspace.read_value::<Stream>(ctx.at(), args.at(2))?.ok_or(CommandError::text(
         "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
          option to create an empty stream automatically.",
     ))?;
@@ -76,7 +76,7 @@ fn create(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = Options::parse(args, true)?;
     let (at, key, name) = (ctx.at(), args.at(2), args.at(3));
     let stream = match options.make_stream {
-        true => ctx.keyspace.read::<Stream>(at, key)?,
+        true => ctx.keyspace.read_value::<Stream>(at, key)?,
         false => Some(existing(ctx, args)?.0),
     };
     if args.len() > 8 {
@@ -87,8 +87,10 @@ fn create(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let group = Group::new(last, options.read);
     let added = match exists {
         // Creating a group does not notify clients that read or watch the stream.
-        true => ctx.keyspace.tend(at, key, |stream: &mut Stream| stream.add_group(name, group))?,
-        false => Some(ctx.keyspace.upsert(at, key, |stream: &mut Stream| stream.add_group(name, group))?),
+        true => ctx.keyspace.modify_silently(at, key, |stream: &mut Stream| stream.add_group(name, group))?,
+        false => {
+            Some(ctx.keyspace.upsert_value(at, key, |stream: &mut Stream| stream.add_group(name, group))?)
+        }
     };
     if added != Some(true) {
         return Err(CommandError::text("BUSYGROUP Consumer Group name already exists"));
@@ -116,7 +118,8 @@ fn destroy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let is_there = existing(ctx, args)?.1.is_some();
     if is_there {
         let at = ctx.at();
-        ctx.keyspace.tend(at, args.at(2), |stream: &mut Stream| stream.remove_group(args.at(3)))?;
+        ctx.keyspace
+            .modify_silently(at, args.at(2), |stream: &mut Stream| stream.remove_group(args.at(3)))?;
         // Wake clients that are blocked on this group.
         ctx.keyspace.call_waiting(at.db, args.at(2));
         ctx.changed(args.at(2), Event::Stream("xgroup-destroy"), 1);

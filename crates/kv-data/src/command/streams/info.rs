@@ -17,7 +17,7 @@ pub(super) fn xinfo(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return help::reply(&mut ctx.reply, args.len(), help::XINFO);
     }
     let now = ctx.now;
-    let stream = ctx.keyspace.read::<Stream>(ctx.at(), args.at(2))?.ok_or(CommandError::NoSuchKey)?;
+    let stream = ctx.keyspace.read_value::<Stream>(ctx.at(), args.at(2))?.ok_or(CommandError::NoSuchKey)?;
     let reply = &mut ctx.reply;
     match word.as_slice() {
         b"groups" => {

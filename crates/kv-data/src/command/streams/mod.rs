@@ -268,7 +268,7 @@ fn stream_and_group<'k>(
     key: &[u8],
     name: &[u8],
 ) -> Result<Option<(&'k Stream, &'k Group)>, CommandError> {
-    let stream = keyspace.read::<Stream>(at, key)?;
+    let stream = keyspace.read_value::<Stream>(at, key)?;
     Ok(stream.and_then(|stream| Some((stream, stream.group(name)?))))
 }
 

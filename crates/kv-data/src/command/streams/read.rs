@@ -102,7 +102,7 @@ impl<'a> Request<'a> {
     }
 
     fn start(&self, ctx: &mut Ctx<'_>, key: &[u8], from: &[u8]) -> Result<From, CommandError> {
-        let stream = ctx.keyspace.read::<Stream>(ctx.at(), key)?;
+        let stream = ctx.keyspace.read_value::<Stream>(ctx.at(), key)?;
         let last = match (from, stream.map(|stream| stream.marks().last)) {
             // Start at the last entry, or at the next new entry if the stream is empty.
             (b"+", last) => stream.and_then(Stream::top).and_then(StreamId::previous).or(last),
@@ -167,7 +167,7 @@ pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let mut found = Vec::new();
     for (key, from) in request.keys.iter().zip(&starts) {
         let From::Entry(from) = *from else { continue };
-        let top = ctx.keyspace.read::<Stream>(ctx.at(), key)?.and_then(Stream::top);
+        let top = ctx.keyspace.read_value::<Stream>(ctx.at(), key)?.and_then(Stream::top);
         found.extend(top.filter(|top| *top > from).and(from.next()).map(|from| (*key, from)));
     }
     if found.is_empty() {
@@ -176,7 +176,7 @@ pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     begin(ctx, found.len());
     for (key, from) in found {
         name(ctx, key);
-        let stream = ctx.keyspace.read::<Stream>(ctx.at(), key)?;
+        let stream = ctx.keyspace.read_value::<Stream>(ctx.at(), key)?;
         let entries = stream.into_iter().flat_map(|stream| stream.entries(from, StreamId::MAX));
         reply_entries(&mut ctx.reply, entries.take(request.count));
     }
@@ -187,7 +187,7 @@ pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 /// streams.
 fn read_chunks(ctx: &mut Ctx<'_>, request: &Request<'_>, key: &[u8], from: From) -> CommandResult {
     let stream =
-        ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_as::<Stream>(ctx.at(), key).ok().flatten());
+        ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_value::<Stream>(ctx.at(), key).ok().flatten());
     let Some((stream, (group, consumer))) =
         stream.filter(|stream| stream.chunked().is_some()).zip(request.reader)
     else {
@@ -258,7 +258,7 @@ fn ensure_delivery(ctx: &Ctx<'_>, request: &Request<'_>, starts: &[From]) -> Com
     let Some((group, consumer)) = request.reader else { return Ok(()) };
     let mut meter = ctx.reply.meter();
     for (key, from) in request.keys.iter().zip(starts) {
-        let Some(stream) = ctx.keyspace.peek_as::<Stream>(ctx.at(), key)? else { continue };
+        let Some(stream) = ctx.keyspace.peek_value::<Stream>(ctx.at(), key)? else { continue };
         let Some(group) = stream.group(group) else { continue };
         if let From::Entry(from) = from {
             let own = group.consumer(consumer).zip(from.next());
@@ -285,7 +285,7 @@ fn reply_claimed(reply: &mut Reply<'_>, entry: &Entry<'_>, idle: i64, deliveries
 /// Delivers the entries selected by `CLAIM`, followed by entries that no consumer has received yet.
 fn deliver(ctx: &mut Ctx<'_>, taker: Taker<'_>, request: &Request<'_>) -> CommandResult {
     let (at, now) = (ctx.at(), ctx.now);
-    let Some(stream) = ctx.keyspace.read::<Stream>(at, taker.key)? else { return Ok(()) };
+    let Some(stream) = ctx.keyspace.read_value::<Stream>(at, taker.key)? else { return Ok(()) };
     let Some(group) = stream.group(taker.group) else { return Ok(()) };
     let (mut last, mut read) = (group.last, group.read);
     let from = last.next().unwrap_or(StreamId::MAX);
@@ -325,7 +325,7 @@ fn deliver(ctx: &mut Ctx<'_>, taker: Taker<'_>, request: &Request<'_>) -> Comman
 fn show_pending(ctx: &mut Ctx<'_>, taker: Taker<'_>, from: StreamId, count: usize) -> CommandResult {
     let now = ctx.now;
     let at = ctx.at();
-    let Some(stream) = ctx.keyspace.read::<Stream>(at, taker.key)? else { return Ok(()) };
+    let Some(stream) = ctx.keyspace.read_value::<Stream>(at, taker.key)? else { return Ok(()) };
     let Some(group) = stream.group(taker.group) else { return Ok(()) };
     let own = group.consumer(taker.consumer).zip(from.next());
     let ids: Vec<_> =

@@ -154,7 +154,7 @@ fn run(
     each: impl Fn(&mut Done, &mut Stream, StreamId) -> i64,
 ) -> CommandResult {
     let mut done = Done::default();
-    let outcomes = ctx.keyspace.modify(ctx.at(), key, |stream: &mut Stream| {
+    let outcomes = ctx.keyspace.modify_value(ctx.at(), key, |stream: &mut Stream| {
         let ids = if stream.can_delete(ids) { ids } else { &[] };
         ids.iter().map(|id| each(&mut done, stream, *id)).collect()
     })?;

@@ -102,7 +102,8 @@ impl Keyspace {
 
     /// Releases the elements that the running command has borrowed from a key's chunks.
     pub(crate) fn release_chunks(&mut self, db: usize, key: &[u8]) {
-        let Some(chunked) = self.locate(db, key).and_then(|(.., entry)| entry.value.chunked()) else {
+        let Some(chunked) = self.locate(db, key).and_then(|(.., entry)| entry.value.resident()?.chunked())
+        else {
             return;
         };
         let failure =

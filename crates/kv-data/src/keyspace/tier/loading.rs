@@ -6,7 +6,7 @@ use kv_disk::{Locator, Pin, Store};
 
 use super::Hand;
 use crate::keyspace::table::Place;
-use crate::keyspace::{At, EntryRef, Keyspace, Usage};
+use crate::keyspace::{At, Entry, Keyspace, ResidentEntry, Stored, Usage};
 use crate::page::entry::{KEY_MAX, Meta};
 use crate::page::{Residence, Stub};
 use crate::rdb::record;
@@ -96,37 +96,36 @@ impl Keyspace {
     /// # Errors
     /// If the value cannot be read.
     pub fn load_value(&mut self, at: At, key: &[u8]) -> Result<Option<bool>, Unreadable> {
-        let Some(entry) = self.peek(at, key) else { return Ok(None) };
-        let (Some(stub), Some(value)) = (entry.stub(), self.read_cold(&entry)?) else {
-            return Ok(Some(false));
-        };
+        let Some(entry) = self.peek_entry(at, key) else { return Ok(None) };
+        let Stored::Cold(stub) = entry.value else { return Ok(Some(false)) };
+        let value = self.read_from_disk(key, stub)?;
         self.make_clean(at.db, key, stub.locator, value);
         Ok(Some(true))
     }
 
-    /// Reads a cold entry's value without changing the entry. Returns `None` if the entry is not cold.
-    ///
-    /// # Errors
-    /// If the value cannot be read.
-    pub fn read_cold(&self, entry: &EntryRef<'_>) -> Result<Option<Value>, Unreadable> {
-        entry.stub().zip(self.store()).map(|(stub, store)| read(store, entry.key, stub.locator)).transpose()
+    /// Reads a cold value without changing its entry.
+    pub(crate) fn read_from_disk(&self, key: &[u8], stub: Stub) -> Result<Value, Unreadable> {
+        let store = self.store().ok_or_else(|| Unreadable::new(key, "this keyspace has no disk tier"))?;
+        read(store, key, stub.locator)
     }
 
     /// Calls `visit` with the entry and its value. A cold value is read temporarily, and the entry stays cold.
     ///
     /// # Errors
     /// If the value cannot be read.
-    pub fn with_value<R>(
+    #[doc(hidden)]
+    pub fn with_resident<R>(
         &self,
-        entry: &EntryRef<'_>,
-        visit: impl FnOnce(&EntryRef<'_>) -> R,
+        entry: &Entry<'_>,
+        visit: impl FnOnce(&ResidentEntry<'_>) -> R,
     ) -> Result<R, Unreadable> {
-        // Read from a copy, so that any borrowed chunks are released when the copy is dropped.
-        let copy = || entry.value.is_in_parts().then(|| entry.value.to_value());
-        match self.read_cold(entry)?.or_else(copy) {
-            Some(value) => checked(entry.key, value.chunked(), || visit(&entry.with_value(&value))),
-            None => Ok(visit(entry)),
-        }
+        let value = match entry.value {
+            Stored::Cold(stub) => self.read_from_disk(entry.key, stub)?,
+            // Read from a copy, so that any borrowed chunks are released when the copy is dropped.
+            Stored::Resident(value) if value.is_chunked() => value.to_value(),
+            Stored::Resident(value) => return Ok(visit(&entry.with_value(value))),
+        };
+        checked(entry.key, value.chunked(), || visit(&entry.with_value((&value).into())))
     }
 
     /// Prepares a read of a cold key's record. Pass the result to [`Keyspace::accept`].
@@ -206,10 +205,13 @@ impl Keyspace {
     }
 }
 
-impl EntryRef<'_> {
+impl Entry<'_> {
     /// The type name that `TYPE` returns. Works for cold values too.
     #[must_use]
     pub fn type_name(&self) -> &'static str {
-        self.stub().map_or_else(|| self.value.type_name(), |stub| record::type_name(stub.locator))
+        match self.value {
+            Stored::Resident(value) => value.type_name(),
+            Stored::Cold(stub) => record::type_name(stub.locator),
+        }
     }
 }

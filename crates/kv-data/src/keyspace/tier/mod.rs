@@ -5,8 +5,8 @@
 //! from memory without a write. Spilling and loading do not change the data, so observers and watchers are
 //! not notified.
 //!
-//! The caller must [load](Keyspace::load_value) the values that a command needs before running it; all other
-//! code sees a cold value as having the wrong type. A large collection never becomes cold as a whole, but is
+//! The caller must [load](Keyspace::load_value) the values that a command needs before running it; the typed
+//! accessors report a cold value as a type error. A large collection never becomes cold as a whole, but is
 //! [split into chunks](chunking).
 
 mod accounts;

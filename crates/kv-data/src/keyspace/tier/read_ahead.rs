@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use foldhash::HashMap;
 use kv_disk::{Locator, Pin};
 
-use crate::keyspace::{EntryRef, Keyspace};
+use crate::keyspace::{Entry, Keyspace, ResidentEntry};
 use crate::rdb::record;
 use crate::value::{Unreadable, Value};
 
@@ -56,19 +56,20 @@ impl ReadAhead {
         self.0.as_ref().is_some_and(|reading| reading.values.get().is_none())
     }
 
-    /// Like [`Keyspace::with_value`], but does not block if the value has been read ahead.
+    /// Like [`Keyspace::with_resident`], but does not block if the value has been read ahead.
     ///
     /// # Errors
     /// If the value cannot be read.
-    pub fn with_value<R>(
+    #[doc(hidden)]
+    pub fn with_resident<R>(
         &self,
         keyspace: &Keyspace,
-        entry: &EntryRef<'_>,
-        visit: impl FnOnce(&EntryRef<'_>) -> R,
+        entry: &Entry<'_>,
+        visit: impl FnOnce(&ResidentEntry<'_>) -> R,
     ) -> Result<R, Unreadable> {
         match self.0.as_ref().and_then(|reading| reading.values.get()?.get(&entry.stub()?.locator)) {
-            Some(value) => Ok(visit(&entry.with_value(value))),
-            None => keyspace.with_value(entry, visit),
+            Some(value) => Ok(visit(&entry.with_value(value.into()))),
+            None => keyspace.with_resident(entry, visit),
         }
     }
 }

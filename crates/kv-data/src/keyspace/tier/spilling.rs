@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::Hand;
 use super::chunking::IDLE;
 use crate::keyspace::table::Place;
-use crate::keyspace::{EntryRef, Keyspace, Page, Policy};
+use crate::keyspace::{Keyspace, Page, Policy, ResidentEntry};
 use crate::page::entry::KEY_MAX;
 use crate::page::{Residence, Stub};
 use crate::rdb::record;
@@ -71,9 +71,9 @@ struct Candidate {
 }
 
 /// Returns an entry and the size of its value, if the value can be spilled.
-fn freeable(page: &Page, index: usize) -> Option<(EntryRef<'_>, usize)> {
-    let entry = page.entry(index).filter(|entry| !entry.is_cold() && entry.key.len() <= KEY_MAX)?;
-    (!page.value(index).is_some_and(Value::is_traversed) && !entry.value.is_in_parts())
+fn freeable(page: &Page, index: usize) -> Option<(ResidentEntry<'_>, usize)> {
+    let entry = page.entry(index)?.resident().filter(|entry| entry.key.len() <= KEY_MAX)?;
+    (!page.value(index).is_some_and(Value::is_traversed) && !entry.value.is_chunked())
         .then(|| (entry, entry.value.memory()))
 }
 
@@ -188,7 +188,7 @@ impl Keyspace {
         let stub = match clean {
             Some(stub) => stub,
             None => {
-                let tag = record::encode(page.entry(index)?.value, scratch);
+                let tag = record::encode(page.entry(index)?.value.resident()?, scratch)?;
                 let first_expiry = page.value(index).map_or(0, Value::first_expiry);
                 Stub { locator: store.append(tag, scratch)?, first_expiry }
             }

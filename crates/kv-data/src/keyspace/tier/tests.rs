@@ -100,7 +100,8 @@ fn collections_keep_their_encoding_and_their_order() {
     [b"x", b"2", b"1"].iter().for_each(|member| _ = numbers.insert(*member));
     numbers.remove(b"x");
     let scanned = |keyspace: &Keyspace| {
-        let (mut names, value) = (Vec::new(), keyspace.peek(AT, b"k").unwrap().value);
+        let (mut names, value) =
+            (Vec::new(), keyspace.peek_entry(AT, b"k").unwrap().value.resident().unwrap());
         match value {
             ValueRef::Hash(hash) => _ = hash.scan(0, 1, |name, _| names.push(name.to_vec())),
             ValueRef::Set(set) => _ = set.scan(0, 1, |name| names.push(name.to_vec())),
@@ -114,10 +115,10 @@ fn collections_keep_their_encoding_and_their_order() {
         let dir = tempfile::tempdir().unwrap();
         let (mut keyspace, _) = tiered(&dir);
         let name = value.type_name();
-        keyspace.insert(AT, b"k", value, Expire::Never);
+        keyspace.set_value(AT, b"k", value, Expire::Never);
         let before = scanned(&keyspace);
         keyspace.spill_key(0, b"k", true).unwrap();
-        assert_eq!((keyspace.cold().keys, keyspace.peek(AT, b"k").unwrap().type_name()), (1, name));
+        assert_eq!((keyspace.cold().keys, keyspace.peek_entry(AT, b"k").unwrap().type_name()), (1, name));
         assert_eq!(keyspace.load_value(AT, b"k"), Ok(Some(true)));
         assert_eq!(scanned(&keyspace), before, "{name}");
         keyspace.spill_key(0, b"k", false).unwrap();

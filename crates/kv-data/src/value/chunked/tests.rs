@@ -45,7 +45,7 @@ fn upsert<T: Collection, R: std::fmt::Debug>(
     key: &[u8],
     change: impl FnOnce(&mut T) -> R,
 ) -> Option<String> {
-    keyspace.upsert(AT, key, change).ok().map(|result| format!("{result:?}"))
+    keyspace.upsert_value(AT, key, change).ok().map(|result| format!("{result:?}"))
 }
 
 /// Performs the write or read derived from `seed`. Returns its result, or `None` if it failed.
@@ -153,14 +153,15 @@ fn elements(value: ValueRef<'_>) -> Vec<String> {
                 entries.map(|entry| format!("{:?} {:?}", entry.id, entry.fields().collect::<Vec<_>>()));
             entries.chain([format!("{:?}", stream.marks())]).collect()
         }
-        ValueRef::Str { .. } | ValueRef::Bloom(_) => unreachable!(),
+        ValueRef::Str { .. } | ValueRef::Module(_) => unreachable!(),
     }
 }
 
 fn content(keyspace: &Keyspace) -> Vec<Option<(usize, Vec<String>)>> {
-    let of =
-        |entry| keyspace.with_value(&entry, |entry| (entry.value.elements(), elements(entry.value))).unwrap();
-    KEYS.iter().map(|key| keyspace.peek(AT, key).map(of)).collect()
+    let of = |entry| {
+        keyspace.with_resident(&entry, |entry| (entry.value.elements(), elements(entry.value))).unwrap()
+    };
+    KEYS.iter().map(|key| keyspace.peek_entry(AT, key).map(of)).collect()
 }
 
 /// Round-trips a keyspace's chunked collections through a snapshot. `meanwhile` runs between the write steps.
@@ -168,7 +169,7 @@ fn reloaded(keyspace: &mut Keyspace, aof_base: bool, mut meanwhile: impl FnMut(&
     let aux = Aux { aof_base, ..Aux::default() };
     let mut writer = RdbWriter::begin_for(&aux, keyspace);
     let cold = ColdValues::of(keyspace, &aux, &writer).unwrap();
-    let values: Vec<_> = keyspace.entries(AT).map(|entry| cold.parted(&writer, 0, &entry).unwrap()).collect();
+    let values: Vec<_> = keyspace.iter(AT).map(|entry| cold.chunked(&writer, 0, &entry).unwrap()).collect();
     for mut value in values {
         while !value.step(&mut writer).unwrap() {
             meanwhile(keyspace);
@@ -305,11 +306,11 @@ fn one_command_keeps_to_the_memory_whatever_it_reads_or_changes() {
     keyspace.set_tier(Tier { budget: Some(1 << 20), ..tier.clone() });
     let mut list = List::default();
     (0..20_000).for_each(|number| list.push(End::Right, format!("{:100}", number % 10).as_bytes()));
-    keyspace.insert(AT, b"list", list.into(), Expire::Never);
+    keyspace.set_value(AT, b"list", list.into(), Expire::Never);
     keyspace.chunk_key_if_outgrown(0, b"list");
     let most = 1 << 19;
     assert!(keyspace.used_memory() < most, "{}", keyspace.used_memory());
-    let removed = keyspace.modify(AT, b"list", |list: &mut List| {
+    let removed = keyspace.modify_value(AT, b"list", |list: &mut List| {
         (list.remove(End::Left, usize::MAX, &format!("{:100}", 3).into_bytes()), tier.parts.memory())
     });
     let (removed, memory) = removed.unwrap().unwrap();
@@ -335,10 +336,10 @@ fn a_look_at_a_request_holds_nothing() {
     let (mut keyspace, tier) = tiered(dir.path());
     (0..2000).for_each(|seed| _ = act(&mut keyspace, seed));
     let look = |keyspace: &Keyspace| {
-        let entry = keyspace.peek(AT, b"stream").unwrap();
+        let entry = keyspace.peek_entry(AT, b"stream").unwrap();
         let fetches =
             missing(keyspace, "xrange", Args::new(&[b"XRANGE", b"stream", b"-", b"+"]), 1, &entry).fetches;
-        assert!(!entry.value.chunked().unwrap().holds_chunks());
+        assert!(!entry.value.resident().unwrap().chunked().unwrap().holds_chunks());
         fetches
     };
     tier.parts.spill_all();
@@ -363,6 +364,6 @@ fn a_damaged_hash_holds_up_neither_the_expiry_in_others_nor_another_thread() {
     flip(dir.path());
     fill(&mut keyspace, b"sound", 2);
     (0..10).for_each(|_| _ = keyspace.expire_fields(AT.now, 100));
-    assert!(keyspace.peek(AT, b"sound").is_none() && tier.parts.failures() > 0);
+    assert!(keyspace.peek_entry(AT, b"sound").is_none() && tier.parts.failures() > 0);
     assert_eq!(std::thread::spawn(move || tier.parts.failures()).join().unwrap(), 0);
 }

@@ -25,7 +25,7 @@ impl<'a> ValueRef<'a> {
     #[inline]
     pub(crate) fn chunked(self) -> Option<&'a Chunked> {
         match self {
-            Self::Str { .. } | Self::Bloom(_) => None,
+            Self::Str { .. } | Self::Module(_) => None,
             Self::List(value) => value.chunked(),
             Self::Hash(value) => value.chunked(),
             Self::Set(value) => value.chunked(),
@@ -36,7 +36,7 @@ impl<'a> ValueRef<'a> {
 
     /// Whether the value is a collection split into chunks, each of which may be on disk.
     #[must_use]
-    pub fn is_in_parts(self) -> bool {
+    pub fn is_chunked(self) -> bool {
         self.chunked().is_some()
     }
 
@@ -44,11 +44,11 @@ impl<'a> ValueRef<'a> {
     /// can observe their element order.
     pub(crate) fn can_be_chunked(self) -> bool {
         match self {
-            Self::Str { .. } | Self::Bloom(_) => false,
+            Self::Str { .. } | Self::Module(_) => false,
             Self::Hash(_) | Self::Set(_) => self.fields().is_some(),
             Self::ZSet(value) => value.seed().is_some(),
-            Self::List(value) => value.is_large() && !self.is_in_parts(),
-            Self::Stream(value) => !self.is_in_parts() && value.nodes().len() > 1,
+            Self::List(value) => value.is_large() && !self.is_chunked(),
+            Self::Stream(value) => !self.is_chunked() && value.nodes().len() > 1,
         }
     }
 }
@@ -60,7 +60,7 @@ impl Value {
 
     pub(crate) fn chunked_mut(&mut self) -> Option<&mut Chunked> {
         match self {
-            Self::Str(_) | Self::Bloom(_) => None,
+            Self::Str(_) | Self::Module(_) => None,
             Self::List(value) => value.chunked_mut(),
             Self::Hash(value) => value.chunked_mut(),
             Self::Set(value) => value.chunked_mut(),

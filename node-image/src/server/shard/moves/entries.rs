@@ -7,8 +7,8 @@ use kv_data::active::Updates;
 use super::databases::in_database;
 use super::streams::StreamCursor;
 use crate::keyspace::tier::Unreadable;
-use crate::keyspace::{EntryRef, Tracking, Usage};
-use crate::persist::rdb::dump::{LONGEST_REPEATED_KEY, dump};
+use crate::keyspace::{Entry, ResidentEntry, Tracking, Usage};
+use crate::persist::rdb::payload::{LONGEST_REPEATED_KEY, dump};
 use crate::resp::{Protocol, Reply, encode, format_float};
 use crate::value::{Element, ValueRef};
 
@@ -66,7 +66,7 @@ impl Batch {
 
     /// Adds a key. Only strings without a TTL are batched; the commands for other keys are appended
     /// immediately.
-    pub(super) fn add(&mut self, out: &mut Vec<u8>, entry: &EntryRef<'_>) {
+    pub(super) fn add(&mut self, out: &mut Vec<u8>, entry: &ResidentEntry<'_>) {
         match entry.value.string().filter(|_| entry.expire_at == 0) {
             Some(bytes) => self.strings.add(&[entry.key, bytes]),
             None => push_entry(out, entry),
@@ -75,7 +75,7 @@ impl Batch {
     }
 
     /// Adds the LRU/LFU metadata for a key that has been sent.
-    pub(super) fn add_usage(&mut self, out: &mut Vec<u8>, entry: &EntryRef<'_>) {
+    pub(super) fn add_usage<V>(&mut self, out: &mut Vec<u8>, entry: &Entry<'_, V>) {
         if let Some(usage) = entry.usage(self.tracking, self.now) {
             let number = match usage {
                 Usage::Idle(seconds) => seconds,
@@ -115,7 +115,7 @@ impl Batch {
 }
 
 /// Appends the commands that recreate a key, replacing any existing value.
-pub(super) fn push_entry(out: &mut Vec<u8>, entry: &EntryRef<'_>) {
+pub(super) fn push_entry(out: &mut Vec<u8>, entry: &ResidentEntry<'_>) {
     let key = entry.key;
     if let Some(bytes) = entry.value.string() {
         return match entry.expire_at {
@@ -141,7 +141,7 @@ pub(super) fn push_entry(out: &mut Vec<u8>, entry: &EntryRef<'_>) {
             let mut cursor = StreamCursor::default();
             while !cursor.step(out, key, stream) {}
         }
-        ValueRef::Hash(_) | ValueRef::Bloom(_) => encode(out, &[b"RESTORE", key, b"0", &dump(entry.value)]),
+        ValueRef::Hash(_) | ValueRef::Module(_) => encode(out, &[b"RESTORE", key, b"0", &dump(entry.value)]),
     }
     elements.end(out);
     push_expiry(out, key, entry.expire_at);
@@ -149,10 +149,10 @@ pub(super) fn push_entry(out: &mut Vec<u8>, entry: &EntryRef<'_>) {
 
 /// Whether a value is sent as a single payload regardless of size, because its key is too long to repeat for
 /// every field with a TTL. Chunked values are excluded, since they may not fit in one payload.
-pub(super) fn is_indivisible(entry: &EntryRef<'_>) -> bool {
+pub(super) fn is_indivisible(entry: &ResidentEntry<'_>) -> bool {
     entry.key.len() > LONGEST_REPEATED_KEY
         && matches!(entry.value, ValueRef::Hash(hash) if hash.first_expiry() != 0)
-        && !entry.value.is_in_parts()
+        && !entry.value.is_chunked()
 }
 
 /// Appends a command that sets the key's expiry, unless `expire_at` is 0.
@@ -245,12 +245,12 @@ mod tests {
 
     fn commands<T: Collection>(expire: Expire, fill: impl FnOnce(&mut T)) -> String {
         let mut keyspace = Keyspace::new(1);
-        keyspace.upsert(AT, b"k", fill).unwrap();
+        keyspace.upsert_value(AT, b"k", fill).unwrap();
         if let Expire::At(time) = expire {
             keyspace.set_expire(AT, b"k", time);
         }
         let mut out = Vec::new();
-        push_entry(&mut out, &keyspace.peek(AT, b"k").unwrap());
+        push_entry(&mut out, &keyspace.peek_entry(AT, b"k").unwrap());
         let text = String::from_utf8(out).unwrap();
         let words = text.split("\r\n").filter(|line| !line.starts_with(['*', '$']));
         words.collect::<Vec<_>>().join(" ").trim_end().to_owned()
@@ -292,7 +292,7 @@ mod tests {
         let mut keyspace = Keyspace::new(1);
         keyspace.set_str(AT, b"s", b"v", Expire::At(7));
         let mut out = Vec::new();
-        push_entry(&mut out, &keyspace.peek(AT, b"s").unwrap());
+        push_entry(&mut out, &keyspace.peek_entry(AT, b"s").unwrap());
         assert!(String::from_utf8(out).unwrap().ends_with("$4\r\nPXAT\r\n$1\r\n7\r\n"));
     }
 
@@ -304,7 +304,7 @@ mod tests {
         }
         let (mut out, mut batch) = (Vec::new(), Batch::new(keyspace.tracking(), AT.now));
         for key in ["{s}1", "{s}2", "{s}3"] {
-            batch.add(&mut out, &keyspace.peek(AT, key.as_bytes()).unwrap());
+            batch.add(&mut out, &keyspace.peek_entry(AT, key.as_bytes()).unwrap());
         }
         (0..2).for_each(|_| batch.end(&mut out));
         let mut expected = Vec::new();

@@ -7,19 +7,14 @@ use super::entries::{Elements, PART, is_indivisible, push_expiry, push_removal};
 use super::streams::StreamCursor;
 use crate::keyspace::tier::Unreadable;
 use crate::keyspace::{At, Keyspace};
-use crate::persist::rdb::bloom_header;
 use crate::resp::encode;
-use crate::value::{Bloom, Element, ElementCursor, Showing, Stream};
+use crate::value::{Element, ElementCursor, MigrationChunks, ReadMode, Stream};
 
 /// A lookup context that also finds expired keys. They are migrated too, because otherwise neither node might
 /// ever emit their expiry notification.
 pub(super) fn any_time(db: usize) -> At {
     At { db, now: 0 }
 }
-
-/// Bloom filters up to this size are sent whole, using a command that replicas running valkey-bloom also
-/// understand.
-const WHOLE_FILTER: usize = 1024 * 1024;
 
 /// A value becomes urgent once more than this many bytes of changes are queued behind it.
 const MANY_CHANGES: usize = 16 * 1024 * 1024;
@@ -54,7 +49,7 @@ enum Rest {
     Elements { shown: Arc<Mutex<Shown>>, part: ElementCursor },
     Bytes { bytes: Arc<Vec<u8>>, done: usize },
     Stream { stream: Stream, cursor: StreamCursor },
-    Bloom { bloom: Bloom, done: usize },
+    Module(Box<dyn MigrationChunks>),
 }
 
 /// Elements that the collection has emitted for sending. A write emits all the elements that it modifies,
@@ -98,15 +93,15 @@ impl Large {
     /// Starts sending a key in parts. Returns `None` without appending anything if the key should be sent
     /// whole.
     pub(super) fn begin(keyspace: &mut Keyspace, db: usize, key: &[u8], out: &mut Vec<u8>) -> Option<Self> {
-        let entry = keyspace.peek(any_time(db), key).filter(|entry| !is_indivisible(entry))?;
+        let entry =
+            keyspace.peek_entry(any_time(db), key)?.resident().filter(|entry| !is_indivisible(entry))?;
         let expire_at = entry.expire_at;
-        let rest = match keyspace.showing(db, key) {
-            Showing::Whole => return None,
-            Showing::Bloom(bloom) if bloom.memory() <= WHOLE_FILTER => return None,
-            Showing::Bloom(bloom) => Rest::Bloom { bloom, done: 0 },
-            Showing::Bytes(bytes) => Rest::Bytes { bytes, done: 0 },
-            Showing::Stream(stream) => Rest::Stream { stream, cursor: StreamCursor::default() },
-            Showing::Elements => {
+        let rest = match keyspace.read_mode(db, key) {
+            ReadMode::Whole => return None,
+            ReadMode::Module(value) => Rest::Module(value.migration_chunks(key, PART)?),
+            ReadMode::Bytes(bytes) => Rest::Bytes { bytes, done: 0 },
+            ReadMode::Stream(stream) => Rest::Stream { stream, cursor: StreamCursor::default() },
+            ReadMode::Elements => {
                 let elements = Elements::new(key.into(), entry.value);
                 let shown = Arc::new(Mutex::new(Shown { elements, commands: Queue::default() }));
                 let sink = Arc::clone(&shown);
@@ -114,7 +109,7 @@ impl Large {
                     let Shown { elements, commands } = &mut *lock(&sink);
                     all.for_each(|element| commands.push(|out| elements.add(out, element)));
                 });
-                Rest::Elements { shown, part: keyspace.show_to_move(db, key, sink)? }
+                Rest::Elements { shown, part: keyspace.migration_cursor(db, key, sink)? }
             }
         };
         push_removal(out, key);
@@ -171,8 +166,8 @@ impl Large {
     /// Frees this copy of the value in the background. If the key was deleted, it is the last copy.
     pub(super) fn release(&mut self, keyspace: &mut Keyspace) {
         match self.rest.take() {
-            Some(Rest::Stream { stream, .. }) => keyspace.release(stream.into()),
-            Some(Rest::Bloom { bloom, .. }) => keyspace.release(bloom.into()),
+            Some(Rest::Stream { stream, .. }) => keyspace.free_lazily(stream.into()),
+            Some(Rest::Module(chunks)) => keyspace.free_lazily(chunks.into_copy()),
             _ => {}
         }
     }
@@ -186,7 +181,7 @@ impl Rest {
                 let left = part.left();
                 if is_drained && left == 0 {
                     lock(shown).elements.end(out);
-                } else if is_drained && !keyspace.show_more(part) {
+                } else if is_drained && !keyspace.advance_cursor(part) {
                     return part.failure().map_or(Sent::Lost, Sent::Unreadable);
                 }
                 is_drained && left == 0
@@ -204,15 +199,7 @@ impl Rest {
                     Err(error) => return Sent::Unreadable(error),
                 }
             }
-            Self::Bloom { bloom, done } => {
-                if *done == 0 {
-                    encode(out, &[b"BF.LOADCHUNK", key, b"1", &bloom_header(bloom)]);
-                }
-                let Some(bits) = bloom.read(*done, PART) else { return Sent::All };
-                *done += bits.len();
-                encode(out, &[b"BF.LOADCHUNK", key, itoa::Buffer::new().format(*done + 1).as_bytes(), &bits]);
-                false
-            }
+            Self::Module(chunks) => !chunks.send_next(&mut |command| encode(out, command)),
         };
         if is_last { Sent::All } else { Sent::Part }
     }

@@ -74,7 +74,7 @@ impl Server {
         self.atomically(|server| {
             for db in databases {
                 let keys: Vec<Box<[u8]>> =
-                    server.keyspace.slot_entries(db, slot).map(|entry| entry.key.into()).collect();
+                    server.keyspace.iter_slot(db, slot).map(|entry| entry.key.into()).collect();
                 for batch in keys.chunks(BATCH) {
                     let words: Vec<&[u8]> =
                         std::iter::once(name).chain(batch.iter().map(AsRef::as_ref)).collect();
@@ -110,7 +110,7 @@ impl Server {
             }
             let at = At { db, now: self.clock.unix_ms };
             let name: &[u8] = if self.keyspace.slot_memory(db, slot) > LARGE { b"UNLINK" } else { b"DEL" };
-            let entries = self.keyspace.slot_entries(db, slot).take(BATCH);
+            let entries = self.keyspace.iter_slot(db, slot).take(BATCH);
             let keys: Vec<Vec<u8>> = entries.map(|entry| entry.key.to_vec()).collect();
             self.keyspace.set_expiry_mode(ExpiryMode::Ignore);
             keys.iter().for_each(|key| _ = self.keyspace.delete(at, key, true));

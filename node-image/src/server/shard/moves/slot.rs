@@ -18,8 +18,8 @@ use super::entries::{Batch, push_removal};
 use super::export::MOST;
 use super::large::{Large, Sent, any_time};
 use crate::command::{Args, CommandSpec, table};
-use crate::keyspace::Keyspace;
 use crate::keyspace::tier::ReadAhead;
+use crate::keyspace::{Keyspace, Stored};
 use crate::resp::encode;
 use crate::warning;
 
@@ -113,7 +113,7 @@ impl SlotCopy {
             let db = large.db();
             let sent = batch.in_database(db, out, |batch, out| {
                 let sent = large.step(keyspace, out);
-                let whole = keyspace.peek(any_time(db), large.key()).filter(|_| sent == Sent::All);
+                let whole = keyspace.peek_entry(any_time(db), large.key()).filter(|_| sent == Sent::All);
                 whole.into_iter().for_each(|entry| batch.add_usage(out, &entry));
                 sent
             });
@@ -164,7 +164,7 @@ impl SlotCopy {
         const MOST_STEPS: usize = 256;
         let (mut records, mut bytes, mut cursor) = (Vec::new(), 0, self.cursor);
         while self.steps_ahead == 0 || (cursor != 0 && bytes < READ_AHEAD && self.steps_ahead < MOST_STEPS) {
-            cursor = keyspace.scan_slot(self.db, slot, cursor, |entry| {
+            cursor = keyspace.scan_slot_entries(self.db, slot, cursor, |entry| {
                 let small =
                     entry.stub().map(|stub| stub.locator).filter(|locator| locator.size() <= SMALL_ON_DISK);
                 bytes += small.map_or(0, |locator| locator.size());
@@ -187,13 +187,14 @@ impl SlotCopy {
     fn scan(&mut self, keyspace: &Keyspace, slot: Slot, batch: &mut Batch, out: &mut Vec<u8>) -> u64 {
         let (db, mut found) = (self.db, 0);
         self.cursor = batch.in_database(db, out, |batch, out| {
-            keyspace.scan_slot(db, slot, self.cursor, |entry| {
+            keyspace.scan_slot_entries(db, slot, self.cursor, |entry| {
                 found += 1;
-                if entry.stub().map_or_else(
-                    || entry.value.memory() <= SMALL && !entry.value.is_in_parts(),
-                    |stub| stub.locator.size() <= SMALL_ON_DISK,
-                ) {
-                    let added = self.ahead.with_value(keyspace, &entry, |entry| batch.add(out, entry));
+                let is_small = match entry.value {
+                    Stored::Resident(value) => value.memory() <= SMALL && !value.is_chunked(),
+                    Stored::Cold(stub) => stub.locator.size() <= SMALL_ON_DISK,
+                };
+                if is_small {
+                    let added = self.ahead.with_resident(keyspace, &entry, |entry| batch.add(out, entry));
                     batch.failure = batch.failure.take().or(added.err());
                 } else {
                     self.left_out += usize::from(self.unsent.insert((db, entry.key.into())));
@@ -289,7 +290,7 @@ impl SlotCopy {
             let replaces =
                 |(_, access): (usize, Access)| access.flags.intersects(KeyFlags::OW | KeyFlags::RM);
             if self.is_sending(db, key)
-                && (accesses().any(replaces) || keyspace.peek(any_time(db), key).is_none())
+                && (accesses().any(replaces) || keyspace.peek_entry(any_time(db), key).is_none())
             {
                 self.resend(keyspace, db, key, command);
             } else {
@@ -344,7 +345,10 @@ impl SlotCopy {
         out: &mut Vec<u8>,
     ) -> Option<()> {
         let changes = spec.keys.indices(args).map(|at| {
-            let value = keyspace.peek(any_time(db), args.at(at)).map(|entry| entry.value);
+            let value = match keyspace.peek_entry(any_time(db), args.at(at)) {
+                Some(entry) => Some(entry.value.resident()?),
+                None => None,
+            };
             Some((args.at(at), (table::details(spec).per_key)(args, at, value)?))
         });
         for (key, words) in changes.collect::<Option<Vec<_>>>()? {
@@ -376,15 +380,16 @@ fn destination(keys: impl Iterator<Item = (usize, Access)>) -> Option<usize> {
 fn needs_steps(keyspace: &Keyspace, (db, key): &Name) -> bool {
     const MOST_AT_ONCE: usize = 8 << 20;
     keyspace
-        .peek(any_time(*db), key)
-        .is_some_and(|entry| entry.value.is_in_parts() && entry.value.memory() > MOST_AT_ONCE)
+        .peek_entry(any_time(*db), key)
+        .and_then(|entry| entry.value.resident())
+        .is_some_and(|value| value.is_chunked() && value.memory() > MOST_AT_ONCE)
 }
 
 /// Sends a key's current value in a single step, or a deletion if the key no longer exists.
 fn send_whole(keyspace: &Keyspace, (db, key): &Name, batch: &mut Batch, out: &mut Vec<u8>) {
-    batch.in_database(*db, out, |batch, out| match keyspace.peek(any_time(*db), key) {
+    batch.in_database(*db, out, |batch, out| match keyspace.peek_entry(any_time(*db), key) {
         Some(entry) => {
-            let added = keyspace.with_value(&entry, |entry| batch.add(out, entry));
+            let added = keyspace.with_resident(&entry, |entry| batch.add(out, entry));
             batch.failure = batch.failure.take().or(added.err());
         }
         None => push_removal(out, key),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use kv_data::command::row::Need;
-use kv_data::command::{LongReply, parts};
+use kv_data::command::{LongReply, chunks};
 use kv_disk::Locator;
 use smallvec::SmallVec;
 
@@ -201,8 +201,11 @@ impl Tiering {
     pub(super) fn fetch_if_cold(&mut self, node: &Node<'_>, db: usize, key: &[u8]) {
         const FEW: usize = 256;
         let is_calm = self.fetches.running() < FEW;
-        if let Some(stub) =
-            node.keyspace.peek(At { db, now: 0 }, key).filter(|_| is_calm).and_then(|entry| entry.stub())
+        if let Some(stub) = node
+            .keyspace
+            .peek_entry(At { db, now: 0 }, key)
+            .filter(|_| is_calm)
+            .and_then(|entry| entry.stub())
         {
             self.fetch(node, db, key, stub.locator);
         }
@@ -254,13 +257,14 @@ fn cold_values_of<'a>(
         }
         let before = wanted.fetches.len();
         for at in needed(spec, args) {
-            let Some(entry) = node.keyspace.peek(At { db, now: node.clock.unix_ms }, args.at(at)) else {
+            let Some(entry) = node.keyspace.peek_entry(At { db, now: node.clock.unix_ms }, args.at(at))
+            else {
                 continue;
             };
             if let Some(stub) = entry.stub() {
                 wanted.fetches.extend(node.keyspace.fetch(db, entry.key, stub.locator));
-            } else if entry.value.is_in_parts() {
-                let missing = parts::missing(node.keyspace, spec.name, args, at, &entry);
+            } else if let Some(entry) = entry.resident().filter(|entry| entry.value.is_chunked()) {
+                let missing = chunks::missing(node.keyspace, spec.name, args, at, &entry);
                 wanted.fetches.extend(missing.fetches);
                 wanted.leads_on |= missing.leads_on;
             }

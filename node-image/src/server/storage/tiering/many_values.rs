@@ -57,10 +57,10 @@ fn memory_for_values(node: &Node<'_>, db: usize, spec: &'static CommandSpec, arg
         At { db, now: node.clock.unix_ms },
         if spec.flags.contains(Flags::READONLY) && spec.group == Group::String { REPLY_COPIES } else { 0 },
     );
-    let entries = needed(spec, args).filter_map(|index| node.keyspace.peek(at, args.at(index)));
+    let entries = needed(spec, args).filter_map(|index| node.keyspace.peek_entry(at, args.at(index)));
     let sizes = entries.map(|entry| match entry.stub() {
         Some(stub) => (1 + replies) * stub.locator.size(),
-        None => replies * entry.value.string().map_or(0, <[u8]>::len),
+        None => replies * entry.value.resident_string().map_or(0, <[u8]>::len),
     });
     sizes.sum::<usize>() as u64
 }

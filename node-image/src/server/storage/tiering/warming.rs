@@ -76,8 +76,8 @@ impl Tiering {
         for index in (1..args.len().saturating_sub(1)).step_by(2) {
             let Some(db) = args.integer(index).ok().and_then(|db| usize::try_from(db).ok()) else { continue };
             let key = args.at(index + 1);
-            if node.keyspace.peek(At { db, now: node.clock.unix_ms }, key).is_some() {
-                node.keyspace.use_key(At { db, now: node.clock.unix_ms }, key);
+            if node.keyspace.peek_entry(At { db, now: node.clock.unix_ms }, key).is_some() {
+                node.keyspace.use_entry(At { db, now: node.clock.unix_ms }, key);
                 self.fetch_if_cold(node, db, key);
             }
             self.warming.note(db, key);

@@ -6,7 +6,7 @@ use super::*;
 use crate::command::{Ctx, Effects, Handler, Settings, table};
 use crate::keyspace::ExpiryMode;
 use crate::persist::rdb::Aux;
-use crate::persist::rdb::dump::dump;
+use crate::persist::rdb::payload::dump;
 use crate::persist::snapshot::Walker;
 use crate::resp::{Protocol, Reply};
 use crate::value::{Hash, Value, ValueRef};
@@ -143,11 +143,11 @@ fn content(keyspace: &Keyspace) -> BTreeMap<String, (u64, Vec<Vec<u8>>)> {
     let fields = |hash: &Hash| -> Vec<_> {
         hash.entries().map(|(field, value, time)| [&*field, &*value, &time.to_be_bytes()].concat()).collect()
     };
-    let of = |db| keyspace.slot_entries(db, key_slot(b"x")).map(move |entry| (db, entry));
+    let of = |db| keyspace.iter_slot(db, key_slot(b"x")).map(move |entry| (db, entry));
     let entries = (0..DATABASES).flat_map(of).map(|(db, entry)| {
-        let mut parts = match entry.value {
+        let mut parts = match entry.value.resident().unwrap() {
             ValueRef::Hash(hash) => fields(hash),
-            ValueRef::Bloom(_) => vec![dump(entry.value)],
+            ValueRef::Module(_) => vec![dump(entry.value.resident().unwrap())],
             value => vec![crate::testing::content::shown(&value.to_value()).into_bytes()],
         };
         parts.sort_unstable();

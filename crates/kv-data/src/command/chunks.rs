@@ -4,7 +4,7 @@
 use super::data::{resolve_index, resolve_range};
 use super::{Args, streams, zranges};
 use crate::keyspace::tier::Fetch;
-use crate::keyspace::{EntryRef, Keyspace};
+use crate::keyspace::{Keyspace, ResidentEntry};
 use crate::value::chunked::Chunked;
 use crate::value::stream::StreamId;
 use crate::value::{List, Stream, ValueRef, ZSet};
@@ -26,7 +26,14 @@ pub struct Missing {
 /// Returns the chunks of `entry` that command `name` needs and that are not in memory. `at` is the key's
 /// argument index.
 #[must_use]
-pub fn missing(keyspace: &Keyspace, name: &str, args: Args<'_>, at: usize, entry: &EntryRef<'_>) -> Missing {
+#[doc(hidden)]
+pub fn missing(
+    keyspace: &Keyspace,
+    name: &str,
+    args: Args<'_>,
+    at: usize,
+    entry: &ResidentEntry<'_>,
+) -> Missing {
     let mut leads_on = false;
     let fetches =
         keyspace.missing_chunks(entry.key, entry.value, || match (entry.value, entry.value.chunked()) {

@@ -7,15 +7,12 @@
 //!
 //! For a valkey-bloom filter, the header is followed by the tightening ratio and the seed. RedisBloom rejects such a header.
 
-use std::io::BufRead;
 use std::sync::Arc;
 
-use super::RdbError;
-use super::blooms::{DOUBLE, END, STRING, UNSIGNED, expect, push_double, push_unsigned, take};
-use super::source::Source;
-use super::writer::push_length;
-use crate::value::Bloom;
-use crate::value::bloom::{Layer, Plan, Scheme, bits_per_item};
+use super::valkey_format::take;
+use super::{Bloom, Layer, Plan, Scheme, bits_per_item};
+use crate::rdb::RdbError;
+use crate::rdb::module::{ModuleReader, ModuleWriter};
 
 /// The module type ID: `MBbloom--` as nine 6-bit characters, followed by version 4 in 10 bits.
 pub(super) const ID: u64 = 0x3016_e5a2_89be_f804;
@@ -47,47 +44,37 @@ fn arrays(bloom: &Bloom) -> impl Iterator<Item = (&Layer, f64, u64)> {
 
 /// Serializes a filter for a snapshot, excluding the module type ID, as a list of blocks.
 pub(super) fn blocks(bloom: &Bloom) -> Vec<Arc<Vec<u8>>> {
-    let (mut blocks, mut out) = (Vec::new(), Vec::new());
+    let mut out = ModuleWriter::default();
     let [options, expansion] = growth(bloom.plan()).map(u64::from);
     for number in [bloom.items(), bloom.layers().len() as u64, options, expansion] {
-        push_unsigned(&mut out, number);
+        out.unsigned(number);
     }
     for (layer, error_rate, items) in arrays(bloom) {
-        push_unsigned(&mut out, layer.capacity());
-        push_double(&mut out, error_rate);
-        push_unsigned(&mut out, layer.probes().into());
-        push_double(&mut out, bits_per_item(error_rate));
-        push_unsigned(&mut out, layer.bytes() as u64 * 8);
-        push_unsigned(&mut out, 0);
-        out.push(STRING);
-        push_length(&mut out, layer.bytes());
-        blocks.push(Arc::new(std::mem::take(&mut out)));
-        blocks.extend_from_slice(layer.blocks());
-        push_unsigned(&mut out, items);
+        out.unsigned(layer.capacity());
+        out.double(error_rate);
+        out.unsigned(layer.probes().into());
+        out.double(bits_per_item(error_rate));
+        out.unsigned(layer.bytes() as u64 * 8);
+        out.unsigned(0);
+        out.bytes(&[], layer.blocks());
+        out.unsigned(items);
     }
-    out.push(END);
-    blocks.push(Arc::new(out));
-    blocks
+    out.end()
 }
 
 /// Reads the filter that follows the module type ID. Returns `None` if it is invalid or predates RedisBloom
 /// 2.2.
-pub(super) fn bloom<R: BufRead>(
-    source: &mut Source<R>,
-    text: &mut Vec<u8>,
-) -> Result<Option<Bloom>, RdbError> {
-    let unsigned = |source: &mut Source<R>| expect(source, UNSIGNED)?.length();
-    let double = |source: &mut Source<R>| expect(source, DOUBLE)?.array().map(f64::from_le_bytes);
-    let (_, count) = (unsigned(source)?, unsigned(source)?);
-    let (Ok(options), Ok(expansion)) = (unsigned(source)?.try_into(), unsigned(source)?.try_into()) else {
+pub(super) fn read(source: &mut dyn ModuleReader) -> Result<Option<Bloom>, RdbError> {
+    let (_, count) = (source.unsigned()?, source.unsigned()?);
+    let (Ok(options), Ok(expansion)) = (source.unsigned()?.try_into(), source.unsigned()?.try_into()) else {
         return Ok(None);
     };
     let (mut plan, mut layers, mut in_last) = (None, Vec::new(), 0);
     for _ in 0..count {
-        let (capacity, error_rate, probes) = (unsigned(source)?, double(source)?, unsigned(source)?);
-        let (_, bits, power) = (double(source)?, unsigned(source)?, unsigned(source)?);
-        expect(source, STRING)?.string(text)?;
-        in_last = unsigned(source)?;
+        let (capacity, error_rate, probes) = (source.unsigned()?, source.double()?, source.unsigned()?);
+        let (_, bits, power) = (source.double()?, source.unsigned()?, source.unsigned()?);
+        let text = &source.bytes()?;
+        in_last = source.unsigned()?;
         plan.get_or_insert(plan_of([options, expansion], capacity, error_rate));
         let probes = u32::try_from(probes).ok().filter(|_| bits == text.len() as u64 * 8 && power == 0);
         let Some(layer) = probes.and_then(|probes| Layer::of(text, probes, capacity)) else {
@@ -95,7 +82,7 @@ pub(super) fn bloom<R: BufRead>(
         };
         layers.push(layer);
     }
-    expect(source, END)?;
+    source.end()?;
     Ok(plan.flatten().and_then(|plan| Bloom::of(plan, layers, in_last)))
 }
 
@@ -122,7 +109,7 @@ pub fn bloom_header(bloom: &Bloom) -> Vec<u8> {
 
 /// The filter that a header describes, with no bit set. `None` if the header is not valid, or if the bits would take
 /// more than `most` bytes.
-pub(crate) fn bloom_of_header(mut header: &[u8], mut most: usize) -> Option<Bloom> {
+pub(super) fn bloom_of_header(mut header: &[u8], mut most: usize) -> Option<Bloom> {
     let rest = &mut header;
     let large = |rest: &mut &[u8]| take(rest).map(u64::from_le_bytes);
     let small = |rest: &mut &[u8]| take(rest).map(u32::from_le_bytes);

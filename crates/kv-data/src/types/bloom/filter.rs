@@ -1,18 +1,8 @@
-//! Bloom filters: probabilistic sets that use a few bits per item and may return false positives.
-//!
-//! When a filter is full, it adds a larger bit array (a *layer*) with a lower error rate. Sizing and hashing
-//! match either valkey-bloom or RedisBloom ([`Scheme`]), so that snapshots are interchangeable with those
-//! modules.
+//! A filter and its parameters.
 
-mod layer;
-mod scheme;
-mod sip;
-
-pub use layer::Layer;
-use scheme::Hashes;
-
-use super::compaction::{Mover, Progress, Within};
-pub use scheme::{Scheme, bits_per_item};
+use super::layer::Layer;
+use super::scheme::{Hashes, Scheme};
+use crate::value::compaction::{Mover, Progress, Within};
 
 /// Maximum number of layers per filter. A lookup checks all of them.
 const MOST_LAYERS: usize = 4096;
@@ -120,10 +110,7 @@ impl Plan {
 
 /// A Bloom filter. Clones share their bits, with copy-on-write.
 #[derive(Clone, Debug, Default)]
-pub struct Bloom(Box<Inner>);
-
-#[derive(Clone, Debug, Default)]
-struct Inner {
+pub struct Bloom {
     plan: Plan,
     /// All but the last one are full.
     layers: Vec<Layer>,
@@ -138,7 +125,7 @@ impl Bloom {
     /// # Errors
     /// If it would take more than `most` bytes.
     pub fn new(plan: Plan, most: usize) -> Result<Self, BloomError> {
-        let mut bloom = Self(Box::new(Inner { plan, ..Inner::default() }));
+        let mut bloom = Self { plan, ..Self::default() };
         bloom.grow(most).map(|()| bloom)
     }
 
@@ -149,26 +136,30 @@ impl Bloom {
         let is_rate = |rate: f64| rate > 0.0 && rate < 1.0;
         let fits = in_last <= layers.last()?.capacity() && layers.len() <= MOST_LAYERS;
         let memory = layers.iter().map(|layer| layer.bytes() + LAYER_OVERHEAD).sum();
-        (fits && is_rate(plan.error_rate) && is_rate(plan.tightening))
-            .then(|| Self(Box::new(Inner { plan, layers, in_last, memory })))
+        (fits && is_rate(plan.error_rate) && is_rate(plan.tightening)).then(|| Self {
+            plan,
+            layers,
+            in_last,
+            memory,
+        })
     }
 
     /// The properties that the filter was created with.
     #[must_use]
     pub fn plan(&self) -> &Plan {
-        &self.0.plan
+        &self.plan
     }
 
     /// The layers, oldest first.
     #[must_use]
     pub fn layers(&self) -> &[Layer] {
-        &self.0.layers
+        &self.layers
     }
 
     /// The number of items in the last layer.
     #[must_use]
     pub fn in_last(&self) -> u64 {
-        self.0.in_last
+        self.in_last
     }
 
     /// Total capacity of the current layers, in items.
@@ -180,13 +171,13 @@ impl Bloom {
     /// How many items were added.
     #[must_use]
     pub fn items(&self) -> u64 {
-        self.layers().iter().rev().skip(1).map(Layer::capacity).fold(self.0.in_last, u64::saturating_add)
+        self.layers().iter().rev().skip(1).map(Layer::capacity).fold(self.in_last, u64::saturating_add)
     }
 
     /// Memory usage in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
-        OVERHEAD + self.0.memory
+        OVERHEAD + self.memory
     }
 
     /// Reads up to `most` bytes at `offset`, stopping at the end of the layer. The offset is relative to the
@@ -208,7 +199,7 @@ impl Bloom {
     /// Overwrites bytes at `offset`, which has the same meaning as in [`Bloom::read`].
     pub fn write(&mut self, offset: usize, bytes: &[u8]) {
         if let Some((index, offset)) = self.locate(offset)
-            && let Some(layer) = self.0.layers.get_mut(index)
+            && let Some(layer) = self.layers.get_mut(index)
         {
             layer.write(offset, bytes);
         }
@@ -226,11 +217,11 @@ impl Bloom {
     }
 
     fn hashes(&self, item: &[u8]) -> Hashes {
-        self.0.plan.scheme.hashes(&self.0.plan.seed, item)
+        self.plan.scheme.hashes(&self.plan.seed, item)
     }
 
     fn has(&self, hashes: Hashes) -> bool {
-        self.layers().iter().rev().any(|layer| layer.contains(self.0.plan.scheme, hashes))
+        self.layers().iter().rev().any(|layer| layer.contains(self.plan.scheme, hashes))
     }
 
     /// Whether the item may have been added.
@@ -248,18 +239,18 @@ impl Bloom {
         if self.has(hashes) {
             return Ok(false);
         }
-        if self.layers().last().is_none_or(|last| self.0.in_last >= last.capacity()) {
+        if self.layers().last().is_none_or(|last| self.in_last >= last.capacity()) {
             self.grow(most)?;
         }
-        let scheme = self.0.plan.scheme;
-        self.0.layers.last_mut().into_iter().for_each(|last| last.insert(scheme, hashes));
-        self.0.in_last += 1;
+        let scheme = self.plan.scheme;
+        self.layers.last_mut().into_iter().for_each(|last| last.insert(scheme, hashes));
+        self.in_last += 1;
         Ok(true)
     }
 
     fn grow(&mut self, most: usize) -> Result<(), BloomError> {
         let room = most.saturating_sub(self.memory());
-        let Inner { plan, layers, in_last, memory } = &mut *self.0;
+        let Self { plan, layers, in_last, memory } = self;
         let capacity =
             layers.last().map_or(plan.capacity, |last| last.capacity().saturating_mul(plan.expansion.into()));
         let (bytes, probes) = plan.layer_size(layers.len(), capacity, room)?;
@@ -268,12 +259,11 @@ impl Bloom {
         Ok(())
     }
 
-    pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
+    pub(super) fn compact_layers(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
         if *at == Within::default() {
-            mover.boxed(&mut self.0);
-            mover.vec(&mut self.0.layers);
+            mover.vec(&mut self.layers);
         }
-        while let Some(layer) = self.0.layers.get_mut(at.stage) {
+        while let Some(layer) = self.layers.get_mut(at.stage) {
             layer.compact(&mut at.index, mover)?;
             (at.stage, at.index) = (at.stage + 1, 0);
         }

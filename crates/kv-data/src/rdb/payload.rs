@@ -28,6 +28,7 @@ pub enum PayloadError {
 
 /// A value that was read from a payload.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Restored {
     /// The value.
     pub value: Value,
@@ -41,16 +42,18 @@ pub const LONGEST_REPEATED_KEY: usize = 1024;
 
 /// Serializes a value as a `DUMP` payload.
 #[must_use]
+#[doc(hidden)]
 pub fn dump(value: ValueRef<'_>) -> Vec<u8> {
     dump_in(Dialect::default(), value)
 }
 
 /// Serializes a value as a `DUMP` payload. The dialect only affects streams and hashes with expiring fields.
 #[must_use]
+#[doc(hidden)]
 pub fn dump_in(dialect: Dialect, value: ValueRef<'_>) -> Vec<u8> {
     /// The RDB version that all Valkey releases can read.
     const OF_VALKEY: u16 = 11;
-    let (mut piece, layout) = (Piece::default(), Layout::of(value, dialect));
+    let (mut piece, layout) = (Piece::default(), Layout::for_value(value, dialect));
     if let (Dialect::Valkey, ValueRef::Stream(stream)) = (dialect, value) {
         piece.bytes.push(kind::STREAM_3);
         piece.stream(stream, kind::STREAM_3);
@@ -120,6 +123,7 @@ pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Text>, PayloadError> {
 ///
 /// # Errors
 /// If the payload is corrupt or its value has an unsupported type.
+#[doc(hidden)]
 pub fn restore(payload: &[u8]) -> Result<Restored, PayloadError> {
     let (mut value, version) = unseal(payload)?;
     let version = value.first().map_or(version, |&kind| true_version(kind, version));
@@ -238,7 +242,7 @@ mod tests {
     fn a_changed_byte_is_noticed() {
         let mut keyspace = Keyspace::new(1);
         keyspace.set_str(AT, b"k", &b"text ".repeat(20), Expire::Never);
-        let good = dump(keyspace.peek(AT, b"k").unwrap().value);
+        let good = dump(keyspace.peek_entry(AT, b"k").unwrap().value.resident().unwrap());
         assert!(restore(&good).unwrap().is_common);
         for at in 0..good.len() {
             let mut bad = good.clone();

@@ -3,7 +3,7 @@
 
 use kv_wire::{Scanner, Token, Value};
 
-use super::Args;
+use crate::command::Args;
 use crate::resp::{Protocol, Reply};
 
 /// The options that RedisBloom supports, with their field names.

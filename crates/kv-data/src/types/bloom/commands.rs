@@ -3,11 +3,12 @@
 
 use std::str::FromStr;
 
-use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
+use super::redis_format::{bloom_header, bloom_of_header};
+use super::valkey_format::decode_bloom;
+use super::{Bloom, BloomError, Plan, Scheme};
+use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
-use crate::rdb::{bloom_header, bloom_of_header, decode_bloom};
-use crate::value::Bloom;
-use crate::value::bloom::{BloomError, Plan, Scheme};
+use crate::value::ModuleValue;
 
 crate::commands! { DataHandler, Bloom;
     "bf.add" 3 [WRITE DENYOOM FAST] => add, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
@@ -64,7 +65,7 @@ fn most_bytes(ctx: &Ctx<'_>) -> usize {
 }
 
 /// Rejects a filter that exceeds the size limit.
-pub(super) fn check_size(ctx: &Ctx<'_>, bloom: &Bloom) -> CommandResult {
+pub(super) fn check_size(ctx: &Ctx<'_>, bloom: &dyn ModuleValue) -> CommandResult {
     if bloom.memory() > most_bytes(ctx) { Err(BloomError::TooLarge.into()) } else { Ok(()) }
 }
 
@@ -123,15 +124,15 @@ fn add_items(
     items: &[&[u8]],
 ) -> Result<Vec<Result<bool, BloomError>>, CommandError> {
     let (at, most) = (ctx.at(), most_bytes(ctx));
-    let created = match ctx.keyspace.read::<Bloom>(at, key)? {
+    let created = match ctx.keyspace.read_value::<Bloom>(at, key)? {
         Some(_) => None,
         None => Some(plan.ok_or_else(not_found)?.as_asked()),
     };
     if let Some(plan) = created {
-        ctx.keyspace.insert(at, key, Bloom::new(plan, most)?.into(), Expire::Never);
+        ctx.keyspace.set_value(at, key, Bloom::new(plan, most)?.into(), Expire::Never);
     }
     let mut outcomes: Vec<Result<bool, BloomError>> = Vec::with_capacity(items.len());
-    ctx.keyspace.modify(at, key, |bloom: &mut Bloom| {
+    ctx.keyspace.modify_value(at, key, |bloom: &mut Bloom| {
         for item in items {
             outcomes.push(bloom.insert(item, most));
             if outcomes.last().is_some_and(Result::is_err) {
@@ -207,7 +208,7 @@ fn reserve(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         6 if args.is(4, "EXPANSION") => plan.expansion = expansion(args.at(5))?,
         _ => return Err(CommandError::Syntax),
     }
-    if ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.is_some() {
+    if ctx.keyspace.read_value::<Bloom>(ctx.at(), args.at(1))?.is_some() {
         return Err(CommandError::text("ERR item exists"));
     }
     add_items(ctx, args.at(1), Some(plan), &[])?;
@@ -218,12 +219,12 @@ fn reserve(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 /// `BF.LOAD key filter`
 fn load(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (at, key) = (ctx.at(), args.at(1));
-    if ctx.keyspace.read::<Bloom>(at, key)?.is_some() {
+    if ctx.keyspace.read_value::<Bloom>(at, key)?.is_some() {
         return Err(CommandError::text("BUSYKEY Target key name already exists."));
     }
     let bloom = decode_bloom(args.at(2)).ok_or(CommandError::text("ERR bloom object decoding failed"))?;
     check_size(ctx, &bloom)?;
-    ctx.keyspace.insert(at, key, bloom.into(), Expire::Never);
+    ctx.keyspace.set_value(at, key, bloom.into(), Expire::Never);
     ctx.changed(key, Event::Generic("bloom.reserve"), 1);
     ctx.reply.ok();
     Ok(())
@@ -240,7 +241,7 @@ fn position(args: Args<'_>) -> Result<usize, CommandError> {
 fn scandump(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     /// Maximum chunk size in bytes.
     const CHUNK: usize = 1 << 20;
-    let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
+    let bloom = ctx.keyspace.read_value::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
     let (next, chunk) = match position(args)? {
         0 => (1, bloom_header(bloom)),
         from => bloom.read(from - 1, CHUNK).map(|chunk| (from + chunk.len(), chunk)).unwrap_or_default(),
@@ -255,11 +256,11 @@ fn scandump(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn loadchunk(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (at, key, end, chunk, most) = (ctx.at(), args.at(1), position(args)?, args.at(3), most_bytes(ctx));
     let bad = || CommandError::text("ERR received bad data");
-    match ctx.keyspace.read::<Bloom>(at, key)? {
+    match ctx.keyspace.read_value::<Bloom>(at, key)? {
         None if end == 1 => {
             let bloom =
                 bloom_of_header(chunk, most).filter(|bloom| bloom.memory() <= most).ok_or_else(bad)?;
-            ctx.keyspace.insert(at, key, bloom.into(), Expire::Never);
+            ctx.keyspace.set_value(at, key, bloom.into(), Expire::Never);
         }
         None => return Err(not_found()),
         Some(bloom) => {
@@ -269,7 +270,7 @@ fn loadchunk(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             if chunk.len() > room {
                 return Err(CommandError::text("ERR invalid chunk - Too big for current filter"));
             }
-            ctx.keyspace.modify(at, key, |bloom: &mut Bloom| bloom.write(offset, chunk))?;
+            ctx.keyspace.modify_value(at, key, |bloom: &mut Bloom| bloom.write(offset, chunk))?;
         }
     }
     ctx.changed(key, Event::Generic("bloom.add"), 1);
@@ -317,13 +318,13 @@ fn check_reach(plan: &Plan, wanted: u64, most: usize) -> CommandResult {
 }
 
 fn exists(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?;
+    let bloom = ctx.keyspace.read_value::<Bloom>(ctx.at(), args.at(1))?;
     ctx.reply.one_or_zero(bloom.is_some_and(|bloom| bloom.contains(args.at(2))));
     Ok(())
 }
 
 fn mexists(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?;
+    let bloom = ctx.keyspace.read_value::<Bloom>(ctx.at(), args.at(1))?;
     ctx.reply.array(args.len() - 2);
     args.from(2)
         .iter()
@@ -332,7 +333,7 @@ fn mexists(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn card(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let items = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.map_or(0, Bloom::items);
+    let items = ctx.keyspace.read_value::<Bloom>(ctx.at(), args.at(1))?.map_or(0, Bloom::items);
     ctx.reply.unsigned(items);
     Ok(())
 }
@@ -350,7 +351,7 @@ fn info(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(wrong_arity(args));
     }
     let most = most_bytes(ctx);
-    let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
+    let bloom = ctx.keyspace.read_value::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
     let (plan, grows) = (bloom.plan(), bloom.plan().expansion > 0);
     // RedisBloom's fields come first and in the same order, because some clients read them by position.
     let mut facts = vec![
