@@ -11,7 +11,7 @@ use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_data::command::digest::of_entry;
 use kv_data::command::glob::glob_match;
 use kv_data::keyspace::{ResidentEntry, Tracking};
-use kv_data::rdb::{Aux, Dialect, Finisher, Format, RdbWriter};
+use kv_data::rdb::{AuxFields, Dialect, Finisher, Format, RdbWriter};
 use ring::digest::{Context, SHA256};
 
 use super::libraries::Libraries;
@@ -91,7 +91,7 @@ pub(super) struct Files {
 impl Files {
     /// Creates the files. Fails if any of them already exists.
     pub(super) fn create(layout: Layout, moment: &Moment) -> Result<Self> {
-        let aux = Aux { ctime: i64::try_from(moment.time_ms / 1000).ok(), ..Aux::default() };
+        let aux = AuxFields { ctime: i64::try_from(moment.time_ms / 1000).ok(), ..AuxFields::default() };
         let (mut outputs, mut by_slot) = (Vec::new(), vec![usize::MAX; SLOT_COUNT.into()]);
         for (path, slots) in &layout.shares {
             for slot in slots.iter() {
@@ -105,7 +105,7 @@ impl Files {
                     .mode(0o600)
                     .open(path)
                     .map_err(Error::file(path))?,
-                writer: RdbWriter::begin(&aux, Tracking::default())
+                writer: RdbWriter::new(&aux, Tracking::default())
                     .in_dialect(layout.dialect, moment.has_expiring_fields),
                 finisher: Finisher::new(Format { compress: false, checksum: true }),
                 share: Share { tally: Tally::default(), memory: 0 },
@@ -137,7 +137,7 @@ impl Files {
     pub(super) fn finish(self) -> Result<Vec<Share>> {
         let libraries = self.libraries.texts();
         let finish = |mut output: Output| {
-            output.writer.libraries(&libraries);
+            output.writer.write_libraries(&libraries);
             output.writer.finish();
             output.flush()?;
             output.file.write_all(&output.finisher.end()).map_err(Error::file(&output.path))?;

@@ -12,7 +12,7 @@ use kv_core::slot::SLOT_COUNT;
 use kv_data::command::row::Row;
 use kv_data::command::{Args, Ctx, DataHandler, Effects, Settings};
 use kv_data::keyspace::{ExpiryMode, Keyspace, ResidentEntry};
-use kv_data::rdb::{self, Loaded, RdbErrorKind};
+use kv_data::rdb::{self, LoadedSnapshot, RdbErrorKind};
 use kv_data::resp::{Protocol, Reply};
 
 use super::files::Files;
@@ -83,7 +83,8 @@ impl Shard {
             failure.as_ref().map_or(Ok(()), |_| Err(RdbErrorKind::Corrupt("it cannot be written")))
         });
         failure.map_or(Ok(()), Err)?;
-        let Loaded { mut keyspace, aux } = loaded.map_err(|error| Error::damaged(&self.url, error))?;
+        let LoadedSnapshot { mut keyspace, aux } =
+            loaded.map_err(|error| Error::damaged(&self.url, error))?;
         let mut libraries = Libraries::of(aux.functions);
         self.apply_stream(&mut keyspace, &mut libraries)?;
         let (found, expected) = (passed + keyspace.total() as u64, self.cut.keys);

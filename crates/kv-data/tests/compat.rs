@@ -51,3 +51,12 @@ fn bloom_filters_keep_their_variants() {
     assert_eq!(found, [(b"renamed".to_vec(), 9, true)]);
     assert!(has_item(keyspace.take(AT, b"k").unwrap().0));
 }
+
+#[test]
+fn the_site_record_is_listed_among_the_libraries_but_stored_separately() {
+    let functions = [&b"#!lua name=a"[..], b"kv-site:{}"].map(rdb::Text::from).to_vec();
+    let aux = Aux { functions, ..Aux::default() };
+    let bytes = finish(RdbWriter::begin(&aux, Tracking::Off));
+    assert!(bytes[..bytes.len() - 8].ends_with(b"\xf5\x0c#!lua name=a\xfa\x07kv-site\x0akv-site:{}\xff"));
+    assert_eq!(rdb::load(bytes.as_slice(), Keyspace::new(1)).unwrap().aux.functions, aux.functions);
+}

@@ -7,3 +7,4 @@ pub(crate) mod pauses;
 pub(crate) mod sentinel;
 mod server;
 pub(crate) mod slack;
+pub(crate) mod snapshots;

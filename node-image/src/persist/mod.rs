@@ -1,13 +1,13 @@
 //! Persistence: the node's state file, RDB snapshots and the AOF.
 //!
 //! This module makes no decisions about the shard. The data thread blocks on disk I/O in only a few places:
-//! in `save_now`, under `appendfsync always`, when writing the state file, and for a short final sync before
+//! in `save_blocking`, under `appendfsync always`, when writing the state file, and for a short final sync before
 //! a rewrite.
 
 pub mod aof;
 pub(crate) mod aside;
 mod blank;
-mod checksum;
+pub(crate) mod checksum;
 pub(crate) mod directives;
 pub(crate) mod fs;
 pub mod save;
@@ -25,7 +25,7 @@ pub(crate) use kv_data::rdb::pace;
 pub use state::{NodeStateFile, PersistedState, StateError, random_node_id};
 
 /// Warns if a snapshot contained data that is not supported.
-pub(crate) fn warn_of_modules(aux: &rdb::Aux) {
+pub(crate) fn warn_of_modules(aux: &rdb::AuxFields) {
     if aux.left_out > 0 {
         crate::warning!(
             "The data of {} modules in the snapshot was left out: they are not supported",

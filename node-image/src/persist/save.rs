@@ -11,8 +11,9 @@ use std::time::Duration;
 use kv_core::slot::SLOT_COUNT;
 
 use super::fs::NewFile;
-use super::rdb::{Aux, ColdValues, Finisher, Format, Piece, RdbWriter};
+use super::rdb::{AuxFields, ColdValues, Finisher, Format, Piece, RdbWriter};
 use super::snapshot::{Aborted, Walker};
+pub use crate::compat::snapshots::save::*;
 use crate::keyspace::Keyspace;
 
 /// The walker pauses while this many bytes are queued for writing.
@@ -84,15 +85,15 @@ pub struct BackgroundSave {
 ///
 /// # Errors
 /// Fails if the file or the writer thread cannot be created.
-pub fn start_bgsave(
+pub(crate) fn save_in_background(
     keyspace: &mut Keyspace,
     path: &Path,
-    aux: &Aux,
+    aux: &AuxFields,
     options: SaveOptions,
 ) -> Result<BackgroundSave, SaveError> {
     let writer = FileThread::start(path, options)
         .map_err(|source| SaveError::Io { path: path.to_path_buf(), source })?;
-    Ok(BackgroundSave { path: path.to_path_buf(), walker: Some(Walker::start(keyspace, aux)), writer })
+    Ok(BackgroundSave { path: path.to_path_buf(), walker: Some(Walker::new(keyspace, aux)), writer })
 }
 
 impl BackgroundSave {
@@ -183,15 +184,20 @@ impl BackgroundSave {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn save_now(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOptions) -> Result<(), SaveError> {
+pub(crate) fn save_blocking(
+    keyspace: &Keyspace,
+    path: &Path,
+    aux: &AuxFields,
+    options: SaveOptions,
+) -> Result<(), SaveError> {
     write_all(keyspace, path, aux, options)
         .map_err(|source| SaveError::Io { path: path.to_path_buf(), source })
 }
 
-fn write_all(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOptions) -> io::Result<()> {
+fn write_all(keyspace: &Keyspace, path: &Path, aux: &AuxFields, options: SaveOptions) -> io::Result<()> {
     let mut file = SnapshotFile::create(path, options)?;
-    let mut writer = RdbWriter::begin_for(aux, keyspace);
-    let mut cold = ColdValues::of(keyspace, aux, &writer);
+    let mut writer = RdbWriter::for_keyspace(aux, keyspace);
+    let mut cold = ColdValues::for_snapshot(keyspace, aux, &writer);
     for db in 0..keyspace.stored_databases() {
         let mut from = 0;
         while let Some(slot) = keyspace.next_occupied_slot(db, from).filter(|&slot| slot < SLOT_COUNT) {
@@ -424,7 +430,7 @@ mod tests {
     }
 
     fn read_back(path: &Path) -> usize {
-        rdb::load(std::io::BufReader::new(std::fs::File::open(path).unwrap()), Keyspace::new(1))
+        rdb::load_snapshot(std::io::BufReader::new(std::fs::File::open(path).unwrap()), Keyspace::new(1))
             .unwrap()
             .keyspace
             .len(0)
@@ -435,9 +441,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("dump.rdb");
         let mut keyspace = filled();
-        save_now(&keyspace, &path, &Aux::default(), OPTIONS).unwrap();
+        save_blocking(&keyspace, &path, &AuxFields::default(), OPTIONS).unwrap();
         assert_eq!(read_back(&path), 5000);
-        let mut save = start_bgsave(&mut keyspace, &path, &Aux::default(), OPTIONS).unwrap();
+        let mut save = save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS).unwrap();
         keyspace.import_value(0, b"later".as_slice(), Value::string(b"v"), 0);
         wait(&mut save, &mut keyspace).unwrap();
         assert_eq!(read_back(&path), 5000);
@@ -450,7 +456,7 @@ mod tests {
         let path = dir.path().join("dump.rdb");
         std::fs::write(&path, "old").unwrap();
         let mut keyspace = filled();
-        let mut save = start_bgsave(&mut keyspace, &path, &Aux::default(), OPTIONS).unwrap();
+        let mut save = save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS).unwrap();
         assert!(save.poll(&mut keyspace, 1).is_none());
         keyspace.flush_all(true);
         let error = wait(&mut save, &mut keyspace).unwrap_err();
@@ -477,13 +483,14 @@ mod tests {
         let path = dir.path().join("dump.rdb");
         let mut keyspace = filled();
         let naming = NAMING.lock().unwrap(); // simulate a busy disk
-        let mut first = start_bgsave(&mut keyspace, &path, &Aux::default(), OPTIONS).unwrap();
+        let mut first = save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS).unwrap();
         serialise(&mut first, &mut keyspace);
         let (done, waited) = channel();
         std::thread::spawn(move || {
             first.cancel(&mut keyspace);
             keyspace.import_value(0, b"later".as_slice(), Value::string(b"v"), 0);
-            let mut second = start_bgsave(&mut keyspace, &path, &Aux::default(), OPTIONS).unwrap();
+            let mut second =
+                save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS).unwrap();
             serialise(&mut second, &mut keyspace);
             done.send((second, keyspace, path)).unwrap();
         });
@@ -502,7 +509,7 @@ mod tests {
     fn what_waits_for_the_disk_is_freed_unwritten_when_its_save_is_given_up() {
         let dir = tempfile::tempdir().unwrap();
         let file = SnapshotFile::create(&dir.path().join("dump.rdb"), OPTIONS).unwrap();
-        let mut writer = RdbWriter::begin(&Aux::default(), filled().tracking());
+        let mut writer = RdbWriter::new(&AuxFields::default(), filled().tracking());
         writer.finish();
         let (pieces, incoming) = channel();
         pieces.send(Message::Piece(writer.take())).unwrap();
@@ -518,7 +525,7 @@ mod tests {
         let options = SaveOptions { nameless: true, ..OPTIONS };
         let mut keyspace = filled();
         let path = dir.path().join("dump.rdb");
-        let mut save = start_bgsave(&mut keyspace, &path, &Aux::default(), options).unwrap();
+        let mut save = save_in_background(&mut keyspace, &path, &AuxFields::default(), options).unwrap();
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left, whatever happens");
         serialise(&mut save, &mut keyspace);
         let mut outcome = None;
@@ -527,7 +534,7 @@ mod tests {
         }
         let mut file = outcome.unwrap().unwrap();
         std::io::Seek::rewind(&mut file).unwrap();
-        let loaded = rdb::load(std::io::BufReader::new(file), Keyspace::new(1)).unwrap();
+        let loaded = rdb::load_snapshot(std::io::BufReader::new(file), Keyspace::new(1)).unwrap();
         assert_eq!(loaded.keyspace.len(0), 5000);
     }
 
@@ -537,8 +544,10 @@ mod tests {
         let path = dir.path().join("dump.rdb");
         let mut keyspace = filled();
         for _ in 0..20 {
-            start_bgsave(&mut keyspace, &path, &Aux::default(), OPTIONS).unwrap().cancel(&mut keyspace);
-            let mut save = start_bgsave(&mut keyspace, &path, &Aux::default(), OPTIONS).unwrap();
+            save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS)
+                .unwrap()
+                .cancel(&mut keyspace);
+            let mut save = save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS).unwrap();
             wait(&mut save, &mut keyspace).unwrap();
         }
         assert_eq!(read_back(&path), 5000);
@@ -548,8 +557,8 @@ mod tests {
     fn a_refusing_disk_is_an_error_with_the_name_of_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("missing").join("dump.rdb");
-        let error = save_now(&filled(), &path, &Aux::default(), OPTIONS).unwrap_err().to_string();
+        let error = save_blocking(&filled(), &path, &AuxFields::default(), OPTIONS).unwrap_err().to_string();
         assert!(error.contains("dump.rdb"), "{error}");
-        assert!(start_bgsave(&mut filled(), &path, &Aux::default(), OPTIONS).is_err());
+        assert!(save_in_background(&mut filled(), &path, &AuxFields::default(), OPTIONS).is_err());
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use kv_core::slot::{Slot, SlotSet};
 
 use super::pace;
-use super::rdb::{Aux, ChunkedValue, ColdValues, Layout, Piece, RdbWriter};
+use super::rdb::{AuxFields, ChunkedValue, ColdValues, Layout, Piece, RdbWriter};
 use crate::keyspace::{Keyspace, Page, ResidentEntry, WriteObserver};
 use crate::value::stream::StreamId;
 use crate::value::{Element, ElementCursor, ReadMode, Stream, Tap};
@@ -141,11 +141,12 @@ struct Observer(Arc<Mutex<Walk>>);
 
 impl Walker {
     /// Starts a snapshot of the current data. `aux` is written to the header.
-    pub fn start(keyspace: &mut Keyspace, aux: &Aux) -> Self {
-        let writer = RdbWriter::begin_for(aux, keyspace);
+    #[doc(hidden)]
+    pub fn new(keyspace: &mut Keyspace, aux: &AuxFields) -> Self {
+        let writer = RdbWriter::for_keyspace(aux, keyspace);
         let (parts, aside) = (VecDeque::new(), None);
         let (began, state) = (Instant::now(), Ok(false));
-        let (cold, disk_error) = (ColdValues::of(keyspace, aux, &writer), None);
+        let (cold, disk_error) = (ColdValues::for_snapshot(keyspace, aux, &writer), None);
         let walk = Walk {
             writer,
             db: 0,

@@ -156,6 +156,7 @@ pub struct Attach {
 #[derive(Debug, Default)]
 struct Shared {
     blank: Blank,
+    site_record: Arc<OnceLock<Text>>,
     socket: Mutex<Socket>,
     rejection: OnceLock<PsyncRejection>,
     progress: Progress,
@@ -215,21 +216,15 @@ impl Attach {
 }
 
 impl Attach {
-    /// Starts an attempt. `report` is called with each outcome, on the attempt's thread.
-    ///
-    /// # Errors
-    /// Fails if the thread cannot be spawned.
-    pub fn start(target: Target, report: impl Fn(Outcome) + Send + 'static) -> io::Result<Self> {
-        Self::start_into(target, Blank::default(), report)
-    }
-
-    /// Like [`Attach::start`], for a node that uses key groups or tiering.
+    /// Starts an attempt. `report` is called with each outcome, on the attempt's thread. If a snapshot has a site
+    /// record, it is stored in `site_record` before [`Outcome::Loaded`] is reported.
     pub(crate) fn start_into(
         target: Target,
         blank: Blank,
+        site_record: Arc<OnceLock<Text>>,
         report: impl Fn(Outcome) + Send + 'static,
     ) -> io::Result<Self> {
-        let attempt = Arc::new(Shared { blank, ..Shared::default() });
+        let attempt = Arc::new(Shared { blank, site_record, ..Shared::default() });
         let shared = Arc::clone(&attempt);
         let thread = thread::Builder::new().name("kv-attach".into()).spawn(move || {
             let outcome = attach(&target, &shared, &report).unwrap_or_else(Outcome::from);
@@ -243,6 +238,11 @@ impl Attach {
             report(outcome);
         })?;
         Ok(Self { shared: attempt, thread: Some(thread) })
+    }
+
+    /// The site record of the snapshot that was loaded, if it has one.
+    pub(crate) fn site_record(&self) -> Option<Text> {
+        self.shared.site_record.get().cloned()
     }
 
     /// Cancels the attempt and waits until any data it has loaded is freed.
@@ -341,7 +341,7 @@ fn load(
     report(Outcome::SyncStarted);
     let empty = shared.blank.keyspace(target.databases, target.tracking);
     let budget = shared.blank.tier.as_ref().and_then(|tier| tier.budget).map(|bytes| bytes as u64);
-    let prepare = |aux: &rdb::Aux| room::make(aux, target.held, budget, report);
+    let prepare = |aux: &rdb::AuxFields| room::make(aux, target.held, budget, report);
     let loaded = link.snapshot(empty, &shared.progress, prepare)?;
     warn_of_modules(&loaded.aux);
     let stream_db = loaded.aux.repl_stream_db.and_then(|db| usize::try_from(db).ok());
@@ -354,6 +354,9 @@ fn load(
     }
     let (stream, leftover) = link.connection.into_parts();
     let write_epoch = loaded.aux.write_epoch.unwrap_or_default();
+    if let Some(record) = loaded.aux.site_record {
+        shared.site_record.get_or_init(|| record);
+    }
     let (keyspace, functions) = (Box::new(loaded.keyspace), loaded.aux.functions);
     Ok(Outcome::Loaded {
         stream,
@@ -465,17 +468,17 @@ impl Handshake {
     }
 
     /// Reads a snapshot that is either length-prefixed or terminated by an EOF marker. See
-    /// [`rdb::load_after`] for `prepare`.
+    /// [`rdb::load_prepared`] for `prepare`.
     fn snapshot(
         &mut self,
         empty: Keyspace,
         progress: &Progress,
-        prepare: impl FnOnce(&rdb::Aux) -> io::Result<()>,
-    ) -> io::Result<rdb::Loaded> {
+        prepare: impl FnOnce(&rdb::AuxFields) -> io::Result<()>,
+    ) -> io::Result<rdb::LoadedSnapshot> {
         let head = self.line()?;
         let mut input = Counted { input: self.connection.reader(), read: &progress.read };
         if let Some(mark) = head.strip_prefix("$EOF:") {
-            let loaded = rdb::load_after(&mut input, empty, prepare).map_err(io::Error::other)?;
+            let loaded = rdb::load_prepared(&mut input, empty, prepare).map_err(io::Error::other)?;
             let mut end = vec![0; mark.len()];
             input.read_exact(&mut end)?;
             if end != mark.as_bytes() {
@@ -489,7 +492,7 @@ impl Handshake {
             .ok_or_else(|| unexpected("PSYNC, snapshot", &head))?;
         progress.total.store(len, Ordering::Relaxed);
         let mut body = input.take(len);
-        let loaded = rdb::load_after(&mut body, empty, prepare).map_err(io::Error::other)?;
+        let loaded = rdb::load_prepared(&mut body, empty, prepare).map_err(io::Error::other)?;
         io::copy(&mut body, &mut io::sink())?;
         Ok(loaded)
     }

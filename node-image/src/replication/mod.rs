@@ -20,4 +20,7 @@ pub use handshake::{Attach, LINEAGE, Outcome, Peer, Target};
 pub use history::{History, Mark, ResyncVerdict, random_hex};
 pub use link::{ParentLink, Stage};
 pub use room::Taker;
-pub use sync::{Progress, SentFile, SyncJob, libraries_alone};
+pub(crate) use sync::keyless_snapshot;
+pub use sync::{Progress, SentFile, SyncJob};
+
+pub use crate::compat::snapshots::replication::*;

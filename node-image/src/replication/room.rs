@@ -6,7 +6,7 @@ use std::sync::mpsc::{Sender, channel};
 
 use super::Outcome;
 use crate::keyspace::Keyspace;
-use crate::persist::rdb::Aux;
+use crate::persist::rdb::AuxFields;
 use crate::{memory, warning};
 
 /// Memory overhead of loading, in bytes.
@@ -21,7 +21,12 @@ fn fits(needed: u64, free: u64) -> bool {
 /// Frees the old data before the upstream's data is loaded, if there is not enough memory for both. `held` is
 /// the size of the old data. With tiering, both must fit within `budget`. Fails if the attempt is cancelled
 /// in the meantime.
-pub(super) fn make(aux: &Aux, held: u64, budget: Option<u64>, report: &dyn Fn(Outcome)) -> io::Result<()> {
+pub(super) fn make(
+    aux: &AuxFields,
+    held: u64,
+    budget: Option<u64>,
+    report: &dyn Fn(Outcome),
+) -> io::Result<()> {
     let needed = aux.used_mem.unwrap_or(held);
     let lacks =
         || memory::free().filter(|free| !fits(budget.map_or(needed, |budget| budget.min(needed)), *free));

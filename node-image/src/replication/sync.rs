@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use crate::keyspace::{Keyspace, Tracking};
-use crate::persist::rdb::{Aux, Finisher, Format, RdbWriter};
+use crate::persist::rdb::{AuxFields, Finisher, Format, RdbWriter};
 use crate::persist::save::{self, BackgroundSave, SaveError, SaveOptions};
 use crate::persist::snapshot::Walker;
 use crate::server::ClientKey;
@@ -67,8 +67,8 @@ impl Drop for SentFile {
 
 /// Builds a complete snapshot that contains function libraries but no keys.
 #[must_use]
-pub fn libraries_alone(aux: &Aux) -> Vec<u8> {
-    let mut writer = RdbWriter::begin(aux, Tracking::default());
+pub(crate) fn keyless_snapshot(aux: &AuxFields) -> Vec<u8> {
+    let mut writer = RdbWriter::new(aux, Tracking::default());
     writer.finish();
     let mut finisher = Finisher::new(Format { compress: false, ..Format::default() });
     let mut bytes = finisher.finish(writer.take(), true);
@@ -78,24 +78,29 @@ pub fn libraries_alone(aux: &Aux) -> Vec<u8> {
 
 impl SyncJob {
     /// Starts a diskless snapshot of the current data, terminated by the 40-character EOF marker `mark`.
-    pub fn stream(keyspace: &mut Keyspace, aux: &Aux, sinks: Vec<ClientKey>, mark: String) -> Self {
+    pub(crate) fn diskless(
+        keyspace: &mut Keyspace,
+        aux: &AuxFields,
+        sinks: Vec<ClientKey>,
+        mark: String,
+    ) -> Self {
         // Compression is too expensive to run on the data thread.
         let finisher = Some(Finisher::new(Format { compress: false, ..Format::default() }));
-        Self { sinks, way: Way::Stream { walker: Walker::start(keyspace, aux), finisher, mark } }
+        Self { sinks, way: Way::Stream { walker: Walker::new(keyspace, aux), finisher, mark } }
     }
 
     /// Starts a disk-based snapshot, using an unlinked file in the same directory as `path`.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn file(
+    pub(crate) fn disk_based(
         keyspace: &mut Keyspace,
-        aux: &Aux,
+        aux: &AuxFields,
         path: &Path,
         options: SaveOptions,
     ) -> Result<Self, SaveError> {
         let options = SaveOptions { nameless: true, ..options };
-        let save = save::start_bgsave(keyspace, path, aux, options)?;
+        let save = save::save_in_background(keyspace, path, aux, options)?;
         Ok(Self { sinks: Vec::new(), way: Way::File { save } })
     }
 

@@ -7,7 +7,7 @@ use kv_crdt::{Admission, Context, SlotCopy, Update, Wire};
 use kv_data::active::{self, Updates};
 use kv_data::command::{Args, Ctx, Effects, ROWS, Settings};
 use kv_data::keyspace::{ExpiryMode, Keyspace, Policy};
-use kv_data::rdb::{self, Aux, Finisher, Format, RdbWriter};
+use kv_data::rdb::{self, AuxFields, Finisher, Format, RdbWriter};
 use kv_data::resp::{Protocol, Reply as Writer};
 
 use crate::commands::content::{Contents, contents};
@@ -155,7 +155,7 @@ impl Site {
 
     /// Restarts from a snapshot.
     pub fn restart(&mut self) {
-        let mut writer = RdbWriter::begin_for(&Aux::default(), &self.keyspace);
+        let mut writer = RdbWriter::for_keyspace(&AuxFields::default(), &self.keyspace);
         for db in 0..self.keyspace.stored_databases() {
             for slot in self.slots() {
                 self.keyspace
@@ -166,7 +166,7 @@ impl Site {
         writer.finish();
         let mut finisher = Finisher::new(Format::default());
         let bytes = [finisher.finish(writer.take(), false), finisher.end().to_vec()].concat();
-        self.keyspace = rdb::load(bytes.as_slice(), Keyspace::new(DATABASES)).unwrap().keyspace;
+        self.keyspace = rdb::load_snapshot(bytes.as_slice(), Keyspace::new(DATABASES)).unwrap().keyspace;
     }
 
     pub fn contents(&self) -> Contents {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::slot::SLOT_COUNT;
 use kv_node::keyspace::{At, Keyspace, ResidentEntry};
-use kv_node::persist::rdb::{Aux, Finisher, Format, RdbWriter};
+use kv_node::persist::rdb::{AuxFields, Finisher, Format, RdbWriter};
 use kv_node::types::bloom::Bloom;
 use kv_node::value::stream::{Marks, StreamId};
 use kv_node::value::{self, Collection, ValueRef, ZSet};
@@ -125,8 +125,8 @@ fn entries(keyspace: &Keyspace) -> impl Iterator<Item = (usize, ResidentEntry<'_
 }
 
 /// A snapshot of the keyspace.
-pub fn snapshot(keyspace: &Keyspace, aux: &Aux) -> Vec<u8> {
-    let mut writer = RdbWriter::begin_for(aux, keyspace);
+pub fn snapshot(keyspace: &Keyspace, aux: &AuxFields) -> Vec<u8> {
+    let mut writer = RdbWriter::for_keyspace(aux, keyspace);
     entries(keyspace).for_each(|(db, entry)| writer.write_entry(db, &entry));
     writer.finish();
     let mut finisher = Finisher::new(Format::default());

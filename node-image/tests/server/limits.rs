@@ -463,7 +463,9 @@ fn the_health_port_bears_floods_and_comes_back_after_the_files_ran_out() {
     until("it answers", is_well);
     node.limit_open_files(Some(3));
     let waiting = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    until("it takes nobody any more", || node.log().contains("Cannot accept a connection on the health port"));
+    until("it takes nobody any more", || {
+        node.log().contains("Cannot accept a connection on the health port")
+    });
     node.limit_open_files(None);
     until("it goes on", is_well);
     drop(waiting);

@@ -1,10 +1,11 @@
-//! Released interfaces that kvcluster itself no longer uses. Each submodule is re-exported from the module of
-//! the same name. Clippy reports any use from within the workspace.
+//! Released interfaces that kvcluster itself no longer uses. They are re-exported at their original
+//! paths. Clippy reports any use from within the workspace.
 //!
 //! The released value enums are exhaustive, and cannot represent cold values or module types other than Bloom
 //! filters. Borrowed views expose such a value as an empty Bloom filter, and functions that return an owned
 //! value reject it.
 
+mod aux_fields;
 pub mod command;
 pub mod digest;
 pub mod keyspace;

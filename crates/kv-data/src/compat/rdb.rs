@@ -3,13 +3,14 @@
 use std::io::BufRead;
 use std::sync::Arc;
 
+pub use super::aux_fields::{Aux, Loaded, load, load_after};
 use super::keyspace::EntryRef;
 use super::value::{Bloom, Value, ValueRef, or_placeholder};
 use crate::keyspace::tier::Stub;
 use crate::keyspace::{Keyspace, ResidentEntry, Usage};
 pub use crate::rdb::chunked::ChunkedValue as PartedValue;
 use crate::rdb::{
-    Aux, ColdValues, Dialect, Layout, Loaded, RdbError, RdbErrorKind, RdbWriter, SnapshotKey, SnapshotValue,
+    AuxFields, ColdValues, Dialect, Layout, RdbError, RdbErrorKind, RdbWriter, SnapshotKey, SnapshotValue,
     load_matching, read_keys,
 };
 pub use crate::types::bloom::redis_format::bloom_header;
@@ -59,6 +60,7 @@ impl Item<'_> {
 fn with_items(
     mut visit: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
 ) -> impl FnMut(SnapshotKey<'_>) -> Result<(), RdbErrorKind> {
+    let (mut seen, mut converted) = (AuxFields::default(), Aux::default());
     move |SnapshotKey { db, key, content, expire_at, usage, aux }| {
         let content = match content {
             SnapshotValue::Text(text) => Content::Text(text),
@@ -66,7 +68,10 @@ fn with_items(
                 Content::Collection(Value::take(&mut value).ok_or(RdbErrorKind::Unsupported(MODULE_VALUE))?)
             }
         };
-        visit(Item { db, key, content, expire_at, usage, aux })
+        if seen != *aux {
+            (seen, converted) = (aux.clone(), aux.into());
+        }
+        visit(Item { db, key, content, expire_at, usage, aux: &converted })
     }
 }
 
@@ -76,7 +81,7 @@ pub fn read(
     input: impl BufRead,
     show: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Aux, RdbError> {
-    read_keys(input, with_items(show))
+    read_keys(input, with_items(show)).map(|aux| Aux::from(&aux))
 }
 
 /// Loads the keys of a snapshot that satisfy `is_wanted`, and hands the others to `pass`.
@@ -86,7 +91,7 @@ pub fn load_some(
     is_wanted: impl Fn(&[u8]) -> bool,
     pass: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Loaded, RdbError> {
-    load_matching(input, keyspace, is_wanted, with_items(pass))
+    load_matching(input, keyspace, is_wanted, with_items(pass)).map(Loaded::from)
 }
 
 /// Serializes a filter, excluding the module type ID, as a list of blocks.

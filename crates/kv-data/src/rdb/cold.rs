@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use kv_disk::Pin;
 
 use super::spool::Spool;
-use super::{Aux, ChunkedValue, RdbWriter, opcode};
+use super::{AuxFields, ChunkedValue, RdbWriter, opcode};
 use crate::keyspace::{Entry, Keyspace};
 use crate::page::Stub;
 
@@ -33,7 +33,8 @@ impl ColdValues {
     /// Creates the state for a snapshot that `writer` has just started. Returns `None` if the keyspace has no
     /// disk tier.
     #[must_use]
-    pub fn of(keyspace: &Keyspace, aux: &Aux, writer: &RdbWriter) -> Option<Self> {
+    #[doc(hidden)]
+    pub fn for_snapshot(keyspace: &Keyspace, aux: &AuxFields, writer: &RdbWriter) -> Option<Self> {
         let pin = keyspace.store()?.pin();
         Some(Self(match aux.aof_base {
             true => Way::Named {

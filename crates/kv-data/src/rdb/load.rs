@@ -11,61 +11,64 @@ use super::batch::Properties;
 use super::batches::{Batches, Shared};
 use super::pace;
 use super::reader::{Found, NO_DISK, Packing, read_all};
-use super::{Aux, RdbError, RdbErrorKind, SnapshotKey};
+use super::{AuxFields, RdbError, RdbErrorKind, SnapshotKey};
 use crate::keyspace::{Keyspace, StoredSlots};
 
 /// A loaded snapshot.
 #[derive(Debug)]
-pub struct Loaded {
+#[doc(hidden)]
+pub struct LoadedSnapshot {
     /// The data, including expired keys.
     pub keyspace: Keyspace,
     /// The auxiliary fields of the snapshot.
-    pub aux: Aux,
+    pub aux: AuxFields,
 }
 
 /// Reads a whole snapshot into an empty keyspace, without consuming any input past its end.
 ///
 /// # Errors
 /// If the snapshot is invalid, or contains databases that this node does not have.
-pub fn load(input: impl BufRead, keyspace: Keyspace) -> Result<Loaded, RdbError> {
-    load_after(input, keyspace, |_| Ok(()))
+#[doc(hidden)]
+pub fn load_snapshot(input: impl BufRead, keyspace: Keyspace) -> Result<LoadedSnapshot, RdbError> {
+    load_prepared(input, keyspace, |_| Ok(()))
 }
 
-/// Like [`load`], but calls `prepare` with the auxiliary fields before the first key. `prepare` is not called
+/// Like [`load_snapshot`], but calls `prepare` with the auxiliary fields before the first key. `prepare` is not called
 /// if the snapshot has no keys.
 ///
 /// # Errors
-/// If [`load`] would fail, or `prepare` fails.
-pub fn load_after(
+/// If [`load_snapshot`] would fail, or `prepare` fails.
+#[doc(hidden)]
+pub fn load_prepared(
     input: impl BufRead,
     keyspace: Keyspace,
-    prepare: impl FnOnce(&Aux) -> io::Result<()>,
-) -> Result<Loaded, RdbError> {
+    prepare: impl FnOnce(&AuxFields) -> io::Result<()>,
+) -> Result<LoadedSnapshot, RdbError> {
     load_with(input, keyspace, prepare, |_| true, |_| Ok(()))
 }
 
-/// Like [`load`], but loads only the keys that satisfy `is_wanted`. The client-visible values of the other
+/// Like [`load_snapshot`], but loads only the keys that satisfy `is_wanted`. The client-visible values of the other
 /// keys are handed to `pass`.
 ///
 /// # Errors
-/// If [`load`] would fail, or `pass` fails.
+/// If [`load_snapshot`] would fail, or `pass` fails.
 #[doc(hidden)]
 pub fn load_matching(
     input: impl BufRead,
     keyspace: Keyspace,
     is_wanted: impl Fn(&[u8]) -> bool,
     pass: impl FnMut(SnapshotKey<'_>) -> Result<(), RdbErrorKind>,
-) -> Result<Loaded, RdbError> {
+) -> Result<LoadedSnapshot, RdbError> {
     load_with(input, keyspace, |_| Ok(()), is_wanted, pass)
 }
 
 fn load_with(
     input: impl BufRead,
     keyspace: Keyspace,
-    prepare: impl FnOnce(&Aux) -> io::Result<()>,
+    prepare: impl FnOnce(&AuxFields) -> io::Result<()>,
     is_wanted: impl Fn(&[u8]) -> bool,
     mut pass: impl FnMut(SnapshotKey<'_>) -> Result<(), RdbErrorKind>,
-) -> Result<Loaded, RdbError> {
+) -> Result<LoadedSnapshot, RdbError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let chunks = keyspace.tier().map(|tier| Arc::clone(&tier.parts));
     let failures = chunks.as_ref().map(|chunks| (chunks, chunks.failures()));
@@ -73,7 +76,7 @@ fn load_with(
     let shared = Shared::new(keyspace, u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
     let mut prepare = Some(prepare);
     let mut prepare =
-        |aux: &Aux| prepare.take().map_or(Ok(()), |prepare| prepare(aux)).map_err(RdbErrorKind::Io);
+        |aux: &AuxFields| prepare.take().map_or(Ok(()), |prepare| prepare(aux)).map_err(RdbErrorKind::Io);
     let aux = std::thread::scope(|scope| {
         let (batches, segments) = (Batches::new(&shared, scope), HashSet::default());
         let mut loader = Loader { batches, stored, began: Instant::now(), keys: 0, segments, dot: None };
@@ -118,7 +121,7 @@ fn load_with(
         });
         read.map_err(|error| loader.batches.earlier_damage().unwrap_or(error))
     })?;
-    Ok(Loaded { keyspace: shared.into_keyspace(), aux })
+    Ok(LoadedSnapshot { keyspace: shared.into_keyspace(), aux })
 }
 
 fn missing_segment(number: u64, id: u64) -> RdbErrorKind {

@@ -34,7 +34,7 @@ pub use chunked::ChunkedValue;
 pub use cold::ColdValues;
 pub use fields::Layout;
 pub use finish::{Finisher, Format};
-pub use load::{Loaded, load, load_after, load_matching};
+pub use load::{LoadedSnapshot, load_matching, load_prepared, load_snapshot};
 pub use reader::{SnapshotKey, SnapshotValue, read_keys};
 pub use writer::{Piece, RdbWriter};
 
@@ -164,13 +164,13 @@ mod kind {
 /// The source code of a function library.
 pub type Text = Arc<[u8]>;
 
-/// Prefix of the one entry in [`Aux::functions`] that is a shard's site record rather than a library.
-/// Snapshots store it as the auxiliary field `kv-site`. No library can start with this prefix.
+/// Prefix of a serialized site record, in snapshots and in the replication stream.
 pub const SITE_RECORD: &[u8] = b"kv-site:";
 
 /// A snapshot's auxiliary fields (its metadata).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Aux {
+#[doc(hidden)]
+pub struct AuxFields {
     /// Version of the writer (`redis-ver`).
     pub redis_ver: Option<String>,
     /// Creation time in Unix seconds (`ctime`).
@@ -187,9 +187,10 @@ pub struct Aux {
     pub write_epoch: Option<Epoch>,
     /// Whether the snapshot is an AOF base file (`aof-base`).
     pub aof_base: bool,
-    /// The source code of the function libraries, plus an optional [`SITE_RECORD`]. The record is stored here
-    /// because external code constructs this struct, so adding a field would be a breaking change.
+    /// The source code of the function libraries.
     pub functions: Vec<Text>,
+    /// The shard's serialized cross-site replication state, starting with [`SITE_RECORD`] (`kv-site`).
+    pub site_record: Option<Text>,
     /// Number of module data items that were skipped.
     pub left_out: u32,
 }

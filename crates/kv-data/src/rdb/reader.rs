@@ -9,8 +9,8 @@ use kv_crdt::{Dot, Wire};
 
 use super::source::{Source, split_plain, split_string};
 use super::{
-    Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, chunked, fields, kind, opcode,
-    packed, streams,
+    AuxFields, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, chunked, fields, kind,
+    opcode, packed, streams,
 };
 use crate::keyspace::{ResidentEntry, Usage};
 use crate::page::Stub;
@@ -46,7 +46,7 @@ pub struct SnapshotKey<'a> {
     /// Access metadata, if the snapshot contains any.
     pub usage: Option<Usage>,
     /// The auxiliary fields of the snapshot that were read so far.
-    pub aux: &'a Aux,
+    pub aux: &'a AuxFields,
 }
 
 impl SnapshotKey<'_> {
@@ -72,7 +72,7 @@ impl SnapshotKey<'_> {
 pub fn read_keys(
     input: impl BufRead,
     mut visit: impl FnMut(SnapshotKey<'_>) -> Result<(), RdbErrorKind>,
-) -> Result<Aux, RdbError> {
+) -> Result<AuxFields, RdbError> {
     let mut shown = u64::MAX;
     read_all(
         input,
@@ -117,7 +117,7 @@ pub(super) enum Found<'a> {
         id: u64,
     },
     /// A collection is about to be read. These are the auxiliary fields so far.
-    Begin(&'a Aux),
+    Begin(&'a AuxFields),
     /// The collection being read has grown. The receiver may split it into chunks.
     Growing(Option<&'a mut Value>),
     Cold {
@@ -150,11 +150,11 @@ pub(super) fn read_all(
     chunks: Option<&Arc<ChunkTable>>,
     takes_packed: impl Fn(&[u8]) -> bool,
     mut visit: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
-) -> Result<Aux, RdbError> {
+) -> Result<AuxFields, RdbError> {
     let mut source = Source::new(input);
     let version = header(&mut source)?;
     let dialect = Dialect::of(version);
-    let mut aux = Aux::default();
+    let mut aux = AuxFields::default();
     let (mut db, mut expire_at, mut usage) = (0, 0, None);
     let (mut key, mut text, mut builder) = (Vec::new(), Vec::new(), Builder::default());
     loop {
@@ -300,7 +300,7 @@ fn expiry(millis: i64) -> u64 {
     u64::try_from(millis).unwrap_or(1).max(1)
 }
 
-fn note_aux(aux: &mut Aux, name: &[u8], value: &[u8]) {
+fn note_aux(aux: &mut AuxFields, name: &[u8], value: &[u8]) {
     let Ok(text) = std::str::from_utf8(value) else { return };
     match name {
         b"redis-ver" | b"valkey-ver" => aux.redis_ver = Some(text.to_owned()),
@@ -310,7 +310,7 @@ fn note_aux(aux: &mut Aux, name: &[u8], value: &[u8]) {
         b"repl-offset" => aux.repl_offset = text.parse().ok(),
         b"repl-stream-db" => aux.repl_stream_db = text.parse().ok(),
         b"kv-write-epoch" => aux.write_epoch = text.parse().ok().map(Epoch),
-        b"kv-site" if value.starts_with(super::SITE_RECORD) => aux.functions.push(value.into()),
+        b"kv-site" if value.starts_with(super::SITE_RECORD) => aux.site_record = Some(value.into()),
         b"aof-base" => aux.aof_base = text == "1",
         _ => {}
     }

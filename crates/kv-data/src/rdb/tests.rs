@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader, Read};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::{
-    Aux, Epoch, Finisher, Format, Loaded, RdbError, RdbErrorKind, RdbWriter, SnapshotValue, kind, lzf,
-    opcode, read_keys,
+    AuxFields, Epoch, Finisher, Format, LoadedSnapshot, RdbError, RdbErrorKind, RdbWriter, SnapshotValue,
+    kind, lzf, opcode, read_keys,
 };
 use crate::keyspace::{At, Keyspace, Tracking, Usage};
 use crate::testing::content::{content, shown};
@@ -16,16 +16,16 @@ use crate::value::{End, Hash, Kind, List, Set, Stream, Value, ZSet};
 
 const BY_REDIS: &[u8] = include_bytes!("testdata/redis-7.0.rdb");
 
-fn load(input: impl BufRead, databases: usize) -> Result<Loaded, RdbError> {
-    super::load(input, Keyspace::new(databases))
+fn load(input: impl BufRead, databases: usize) -> Result<LoadedSnapshot, RdbError> {
+    super::load_snapshot(input, Keyspace::new(databases))
 }
 
-fn write(keyspace: &Keyspace, aux: &Aux) -> Vec<u8> {
+fn write(keyspace: &Keyspace, aux: &AuxFields) -> Vec<u8> {
     write_as(keyspace, aux, Format::default())
 }
 
-fn write_as(keyspace: &Keyspace, aux: &Aux, format: Format) -> Vec<u8> {
-    let mut writer = RdbWriter::begin(aux, keyspace.tracking());
+fn write_as(keyspace: &Keyspace, aux: &AuxFields, format: Format) -> Vec<u8> {
+    let mut writer = RdbWriter::new(aux, keyspace.tracking());
     let mut finisher = Finisher::new(format);
     let mut out = Vec::new();
     for db in 0..keyspace.databases() {
@@ -99,7 +99,7 @@ fn every_encoding_of_real_servers_is_read() {
 }
 
 /// Checks the data that `testdata/make.sh` creates.
-fn check_made_content(loaded: &Loaded) {
+fn check_made_content(loaded: &LoadedSnapshot) {
     let content = content(&loaded.keyspace);
     let expect = |key: &str, value: &str| assert_eq!(content[&(0, key.to_owned())].0, value, "{key}");
     expect("string:text", "hello");
@@ -128,7 +128,7 @@ fn check_made_content(loaded: &Loaded) {
 
 #[test]
 fn what_is_written_is_read_back_and_nothing_beyond() {
-    let aux = Aux {
+    let aux = AuxFields {
         redis_ver: Some(kv_core::REDIS_VERSION.into()),
         ctime: Some(1_700_000_000),
         used_mem: Some(1 << 33),
@@ -138,6 +138,7 @@ fn what_is_written_is_read_back_and_nothing_beyond() {
         write_epoch: Some(Epoch(7)),
         aof_base: true,
         functions: vec![b"#!lua name=one".as_slice().into(), b"#!lua name=two".as_slice().into()],
+        site_record: Some(b"kv-site:{}".as_slice().into()),
         left_out: 0,
     };
     let keyspace = sample();
@@ -168,20 +169,20 @@ fn files() -> [Vec<u8>; 2] {
     small.insert_loaded(1, b"set".as_slice(), set.into_value(), 0);
     small.insert_loaded(1, b"hash".as_slice(), hash.into_value(), 1);
     small.insert_loaded(1, b"zset".as_slice(), zset.into_value(), 0);
-    let aux = Aux { repl_offset: Some(77), write_epoch: Some(Epoch(7)), ..Aux::default() };
+    let aux = AuxFields { repl_offset: Some(77), write_epoch: Some(Epoch(7)), ..AuxFields::default() };
     [BY_REDIS.to_vec(), write(&small, &aux)]
 }
 
 #[test]
 fn compression_and_checksum_are_a_matter_of_taste() {
     let keyspace = sample();
-    let whole = write(&keyspace, &Aux::default());
+    let whole = write(&keyspace, &AuxFields::default());
     for (format, longer) in [
         (Format { compress: false, checksum: true }, true),
         (Format { compress: true, checksum: false }, false),
         (Format { compress: false, checksum: false }, true),
     ] {
-        let bytes = write_as(&keyspace, &Aux::default(), format);
+        let bytes = write_as(&keyspace, &AuxFields::default(), format);
         assert_eq!(bytes.len() > whole.len(), longer);
         assert_eq!(bytes.ends_with(&[0; 8]), !format.checksum);
         assert_eq!(content(&load(bytes.as_slice(), 16).unwrap().keyspace), content(&keyspace));
@@ -193,7 +194,7 @@ fn a_piece_that_has_to_go_fast_is_not_compressed() {
     let mut keyspace = Keyspace::new(1);
     keyspace.import_value(0, b"k", Value::string(&[b'v'; 1000]), 0);
     let piece = || {
-        let mut writer = RdbWriter::begin(&Aux::default(), keyspace.tracking());
+        let mut writer = RdbWriter::new(&AuxFields::default(), keyspace.tracking());
         keyspace
             .iter_slot(0, kv_core::slot::key_slot(b"k"))
             .for_each(|entry| writer.write_entry(0, &entry.resident().unwrap()));
@@ -218,7 +219,7 @@ fn strings_of_every_length_are_compressed_and_come_back() {
         for (key, text) in [(&short, &short), (&long, &long)] {
             keyspace.import_value(0, key.as_bytes(), Value::string(text.as_bytes()), 0);
         }
-        let bytes = write(&keyspace, &Aux::default());
+        let bytes = write(&keyspace, &AuxFields::default());
         assert!(bytes.len() < 4000, "{len}: {}", bytes.len());
         assert_eq!(content(&load(bytes.as_slice(), 1).unwrap().keyspace), content(&keyspace));
     }
@@ -239,7 +240,7 @@ fn keys_of_many_batches_all_arrive_and_take_no_more_memory_than_when_they_were_s
             random.choice([0, 1 << 42]).unwrap(),
         );
     }
-    let mut loaded = load(&write(&keyspace, &Aux::default())[..], 16).unwrap().keyspace;
+    let mut loaded = load(&write(&keyspace, &AuxFields::default())[..], 16).unwrap().keyspace;
     assert!(content(&loaded) == content(&keyspace));
     assert!(loaded.used_memory() <= keyspace.used_memory() / 100 * 101);
     for at in (0..16).map(|db| At { db, now: 0 }) {
@@ -256,10 +257,10 @@ fn how_keys_were_used_comes_back_if_the_policy_asks_for_it() {
         let at = At { db: 0, now };
         let mut keyspace = Keyspace::new(1).tracking_as(tracking);
         keyspace.load_str(at, b"k", b"v", 0, Some(usage));
-        let aux = Aux { ctime: Some((now / 1000) as i64), ..Aux::default() };
+        let aux = AuxFields { ctime: Some((now / 1000) as i64), ..AuxFields::default() };
         let bytes = write(&keyspace, &aux);
         let usage_of = |keyspace: &Keyspace| keyspace.peek_entry(at, b"k").unwrap().usage(tracking, now);
-        let same = super::load(bytes.as_slice(), Keyspace::new(1).tracking_as(tracking)).unwrap();
+        let same = super::load_snapshot(bytes.as_slice(), Keyspace::new(1).tracking_as(tracking)).unwrap();
         match (usage_of(&same.keyspace), usage) {
             (Some(Usage::Idle(found)), Usage::Idle(wanted)) => {
                 assert!(found.abs_diff(wanted) <= 2, "{found}")
@@ -282,7 +283,7 @@ fn a_cut_file_is_an_error_at_every_byte() {
     }
 }
 
-fn items(bytes: &[u8]) -> Result<(Vec<String>, Aux), RdbError> {
+fn items(bytes: &[u8]) -> Result<(Vec<String>, AuxFields), RdbError> {
     let mut items = Vec::new();
     let aux = read_keys(bytes, |item| {
         let value = match item.content {
@@ -485,7 +486,7 @@ fn claimed_lengths_take_no_memory() {
 #[test]
 fn redis_reads_what_we_write() {
     let dir = tempfile::tempdir().unwrap();
-    let aux = Aux { write_epoch: Some(Epoch(7)), repl_offset: Some(5), ..Aux::default() };
+    let aux = AuxFields { write_epoch: Some(Epoch(7)), repl_offset: Some(5), ..AuxFields::default() };
     std::fs::write(dir.path().join("dump.rdb"), write(&sample(), &aux)).unwrap();
     let Some(mut redis) = Redis::start(dir.path(), &[]) else { return };
     for (command, reply) in [

@@ -6,7 +6,7 @@
 
 use kv_crdt::Wire;
 
-use super::{Aux, Dialect, Layout, Text, WRITTEN_VERSION, kind, lzf, opcode};
+use super::{AuxFields, Dialect, Layout, Text, WRITTEN_VERSION, kind, lzf, opcode};
 use crate::keyspace::{Entry, Keyspace, ResidentEntry, Tracking, Usage};
 use crate::value::stream::StreamId;
 use crate::value::{Element, Stream, ValueRef};
@@ -63,12 +63,7 @@ impl Piece {
     /// Writes function libraries.
     pub(super) fn libraries(&mut self, texts: &[Text]) {
         for text in texts {
-            if text.starts_with(super::SITE_RECORD) {
-                self.bytes.push(opcode::AUX);
-                self.string(b"kv-site");
-            } else {
-                self.bytes.push(opcode::FUNCTION2);
-            }
+            self.bytes.push(opcode::FUNCTION2);
             self.string(text);
         }
     }
@@ -168,7 +163,8 @@ impl RdbWriter {
     /// Starts a snapshot by writing the magic string, version and auxiliary fields. `tracking` selects the
     /// access metadata to write.
     #[must_use]
-    pub fn begin(aux: &Aux, tracking: Tracking) -> Self {
+    #[doc(hidden)]
+    pub fn new(aux: &AuxFields, tracking: Tracking) -> Self {
         let now = aux.ctime.and_then(|seconds| u64::try_from(seconds).ok()).unwrap_or(0).saturating_mul(1000);
         let mut writer = Self { out: Piece::default(), db: None, tracking, dialect: Dialect::default(), now };
         writer.out.bytes.extend_from_slice(format!("REDIS{WRITTEN_VERSION:04}").as_bytes());
@@ -182,14 +178,16 @@ impl RdbWriter {
         writer.aux("kv-write-epoch", aux.write_epoch);
         writer.aux("aof-base", Some(u8::from(aux.aof_base)));
         writer.out.libraries(&aux.functions);
+        aux.site_record.iter().for_each(|record| writer.site_record(record));
         writer
     }
 
     /// Starts a snapshot of the keyspace's current state. If any hash has expiring fields, the snapshot uses
     /// the first version that supports them in the keyspace's dialect.
     #[must_use]
-    pub fn begin_for(aux: &Aux, keyspace: &Keyspace) -> Self {
-        let mut writer = Self::begin(aux, keyspace.tracking())
+    #[doc(hidden)]
+    pub fn for_keyspace(aux: &AuxFields, keyspace: &Keyspace) -> Self {
+        let mut writer = Self::new(aux, keyspace.tracking())
             .in_dialect(keyspace.dialect(), keyspace.has_expiring_fields());
         if let Some(active) = keyspace.active() {
             writer.out.bytes.push(opcode::CONTEXTS);
@@ -212,7 +210,8 @@ impl RdbWriter {
     }
 
     /// Writes additional function libraries.
-    pub fn libraries(&mut self, texts: &[Text]) {
+    #[doc(hidden)]
+    pub fn write_libraries(&mut self, texts: &[Text]) {
         self.out.libraries(texts);
     }
 
@@ -221,6 +220,12 @@ impl RdbWriter {
     #[doc(hidden)]
     pub fn layout_for(&self, value: ValueRef<'_>) -> Layout {
         Layout::for_value(value, self.dialect)
+    }
+
+    pub(crate) fn site_record(&mut self, record: &[u8]) {
+        self.out.bytes.push(opcode::AUX);
+        self.out.string(b"kv-site");
+        self.out.string(record);
     }
 
     fn aux(&mut self, name: &str, value: Option<impl ToString>) {

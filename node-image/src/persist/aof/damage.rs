@@ -73,15 +73,15 @@ fn location(dir: &Path) -> AofLocation {
     AofLocation::new(dir, "aof", "log")
 }
 
-fn load_all(dir: &Path) -> Result<(Loaded, LoadedAof), LoadError> {
+fn load_all(dir: &Path) -> Result<(Loaded, ReplayedAof), LoadError> {
     let mut node = None;
-    let loaded = load(&location(dir), OPTIONS, |step| match step {
-        Step::Base(loaded) => {
+    let loaded = load_plain(&location(dir), OPTIONS, |step| match step {
+        LoadStep::Base(loaded) => {
             node = Some(Node { keyspace: loaded.keyspace, db: 0 });
             Ok(())
         }
-        Step::Read(_) => Ok(()),
-        Step::Command(args) => node.as_mut().ok_or("a command without a base")?.apply(args),
+        LoadStep::Read(_) => Ok(()),
+        LoadStep::Command(args) => node.as_mut().ok_or("a command without a base")?.apply(args),
     })?;
     let (loaded, node) = loaded.zip(node).expect("there is an append-only file");
     Ok(((content(&node.keyspace), loaded.offset, loaded.write_epoch), loaded))
@@ -108,16 +108,17 @@ fn sample() -> Sample {
         let words: Vec<_> = line.split(' ').map(str::as_bytes).collect();
         node.apply(&words).unwrap();
     }
-    let aux = Aux { repl_offset: Some(1000), write_epoch: Some(Epoch(3)), ..Aux::default() };
+    let aux = AuxFields { repl_offset: Some(1000), write_epoch: Some(Epoch(3)), ..AuxFields::default() };
     let policy = FsyncPolicy::Always;
     let mut aof =
-        Aof::create(location(dir.path()), policy, &node.keyspace, &aux, SaveOptions::default()).unwrap();
+        Aof::create_with_base(location(dir.path()), policy, &node.keyspace, &aux, SaveOptions::default())
+            .unwrap();
     let write = |aof: &mut Aof, bytes: &[u8]| {
         aof.append(bytes);
         aof.flush(Instant::now()).unwrap();
     };
     FIRST.iter().for_each(|line| write(&mut aof, &resp(line)));
-    aof.start_rewrite(&mut node.keyspace, &aux).unwrap();
+    aof.rewrite_in_background(&mut node.keyspace, &aux).unwrap();
     let state = || {
         let len = std::fs::metadata(dir.path().join("aof/log.2.incr.aof")).unwrap().len();
         (len, load_all(dir.path()).unwrap().0)
@@ -153,7 +154,7 @@ impl Sample {
     }
 
     /// Loads the files after replacing the content of one of them.
-    fn load_with(&self, name: &str, bytes: &[u8]) -> Result<(Loaded, LoadedAof), String> {
+    fn load_with(&self, name: &str, bytes: &[u8]) -> Result<(Loaded, ReplayedAof), String> {
         std::fs::write(self.path(name), bytes).unwrap();
         load_all(self.dir.path()).map_err(|error| {
             let text = error.to_string();
@@ -223,7 +224,7 @@ fn a_cut_of_the_last_file_leaves_what_was_complete_and_is_gone_on_with() {
         let (_, expected) = sample.states.iter().rfind(|(end, _)| complete(*end)).unwrap();
         let (found, loaded) = sample.load_with(name, &good[..len]).unwrap();
         assert_eq!(&found, expected, "cut at {len}");
-        let mut aof = Aof::resume(location(sample.dir.path()), FsyncPolicy::No, loaded).unwrap();
+        let mut aof = Aof::reopen(location(sample.dir.path()), FsyncPolicy::No, loaded).unwrap();
         aof.append(&resp("SELECT 1|SET after cut"));
         aof.close().unwrap();
         let (after, loaded) = load_all(sample.dir.path()).unwrap();

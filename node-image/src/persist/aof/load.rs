@@ -13,14 +13,15 @@ use super::replay::{Replay, ReplayError};
 use crate::keyspace::Tracking;
 use crate::persist::Blank;
 use crate::persist::checksum::Checksum;
-use crate::persist::rdb::{self, Aux, Loaded, RdbError};
+use crate::persist::rdb::{self, AuxFields, LoadedSnapshot, RdbError};
 use crate::persist::warn_of_modules;
 use crate::persist::watched::Watched;
 
 /// A loading step for the caller to execute.
-pub enum Step<'a> {
+#[doc(hidden)]
+pub enum LoadStep<'a> {
     /// Replace all data with this snapshot.
-    Base(Box<Loaded>),
+    Base(Box<LoadedSnapshot>),
     /// Run this command.
     Command(&'a [&'a [u8]]),
     /// The number of bytes read since the previous `Read` step.
@@ -51,11 +52,12 @@ pub struct CutTail {
 
 /// The result of loading.
 #[derive(Debug)]
-pub struct LoadedAof {
-    /// The files, for [`Aof::resume`](super::Aof::resume).
+#[doc(hidden)]
+pub struct ReplayedAof {
+    /// The files, for [`Aof::reopen`](super::Aof::reopen).
     pub manifest: Manifest,
     /// The auxiliary fields of the base.
-    pub aux: Aux,
+    pub aux: AuxFields,
     /// The replication offset: the base's offset plus the stream bytes that follow it.
     pub offset: u64,
     /// The replication ID of the data up to this offset. `None` if the files do not record it, which is
@@ -68,7 +70,7 @@ pub struct LoadedAof {
     /// The torn tail that was truncated, if any. The caller should log a warning.
     pub cut: Option<CutTail>,
     /// The running checksum of the last file's trailing bytes, which no checksum line covers yet.
-    pub(super) checksum: Checksum,
+    pub(crate) checksum: Checksum,
 }
 
 /// An error loading an AOF. The node must not start with the partially loaded data.
@@ -140,24 +142,25 @@ pub enum LoadError {
 ///
 /// # Errors
 /// Fails if `apply` fails or any file is invalid, except for a torn tail in the last file.
-pub fn load(
+#[doc(hidden)]
+pub fn load_plain(
     location: &AofLocation,
     options: LoadOptions,
-    apply: impl FnMut(Step<'_>) -> Result<(), String>,
-) -> Result<Option<LoadedAof>, LoadError> {
-    load_into(location, options, &Blank::default(), apply)
+    apply: impl FnMut(LoadStep<'_>) -> Result<(), String>,
+) -> Result<Option<ReplayedAof>, LoadError> {
+    load_files(location, options, &Blank::default(), apply)
 }
 
-/// Like [`load`], for a node with key groups or values on disk.
-pub(crate) fn load_into(
+/// Like [`load_plain`], for a node with key groups or values on disk.
+pub(crate) fn load_files(
     location: &AofLocation,
     options: LoadOptions,
     blank: &Blank,
-    mut apply: impl FnMut(Step<'_>) -> Result<(), String>,
-) -> Result<Option<LoadedAof>, LoadError> {
+    mut apply: impl FnMut(LoadStep<'_>) -> Result<(), String>,
+) -> Result<Option<ReplayedAof>, LoadError> {
     let Some(manifest) = read_manifest(location)? else { return Ok(None) };
     let mut replay = Replay::default();
-    let mut aux = Aux::default();
+    let mut aux = AuxFields::default();
     let mut cut = None;
     if let Some(base) = &manifest.base {
         let torn = LoadOptions { truncate: false, ..options };
@@ -168,7 +171,7 @@ pub(crate) fn load_into(
         cut = load_incr(location, file, last && options.truncate, &mut replay, &mut apply)?;
     }
     let offset = aux.repl_offset.unwrap_or(0).saturating_add(replay.stream_bytes());
-    Ok(Some(LoadedAof {
+    Ok(Some(ReplayedAof {
         offset,
         replid: replay.history(offset),
         write_epoch: replay.write_epoch().or(aux.write_epoch).unwrap_or_default(),
@@ -185,10 +188,10 @@ pub(crate) fn load_into(
 ///
 /// # Errors
 /// Fails if the file is invalid, except for a torn tail.
-pub fn load_single(
+pub(crate) fn load_single_file(
     path: &Path,
     options: LoadOptions,
-    mut apply: impl FnMut(Step<'_>) -> Result<(), String>,
+    mut apply: impl FnMut(LoadStep<'_>) -> Result<(), String>,
 ) -> Result<Option<(u64, Option<CutTail>)>, LoadError> {
     match std::fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -265,9 +268,9 @@ fn load_base(
     options: LoadOptions,
     blank: &Blank,
     replay: &mut Replay,
-    apply: &mut impl FnMut(Step<'_>) -> Result<(), String>,
-) -> Result<(Aux, Option<CutTail>), LoadError> {
-    let (mut aux, mut end) = (Aux::default(), 0);
+    apply: &mut impl FnMut(LoadStep<'_>) -> Result<(), String>,
+) -> Result<(AuxFields, Option<CutTail>), LoadError> {
+    let (mut aux, mut end) = (AuxFields::default(), 0);
     if !holds_commands(path)? {
         (aux, end) = load_snapshot(path, options, blank, apply)?;
         select(path, aux.repl_stream_db, apply)?;
@@ -281,21 +284,21 @@ fn load_snapshot(
     path: &Path,
     options: LoadOptions,
     blank: &Blank,
-    apply: &mut impl FnMut(Step<'_>) -> Result<(), String>,
-) -> Result<(Aux, u64), LoadError> {
+    apply: &mut impl FnMut(LoadStep<'_>) -> Result<(), String>,
+) -> Result<(AuxFields, u64), LoadError> {
     let empty = blank.keyspace(options.databases, options.tracking);
     let mut read = 0;
     let mut input = Watched::buffered(open(path)?, |bytes| {
         read += bytes as u64;
-        apply(Step::Read(bytes))
+        apply(LoadStep::Read(bytes))
     });
-    let loaded = rdb::load(&mut input, empty)
+    let loaded = rdb::load_snapshot(&mut input, empty)
         .map_err(|source| LoadError::Base { path: path.to_path_buf(), source })?;
     warn_of_modules(&loaded.aux);
     let ahead = input.buffer().len() as u64;
     drop(input);
     let aux = loaded.aux.clone();
-    apply(Step::Base(Box::new(loaded))).map_err(|why| refused(path, why))?;
+    apply(LoadStep::Base(Box::new(loaded))).map_err(|why| refused(path, why))?;
     Ok((aux, read - ahead))
 }
 
@@ -303,10 +306,10 @@ fn load_snapshot(
 fn select(
     path: &Path,
     db: Option<u32>,
-    apply: &mut impl FnMut(Step<'_>) -> Result<(), String>,
+    apply: &mut impl FnMut(LoadStep<'_>) -> Result<(), String>,
 ) -> Result<(), LoadError> {
     let number = db.unwrap_or(0).to_string();
-    apply(Step::Command(&[b"SELECT", number.as_bytes()])).map_err(|why| refused(path, why))
+    apply(LoadStep::Command(&[b"SELECT", number.as_bytes()])).map_err(|why| refused(path, why))
 }
 
 fn refused(path: &Path, why: String) -> LoadError {
@@ -318,7 +321,7 @@ fn load_incr(
     file: &ListedFile,
     truncate: bool,
     replay: &mut Replay,
-    apply: &mut impl FnMut(Step<'_>) -> Result<(), String>,
+    apply: &mut impl FnMut(LoadStep<'_>) -> Result<(), String>,
 ) -> Result<Option<CutTail>, LoadError> {
     let path = location.path(file);
     let found = length(&path, &open(&path)?)?;
@@ -339,7 +342,7 @@ fn load_commands(
     start: u64,
     truncate: bool,
     replay: &mut Replay,
-    apply: &mut impl FnMut(Step<'_>) -> Result<(), String>,
+    apply: &mut impl FnMut(LoadStep<'_>) -> Result<(), String>,
 ) -> Result<Option<CutTail>, LoadError> {
     let file_error = |source| LoadError::Io { path: path.to_path_buf(), source };
     let mut input = open(path)?;
@@ -361,9 +364,9 @@ fn load_commands(
         if count == 0 {
             break;
         }
-        apply(Step::Read(count)).map_err(|why| refused(path, why))?;
+        apply(LoadStep::Read(count)).map_err(|why| refused(path, why))?;
         replay
-            .feed(buffer.get(..count).unwrap_or_default(), &mut |command| apply(Step::Command(command)))
+            .feed(buffer.get(..count).unwrap_or_default(), &mut |command| apply(LoadStep::Command(command)))
             .map_err(|source| failed(replay.offset(), source))?;
     }
     let (offset, bytes) = (replay.offset(), replay.torn() + zeros);

@@ -31,8 +31,8 @@ use std::time::{Duration, Instant};
 use kv_core::id::Epoch;
 use kv_disk::{Pin, Store};
 
-pub(crate) use load::load_into;
-pub use load::{CutTail, LoadError, LoadOptions, LoadedAof, Step, load, load_single};
+pub use load::{CutTail, LoadError, LoadOptions, LoadStep, ReplayedAof, load_plain};
+pub(crate) use load::{load_files, load_single_file};
 pub use location::AofLocation;
 pub use log::FsyncPolicy;
 pub use manifest::{ListedFile, Manifest, ManifestError};
@@ -40,8 +40,9 @@ pub(crate) use replay::ReplayError;
 pub(crate) use values::{ForeignValues, ValuesDir};
 
 use super::fs;
-use super::rdb::Aux;
-use super::save::{SaveError, SaveOptions, save_now};
+use super::rdb::AuxFields;
+use super::save::{SaveError, SaveOptions, save_blocking};
+pub use crate::compat::snapshots::aof::*;
 use crate::keyspace::Keyspace;
 use log::Log;
 use rewrite::Rewrite;
@@ -138,11 +139,11 @@ impl Aof {
     ///
     /// # Errors
     /// Fails if a disk operation fails.
-    pub fn create(
+    pub(crate) fn create_with_base(
         location: AofLocation,
         policy: FsyncPolicy,
         keyspace: &Keyspace,
-        aux: &Aux,
+        aux: &AuxFields,
         base_options: SaveOptions,
     ) -> Result<Self, AofError> {
         location.make_dir().map_err(|source| AofError::io("make", location.dir(), source))?;
@@ -155,7 +156,12 @@ impl Aof {
             .map_err(|source| AofError::io("rename files in", location.dir(), source))?;
         let (base, incr) = (location.base(1), location.incr(1));
         let pin = keyspace.store().map(Store::pin);
-        save_now(keyspace, &location.path(&base), &Aux { aof_base: true, ..aux.clone() }, base_options)?;
+        save_blocking(
+            keyspace,
+            &location.path(&base),
+            &AuxFields { aof_base: true, ..aux.clone() },
+            base_options,
+        )?;
         let log = Log::create(&location.path(&incr), policy)?;
         let manifest = Manifest { base: Some(base), history: Vec::new(), incr: vec![incr.clone()] };
         publish_base(&location, &manifest, pin.as_ref())?;
@@ -168,7 +174,11 @@ impl Aof {
     ///
     /// # Errors
     /// Fails if a disk operation fails.
-    pub fn resume(location: AofLocation, policy: FsyncPolicy, loaded: LoadedAof) -> Result<Self, AofError> {
+    pub(crate) fn reopen(
+        location: AofLocation,
+        policy: FsyncPolicy,
+        loaded: ReplayedAof,
+    ) -> Result<Self, AofError> {
         let mut manifest = loaded.manifest;
         let fresh = manifest.incr.is_empty();
         let incr = manifest.incr.last().cloned().unwrap_or_else(|| location.incr(manifest.next_incr_seq()));
@@ -197,11 +207,11 @@ impl Aof {
     ///
     /// # Errors
     /// Fails if a disk operation fails.
-    pub fn enable(
+    pub(crate) fn enable_in_background(
         location: AofLocation,
         policy: FsyncPolicy,
         keyspace: &mut Keyspace,
-        aux: &Aux,
+        aux: &AuxFields,
         base_options: SaveOptions,
     ) -> Result<Self, AofError> {
         location.make_dir().map_err(|source| AofError::io("make", location.dir(), source))?;
@@ -210,7 +220,7 @@ impl Aof {
         let log = Log::create(&location.path(&incr), policy)?;
         let mut aof = Self::assemble(location, policy, manifest, log, incr);
         aof.set_base_options(base_options);
-        aof.start_rewrite(keyspace, aux)?;
+        aof.rewrite_in_background(keyspace, aux)?;
         Ok(aof)
     }
 
@@ -254,7 +264,7 @@ impl Aof {
         }
     }
 
-    /// The replication offset that is durable in the files that a restart would load, or `None` if unknown.
+    /// The replication offset that is durable in the files that a restart would load_plain, or `None` if unknown.
     #[must_use]
     pub fn synced(&self) -> Option<u64> {
         self.log.as_ref().filter(|_| self.is_whole()).map(Log::synced)
@@ -278,7 +288,7 @@ impl Aof {
     }
 
     /// Records the history at the beginning of a new file.
-    fn begin_history(&mut self, aux: &Aux) {
+    fn begin_history(&mut self, aux: &AuxFields) {
         if let (Some(replid), Some(offset)) = (&aux.repl_id, aux.repl_offset) {
             self.append_history(replid, offset);
         }

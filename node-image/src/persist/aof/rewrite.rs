@@ -12,8 +12,8 @@ use kv_disk::{Pin, Store};
 
 use super::{Aof, AofError, ListedFile, Log, older_bytes, publish, publish_base, remove_elsewhere};
 use crate::keyspace::Keyspace;
-use crate::persist::rdb::Aux;
-use crate::persist::save::{BackgroundSave, SaveError, start_bgsave};
+use crate::persist::rdb::AuxFields;
+use crate::persist::save::{BackgroundSave, SaveError, save_in_background};
 
 /// A rewrite in progress.
 #[derive(Debug)]
@@ -31,7 +31,11 @@ impl Aof {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn start_rewrite(&mut self, keyspace: &mut Keyspace, aux: &Aux) -> Result<(), AofError> {
+    pub(crate) fn rewrite_in_background(
+        &mut self,
+        keyspace: &mut Keyspace,
+        aux: &AuxFields,
+    ) -> Result<(), AofError> {
         self.cancel_rewrite(keyspace);
         let begun = if self.is_whole() { self.begin_listed() } else { self.begin_unlisted() };
         let begun = begun.and_then(|()| {
@@ -45,7 +49,7 @@ impl Aof {
     /// Starts over after a full resync, when the data is unrelated to the files on disk. The keyspace must
     /// already contain the new data. The old files stay in use until the new base is complete. After an I/O
     /// error, [`Aof::last_write_error`] returns the error and [`Aof::rewrite_wanted`] requests a retry.
-    pub fn reset(&mut self, keyspace: &mut Keyspace, aux: &Aux) {
+    pub(crate) fn reset_history(&mut self, keyspace: &mut Keyspace, aux: &AuxFields) {
         self.cancel_rewrite(keyspace);
         // Errors from the old files no longer matter.
         (self.log, self.fault) = (None, None);
@@ -172,10 +176,10 @@ impl Aof {
         Ok(())
     }
 
-    fn begin_base(&mut self, keyspace: &mut Keyspace, aux: &Aux) -> Result<(), AofError> {
+    fn begin_base(&mut self, keyspace: &mut Keyspace, aux: &AuxFields) -> Result<(), AofError> {
         let base = self.location.base(self.manifest.next_base_seq());
-        let aux = Aux { aof_base: true, ..aux.clone() };
-        let save = start_bgsave(keyspace, &self.location.path(&base), &aux, self.base_options)?;
+        let aux = AuxFields { aof_base: true, ..aux.clone() };
+        let save = save_in_background(keyspace, &self.location.path(&base), &aux, self.base_options)?;
         self.rewrite = Some(Rewrite { save, base, pin: keyspace.store().map(Store::pin) });
         Ok(())
     }

@@ -25,8 +25,8 @@ impl Node {
         Self { keyspace: Keyspace::new(2), offset: 0 }
     }
 
-    fn aux(&self, epoch: u64) -> Aux {
-        Aux { repl_offset: Some(self.offset), write_epoch: Some(Epoch(epoch)), ..Aux::default() }
+    fn aux(&self, epoch: u64) -> AuxFields {
+        AuxFields { repl_offset: Some(self.offset), write_epoch: Some(Epoch(epoch)), ..AuxFields::default() }
     }
 
     fn set(&mut self, aof: &mut Aof, key: &str, value: &str) {
@@ -46,12 +46,12 @@ impl Node {
 
     fn rewrite(&mut self, aof: &mut Aof, epoch: u64) -> Result<(), AofError> {
         let aux = self.aux(epoch);
-        aof.start_rewrite(&mut self.keyspace, &aux)
+        aof.rewrite_in_background(&mut self.keyspace, &aux)
     }
 
     fn reset(&mut self, aof: &mut Aof, epoch: u64) {
         let aux = self.aux(epoch);
-        aof.reset(&mut self.keyspace, &aux);
+        aof.reset_history(&mut self.keyspace, &aux);
     }
 
     fn finish_rewrite(&mut self, aof: &mut Aof) -> Result<(), AofError> {
@@ -70,16 +70,16 @@ fn location(dir: &Path) -> AofLocation {
     AofLocation::new(dir, "appendonlydir", "appendonly.aof")
 }
 
-fn load_node(dir: &Path, options: LoadOptions) -> Result<Option<(Node, LoadedAof)>, LoadError> {
+fn load_node(dir: &Path, options: LoadOptions) -> Result<Option<(Node, ReplayedAof)>, LoadError> {
     let mut node = Node::new();
-    let loaded = load(&location(dir), options, |step| {
+    let loaded = load_plain(&location(dir), options, |step| {
         match step {
-            Step::Base(loaded) => node.keyspace.replace_all(loaded.keyspace),
-            Step::Command([b"SET", key, value]) => {
+            LoadStep::Base(loaded) => node.keyspace.replace_all(loaded.keyspace),
+            LoadStep::Command([b"SET", key, value]) => {
                 node.keyspace.set_value(AT, key, Value::string(value), Expire::Never);
             }
-            Step::Command([b"SELECT", ..]) | Step::Read(_) => {}
-            Step::Command(other) => return Err(format!("unknown command {other:?}")),
+            LoadStep::Command([b"SELECT", ..]) | LoadStep::Read(_) => {}
+            LoadStep::Command(other) => return Err(format!("unknown command {other:?}")),
         }
         Ok(())
     })?;
@@ -89,16 +89,21 @@ fn load_node(dir: &Path, options: LoadOptions) -> Result<Option<(Node, LoadedAof
     }))
 }
 
-fn reload(dir: &Path) -> (Node, LoadedAof) {
+fn reload(dir: &Path) -> (Node, ReplayedAof) {
     load_node(dir, OPTIONS).unwrap().unwrap()
 }
 
 fn start(dir: &Path) -> (Node, Aof) {
     let mut node = Node::new();
     node.offset = 1000;
-    let aof =
-        Aof::create(location(dir), FsyncPolicy::Always, &node.keyspace, &node.aux(1), SaveOptions::default())
-            .unwrap();
+    let aof = Aof::create_with_base(
+        location(dir),
+        FsyncPolicy::Always,
+        &node.keyspace,
+        &node.aux(1),
+        SaveOptions::default(),
+    )
+    .unwrap();
     (node, aof)
 }
 
@@ -133,7 +138,7 @@ fn what_was_appended_is_loaded_and_gone_on_with() {
     let (mut node, loaded) = reload(dir.path());
     assert_eq!(node.content(), BTreeMap::from([("a".into(), "1".into()), ("b".into(), "2".into())]));
     assert_eq!((loaded.offset, loaded.write_epoch), (1000 + 54, Epoch(5)));
-    let mut aof = Aof::resume(location(dir.path()), FsyncPolicy::No, loaded).unwrap();
+    let mut aof = Aof::reopen(location(dir.path()), FsyncPolicy::No, loaded).unwrap();
     node.set(&mut aof, "b", "3");
     aof.close().unwrap();
     let (after, loaded) = reload(dir.path());
@@ -237,7 +242,7 @@ fn it_can_be_enabled_while_serving() {
     let mut node = Node::new();
     node.keyspace.set_value(AT, b"a", Value::string(b"1"), Expire::Never);
     let aux = node.aux(1);
-    let mut aof = Aof::enable(
+    let mut aof = Aof::enable_in_background(
         location(dir.path()),
         FsyncPolicy::EverySec,
         &mut node.keyspace,
@@ -263,10 +268,16 @@ fn the_first_base_is_written_as_the_directives_say() {
         let mut node = Node::new();
         node.keyspace.set_value(AT, b"a", Value::string(&[b'x'; 10_000]), Expire::Never);
         let aux = node.aux(1);
-        Aof::create(location(created.path()), FsyncPolicy::No, &node.keyspace, &aux, options).unwrap();
-        let mut aof =
-            Aof::enable(location(enabled.path()), FsyncPolicy::No, &mut node.keyspace, &aux, options)
-                .unwrap();
+        Aof::create_with_base(location(created.path()), FsyncPolicy::No, &node.keyspace, &aux, options)
+            .unwrap();
+        let mut aof = Aof::enable_in_background(
+            location(enabled.path()),
+            FsyncPolicy::No,
+            &mut node.keyspace,
+            &aux,
+            options,
+        )
+        .unwrap();
         node.finish_rewrite(&mut aof).unwrap();
         for dir in [created, enabled] {
             let base = files(dir.path()).into_iter().find(|file| file.contains("base")).unwrap();
@@ -409,7 +420,7 @@ fn redis_reads_what_an_interrupted_rewrite_leaves_and_adds_to_it() {
     assert_eq!(after.content(), node.content());
     // Redis wrote no checksum. The next write adds one.
     assert!(loaded.checksum.bytes() > 0);
-    let mut aof = Aof::resume(location(dir.path()), FsyncPolicy::No, loaded).unwrap();
+    let mut aof = Aof::reopen(location(dir.path()), FsyncPolicy::No, loaded).unwrap();
     after.set(&mut aof, "d", "4");
     aof.close().unwrap();
     let (again, loaded) = reload(dir.path());

@@ -73,7 +73,7 @@ proptest! {
         let mut keyspace = Keyspace::new(2);
         before.iter().enumerate().for_each(|(n, write)| apply(&mut keyspace, write, n));
         let expected = content(&keyspace);
-        let mut walker = Walker::start(&mut keyspace, &rdb::Aux::default());
+        let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
         let mut finisher = rdb::Finisher::new(rdb::Format::default());
         let mut output = Vec::new();
         for (n, write) in during.iter().enumerate() {
@@ -86,7 +86,7 @@ proptest! {
         while !walker.step(&mut keyspace, 1).unwrap() {}
         output.append(&mut finisher.finish(walker.take_output(), false));
         output.extend(finisher.end());
-        let loaded = rdb::load(output.as_slice(), Keyspace::new(2)).unwrap();
+        let loaded = rdb::load_snapshot(output.as_slice(), Keyspace::new(2)).unwrap();
         prop_assert_eq!(content(&loaded.keyspace), expected);
         prop_assert!(keyspace.observe(None).is_none(), "a finished walker observes nothing");
     }
@@ -113,7 +113,7 @@ fn what_replaces_the_data_aborts_the_snapshot() {
     ];
     for flush in flushes {
         let mut keyspace = filled();
-        let mut walker = Walker::start(&mut keyspace, &rdb::Aux::default());
+        let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
         assert_eq!(walker.step(&mut keyspace, 1), Ok(false));
         flush(&mut keyspace);
         assert_eq!(walker.step(&mut keyspace, 1), Err(Aborted::Flushed));
@@ -123,8 +123,8 @@ fn what_replaces_the_data_aborts_the_snapshot() {
 #[test]
 fn a_second_snapshot_aborts_the_first() {
     let mut keyspace = filled();
-    let mut first = Walker::start(&mut keyspace, &rdb::Aux::default());
-    let mut second = Walker::start(&mut keyspace, &rdb::Aux::default());
+    let mut first = Walker::new(&mut keyspace, &rdb::AuxFields::default());
+    let mut second = Walker::new(&mut keyspace, &rdb::AuxFields::default());
     assert_eq!(first.step(&mut keyspace, 1), Err(Aborted::NotObserved));
     first.cancel(&mut keyspace);
     assert_eq!(second.step(&mut keyspace, usize::MAX), Ok(true));
@@ -157,7 +157,7 @@ fn a_long_string_is_saved_in_parts_as_it_was() {
             keyspace.set_str(AT, b"grown", &vec![b'g'; LONG - 1], Expire::Never);
             edit(&mut keyspace, b"grown", |value| value.append(b"rown"));
             let expected = content(&keyspace);
-            let mut walker = Walker::start(&mut keyspace, &rdb::Aux::default());
+            let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
             let mut finisher = rdb::Finisher::new(rdb::Format::default());
             let (mut output, mut most, mut done, mut step) = (Vec::new(), 0, false, 0);
             while !done {
@@ -172,7 +172,7 @@ fn a_long_string_is_saved_in_parts_as_it_was() {
             }
             assert!(step > 60 && most < 256 * 1024, "{most} bytes in one of {step} steps");
             output.extend(finisher.end());
-            let loaded = rdb::load(output.as_slice(), Keyspace::new(2)).unwrap();
+            let loaded = rdb::load_snapshot(output.as_slice(), Keyspace::new(2)).unwrap();
             assert!(content(&loaded.keyspace) == expected, "change {number} at step {steps}");
         }
     }
@@ -371,7 +371,7 @@ mod collections {
                 put(&mut keyspace, key, 0..ELEMENTS, 0);
             }
             let expected = all(&keyspace);
-            let mut walker = Walker::start(&mut keyspace, &rdb::Aux::default());
+            let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
             let mut finisher = rdb::Finisher::new(rdb::Format::default());
             let mut output = Vec::new();
             for (n, change) in during.iter().enumerate() {
@@ -386,7 +386,7 @@ mod collections {
             prop_assert_eq!(all(&keyspace), now, "a snapshot changes nothing");
             output.append(&mut finisher.finish(walker.take_output(), false));
             output.extend(finisher.end());
-            let loaded = rdb::load(output.as_slice(), Keyspace::new(2)).unwrap();
+            let loaded = rdb::load_snapshot(output.as_slice(), Keyspace::new(2)).unwrap();
             prop_assert_eq!(all(&loaded.keyspace), expected);
         }
     }
@@ -396,7 +396,7 @@ mod collections {
         for kind in 0..5 {
             let mut keyspace = Keyspace::new(1);
             put(&mut keyspace, (kind, 0), 0..20_000, 0);
-            let mut walker = Walker::start(&mut keyspace, &rdb::Aux::default());
+            let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
             let (mut most, mut steps) = (0, 0);
             // A write to the collection serialises only the elements that it modifies.
             put(&mut keyspace, (kind, 0), 7..8, 1);
@@ -413,17 +413,17 @@ mod collections {
     fn a_snapshot_that_was_given_up_leaves_nothing_behind() {
         let mut keyspace = Keyspace::new(1);
         put(&mut keyspace, (3, 0), 0..ELEMENTS, 0);
-        let mut walker = Walker::start(&mut keyspace, &rdb::Aux::default());
+        let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
         assert_eq!(walker.step(&mut keyspace, 1), Ok(false));
         put(&mut keyspace, (3, 0), 0..10, 1);
         walker.cancel(&mut keyspace);
         put(&mut keyspace, (3, 0), 0..ELEMENTS, 2);
         let expected = all(&keyspace);
-        let mut walker = Walker::start(&mut keyspace, &rdb::Aux::default());
+        let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
         while !walker.step(&mut keyspace, 1).unwrap() {}
         let mut finisher = rdb::Finisher::new(rdb::Format::default());
         let mut output = finisher.finish(walker.take_output(), false);
         output.extend(finisher.end());
-        assert_eq!(all(&rdb::load(output.as_slice(), Keyspace::new(1)).unwrap().keyspace), expected);
+        assert_eq!(all(&rdb::load_snapshot(output.as_slice(), Keyspace::new(1)).unwrap().keyspace), expected);
     }
 }

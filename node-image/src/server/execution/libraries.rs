@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use super::scripting::longest_script;
 use crate::command::{Args, CommandError, change_libraries};
-use crate::persist::rdb::SITE_RECORD;
 use crate::script::{Functions, Text};
 use crate::server::{Cause, ClientKey, Server, Stats};
 use crate::{notice, warning};
@@ -58,12 +57,11 @@ impl Server {
         Ok(loaded)
     }
 
-    /// Replaces all libraries with those from a snapshot. Also restores the site record, which is stored
-    /// alongside them.
-    pub(in crate::server) fn take_libraries(&mut self, texts: &[Text]) {
+    /// Replaces the function libraries and the site record with those of a snapshot.
+    pub(in crate::server) fn load_aux(&mut self, aux: &AuxFields) {
         self.functions = Functions::default();
-        self.replication.site.load_record(&self.routing, texts);
-        for text in texts.iter().filter(|text| !text.starts_with(SITE_RECORD)) {
+        self.replication.site.load_record(&self.routing, aux.site_record.as_deref());
+        for text in &aux.functions {
             if let Err(error) = self.functions.load(Text::clone(text), false, None) {
                 self.stats.note_left_out("A function library in a snapshot", &error.to_string());
             }

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use super::Replication;
 use crate::config::{Config, Tunables};
 use crate::keyspace::Keyspace;
-use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, SyncJob, libraries_alone};
+use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, SyncJob, keyless_snapshot};
 use crate::server::write_log::Log;
 use crate::server::{ClientKey, Clients, Clock, Kind, PauseReason, Routing, Server};
 use crate::{notice, warning};
@@ -318,8 +318,10 @@ impl Server {
             _ if feed.libraries_only || feed.stream_only => {
                 let with_libraries = feed.libraries_only;
                 let mut aux = self.snapshot_aux();
-                aux.functions.retain(|_| with_libraries);
-                let snapshot = libraries_alone(&aux);
+                if !with_libraries {
+                    (aux.functions, aux.site_record) = (Vec::new(), None);
+                }
+                let snapshot = keyless_snapshot(&aux);
                 if self.replication.link.is_none() {
                     self.log.set_stream_db(None); // tools that read the stream ignore the snapshot
                 }
@@ -547,14 +549,14 @@ impl Server {
             self.feeder().announce_snapshot(key, FeedState::Snapshot, &format!("$EOF:{mark}\r\n"));
         }
         let aux = self.snapshot_aux();
-        self.replication.sync_job = Some(SyncJob::stream(&mut self.keyspace, &aux, sinks, mark));
+        self.replication.sync_job = Some(SyncJob::diskless(&mut self.keyspace, &aux, sinks, mark));
     }
 
     /// Starts a disk-based snapshot.
     fn begin_file(&mut self, sinks: Vec<ClientKey>) {
         let (aux, options) = (self.snapshot_aux(), self.config.rdb_save_options());
         let path = self.config.dir().join("replicas.rdb");
-        match SyncJob::file(&mut self.keyspace, &aux, &path, options) {
+        match SyncJob::disk_based(&mut self.keyspace, &aux, &path, options) {
             Ok(mut job) => {
                 for &key in &sinks {
                     self.feeder().announce_snapshot(key, FeedState::Saving, "");

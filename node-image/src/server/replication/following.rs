@@ -182,10 +182,12 @@ impl Server {
         }
         let (generation, target) = (link.generation, self.attach_target(link));
         let mailbox = self.mailbox();
-        let started =
-            Attach::start_into(target, self.storage.blank(&self.keyspace, &self.tunables), move |outcome| {
-                mailbox.send(Event::Attached(generation, outcome))
-            });
+        let started = Attach::start_into(
+            target,
+            self.storage.blank(&self.keyspace, &self.tunables),
+            Default::default(),
+            move |outcome| mailbox.send(Event::Attached(generation, outcome)),
+        );
         let Some(link) = &mut self.replication.link else { return };
         link.stage = match started {
             Ok(attach) => Stage::Attaching(attach),
@@ -320,6 +322,10 @@ impl Server {
                 functions,
                 previous,
             } => {
+                let site_record = match &link.stage {
+                    Stage::Attaching(attach) | Stage::Syncing(attach) => attach.site_record(),
+                    _ => None,
+                };
                 // An external source's epochs belong to a different cluster.
                 let write_epoch = if self.replication.adoption.is_some() { Epoch(0) } else { write_epoch };
                 self.replication.note_discarded(
@@ -328,6 +334,7 @@ impl Server {
                     self.log.history().beyond(&replid, offset, previous.as_ref()),
                 );
                 self.take_libraries(&functions);
+                self.take_site_record(site_record.as_deref());
                 self.load_snapshot(*keyspace, replid, offset, stream_db, write_epoch);
                 self.routing.set_data(DataState::Live);
                 self.stream_from(stream, leftover);

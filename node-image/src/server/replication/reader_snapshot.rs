@@ -10,7 +10,7 @@ use kv_core::slot::SlotSet;
 use super::reader::Purpose;
 use crate::command::CommandError;
 use crate::keyspace::Keyspace;
-use crate::persist::rdb::Aux;
+use crate::persist::rdb::AuxFields;
 use crate::replication::{Progress, SyncJob, random_hex};
 use crate::server::Server;
 use crate::server::write_log::Log;
@@ -116,11 +116,11 @@ impl ReaderSnapshots {
         log: &Log,
         id: String,
         purpose: Purpose,
-        aux: &Aux,
+        aux: &AuxFields,
         slots: Option<SlotSet>,
         now: Instant,
     ) -> SnapshotStart {
-        let job = SyncJob::stream(keyspace, aux, Vec::new(), String::new());
+        let job = SyncJob::diskless(keyspace, aux, Vec::new(), String::new());
         slots.into_iter().for_each(|slots| job.restrict(slots));
         let (bytes, asked_at) = (VecDeque::new(), now);
         self.current =
@@ -197,7 +197,7 @@ impl Server {
         self.log.record();
         // Omit the site record, which is of no use to the other clusters that load this data.
         let (id, aux) =
-            (random_hex(&mut self.random), Aux { functions: self.functions.texts(), ..self.snapshot_aux() });
+            (random_hex(&mut self.random), AuxFields { site_record: None, ..self.snapshot_aux() });
         Ok(self.replication.reader_snapshots.start(
             &mut self.keyspace,
             &self.log,

@@ -103,9 +103,9 @@ impl Site {
         }
     }
 
-    /// Replaces the record with the one found among a snapshot's `texts`.
-    pub(in crate::server) fn load_record(&mut self, routing: &Routing, texts: &[Text]) {
-        let record = texts.iter().find_map(|text| parse_record(routing, text));
+    /// Replaces the record with the one from a snapshot.
+    pub(in crate::server) fn load_record(&mut self, routing: &Routing, text: Option<&[u8]>) {
+        let record = text.and_then(|text| parse_record(routing, text));
         self.set(record.flatten());
     }
 

@@ -100,6 +100,7 @@ impl Server {
         let empty = self.storage.empty_keyspace(&self.keyspace, &self.tunables);
         self.keyspace.replace_all(empty);
         self.take_libraries(&[]);
+        self.take_site_record(None);
         if finding == Finding::Refused && self.is_log_intact() {
             return Err(error.into());
         }
@@ -138,7 +139,7 @@ impl Server {
     fn is_log_intact(&self) -> bool {
         let (databases, tracking) = (self.keyspace.databases(), self.tunables.tracking);
         let options = LoadOptions { databases, tracking, truncate: false };
-        let outcome = aof::load_into(
+        let outcome = aof::load_files(
             self.log.file().location(),
             options,
             &self.storage.blank(&self.keyspace, &self.tunables),

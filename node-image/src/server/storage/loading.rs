@@ -15,11 +15,11 @@ use super::persistence::Persistence;
 use crate::command::Args;
 use crate::config::{Config, Tunables};
 use crate::keyspace::{At, ExpiryMode, Keyspace};
-use crate::persist::aof::{self, Aof, AofError, LoadOptions, Step};
+use crate::persist::aof::{self, Aof, AofError, LoadOptions, LoadStep};
 use crate::persist::rdb::{self, RdbError};
 use crate::persist::watched::Watched;
 use crate::persist::{Blank, warn_of_modules};
-use crate::script::{Policy, Text};
+use crate::script::Policy;
 use crate::server::execution::propagate::select;
 use crate::server::write_log::Log;
 use crate::server::{Clock, Ending, Event, Routing, Server};
@@ -93,19 +93,19 @@ impl Storage {
         Blank { groups: keyspace.groups().clone(), tier: keyspace.tier().and(self.tier(tunables)) }
     }
 
-    /// Reads the keys and function libraries from the RDB file.
+    /// Reads the RDB file.
     fn read_snapshot(
         &self,
         keyspace: &Keyspace,
         tunables: &Tunables,
-    ) -> Result<(Keyspace, Vec<Text>), LoadError> {
+    ) -> Result<rdb::LoadedSnapshot, LoadError> {
         let path = self.persistence.dump.clone();
         let opened = File::open(&path).map_err(|error| LoadError::Open { path: path.clone(), error })?;
         let empty = self.empty_keyspace(keyspace, tunables);
-        let loaded = rdb::load(BufReader::new(opened), empty)
+        let loaded = rdb::load_snapshot(BufReader::new(opened), empty)
             .map_err(|error| LoadError::Snapshot { path: path.clone(), error })?;
         warn_of_modules(&loaded.aux);
-        Ok((loaded.keyspace, loaded.aux.functions))
+        Ok(loaded)
     }
 }
 
@@ -213,14 +213,20 @@ impl Server {
         };
         let mut db = 0;
         let blank = self.storage.blank(&self.keyspace, &self.tunables);
-        let Some(loaded) = aof::load_into(&location, options, &blank, |step| self.load_step(step, &mut db))?
+        let Some(loaded) = aof::load_files(&location, options, &blank, |step| self.load_step(step, &mut db))?
         else {
             let single = self.load_single_aof(options)?;
             if single.is_none() {
                 self.load_dump()?;
             }
             let aux = self.snapshot_aux();
-            let aof = Aof::create(location, policy, &self.keyspace, &aux, self.config.aof_base_options())?;
+            let aof = Aof::create_with_base(
+                location,
+                policy,
+                &self.keyspace,
+                &aux,
+                self.config.aof_base_options(),
+            )?;
             self.log.file_mut().open(aof);
             if let Some(single) = single {
                 put_away(&single);
@@ -241,7 +247,7 @@ impl Server {
         self.storage.restored_db = db;
         self.log.restore(loaded.replid.clone(), loaded.offset);
         self.routing.restore_write_epoch(loaded.write_epoch);
-        let aof = Aof::resume(location, policy, loaded)?;
+        let aof = Aof::reopen(location, policy, loaded)?;
         self.log.file_mut().open(aof);
         Ok(())
     }
@@ -249,7 +255,7 @@ impl Server {
     /// Loads a single-file AOF, as written before Redis 7.0. Returns its path if it exists.
     fn load_single_aof(&mut self, options: LoadOptions) -> Result<Option<PathBuf>, LoadError> {
         let (path, mut db) = (self.log.file().location().single(), 0);
-        let loaded = aof::load_single(&path, options, |step| self.load_step(step, &mut db))?;
+        let loaded = aof::load_single_file(&path, options, |step| self.load_step(step, &mut db))?;
         let Some((commands, cut)) = loaded else { return Ok(None) };
         if let Some(cut) = cut {
             warning!("{}: a torn tail of {} bytes was truncated", cut.path.display(), cut.bytes);
@@ -258,10 +264,10 @@ impl Server {
         Ok(Some(path))
     }
 
-    fn load_step(&mut self, step: Step<'_>, db: &mut usize) -> Result<(), String> {
+    fn load_step(&mut self, step: LoadStep<'_>, db: &mut usize) -> Result<(), String> {
         match step {
-            Step::Read(bytes) => self.serve_while_loading(bytes),
-            Step::Base(loaded) => {
+            LoadStep::Read(bytes) => self.serve_while_loading(bytes),
+            LoadStep::Base(loaded) => {
                 self.keyspace = loaded.keyspace.grouped_by(self.keyspace.groups());
                 self.keyspace.set_dialect(self.tunables.dialect);
                 self.keyspace.tune(self.tunables.data);
@@ -270,10 +276,10 @@ impl Server {
                 {
                     ownership.base_loaded(self.log.file().location());
                 }
-                self.take_libraries(&loaded.aux.functions);
+                self.load_aux(&loaded.aux);
                 Ok(())
             }
-            Step::Command(args) => self.replay(Args::new(args), db),
+            LoadStep::Command(args) => self.replay(Args::new(args), db),
         }
     }
 
@@ -296,9 +302,10 @@ impl Server {
     /// Replaces the data with the contents of the RDB file, blocking all clients. If the file cannot be read,
     /// this fails and leaves the data unchanged.
     pub(crate) fn reload(&mut self) -> Result<(), LoadError> {
-        let (keyspace, libraries) = self.storage.read_snapshot(&self.keyspace, &self.tunables)?;
+        let rdb::LoadedSnapshot { keyspace, aux } =
+            self.storage.read_snapshot(&self.keyspace, &self.tunables)?;
         self.keyspace.replace_all(keyspace);
-        self.take_libraries(&libraries);
+        self.load_aux(&aux);
         let expired = if self.may_remove_keys() { self.remove_expired() } else { 0 };
         self.storage.persistence.count_loaded(self.keyspace.total() as u64, expired);
         Ok(())
@@ -308,11 +315,11 @@ impl Server {
     /// is set, and are a conflict otherwise. On a conflict or read error, this fails and leaves the data
     /// unchanged.
     pub(crate) fn add_snapshot(&mut self, replaces: bool) -> Result<(), LoadError> {
-        let (loaded, mut libraries) = self.storage.read_snapshot(&self.keyspace, &self.tunables)?;
+        let rdb::LoadedSnapshot { keyspace: loaded, aux } =
+            self.storage.read_snapshot(&self.keyspace, &self.tunables)?;
         if self.keyspace.is_active() {
             return Err(LoadError::Conflict("these keys would not be replicated to other sites".to_owned()));
         }
-        libraries.retain(|text| !text.starts_with(rdb::SITE_RECORD));
         let now = self.clock.unix_ms;
         let databases = (0..loaded.databases()).map(|db| At { db, now });
         let entries = || databases.clone().flat_map(|at| loaded.entries(at).map(move |entry| (at, entry)));
@@ -323,7 +330,7 @@ impl Server {
         }
         let policy = if replaces { Policy::Replace } else { Policy::Append };
         self.functions
-            .restore(&libraries, policy, None)
+            .restore(&aux.functions, policy, None)
             .map_err(|error| LoadError::Conflict(error.to_string()))?;
         for (at, entry) in entries() {
             let value = loaded.with_resident(&entry, |entry| entry.value.to_value());
@@ -354,8 +361,8 @@ impl Server {
         let present = std::mem::replace(&mut self.keyspace, empty);
         let libraries = std::mem::take(&mut self.functions);
         let mut db = 0;
-        let outcome = aof::load_into(&location, options, &blank, |step| match step {
-            Step::Read(_) => Ok(()),
+        let outcome = aof::load_files(&location, options, &blank, |step| match step {
+            LoadStep::Read(_) => Ok(()),
             step => self.load_step(step, &mut db),
         });
         let loaded = std::mem::replace(&mut self.keyspace, present);
@@ -375,13 +382,14 @@ impl Server {
             Err(error) => return Err(LoadError::Open { path, error }),
         };
         let empty = self.storage.empty_keyspace(&self.keyspace, &self.tunables);
-        let loaded = rdb::load(Watched::buffered(file, |bytes| self.serve_while_loading(bytes)), empty)
-            .map_err(|error| LoadError::Snapshot { path: path.clone(), error })?;
+        let loaded =
+            rdb::load_snapshot(Watched::buffered(file, |bytes| self.serve_while_loading(bytes)), empty)
+                .map_err(|error| LoadError::Snapshot { path: path.clone(), error })?;
         warn_of_modules(&loaded.aux);
         notice!("DB loaded from {}: {} keys", path.display(), loaded.keyspace.total());
         self.keyspace = loaded.keyspace;
         self.keyspace.set_dialect(self.tunables.dialect);
-        self.take_libraries(&loaded.aux.functions);
+        self.load_aux(&loaded.aux);
         let aux = loaded.aux;
         let replid = aux.repl_id.filter(|id| id.len() == 40 && aux.repl_offset.is_some());
         self.storage.restored_db = aux.repl_stream_db.and_then(|db| usize::try_from(db).ok()).unwrap_or(0);

@@ -9,7 +9,7 @@ use kv_core::control::DataState;
 use super::Storage;
 use crate::config::{Config, Tunables};
 use crate::keyspace::Keyspace;
-use crate::persist::rdb::{Aux, Format};
+use crate::persist::rdb::{AuxFields, Format};
 use crate::persist::save::{self, BackgroundSave, SaveError, SaveOptions};
 use crate::server::write_log::Log;
 use crate::server::{Clock, Routing, Server, Stats};
@@ -318,8 +318,8 @@ impl Storage {
 
 impl Server {
     /// The auxiliary fields of a snapshot.
-    pub(in crate::server) fn snapshot_aux(&self) -> Aux {
-        Aux {
+    pub(in crate::server) fn snapshot_aux(&self) -> AuxFields {
+        AuxFields {
             redis_ver: Some(kv_core::REDIS_VERSION.to_owned()),
             ctime: i64::try_from(self.clock.unix_ms / 1000).ok(),
             used_mem: Some(self.keyspace.data_bytes() as u64),
@@ -329,13 +329,9 @@ impl Server {
             repl_offset: Some(self.log.offset()),
             repl_stream_db: self.storage.stream_db(&self.log).and_then(|db| u32::try_from(db).ok()),
             write_epoch: self.routing.is_managed().then(|| self.routing.write_epoch()),
-            functions: self
-                .functions
-                .texts()
-                .into_iter()
-                .chain(self.replication.site.serialized_record())
-                .collect(),
-            ..Aux::default()
+            functions: self.functions.texts(),
+            site_record: self.replication.site.serialized_record(),
+            ..AuxFields::default()
         }
     }
 
@@ -344,7 +340,7 @@ impl Server {
         self.storage.persistence.note_snapshot_begin(&self.log, &self.stats);
         self.storage.persistence.saves.begin(Instant::now());
         let (aux, options) = (self.snapshot_aux(), self.config.rdb_save_options());
-        let outcome = save::save_now(&self.keyspace, &self.storage.persistence.dump, &aux, options);
+        let outcome = save::save_blocking(&self.keyspace, &self.storage.persistence.dump, &aux, options);
         self.storage.persistence.note_save(&mut self.stats, &outcome.as_ref().copied());
         outcome
     }
@@ -359,7 +355,7 @@ impl Server {
         }
         self.storage.persistence.saves.begin(self.clock.instant);
         let (aux, options) = (self.snapshot_aux(), self.config.rdb_save_options());
-        match save::start_bgsave(&mut self.keyspace, &self.storage.persistence.dump, &aux, options) {
+        match save::save_in_background(&mut self.keyspace, &self.storage.persistence.dump, &aux, options) {
             Ok(job) => {
                 notice!("Background saving started");
                 self.storage.persistence.note_snapshot_begin(&self.log, &self.stats);

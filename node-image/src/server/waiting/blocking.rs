@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait};
 use crate::config::Tunables;
 use crate::keyspace::{At, Keyspace, Stored};
-use crate::value::ValueRef;
 use crate::server::execution::run::Origin;
 use crate::server::gate::rights::Moment;
 use crate::server::gate::verdict::{Verdict, cluster_down};
 use crate::server::{Blocked, Client, ClientKey, Clients, Clock, Server, Tally};
+use crate::value::ValueRef;
 
 /// Memory overhead of a queue entry, excluding key names and arguments.
 const ENTRY_OVERHEAD: usize = 128;

@@ -12,7 +12,7 @@ use super::{Group, Log};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::persist::aof::{Aof, AofError, AofLocation, FsyncPolicy};
-use crate::persist::rdb::Aux;
+use crate::persist::rdb::AuxFields;
 use crate::persist::save::SaveOptions;
 use crate::persist::state::{StateError, hold};
 use crate::server::storage::Storage;
@@ -236,7 +236,7 @@ impl LogFile {
         &mut self,
         config: &Config,
         keyspace: &mut Keyspace,
-        aux: &Aux,
+        aux: &AuxFields,
         options: SaveOptions,
     ) -> Result<(), AofError> {
         self.hold(config).map_err(|error| AofError::Io {
@@ -244,7 +244,8 @@ impl LogFile {
             path: self.location.dir().to_path_buf(),
             source: std::io::Error::other(error),
         })?;
-        self.single = Some(Aof::enable(self.location.clone(), self.policy, keyspace, aux, options)?);
+        self.single =
+            Some(Aof::enable_in_background(self.location.clone(), self.policy, keyspace, aux, options)?);
         Ok(())
     }
 
@@ -387,7 +388,7 @@ impl Server {
         let file = &mut self.log.file;
         (file.synced, file.rewrite_due) = (0, false);
         if let Some(aof) = &mut file.aof {
-            aof.reset(&mut self.keyspace, &aux);
+            aof.reset_history(&mut self.keyspace, &aux);
             file.begin_rewrite(self.clock.instant);
         }
     }
@@ -417,7 +418,7 @@ impl Server {
         let begun = match &mut file.aof {
             Some(aof) => {
                 aof.set_base_options(base_options);
-                let begun = aof.start_rewrite(&mut self.keyspace, &aux);
+                let begun = aof.rewrite_in_background(&mut self.keyspace, &aux);
                 aof.set_base_options(usual);
                 begun
             }
@@ -518,7 +519,7 @@ impl Server {
         self.log.file.give_up_rewrite(&mut self.keyspace);
         let (location, policy) = (self.log.file.location.clone(), self.log.file.policy);
         let (aux, base_options) = (self.snapshot_aux(), self.config.aof_base_options());
-        match Aof::enable(location, policy, &mut self.keyspace, &aux, base_options) {
+        match Aof::enable_in_background(location, policy, &mut self.keyspace, &aux, base_options) {
             Ok(aof) => {
                 self.log.file.begin_rewrite(self.clock.instant);
                 self.log.file.is_first = true;

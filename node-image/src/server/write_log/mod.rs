@@ -299,7 +299,7 @@ mod tests {
     use crate::config::{self, CommandLine};
     use crate::keyspace::Keyspace;
     use crate::persist::aof::{Aof, FsyncPolicy};
-    use crate::persist::rdb::Aux;
+    use crate::persist::rdb::AuxFields;
     use crate::persist::save::SaveOptions;
 
     #[test]
@@ -309,7 +309,13 @@ mod tests {
         let CommandLine::Run(config) = config::parse(&args).unwrap() else { panic!("it is to run") };
         let mut log = Log::new(History::new(&mut fastrand::Rng::with_seed(1), 1024), &config);
         let (location, options) = (log.file().location().clone(), SaveOptions::default());
-        let aof = Aof::create(location, FsyncPolicy::No, &Keyspace::new(1), &Aux::default(), options);
+        let aof = Aof::create_with_base(
+            location,
+            FsyncPolicy::No,
+            &Keyspace::new(1),
+            &AuxFields::default(),
+            options,
+        );
         log.file_mut().open(aof.unwrap());
 
         log.append(Cause::Client, b"alone;");

@@ -5,8 +5,10 @@ use std::path::Path;
 
 use kv_node::command::{Flags, Handler, table};
 use kv_node::keyspace::{ExpiryMode, Tracking};
-use kv_node::persist::aof::{AofLocation, LoadError, LoadOptions, LoadedAof, Manifest, Step, load};
-use kv_node::persist::rdb::Aux;
+use kv_node::persist::aof::{
+    AofLocation, LoadError, LoadOptions, LoadStep, Manifest, ReplayedAof, load_plain,
+};
+use kv_node::persist::rdb::AuxFields;
 use kv_node::resp::Protocol;
 
 use super::{Bytes, part};
@@ -96,17 +98,17 @@ fn len(path: &Path) -> Option<u64> {
     std::fs::metadata(path).ok().map(|found| found.len())
 }
 
-type Outcome = Result<Option<(LoadedAof, Contents)>, LoadError>;
+type Outcome = Result<Option<(ReplayedAof, Contents)>, LoadError>;
 
 fn load_as(location: &AofLocation, truncate: bool) -> Outcome {
     let mut node = Node::new(ExpiryMode::Ignore, Protocol::Resp2, 1);
     node.settings.max_bulk = 1 << 16;
     let options = LoadOptions { databases: DATABASES, tracking: Tracking::Off, truncate };
-    let loaded = load(location, options, |step| {
+    let loaded = load_plain(location, options, |step| {
         match step {
-            Step::Base(loaded) => node.keyspace.replace_all(loaded.keyspace),
-            Step::Read(_) => {}
-            Step::Command(args) => apply(&mut node, args)?,
+            LoadStep::Base(loaded) => node.keyspace.replace_all(loaded.keyspace),
+            LoadStep::Read(_) => {}
+            LoadStep::Command(args) => apply(&mut node, args)?,
         }
         Ok(())
     })?;
@@ -154,7 +156,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let second = stream(
         "#kv-write-epoch 7\nZADD z 1 a 2.5 b\nPEXPIREAT a 1900000001000\nMULTI\nDEL h\nEXEC\nSELECT 3\nSET b x",
     );
-    let base = snapshot(&node.keyspace, &Aux { repl_offset: Some(1000), aof_base: true, ..Aux::default() });
+    let base = snapshot(
+        &node.keyspace,
+        &AuxFields { repl_offset: Some(1000), aof_base: true, ..AuxFields::default() },
+    );
     let manifest =
         b"# a comment\nfile \"a.1.base.rdb\" seq 1 type b new key\nfile a.9.incr.aof seq 9 type h\n\
                      file a.1.incr.aof seq 1 type i\n";

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use kv_node::command::{CommandSpec, Flags, Handler, table};
 use kv_node::keyspace::{At, ExpiryMode, Keyspace, Policy, Pool, Ticket, Tracking};
-use kv_node::persist::rdb::{Aux, Finisher, Format, load};
+use kv_node::persist::rdb::{AuxFields, Finisher, Format, load_snapshot};
 use kv_node::persist::snapshot::Walker;
 use kv_node::resp::Protocol;
 use kv_node::value::Limits;
@@ -219,7 +219,7 @@ impl World<'_> {
         let budget = self.generator.source.below(2000);
         let Some(mut snapshot) = self.snapshot.take() else {
             let at_start = contents(&self.node.keyspace);
-            let walker = Walker::start(&mut self.node.keyspace, &Aux::default());
+            let walker = Walker::new(&mut self.node.keyspace, &AuxFields::default());
             let finisher = Finisher::new(Format::default());
             self.snapshot = Some(Snapshot { walker, at_start, finisher, out: Vec::new(), flushed: false });
             return;
@@ -231,7 +231,7 @@ impl World<'_> {
             Ok(true) => {
                 snapshot.out.extend(snapshot.finisher.end());
                 let empty = Keyspace::new(DATABASES);
-                let loaded = load(snapshot.out.as_slice(), empty).expect("a snapshot is read");
+                let loaded = load_snapshot(snapshot.out.as_slice(), empty).expect("a snapshot is read");
                 assert_eq!(contents(&loaded.keyspace), snapshot.at_start, "the moment that it began");
             }
             Err(error) => assert!(snapshot.flushed, "{error}"),
@@ -342,9 +342,9 @@ impl World<'_> {
         self.compare();
         let all = contents(&self.node.keyspace);
         content::check(&self.node.keyspace);
-        let bytes = snapshot(&self.node.keyspace, &Aux::default());
+        let bytes = snapshot(&self.node.keyspace, &AuxFields::default());
         let empty = Keyspace::new(DATABASES);
-        let loaded = load(bytes.as_slice(), empty).expect("what was written is read").keyspace;
+        let loaded = load_snapshot(bytes.as_slice(), empty).expect("what was written is read").keyspace;
         assert_eq!(contents(&loaded), all, "a snapshot is what it is made of");
         if let Some(mut copy) = self.copy {
             content::check(&copy.keyspace);

@@ -2,7 +2,7 @@
 //! round trip. The same input is also passed to the commands that load Bloom filters.
 
 use kv_node::keyspace::{ExpiryMode, Keyspace};
-use kv_node::persist::rdb::{Aux, RdbErrorKind, load};
+use kv_node::persist::rdb::{AuxFields, RdbErrorKind, load_snapshot};
 use kv_node::resp::Protocol;
 
 use crate::commands::content::{self, contents, snapshot};
@@ -23,7 +23,7 @@ pub fn check(data: &[u8]) {
     run(&mut node, "BF.LOAD whole", Some(data));
     run(&mut node, "BF.LOADCHUNK header 1", Some(data));
     if node.keyspace.total() > 0 {
-        let error = outcome(&snapshot(&node.keyspace, &Aux::default()));
+        let error = outcome(&snapshot(&node.keyspace, &AuxFields::default()));
         assert!(error.is_none(), "a loaded filter is not read again: {error:?}");
     }
 }
@@ -34,7 +34,7 @@ fn run(node: &mut Node, command: &str, last: Option<&[u8]>) -> Reply {
 }
 
 fn outcome(bytes: &[u8]) -> Option<RdbErrorKind> {
-    let loaded = match load(bytes, Keyspace::new(DATABASES)) {
+    let loaded = match load_snapshot(bytes, Keyspace::new(DATABASES)) {
         Ok(loaded) => loaded,
         Err(error) => {
             assert!(error.offset <= bytes.len() as u64, "{error}");
@@ -44,10 +44,11 @@ fn outcome(bytes: &[u8]) -> Option<RdbErrorKind> {
     };
     content::check(&loaded.keyspace);
     let written = snapshot(&loaded.keyspace, &loaded.aux);
-    let again = load(written.as_slice(), Keyspace::new(DATABASES)).expect("what was written is read");
+    let again =
+        load_snapshot(written.as_slice(), Keyspace::new(DATABASES)).expect("what was written is read");
     assert_eq!(contents(&again.keyspace), contents(&loaded.keyspace));
     let redis_ver = loaded.aux.redis_ver.or(again.aux.redis_ver.clone());
-    assert_eq!(again.aux, Aux { redis_ver, left_out: 0, ..loaded.aux });
+    assert_eq!(again.aux, AuxFields { redis_ver, left_out: 0, ..loaded.aux });
     None
 }
 
@@ -78,7 +79,7 @@ pub fn bloom_seeds() -> Vec<Vec<u8>> {
             // A filter replicated from a master without a seed uses the RedisBloom format.
             node.settings.obeys = of_redis;
             run(&mut node, &format!("BF.INSERT b CAPACITY 2 {growth} ITEMS one two three"), None);
-            let file = snapshot(&node.keyspace, &Aux::default());
+            let file = snapshot(&node.keyspace, &AuxFields::default());
             // Disable the checksum so that mutated files still load.
             seeds.push([&file[..file.len() - END.len()], &END].concat());
             let Reply::Array(_, parts) = run(&mut node, "BF.SCANDUMP b 0", None) else { panic!("no filter") };

@@ -11,7 +11,7 @@ use crate::command::Args;
 use crate::command::chunks::missing;
 use crate::keyspace::tier::{Relocation, Spilling, Tier};
 use crate::keyspace::{At, Expire, Keyspace};
-use crate::rdb::{self, Aux, ColdValues, Finisher, Format, RdbWriter};
+use crate::rdb::{self, AuxFields, ColdValues, Finisher, Format, RdbWriter};
 use crate::value::stream::{Marks, StreamId, Trim};
 use crate::value::{Collection, End, Hash, Kind, List, Set, Stream, Unexpired, Value, ValueRef, ZSet};
 
@@ -166,9 +166,9 @@ fn content(keyspace: &Keyspace) -> Vec<Option<(usize, Vec<String>)>> {
 
 /// Round-trips a keyspace's chunked collections through a snapshot. `meanwhile` runs between the write steps.
 fn reloaded(keyspace: &mut Keyspace, aof_base: bool, mut meanwhile: impl FnMut(&mut Keyspace)) -> Keyspace {
-    let aux = Aux { aof_base, ..Aux::default() };
-    let mut writer = RdbWriter::begin_for(&aux, keyspace);
-    let cold = ColdValues::of(keyspace, &aux, &writer).unwrap();
+    let aux = AuxFields { aof_base, ..AuxFields::default() };
+    let mut writer = RdbWriter::for_keyspace(&aux, keyspace);
+    let cold = ColdValues::for_snapshot(keyspace, &aux, &writer).unwrap();
     let values: Vec<_> = keyspace.iter(AT).map(|entry| cold.chunked(&writer, 0, &entry).unwrap()).collect();
     for mut value in values {
         while !value.step(&mut writer).unwrap() {
@@ -181,11 +181,11 @@ fn reloaded(keyspace: &mut Keyspace, aof_base: bool, mut meanwhile: impl FnMut(&
     bytes.extend(finisher.end());
     // Memory must be freed before the first collection is loaded, not after.
     let (tier, memory) = (keyspace.tier().unwrap(), keyspace.tier().unwrap().parts.memory());
-    let prepare = |_: &Aux| {
+    let prepare = |_: &AuxFields| {
         assert!(aof_base || tier.parts.memory() <= memory);
         Ok(())
     };
-    rdb::load_after(bytes.as_slice(), blank(tier), prepare).unwrap().keyspace
+    rdb::load_prepared(bytes.as_slice(), blank(tier), prepare).unwrap().keyspace
 }
 
 #[test]

@@ -5,7 +5,7 @@ use kv_core::slot::key_slot;
 use super::*;
 use crate::command::{Ctx, Effects, Handler, Settings, table};
 use crate::keyspace::ExpiryMode;
-use crate::persist::rdb::Aux;
+use crate::persist::rdb::AuxFields;
 use crate::persist::rdb::payload::dump;
 use crate::persist::snapshot::Walker;
 use crate::resp::{Protocol, Reply};
@@ -196,12 +196,12 @@ fn large_values_arrive_in_parts_once_though_they_keep_changing_and_snapshots_rea
     quiet.check();
 
     let (mut busy, mut random) = (Move::filled(), fastrand::Rng::with_seed(1));
-    let mut walker = Walker::start(&mut busy.source, &Aux::default());
+    let mut walker = Walker::new(&mut busy.source, &AuxFields::default());
     let mut snapshots = 0;
     while busy.step() {
         (0..12).for_each(|_| busy.write(&small_change(&mut random)));
         if walker.step(&mut busy.source, 200_000).unwrap() {
-            walker = Walker::start(&mut busy.source, &Aux::default());
+            walker = Walker::new(&mut busy.source, &AuxFields::default());
             snapshots += 1;
         }
         drop(walker.take_output());
