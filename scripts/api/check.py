@@ -65,6 +65,17 @@ def breaks(released: str, items: Items) -> Iterator[str]:
         yield from (f"{path} no longer has `{fact}`" for fact in promised if PATH.sub(renamed, fact) not in kept)
 
 
+def newly_exhaustive(released: str, items: Items) -> list[str]:
+    """The public types that could never gain a field or variant, except those that were released that way."""
+
+    def is_exhaustive(known: list[str]) -> bool:
+        return any(fact.startswith("exhaustive:") for fact in known)
+
+    old = {item for path, promised in parse(released).items() if is_exhaustive(promised) for item in items.paths.get(path, [])}
+    new = {item: path for path, found in items.paths.items() if UNNAMED not in path for item in found if item not in old}
+    return sorted(path for item, path in new.items() if item.kind in TYPES and is_exhaustive(facts(items, item)))
+
+
 def main() -> str | None:
     if sys.argv[1:] not in ([], ["--record"]):
         return "usage: scripts/api-check [--record]"
@@ -75,9 +86,14 @@ def main() -> str | None:
     if sys.argv[1:]:
         RELEASED.write_text(record(items))
         return None
-    found = list(breaks(RELEASED.read_text(), items))
-    advice = "api-check: users of the released libraries would break. Re-export what has moved; keep old functions as deprecated."
-    return "\n".join([*found, advice]) if found else None
+    released = RELEASED.read_text()
+    lines = list(breaks(released, items))
+    if lines:
+        lines.append("api-check: users of the released libraries would break. Re-export what has moved; keep old functions as deprecated.")
+    if exhaustive := newly_exhaustive(released, items):
+        lines += [f"{path} is a new exhaustive type" for path in exhaustive]
+        lines.append("api-check: these types could never grow. Mark them #[non_exhaustive], or #[doc(hidden)] if only our crates use them.")
+    return "\n".join(lines) or None
 
 
 if __name__ == "__main__":

@@ -176,7 +176,7 @@ class Writer:
                 yield item.kind
 
     def impls(self, owner: Item, ids: list[int]) -> Iterator[str]:
-        for block in (self.items.local(self.crate, id).inner for id in ids):
+        for block in (each.inner for id in ids if not (each := self.items.local(self.crate, id)).is_hidden):
             if block["is_negative"] or block["blanket_impl"]:
                 continue
             target = self.type(block["for"])

@@ -33,9 +33,13 @@ class Item:
         return variant(self.json["inner"])[0]
 
     @property
+    def is_hidden(self) -> bool:
+        return {"other": "#[doc(hidden)]"} in self.json["attrs"]
+
+    @property
     def is_public(self) -> bool:
         """Variants, their fields and the members of traits have no visibility of their own."""
-        return self.json["visibility"] in ("public", "default")
+        return self.json["visibility"] in ("public", "default") and not self.is_hidden
 
     @property
     def inner(self) -> Json:
@@ -55,7 +59,8 @@ class Items:
         }
         self.paths: dict[str, list[Item]] = {}
         for name, crate in self.crates.items():
-            self.walk(name, self.local(name, crate["root"]), ())
+            if (root := self.local(name, crate["root"])).is_public:
+                self.walk(name, root, ())
         self.names: dict[Item, str] = {}
         for path in sorted(self.paths, key=lambda path: (path.count("::"), path)):
             for item in self.paths[path]:
@@ -100,6 +105,8 @@ class Items:
                 yield child.name, child
                 continue
             target = self.find(parent.crate, child.inner["id"])
+            if target and target.is_hidden and not child.inner["is_glob"]:
+                continue
             if target and child.inner["is_glob"]:
                 yield from self.children(target)
             else:

@@ -30,8 +30,9 @@ def output(command: str) -> str:
 def document(name: str, arguments: list[str], env: dict[str, str]) -> Json:
     """The JSON of one crate."""
     with tempfile.TemporaryDirectory() as folder:
-        # Without private items, a public type in a private module would be missing.
-        options = ["--crate-type=lib", "--cap-lints=allow", "--document-private-items", "-Zunstable-options", "-wjson", "-o", folder]
+        # Without private items, a public type in a private module would be missing. The same goes for hidden modules.
+        options = ["--document-private-items", "--document-hidden-items"]
+        options += ["--crate-type=lib", "--cap-lints=allow", "-Zunstable-options", "-wjson", "-o", folder]
         env = {**os.environ, **env, **UNSTABLE}
         subprocess.run(["rustdoc", "--crate-name", name, *options, *arguments], check=True, env=env)
         return json.loads(Path(folder, f"{name}.json").read_bytes())

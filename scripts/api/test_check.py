@@ -5,7 +5,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from check import breaks, record
+from check import breaks, newly_exhaustive, record
 from items import Items
 from rustdoc import document
 
@@ -92,3 +92,24 @@ class Changes(unittest.TestCase):
     def test_a_type_in_another_crate_is_still_checked(self) -> None:
         found = self.after({POINT: "pub use other::Point;"}, POINT.replace("x: u8", "x: i8"))
         self.assertEqual(found, ["lib::Point no longer has `field x: u8`"])
+
+    def test_a_hidden_member_still_breaks_an_exhaustive_type(self) -> None:
+        found = self.after({"Red": "Red, #[doc(hidden)] Green", "pub y: u8": "pub y: u8, #[doc(hidden)] pub z: u8"})
+        self.assertEqual(found, ["lib::Color no longer has `exhaustive: 1 variants`", "lib::Point no longer has `exhaustive: 2 fields`"])
+
+    def test_new_exhaustive_types_are_rejected(self) -> None:
+        added = "pub enum Shape { Dot } pub struct Size(pub u8); pub use private::Guard;"
+        added += "#[doc(hidden)] pub mod internal { pub struct Leaked { pub x: u8 } } pub use internal::Leaked;"
+        self.assertEqual(newly_exhaustive(self.released, items(LIBRARY + added)), ["lib::Guard", "lib::Leaked", "lib::Shape", "lib::Size"])
+
+    def test_extensible_and_moved_types_are_accepted(self) -> None:
+        source = LIBRARY.replace(POINT, f"pub mod compat {{ {POINT} }} pub use compat::Point;")
+        source += "#[non_exhaustive] pub enum Shape { Dot } #[non_exhaustive] pub struct Size(pub u8); pub struct Id(pub u8, u8);"
+        self.assertEqual(newly_exhaustive(self.released, items(source)), [])
+
+    def test_hidden_items_are_not_api(self) -> None:
+        added = "#[doc(hidden)] pub enum Shape { Dot } #[doc(hidden)] pub mod internal { pub struct Size(pub u8); }"
+        added += "#[doc(hidden)] pub use private::Unused;"
+        found = items(LIBRARY + added, other="#![doc(hidden)] pub enum Mode { On }")
+        self.assertEqual(newly_exhaustive(self.released, found), [])
+        self.assertEqual(record(found), self.released)
