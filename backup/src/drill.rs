@@ -11,6 +11,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_client::TIMEOUT;
 use kv_core::backup::orders::{BackupSettings, Drill, Problem, Settings, restore_user};
 use kv_core::slot::even_share;
 use kv_wire::client::{Client, Options};
@@ -21,7 +22,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::error::{Error, Result};
-use crate::nodes::TIMEOUT;
 use crate::record::own_archive;
 use crate::restore::files::{Layout, Share, Tally};
 use crate::restore::source::Source;

@@ -54,15 +54,16 @@ pub(crate) enum Error {
     File { path: PathBuf, source: io::Error },
     #[error("{0}")]
     Differs(String),
-    #[error("{}", .0.message)]
-    Sites(Problem),
     #[error("a task terminated unexpectedly: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
-impl From<kv_core::sites::Hindrance> for Error {
-    fn from(hindrance: kv_core::sites::Hindrance) -> Self {
-        Self::Sites(hindrance.problem())
+impl From<kv_client::Error> for Error {
+    fn from(error: kv_client::Error) -> Self {
+        match error {
+            kv_client::Error::Node { node, why } => Self::Node { node, why },
+            kv_client::Error::File { path, source } => Self::File { path, source },
+        }
     }
 }
 
@@ -116,7 +117,6 @@ impl Error {
             Self::Node { .. } => "NodeFails",
             Self::File { .. } => "FileFails",
             Self::Differs(_) => "DataDiffers",
-            Self::Sites(problem) => &problem.reason,
             Self::Task(_) => "InternalError",
         };
         Problem { reason: reason.to_owned(), message: self.to_string() }

@@ -6,24 +6,21 @@
 //! | module | contents |
 //! |---|---|
 //! | `store`, `envelope`, `archive` | the object store; compression, checksums and encryption; the layout of a cluster's objects |
-//! | `nodes`, `record` | connections to the cluster; turning streams, marks and snapshots into segments and backups |
-//! | `command` | what a replicated command modifies |
+//! | `record` | turning streams, marks and snapshots into segments and backups |
 //! | `restore`, `drill` | turning a recovery point into RDB files for nodes to load |
-//! | `sites` | the cross-site replicator, which reads the same streams |
 //! | `service`, `port`, `state` | `kv-backup run`, its listener and its shared state |
+//!
+//! `kv-backup run` also hosts the cross-site replicator, [`kv_sites`]. Both reach nodes through [`kv_client`].
 
 mod archive;
 mod cli;
-mod command;
 mod drill;
 mod envelope;
 mod error;
-mod nodes;
 mod port;
 mod record;
 mod restore;
 mod service;
-mod sites;
 mod state;
 mod store;
 mod time;

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_client::{bundle, control_password};
 use kv_core::control::USER;
 use kv_data::command::Args;
 use kv_data::resp::{Limits, Parsed, Protocol, Reply, Request, RequestParser};
@@ -19,7 +20,6 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 
-use crate::nodes::{bundle, control_password};
 use crate::restore::source::{feed, info};
 use crate::state::State;
 

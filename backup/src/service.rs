@@ -4,15 +4,15 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
+use kv_client::Nodes;
 use kv_core::backup::orders::Settings;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::error::{Error, Result};
-use crate::nodes::Nodes;
 use crate::state::State;
-use crate::{drill, port, record, restore, sites};
+use crate::{drill, port, record, restore};
 
 /// Runs until SIGTERM or SIGINT. No graceful shutdown is needed, because the next process resumes from the
 /// contents of the store.
@@ -36,7 +36,7 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
     );
 
     let state = Arc::new(State::new(settings.clone()));
-    let nodes = Arc::new(Nodes::new(Arc::clone(&state)));
+    let nodes = Arc::new(Nodes::new(settings.clone()));
     let mut tasks = JoinSet::new();
     tasks.spawn(port::serve(listener, Arc::clone(&state)));
     if let Some(backup) = settings.backup {
@@ -44,12 +44,12 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
         tasks.spawn(drill::keep(Arc::clone(&state), backup));
     }
     if let Some(link) = settings.sites {
-        tasks.spawn(sites::keep(Arc::clone(&state), Arc::clone(&nodes), link));
+        tasks.spawn(kv_sites::run(Arc::clone(&nodes), link, settings.scratch, state.sites.clone()));
     }
     if let Some(restore) = settings.restore {
-        tasks.spawn(restore::cluster::keep(state, Arc::clone(&nodes), restore));
+        tasks.spawn(restore::cluster::keep(Arc::clone(&state), Arc::clone(&nodes), restore));
     }
-    tasks.spawn(async move { nodes.follow_map().await });
+    tasks.spawn(async move { nodes.follow_map(|outcome| _ = state.note("nodes", outcome.map_err(Error::from))).await });
     tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),

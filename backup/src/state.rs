@@ -23,6 +23,7 @@ pub(crate) struct State {
     pub orders: watch::Sender<Orders>,
     /// The files of a restore, once they are ready.
     pub source: watch::Sender<Option<Arc<Source>>>,
+    pub sites: kv_sites::Reports,
     facts: Mutex<Facts>,
 }
 
@@ -47,7 +48,8 @@ impl State {
             settings,
             orders: watch::Sender::default(),
             source: watch::Sender::default(),
-            facts: Mutex::default(),
+sites: watch::Sender::default(),
+facts: Mutex::default(),
         }
     }
 
@@ -86,7 +88,7 @@ impl State {
     pub(crate) fn report(&self) -> Report {
         let wanted = self.orders.borrow().backups.clone();
         let (facts, now) = (self.facts(), Instant::now());
-        let mut report = facts.report.clone();
+        let mut report = Report { sites: self.sites.borrow().clone(), ..facts.report.clone() };
         let due = facts.problems.iter().filter(|(_, (_, from))| *from <= now);
         report.problems = due.map(|(part, (problem, _))| (part.clone(), problem.clone())).collect();
         report.lag_ms = facts.safe_ms.map(|safe| now_ms().saturating_sub(safe));

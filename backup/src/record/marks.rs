@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use kv_client::Master;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -18,7 +19,6 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::Recording;
 use crate::error::{Error, Result};
-use crate::nodes::Master;
 use crate::time::now_ms;
 
 const PERIOD: Duration = Duration::from_secs(1);
@@ -121,7 +121,7 @@ impl Marker<'_> {
             match answer {
                 Ok(mark) if mark.slots.is_empty() => {}
                 Ok(mark) => marks.push((shard, mark)),
-                Err(error) => failure = Some(error),
+                Err(error) => failure = Some(error.into()),
             }
             if is_whole(&marks) {
                 return Ok(Some(marks));

@@ -9,6 +9,7 @@ mod streams;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use kv_client::Nodes;
 use kv_core::backup::catalog::{Index, Latest, Manifest};
 use kv_core::backup::orders::{BackupSettings, Contents, Progress, is_name};
 use kv_core::backup::recorder::Recorder;
@@ -16,7 +17,6 @@ use tokio::time::sleep;
 
 use crate::archive::Archive;
 use crate::error::{Error, Result};
-use crate::nodes::Nodes;
 use crate::state::{State, lock};
 use crate::store::Store;
 use crate::time::{self, now_ms};

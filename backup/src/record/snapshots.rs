@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_client::{Connection, TIMEOUT};
 use kv_core::backup::orders::Progress;
 use kv_core::backup::recorder::Begun;
 use kv_core::backup::stream::SnapshotStart;
@@ -13,7 +14,6 @@ use tokio::time::sleep;
 
 use super::Recording;
 use crate::error::{Error, Result};
-use crate::nodes::{Link, TIMEOUT};
 
 /// The size of a part before compression.
 const PART: usize = 8 << 20;
@@ -50,9 +50,9 @@ pub(super) async fn keep(recording: Arc<Recording>, shard: u16, turns: Arc<Semap
 }
 
 async fn take(recording: &Recording, shard: u16) -> Result<()> {
-    let (link, mut begun) = begin(recording, shard).await?;
-    if let Err(error) = transfer(recording, shard, &link, &mut begun).await {
-        cancel(recording, shard, &link, &begun.snapshot.id).await;
+    let (connection, mut begun) = begin(recording, shard).await?;
+    if let Err(error) = transfer(recording, shard, &connection, &mut begun).await {
+        cancel(recording, shard, &connection, &begun.snapshot.id).await;
         // If this fails, retention eventually deletes the leftovers.
         let _ = recording.archive.delete_snapshot(&begun.snapshot).await;
         return Err(error);
@@ -62,7 +62,7 @@ async fn take(recording: &Recording, shard: u16) -> Result<()> {
 }
 
 /// Starts a snapshot on an in-sync replica, falling back to the master.
-async fn begin(recording: &Recording, shard: u16) -> Result<(Link, Begun)> {
+async fn begin(recording: &Recording, shard: u16) -> Result<(Connection, Begun)> {
     let began = Instant::now();
     loop {
         let config = recording.nodes.config(shard)?;
@@ -72,8 +72,8 @@ async fn begin(recording: &Recording, shard: u16) -> Result<(Link, Begun)> {
         let is_late = replicas.is_empty() || began.elapsed() >= REPLICAS_FIRST;
         let id = fastrand::choice(replicas).filter(|_| !is_late).unwrap_or(config.master);
         let outcome = match recording.nodes.connect(&config, id).await {
-            Ok(link) => begin_at(recording, shard, link).await,
-            Err(error) => Err(error),
+            Ok(connection) => begin_at(recording, shard, connection).await,
+            Err(error) => Err(error.into()),
         };
         if outcome.is_ok() || is_late {
             return outcome;
@@ -82,24 +82,24 @@ async fn begin(recording: &Recording, shard: u16) -> Result<(Link, Begun)> {
     }
 }
 
-async fn begin_at(recording: &Recording, shard: u16, link: Link) -> Result<(Link, Begun)> {
-    let start: SnapshotStart = link.ask(&recording.nodes.command("SNAPSHOT", shard)).await?;
+async fn begin_at(recording: &Recording, shard: u16, connection: Connection) -> Result<(Connection, Begun)> {
+    let start: SnapshotStart = connection.ask(&recording.nodes.command("SNAPSHOT", shard)).await?;
     let (id, total_bytes) = (start.id.clone(), start.memory.max(1));
     let begun = recording.shared().recorder.begin_snapshot(shard, start);
     let Some(begun) = begun else {
-        cancel(recording, shard, &link, &id).await;
-        return Err(link.failed("it lags behind its shard's replication stream"));
+        cancel(recording, shard, &connection, &id).await;
+        return Err(connection.failed("it lags behind its shard's replication stream").into());
     };
     recording.state.facts().snapshots.insert(shard, Progress { done_bytes: 0, total_bytes });
-    Ok((link, begun))
+    Ok((connection, begun))
 }
 
-async fn cancel(recording: &Recording, shard: u16, link: &Link, id: &str) {
+async fn cancel(recording: &Recording, shard: u16, connection: &Connection, id: &str) {
     // If this request is lost, the node abandons the snapshot after a short timeout.
-    let _ = link.call(recording.nodes.command("CANCEL", shard).arg(id), TIMEOUT).await;
+    let _ = connection.call(recording.nodes.command("CANCEL", shard).arg(id), TIMEOUT).await;
 }
 
-async fn transfer(recording: &Recording, shard: u16, link: &Link, begun: &mut Begun) -> Result<()> {
+async fn transfer(recording: &Recording, shard: u16, connection: &Connection, begun: &mut Begun) -> Result<()> {
     let snapshot = &mut begun.snapshot;
     let mut next = recording.nodes.command("NEXT", shard);
     next.arg(&snapshot.id);
@@ -107,11 +107,11 @@ async fn transfer(recording: &Recording, shard: u16, link: &Link, begun: &mut Be
     while !is_last {
         let mut bytes = Vec::new();
         while bytes.len() < PART && !is_last {
-            let reply = link.call(&next, BUSY).await?;
+            let reply = connection.call(&next, BUSY).await?;
             let before = bytes.len();
             {
                 let value = reply.value();
-                is_last = value.at(0).integer().ok_or_else(|| link.failed("cannot parse its reply"))? == 1;
+                is_last = value.at(0).integer().ok_or_else(|| connection.failed("cannot parse its reply"))? == 1;
                 bytes.extend_from_slice(value.at(1).bytes());
             }
             // Polling too fast yields small pieces, each of which costs the node an event loop iteration.

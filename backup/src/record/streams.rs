@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_client::Master;
 use kv_core::backup::stream::Head;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
@@ -11,7 +12,6 @@ use tokio::time::sleep;
 
 use super::{Recording, snapshots};
 use crate::error::Result;
-use crate::nodes::Master;
 
 /// Poll interval when a master has no more confirmed data.
 const POLL: Duration = Duration::from_millis(100);
@@ -88,12 +88,12 @@ async fn read(recording: &Recording, master: &mut Master, has_room: bool) -> Res
         command.arg(replid).arg(offset).arg(stored);
         offset
     };
-    let take = |link: &crate::nodes::Link, reply: kv_wire::Reply| {
+    let take = |connection: &kv_client::Connection, reply: kv_wire::Reply| {
         if !has_room {
             return Ok(false);
         }
         let value = reply.value();
-        let (head, bytes): (Head, _) = (link.parse(value.at(0).bytes())?, value.at(1).bytes());
+        let (head, bytes): (Head, _) = (connection.parse(value.at(0).bytes())?, value.at(1).bytes());
         let has_more = !bytes.is_empty() && offset + (bytes.len() as u64) < head.confirmed;
         if recording.shared().recorder.read(shard, head, bytes) {
             tracing::warn!(
@@ -102,5 +102,5 @@ async fn read(recording: &Recording, master: &mut Master, has_room: bool) -> Res
         }
         Ok(has_more)
     };
-    master.call(&recording.nodes, &command, take).await
+    Ok(master.call(&recording.nodes, &command, take).await?)
 }

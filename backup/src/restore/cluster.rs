@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_client::{Master, Nodes};
 use kv_core::backup::orders::{Origin, RestoreOrder, RestoreReport, RestoreSettings};
 use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_core::users::{DEFAULT, Table};
@@ -16,7 +17,6 @@ use super::source::Source;
 use super::{Written, room};
 use crate::archive::Archive;
 use crate::error::{Error, Result};
-use crate::nodes::{Master, Nodes};
 use crate::state::{GRACE, State};
 use crate::store::Store;
 use crate::time::{now_ms, shown};

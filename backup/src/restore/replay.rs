@@ -6,6 +6,7 @@
 use std::hash::BuildHasher;
 use std::io::BufRead;
 
+use kv_data::command::replicated::Change;
 use kv_core::backup::catalog::Cut;
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::SLOT_COUNT;
@@ -18,7 +19,6 @@ use kv_data::resp::{Protocol, Reply};
 use super::files::Files;
 use super::libraries::Libraries;
 use super::spool::Spool;
-use crate::command::Change;
 use crate::error::{Error, Result};
 
 /// Returns the command table entry, or `None` if the command modifies no keys.

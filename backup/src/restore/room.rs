@@ -1,12 +1,12 @@
 //! Checks that the masters of a new cluster have enough memory for their files. A node loads whatever its
 //! source sends, so it would otherwise be OOM-killed.
 
+use kv_client::{Master, Nodes};
 use kv_core::control::NodeReport;
 use kv_wire::Command;
 
 use super::files::Share;
 use crate::error::{Error, Result};
-use crate::nodes::{Master, Nodes};
 
 /// Fails if a shard's data does not fit in memory. Like slot migration, this uses the limit that the master
 /// reports.

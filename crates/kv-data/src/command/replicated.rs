@@ -1,7 +1,8 @@
 //! Classifies the commands in a replication stream other than data commands and their enclosing `MULTI` and
 //! `EXEC`.
 
-use super::Args;
+use super::row::{self, Row};
+use super::{Args, DataHandler};
 
 /// A replicated command that does not modify any key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,4 +37,26 @@ pub fn beside_data(args: Args<'_>) -> Option<Beside> {
         return Some(Beside::Nothing);
     }
     NAMES.into_iter().find(|(name, _)| args.is(0, name)).map(|(_, beside)| beside)
+}
+
+/// What a command in a replication stream modifies. Not part of the stable API.
+#[doc(hidden)]
+pub enum Change {
+    Nothing,
+    Libraries,
+    /// Modifies the keys that its command table entry identifies. If there are none, it may modify any key.
+    Keys(&'static Row<DataHandler>),
+    /// A command from a newer release.
+    Unknown,
+}
+
+impl Change {
+    pub fn of(args: Args<'_>) -> Self {
+        match beside_data(args) {
+            Some(Beside::Function) => Self::Libraries,
+            Some(_) => Self::Nothing,
+            None if args.is(0, "multi") || args.is(0, "exec") => Self::Nothing,
+            None => row::find(args.at(0)).map_or(Self::Unknown, Self::Keys),
+        }
+    }
 }

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 use super::follow::Follower;
 use crate::error::{Error, Result};
-use crate::sites::own::OwnMaster;
+use crate::local::LocalMaster;
 
 /// Approximate number of old keys deleted per transaction, unless a single slot has more. Old keys may far
 /// outnumber the new ones.
@@ -34,7 +34,7 @@ const OLD_KEYS: u64 = 2000;
 const LARGE: u64 = 4 << 20;
 
 /// Timeout for the source's replicas to confirm the snapshot's offset.
-const CONFIRMING: Duration = Duration::from_secs(15);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Commands in the spool for one slot and database.
 struct Run {
@@ -90,7 +90,7 @@ impl Spool {
 
 /// Writes slots to one shard of the standby.
 struct Writer<'a> {
-    master: &'a mut OwnMaster,
+    master: &'a mut LocalMaster,
     /// Template with the fields common to all batches.
     model: &'a Batch,
     /// The shard's current replication positions.
@@ -145,7 +145,7 @@ impl Follower {
     /// Copies slots. `kept` is the offset from which other slots follow the stream, if any do.
     pub(super) async fn copy(&mut self, slots: &SlotSet, kept: Option<u64>) -> Result<()> {
         let (before, standby) = (self.source.status::<Status>().await?, self.ask_targets(slots).await?);
-        let (scratch, began) = (self.link.state.settings.scratch.clone(), Instant::now());
+        let (scratch, began) = (self.link.scratch.clone(), Instant::now());
         let start = self.source.begin_snapshot(slots).await?;
         let mut snapshot = tempfile::tempfile_in(&scratch).map_err(Error::file(&scratch))?;
         loop {
@@ -204,7 +204,7 @@ impl Follower {
     async fn confirm(&mut self, before: &Status, start: &SnapshotStart, kept: Option<u64>) -> Result<Status> {
         let position = Position { replid: start.replid.clone(), ..before.position(start.offset, start.db) };
         let began = Instant::now();
-        while began.elapsed() < CONFIRMING {
+        while began.elapsed() < CONFIRM_TIMEOUT {
             let read = self
                 .source
                 .read::<Status>(None, (&start.replid, start.offset), kept.unwrap_or(start.offset), 0)

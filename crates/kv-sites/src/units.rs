@@ -7,10 +7,10 @@ use kv_data::resp::{Limits, Parsed, Request, RequestParser};
 
 /// Maximum number of bytes buffered for an incomplete unit. If a unit is longer, its slots are copied
 /// instead.
-pub(super) const MOST_WAITING: usize = 64 << 20;
+pub(crate) const MAX_BUFFERED: usize = 64 << 20;
 
 /// A single command, or the commands of a transaction without `MULTI` and `EXEC`.
-pub(super) struct Unit<'a> {
+pub(crate) struct Unit<'a> {
     input: &'a [u8],
     words: &'a [&'a [u8]],
     /// Each command's ranges in `words` and `input`.
@@ -21,7 +21,7 @@ pub(super) struct Unit<'a> {
 
 impl<'a> Unit<'a> {
     /// The arguments and raw bytes of each command.
-    pub(super) fn commands(&self) -> impl Iterator<Item = (Args<'a>, &'a [u8])> + Clone + use<'a> {
+    pub(crate) fn commands(&self) -> impl Iterator<Item = (Args<'a>, &'a [u8])> + Clone + use<'a> {
         let (input, words) = (self.input, self.words);
         self.commands.iter().map(move |(of, bytes)| {
             (
@@ -34,7 +34,7 @@ impl<'a> Unit<'a> {
 
 /// Buffers an incomplete unit.
 #[derive(Default)]
-pub(super) struct Units {
+pub(crate) struct Units {
     input: Vec<u8>,
     /// For an open transaction, the end of its last complete command.
     scanned: Option<usize>,
@@ -42,7 +42,7 @@ pub(super) struct Units {
 
 impl Units {
     /// Number of buffered bytes.
-    pub(super) const fn waiting(&self) -> u64 {
+    pub(crate) const fn waiting(&self) -> u64 {
         self.input.len() as u64
     }
 
@@ -64,9 +64,9 @@ impl Units {
 
     /// Calls `each` for every unit completed by `bytes`. Returns false if the remaining input is too long or
     /// malformed.
-    pub(super) fn take(&mut self, bytes: &[u8], mut each: impl FnMut(Unit<'_>)) -> bool {
+    pub(crate) fn take(&mut self, bytes: &[u8], mut each: impl FnMut(Unit<'_>)) -> bool {
         self.input.extend_from_slice(bytes);
-        if self.input.len() <= MOST_WAITING && self.stays_open() {
+        if self.input.len() <= MAX_BUFFERED && self.stays_open() {
             return true;
         }
         let mut input = std::mem::take(self).input;
@@ -76,7 +76,7 @@ impl Units {
         loop {
             match parser.parse(&input, start, &Limits::trusted(u32::MAX as usize), &mut request) {
                 Ok(Parsed::Complete) => {}
-                Ok(_) if input.len() - done <= MOST_WAITING => break,
+                Ok(_) if input.len() - done <= MAX_BUFFERED => break,
                 _ => return false,
             }
             let first = words.len();

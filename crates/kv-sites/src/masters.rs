@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kv_client::Nodes;
 use futures::future::join_all;
 use kv_core::sites::Status;
 use kv_core::slot::SlotSet;
@@ -11,31 +12,30 @@ use kv_crdt::protocol::State;
 use serde::de::DeserializeOwned;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::Link;
-use super::own::OwnMaster;
-use super::peer::PeerMaster;
-use super::problems::{Part, Problems};
+use crate::Link;
+use crate::local::LocalMaster;
+use crate::peer::PeerMaster;
+use crate::problems::{Component, Problems};
 use crate::error::{Error, Result};
-use crate::nodes::Nodes;
 
 /// The state that a master reports. Each site mode has its own type.
-pub(super) trait Told: DeserializeOwned {
+pub(crate) trait MasterState: DeserializeOwned {
     /// The subcommand that returns this state.
-    const WORD: &'static str;
+    const SUBCOMMAND: &'static str;
 
     fn status(&self) -> &Status;
 }
 
-impl Told for Status {
-    const WORD: &'static str = "STATUS";
+impl MasterState for Status {
+    const SUBCOMMAND: &'static str = "STATUS";
 
     fn status(&self) -> &Status {
         self
     }
 }
 
-impl Told for State {
-    const WORD: &'static str = "STATE";
+impl MasterState for State {
+    const SUBCOMMAND: &'static str = "STATE";
 
     fn status(&self) -> &Status {
         &self.status
@@ -43,12 +43,12 @@ impl Told for State {
 }
 
 /// Whether the masters together cover all slots.
-pub(super) fn is_whole(masters: &[impl Told]) -> bool {
+pub(crate) fn is_whole(masters: &[impl MasterState]) -> bool {
     masters.iter().fold(SlotSet::default(), |all, one| all.union(&one.status().slots)) == SlotSet::all()
 }
 
 /// Collects the successful replies. Also returns the first error if they do not cover all slots.
-fn gather<T: Told>(answers: Vec<Result<T>>, none: impl FnOnce() -> Error) -> (Vec<T>, Option<Error>) {
+fn gather<T: MasterState>(answers: Vec<Result<T>>, none: impl FnOnce() -> Error) -> (Vec<T>, Option<Error>) {
     let (mut all, mut failure) = (Vec::new(), None);
     for answer in answers {
         match answer {
@@ -61,39 +61,39 @@ fn gather<T: Told>(answers: Vec<Result<T>>, none: impl FnOnce() -> Error) -> (Ve
 }
 
 /// The masters of this site.
-pub(super) struct OwnMasters {
+pub(crate) struct LocalMasters {
     nodes: Arc<Nodes>,
-    pub all: BTreeMap<u16, OwnMaster>,
+    pub all: BTreeMap<u16, LocalMaster>,
 }
 
-impl OwnMasters {
-    pub(super) const fn new(nodes: Arc<Nodes>) -> Self {
+impl LocalMasters {
+    pub(crate) const fn new(nodes: Arc<Nodes>) -> Self {
         Self { nodes, all: BTreeMap::new() }
     }
 
     /// The connection to the master of a shard.
-    pub(super) fn of(&mut self, shard: u16) -> &mut OwnMaster {
-        self.all.entry(shard).or_insert_with(|| OwnMaster::new(Arc::clone(&self.nodes), shard))
+    pub(crate) fn of(&mut self, shard: u16) -> &mut LocalMaster {
+        self.all.entry(shard).or_insert_with(|| LocalMaster::new(Arc::clone(&self.nodes), shard))
     }
 
     /// Returns the state of every master that replies.
-    pub(super) async fn ask<T: Told>(&mut self, problems: &Problems) -> Vec<T> {
+    pub(crate) async fn ask<T: MasterState>(&mut self, problems: &Problems) -> Vec<T> {
         let shards = self.nodes.shards();
         self.all.retain(|shard, _| shards.contains(shard));
         shards.into_iter().for_each(|shard| _ = self.of(shard));
-        let answers = join_all(self.all.values_mut().map(OwnMaster::status)).await;
+        let answers = join_all(self.all.values_mut().map(LocalMaster::status)).await;
         let none = || Error::Node {
             node: "this site".to_owned(),
             why: "its masters do not serve all slots".to_owned(),
         };
         let (all, failure) = gather(answers, none);
-        problems.note(Part::Own, failure.as_ref());
+        problems.note(Component::Local, failure.as_ref());
         all
     }
 }
 
 /// The masters of another site.
-pub(super) struct PeerMasters {
+pub(crate) struct PeerMasters {
     link: Arc<Link>,
     pub all: BTreeMap<u16, PeerMaster>,
     /// Digests of the peer's user tables that have already been imported.
@@ -101,12 +101,12 @@ pub(super) struct PeerMasters {
 }
 
 impl PeerMasters {
-    pub(super) const fn new(link: Arc<Link>) -> Self {
+    pub(crate) const fn new(link: Arc<Link>) -> Self {
         Self { link, all: BTreeMap::new(), users_digests: BTreeSet::new() }
     }
 
     /// Returns the state of every master that replies.
-    pub(super) async fn ask<T: Told>(&mut self) -> Vec<T> {
+    pub(crate) async fn ask<T: MasterState>(&mut self) -> Vec<T> {
         let (link, shards) = (&self.link, self.link.peer.shards());
         self.all.retain(|shard, _| shards.contains(shard));
         for shard in shards {
@@ -117,14 +117,14 @@ impl PeerMasters {
         // Do not report a failure until the initial master discovery has finished.
         let failure =
             failure.and_then(|failure| link.peer.failure().or((!self.all.is_empty()).then_some(failure)));
-        link.problems.note(Part::Peer, failure.as_ref());
+        link.problems.note(Component::Peer, failure.as_ref());
         all
     }
 
     /// Replicates ACL user changes made by clients from the `peer` masters to the `own` masters.
-    pub(super) async fn take_users<T: Told>(
+    pub(crate) async fn import_users<T: MasterState>(
         &mut self,
-        masters: &mut OwnMasters,
+        masters: &mut LocalMasters,
         own: &[T],
         peer: &[T],
     ) -> Result<()> {
@@ -144,7 +144,7 @@ impl PeerMasters {
 
 /// The tasks that follow the shards of another site.
 #[derive(Default)]
-pub(super) struct Followers {
+pub(crate) struct Followers {
     tasks: JoinSet<()>,
     /// Keyed by site epoch and shard.
     running: BTreeMap<(u64, u16), AbortHandle>,
@@ -152,7 +152,7 @@ pub(super) struct Followers {
 
 impl Followers {
     /// Ensures that exactly one follower runs per shard in the wanted site epoch, and stops all others.
-    pub(super) fn keep<F: Future<Output = ()> + Send + 'static>(
+    pub(crate) fn reconcile<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         link: &Link,
         wanted: Option<(u64, impl Fn(u16) -> F)>,

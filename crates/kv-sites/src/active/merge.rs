@@ -11,9 +11,9 @@ use super::command;
 use super::follow::{Follower, Run};
 use super::order::may_merge;
 use crate::error::Result;
-use crate::sites::own::json;
-use crate::sites::peer::{IN_FLIGHT, unpacked_length};
-use crate::state::lock;
+use crate::local::json;
+use crate::peer::{IN_FLIGHT, unpacked_length};
+use crate::lock;
 
 /// Minimum and maximum number of slots per request. The reply covers only as many as can be copied quickly.
 pub(super) const WIDTHS: (usize, usize) = (16, 1024);
@@ -36,13 +36,13 @@ impl Follower {
         if self.source.may_evict.load(Relaxed) && !may_merge(&lock(&self.source.preferred), since, began) {
             return false;
         }
-        let chosen = self.aside.choose(&run.behind, run.width * run.depth, began);
+        let chosen = self.backoff.choose(&run.behind, run.width * run.depth, began);
         let Some(((index, slots), _turn)) = chosen.zip(link.copies.try_acquire().ok()) else {
             return false;
         };
         let Err(error) = self.merge_slots(run, index, &slots).await else { return true };
         if let [slot] = *slots {
-            self.aside.put(slot, error.problem(), began.elapsed(), Instant::now());
+            self.backoff.put(slot, error.problem(), began.elapsed(), Instant::now());
         }
         (run.width, run.depth) = (1, 1);
         false

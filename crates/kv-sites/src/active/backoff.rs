@@ -14,7 +14,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_sec
 const REST: u32 = 10;
 
 #[derive(Debug, Default)]
-pub(super) struct Aside(BTreeMap<Slot, Failure>);
+pub(super) struct Backoff(BTreeMap<Slot, Failure>);
 
 #[derive(Debug)]
 struct Failure {
@@ -23,7 +23,7 @@ struct Failure {
     until: Instant,
 }
 
-impl Aside {
+impl Backoff {
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -70,27 +70,27 @@ mod tests {
 
     #[test]
     fn a_slot_that_fails_is_named_and_holds_up_no_other() {
-        let (mut aside, start) = (Aside::default(), Instant::now());
+        let (mut backoff, start) = (Backoff::default(), Instant::now());
         let (at, quick) = (|seconds| start + Duration::from_secs(seconds), Duration::ZERO);
         let failure = || Problem { reason: "NodeFails".into(), message: "too long".into() };
         let set = |slots: &[Slot]| slots.iter().copied().collect::<SlotSet>();
-        assert_eq!(aside.choose(&[set(&[1, 2, 3]), set(&[9])], 2, start), Some((0, vec![1, 2])));
-        aside.put(1, failure(), quick, start);
-        assert_eq!(aside.choose(&[set(&[1, 2, 3]), set(&[9])], 2, at(5)), Some((0, vec![2, 3])));
-        assert_eq!(aside.choose(&[set(&[1]), set(&[9])], 2, at(5)), Some((1, vec![9])));
-        let problem = aside.problem("us").unwrap();
+        assert_eq!(backoff.choose(&[set(&[1, 2, 3]), set(&[9])], 2, start), Some((0, vec![1, 2])));
+        backoff.put(1, failure(), quick, start);
+        assert_eq!(backoff.choose(&[set(&[1, 2, 3]), set(&[9])], 2, at(5)), Some((0, vec![2, 3])));
+        assert_eq!(backoff.choose(&[set(&[1]), set(&[9])], 2, at(5)), Some((1, vec![9])));
+        let problem = backoff.problem("us").unwrap();
         assert_eq!(
             (&*problem.reason, &*problem.message),
             ("SlotNotMerged", "slot 1 of us cannot be merged: too long")
         );
 
-        let next = |aside: &Aside| (0..).find(|time| aside.choose(&[set(&[1])], 2, at(*time)).is_some());
-        assert_eq!(next(&aside), Some(1));
-        aside.put(1, failure(), quick, start);
-        assert_eq!(next(&aside), Some(2));
-        aside.put(1, failure(), Duration::from_secs(60), start);
-        assert_eq!(next(&aside), Some(600));
-        aside.keep(&[set(&[2])]);
-        assert_eq!(aside.problem("us"), None);
+        let next = |backoff: &Backoff| (0..).find(|time| backoff.choose(&[set(&[1])], 2, at(*time)).is_some());
+        assert_eq!(next(&backoff), Some(1));
+        backoff.put(1, failure(), quick, start);
+        assert_eq!(next(&backoff), Some(2));
+        backoff.put(1, failure(), Duration::from_secs(60), start);
+        assert_eq!(next(&backoff), Some(600));
+        backoff.keep(&[set(&[2])]);
+        assert_eq!(backoff.problem("us"), None);
     }
 }

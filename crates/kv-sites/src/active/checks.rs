@@ -9,7 +9,7 @@ use kv_core::sites::{Hindrance, Status, check_peer};
 use kv_core::slot::SlotSet;
 use kv_crdt::protocol::State;
 
-use crate::sites::masters::is_whole;
+use crate::masters::is_whole;
 
 /// The point in time at which a peer site, or one of its shards, was sampled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

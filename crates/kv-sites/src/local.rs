@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_client::{Connection, Master, Nodes, TIMEOUT};
 use kv_core::backup::orders::Problem;
 use kv_core::sites::{Batch, Loss, Order};
 use kv_core::users::Table;
@@ -10,84 +11,83 @@ use kv_wire::{Command, Reply};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::masters::Told;
+use crate::masters::MasterState;
 use crate::error::{Error, Result};
-use crate::nodes::{Link, Master, Nodes, TIMEOUT};
 
 /// How long to retry a batch while the master has paused writes. Backup marks and the end of a slot migration
 /// pause them for less time.
-const HELD: Duration = Duration::from_secs(1);
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for a batch grows by one second per this many bytes.
 const BYTES_PER_SECOND: usize = 4 << 20;
 
-pub(super) struct OwnMaster {
+pub(crate) struct LocalMaster {
     nodes: Arc<Nodes>,
     master: Master,
 }
 
-pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }
 
-impl OwnMaster {
-    pub(super) fn new(nodes: Arc<Nodes>, shard: u16) -> Self {
+impl LocalMaster {
+    pub(crate) fn new(nodes: Arc<Nodes>, shard: u16) -> Self {
         Self { nodes, master: Master::new(shard) }
     }
 
-    pub(super) fn command(&self, word: &str) -> Command {
+    pub(crate) fn command(&self, word: &str) -> Command {
         self.nodes.command_of("KV SITE", word, self.master.shard)
     }
 
     async fn tell(&mut self, command: &Command, limit: Duration) -> Result<()> {
-        self.master.call_within(&self.nodes, command, limit, |_, _| Ok(())).await
+Ok(self.master.call_within(&self.nodes, command, limit, |_, _| Ok(())).await?)
     }
 
-    pub(super) async fn status<T: Told>(&mut self) -> Result<T> {
-        self.master.ask(&self.nodes, &self.command(T::WORD)).await
+    pub(crate) async fn status<T: MasterState>(&mut self) -> Result<T> {
+Ok(self.master.ask(&self.nodes, &self.command(T::SUBCOMMAND)).await?)
     }
 
-    pub(super) async fn enter(&mut self, order: &Order) -> Result<()> {
+    pub(crate) async fn enter(&mut self, order: &Order) -> Result<()> {
         self.tell(self.command("ENTER").bytes(&json(order)), TIMEOUT).await
     }
 
-    pub(super) async fn note_synced(&mut self, epoch: u64, time_ms: u64) -> Result<()> {
+    pub(crate) async fn note_synced(&mut self, epoch: u64, time_ms: u64) -> Result<()> {
         self.tell(self.command("SYNCED").arg(epoch).arg(time_ms), TIMEOUT).await
     }
 
-    pub(super) async fn note_loss(&mut self, epoch: u64, loss: &Loss) -> Result<()> {
+    pub(crate) async fn note_loss(&mut self, epoch: u64, loss: &Loss) -> Result<()> {
         self.tell(self.command("LOST").arg(epoch).bytes(&json(loss)), TIMEOUT).await
     }
 
-    pub(super) async fn replace_libraries(&mut self, epoch: u64, payload: &[u8]) -> Result<()> {
+    pub(crate) async fn replace_libraries(&mut self, epoch: u64, payload: &[u8]) -> Result<()> {
         self.tell(self.command("LIBRARIES").arg(epoch).bytes(payload), TIMEOUT).await
     }
 
     /// Sends `users` to the master, except those defined in the local spec. The operator distributes them to
     /// all nodes.
-    pub(super) async fn merge_users(&mut self, users: &Table) -> Result<()> {
+    pub(crate) async fn merge_users(&mut self, users: &Table) -> Result<()> {
         let own: Table = self.master.ask(&self.nodes, &Command::new("KV USERS")).await?;
         self.tell(Command::new("KV USERS").bytes(&json(&users.beside_spec_of(&own))), TIMEOUT).await
     }
 
     /// Applies a batch. It may have been applied even if this fails; check the master's status to find out.
-    pub(super) async fn apply(&mut self, batch: &Batch, commands: &[u8]) -> Result<()> {
+    pub(crate) async fn apply(&mut self, batch: &Batch, commands: &[u8]) -> Result<()> {
         let mut command = self.command("APPLY");
         self.offer(command.bytes(&json(batch)).bytes(commands), commands.len(), |_, _| Ok(())).await
     }
 
     /// Sends a command with a payload of `bytes` bytes, retrying while writes are paused.
-    pub(super) async fn offer<T>(
+    pub(crate) async fn offer<T>(
         &mut self,
         command: &Command,
         bytes: usize,
-        read: impl Fn(&Link, Reply) -> Result<T>,
+        read: impl Fn(&Connection, Reply) -> kv_client::Result<T>,
     ) -> Result<T> {
         let (began, limit) =
             (Instant::now(), TIMEOUT + Duration::from_secs((bytes / BYTES_PER_SECOND) as u64));
         loop {
-            match self.master.call_within(&self.nodes, command, limit, &read).await {
-                Err(Error::Node { why, .. }) if why.starts_with("TRYAGAIN") && began.elapsed() < HELD => {
+            match self.master.call_within(&self.nodes, command, limit, &read).await.map_err(Error::from) {
+                Err(Error::Node { why, .. }) if why.starts_with("TRYAGAIN") && began.elapsed() < PAUSE_TIMEOUT => {
                     sleep(Duration::from_millis(10)).await;
                 }
                 Err(Error::Node { node, why }) if why.starts_with("OOM") => {

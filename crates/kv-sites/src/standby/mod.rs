@@ -26,27 +26,28 @@ use kv_core::sites::{
 use tokio::time::sleep;
 
 use self::lag::Lag;
-use super::Link;
-use super::masters::{Followers, OwnMasters, PeerMasters};
-use super::problems::Part;
+use crate::{Link, Reports};
+use crate::masters::{Followers, LocalMasters, PeerMasters};
+use crate::problems::Component;
 use crate::error::{Error, Result};
 
 /// Interval between polling rounds.
 const PERIOD: Duration = Duration::from_millis(150);
 
 /// Shorter interval used during a switchover, when clients are waiting.
-const SOON: Duration = Duration::from_millis(10);
+const SWITCHOVER_PERIOD: Duration = Duration::from_millis(10);
 
 /// How long to use the shorter interval. A switchover that takes longer is waiting for an unreachable site.
-const HURRY: Duration = Duration::from_secs(10);
+const SWITCHOVER_WINDOW: Duration = Duration::from_secs(10);
 
 /// How often the standby's shards record their sync time.
-const NOTE: Duration = Duration::from_secs(1);
+const SYNC_TIME_INTERVAL: Duration = Duration::from_secs(1);
 
 /// State kept across polling rounds.
 struct Rounds {
     link: Arc<Link>,
-    own: OwnMasters,
+reports: Reports,
+    own: LocalMasters,
     peer: PeerMasters,
     followers: Followers,
     lag: Lag,
@@ -58,10 +59,10 @@ struct Rounds {
 }
 
 /// Runs the replicator forever.
-pub(super) async fn keep(link: Arc<Link>) {
+pub(super) async fn run(link: Arc<Link>, reports: Reports) {
     let mut rounds = Rounds {
-        link: Arc::clone(&link),
-        own: OwnMasters::new(Arc::clone(&link.nodes)),
+        link: Arc::clone(&link), reports,
+        own: LocalMasters::new(Arc::clone(&link.nodes)),
         peer: PeerMasters::new(Arc::clone(&link)),
         followers: Followers::default(),
         lag: Lag::default(),
@@ -72,7 +73,7 @@ pub(super) async fn keep(link: Arc<Link>) {
     let work = async {
         loop {
             rounds.round().await;
-            sleep(if rounds.switching.is_some_and(|since| since.elapsed() < HURRY) { SOON } else { PERIOD })
+            sleep(if rounds.switching.is_some_and(|since| since.elapsed() < SWITCHOVER_WINDOW) { SWITCHOVER_PERIOD } else { PERIOD })
                 .await;
         }
     };
@@ -86,7 +87,7 @@ impl Rounds {
         let peer: Vec<Status> = self.peer.ask().await;
         let own: Vec<Status> = self.own.ask(&link.problems).await;
         let name = &link.peer.settings.name;
-        link.problems.note(Part::Sites, hindrance(&own, &peer, name).map(Error::from).as_ref());
+        link.problems.note(Component::Sites, hindrance(&own, &peer, name).map(Error::from).as_ref());
 
         self.away = is_peer_away(&own, &peer, name).then(|| self.away.unwrap_or(asked));
         let away_ms = self.away.map_or(0, |since| asked.duration_since(since).as_millis() as u64);
@@ -97,16 +98,16 @@ impl Rounds {
             |site: &[Status]| site.iter().filter_map(Status::stage).any(|one| one.role == SiteRole::Demoted);
         let is_switching = !entered.is_empty() || is_demoted(&own) || is_demoted(&peer);
         self.switching = is_switching.then(|| self.switching.unwrap_or(asked));
-        link.problems.note(Part::Orders, entered.into_iter().find_map(Result::err).as_ref());
+        link.problems.note(Component::Orders, entered.into_iter().find_map(Result::err).as_ref());
 
         // During a promotion, shards that have not been promoted yet may still need to copy slots.
         let followed = own.iter().filter_map(Status::stage).filter(|stage| stage.role == SiteRole::Standby);
         let followed = followed.max_by_key(|stage| stage.epoch);
         let follow = |stage: &Stage| {
             let (link, stage) = (Arc::clone(&link), stage.clone());
-            (stage.epoch, move |shard| follow::keep(Arc::clone(&link), stage.clone(), shard))
+            (stage.epoch, move |shard| follow::run(Arc::clone(&link), stage.clone(), shard))
         };
-        self.followers.keep(&link, followed.map(follow));
+        self.followers.reconcile(&link, followed.map(follow));
         let is_source = |stage: &&Stage| {
             let theirs = stage_of(&peer).filter(|theirs| theirs.role != SiteRole::Standby);
             theirs.is_some_and(|theirs| (&theirs.pair, theirs.epoch) == (&stage.pair, stage.epoch))
@@ -125,9 +126,9 @@ impl Rounds {
             stage_of(&own).zip(stage_of(&peer)).is_some_and(|(own, theirs)| own.pair == theirs.pair);
         if is_pair && is_whole(&own) {
             // Import users in either role, so that a change made just before a switchover is not lost.
-            outcome = outcome.and(self.peer.take_users(&mut self.own, &own, &peer).await);
+            outcome = outcome.and(self.peer.import_users(&mut self.own, &own, &peer).await);
         }
-        link.problems.note(Part::Extras, outcome.err().as_ref());
+        link.problems.note(Component::Extras, outcome.err().as_ref());
         self.report(&own, &peer);
     }
 
@@ -156,7 +157,7 @@ impl Rounds {
             .filter_map(|(shard, master)| Some((*standby.get(shard)?, master)))
             .collect();
 
-        let is_due = self.noted.elapsed() >= NOTE || synced_ms(own).is_none();
+        let is_due = self.noted.elapsed() >= SYNC_TIME_INTERVAL || synced_ms(own).is_none();
         if let Some(time_ms) = self.lag.take_news(is_due) {
             self.noted = Instant::now();
             // Ignore failures; the master will get the next update.
@@ -176,8 +177,7 @@ impl Rounds {
     }
 
     fn report(&mut self, own: &[Status], peer: &[Status]) {
-        let mut facts = self.link.state.facts();
-        let before = facts.report.sites.take().unwrap_or_default();
+        let before = self.reports.borrow().clone().unwrap_or_default();
         let stage = if own.is_empty() { before.stage.clone() } else { stage_of(own).cloned() };
         let rank = |stage: &Option<Stage>| stage.as_ref().map(Stage::rank);
         if rank(&stage) != rank(&before.stage) {
@@ -199,7 +199,7 @@ impl Rounds {
             master.slots.clone().without(&places.unwrap_or_default()).len()
         };
         let primary_at_peer = peer.first().map(|master| master.wish.primary.clone());
-        facts.report.sites = Some(SiteReport {
+        self.reports.send_replace(Some(SiteReport {
             stage,
             lag_ms: self.lag.lag_ms(),
             slots_to_copy: standby.iter().map(lacks).sum(),
@@ -208,7 +208,7 @@ impl Rounds {
             discarded: if is_whole(own) { discarded(own) } else { before.discarded },
             problem: self.link.problems.first(),
             ..SiteReport::default()
-        });
+        }));
     }
 }
 

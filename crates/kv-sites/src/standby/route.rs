@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use kv_data::command::replicated::Change;
 use kv_core::sites::{Batch, Hindrance, Place, Position, Status};
 use kv_core::slot::{Slot, SlotSet};
 use kv_data::command::row::{Handling, Row, Split};
 use kv_data::command::{Args, KeySpec};
 use kv_data::resp::encode;
 
-use crate::command::Change;
-use crate::sites::units::Units;
+use crate::units::Units;
 
 /// A batch for a shard of the standby.
 pub(super) struct Parcel {

@@ -7,22 +7,23 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `follow`, `sort` | turning a shard's stream into batches of updates for the local shards |
-//! | `merge`, `order`, `aside` | repairing lagging slots from copies, preferring sites that do not evict; retrying failed slots |
-//! | `judge` | compatibility checks and replication progress |
+//! | `follow`, `route` | turning a shard's stream into batches of updates for the local shards |
+//! | `merge`, `order`, `backoff` | repairing lagging slots from copies, preferring sites that do not evict; retrying failed slots |
+//! | `checks` | compatibility checks and replication progress |
 
-mod aside;
+mod backoff;
 mod follow;
-mod judge;
+mod checks;
 mod merge;
 mod order;
-mod sort;
+mod route;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use kv_client::Nodes;
 use futures::future::join_all;
 use kv_core::sites::{PeerReport, SiteReport};
 use kv_crdt::protocol::{Heard, State};
@@ -31,21 +32,19 @@ use kv_wire::Command;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use self::judge::{Libraries, Progress};
+use self::checks::{Libraries, Progress};
 use self::order::Preferred;
-use super::Link;
-use super::masters::{Followers, OwnMasters, PeerMasters, is_whole};
-use super::own::{OwnMaster, json};
-use super::problems::{Part, Problems};
+use crate::masters::{Followers, LocalMasters, PeerMasters, is_whole};
+use crate::local::{LocalMaster, json};
+use crate::problems::{Component, Problems};
 use crate::error::{Error, Result};
-use crate::nodes::Nodes;
-use crate::state::{self, lock};
+use crate::{Link, Reports, lock};
 
 /// Poll intervals for the local masters and for a peer's masters.
 const PERIODS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(500));
 
 /// How often to send replication progress to the local masters.
-const TELLING: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A peer site, and the state that its tasks share with the local site's task.
 struct Source {
@@ -75,14 +74,14 @@ impl Source {
 }
 
 /// Builds a command that the master rejects if its term differs from the one in `state`.
-fn command(master: &OwnMaster, word: &str, state: &State) -> Command {
+fn command(master: &LocalMaster, word: &str, state: &State) -> Command {
     let mut command = master.command(word);
     command.arg(&state.term);
     command
 }
 
 /// Runs the replicator forever.
-pub(super) async fn keep(state: Arc<state::State>, nodes: Arc<Nodes>, links: Vec<Arc<Link>>) {
+pub(super) async fn run(nodes: Arc<Nodes>, links: Vec<Arc<Link>>, reports: Reports) {
     let (publish, unpacking) = (watch::Sender::default(), Arc::default());
     let source = |link| {
         let (progress, offered, may_evict, preferred) = Default::default();
@@ -99,13 +98,13 @@ pub(super) async fn keep(state: Arc<state::State>, nodes: Arc<Nodes>, links: Vec
     let sources: Vec<_> = links.into_iter().map(source).collect();
     let reading =
         sources.iter().map(async |source| tokio::join!(read(source), source.link.peer.follow_masters()));
-    tokio::join!(tend(&state, OwnMasters::new(nodes), &publish, &sources), join_all(reading));
+    tokio::join!(poll_local(&reports, LocalMasters::new(nodes), &publish, &sources), join_all(reading));
 }
 
 /// Polls the local masters, sends them the replication progress, and updates the report.
-async fn tend(
-    state: &state::State,
-    mut masters: OwnMasters,
+async fn poll_local(
+    reports: &Reports,
+    mut masters: LocalMasters,
     publish: &watch::Sender<Arc<[State]>>,
     sources: &[Arc<Source>],
 ) {
@@ -115,12 +114,12 @@ async fn tend(
     loop {
         let own: Arc<[State]> = masters.ask(&problems).await.into();
         publish.send_replace(Arc::clone(&own));
-        problems.note(Part::Sites, judge::check_active(&own).err().map(Error::from).as_ref());
+        problems.note(Component::Sites, checks::check_active(&own).err().map(Error::from).as_ref());
         let (mut peers, mut heard) = (BTreeMap::new(), Heard::default());
         for source in sources {
             let (name, progress) = (source.name(), lock(&source.progress));
-            let now = judge::reached(&own, progress.values())
-                .filter(|_| judge::were_offered(&own, &lock(&source.offered)));
+            let now = checks::reached(&own, progress.values())
+                .filter(|_| checks::were_offered(&own, &lock(&source.offered)));
             newest.extend(now.map(|now| (name, now.asked)));
             heard.sites.extend(now.map(|now| (name.clone(), now.now_ms)));
             let report = PeerReport {
@@ -142,19 +141,19 @@ async fn tend(
         }
         // Notify waiting masters immediately, so that a site reported as in sync accepts all writes.
         let is_awaited = heard.sites.len() == sources.len() && own.iter().any(|master| master.awaits_peers);
-        if is_awaited || told.elapsed() >= TELLING {
+        if is_awaited || told.elapsed() >= PROGRESS_INTERVAL {
             told = Instant::now();
             let failure = tell(&mut masters, &own, &heard).await.err();
-            problems.note(Part::Orders, failure.as_ref());
+            problems.note(Component::Orders, failure.as_ref());
         }
         let conflicts = Some(own.iter().map(|master| master.conflicts).sum());
-        state.facts().report.sites =
-            Some(SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() });
+        reports.send_replace(
+            Some(SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() }));
         sleep(PERIODS.0).await;
     }
 }
 
-async fn tell(masters: &mut OwnMasters, own: &[State], heard: &Heard) -> Result<()> {
+async fn tell(masters: &mut LocalMasters, own: &[State], heard: &Heard) -> Result<()> {
     let telling = masters.all.iter_mut().filter_map(|(shard, master)| {
         let mut command =
             command(master, "HEARD", own.iter().find(|one| one.status.shard == *shard && one.is_active)?);
@@ -168,45 +167,45 @@ async fn tell(masters: &mut OwnMasters, own: &[State], heard: &Heard) -> Result<
 async fn read(source: &Arc<Source>) {
     let (link, mut followers, mut libraries) = (&source.link, Followers::default(), Libraries::default());
     let (mut masters, mut theirs) =
-        (OwnMasters::new(Arc::clone(&link.nodes)), PeerMasters::new(Arc::clone(link)));
+        (LocalMasters::new(Arc::clone(&link.nodes)), PeerMasters::new(Arc::clone(link)));
     loop {
         let peer: Vec<State> = theirs.ask().await;
         if !peer.is_empty() {
             source.may_evict.store(peer.iter().any(|master| master.may_evict), Relaxed);
         }
         let own = source.own();
-        let fits = judge::check(&own, &peer, source.name());
-        let hindrance = fits.clone().and_then(|()| judge::check_specs(&own, &peer)).err();
-        link.problems.note(Part::Sites, hindrance.map(Error::from).as_ref());
-        followers.keep(link, Some((0, |shard| follow::keep(Arc::clone(source), shard))));
+        let fits = checks::check(&own, &peer, source.name());
+        let hindrance = fits.clone().and_then(|()| checks::check_specs(&own, &peer)).err();
+        link.problems.note(Component::Sites, hindrance.map(Error::from).as_ref());
+        followers.reconcile(link, Some((0, |shard| follow::run(Arc::clone(source), shard))));
         let shards = link.peer.shards();
         lock(&source.progress).retain(|shard, _| shards.contains(shard));
         let mut outcome = Ok(());
-        if fits.is_ok() && is_whole(&own) && judge::is_named(&own, &peer) {
-            outcome = theirs.take_users(&mut masters, &own, &peer).await;
-            let taken = take_libraries(&mut masters, &mut theirs, &own, &peer, &mut libraries).await;
+        if fits.is_ok() && is_whole(&own) && checks::is_named(&own, &peer) {
+            outcome = theirs.import_users(&mut masters, &own, &peer).await;
+            let taken = import_libraries(&mut masters, &mut theirs, &own, &peer, &mut libraries).await;
             if taken.is_ok() && is_whole(&peer) {
-                *lock(&source.offered) = judge::terms(&own);
+                *lock(&source.offered) = checks::terms(&own);
             }
             outcome = outcome.and(taken);
         }
-        link.problems.note(Part::Extras, outcome.err().as_ref());
+        link.problems.note(Component::Extras, outcome.err().as_ref());
         sleep(if shards.is_empty() { PERIODS.0 } else { PERIODS.1 }).await;
     }
 }
 
 /// If the peer is the primary, copies its first shard's libraries to all local shards. If the local site is
 /// the primary and has lost its libraries, recovers them from the peer.
-async fn take_libraries(
-    masters: &mut OwnMasters,
+async fn import_libraries(
+    masters: &mut LocalMasters,
     theirs: &mut PeerMasters,
     own: &[State],
     peer: &[State],
     seen: &mut Libraries,
 ) -> Result<()> {
-    if let Some((source, targets)) = judge::lost_libraries(own, peer) {
+    if let Some((source, targets)) = checks::lost_libraries(own, peer) {
         let Some(source) = theirs.all.get_mut(&source.status.shard) else { return Ok(()) };
-        return give_libraries(masters, &targets, &source.libraries().await?).await;
+        return send_libraries(masters, &targets, &source.libraries().await?).await;
     }
     let first = peer.iter().find(|master| !master.status.slots.is_empty()).filter(|_| is_whole(peer));
     let Some(first) = first.filter(|first| first.status.wish.primary == first.status.wish.site) else {
@@ -226,10 +225,10 @@ async fn take_libraries(
     if payload == dump_libraries(&[]) && !have_changed {
         return Ok(());
     }
-    give_libraries(masters, &targets, &payload).await
+    send_libraries(masters, &targets, &payload).await
 }
 
-async fn give_libraries(masters: &mut OwnMasters, targets: &[&State], payload: &[u8]) -> Result<()> {
+async fn send_libraries(masters: &mut LocalMasters, targets: &[&State], payload: &[u8]) -> Result<()> {
     for state in targets {
         let master = masters.of(state.status.shard);
         master

@@ -2,10 +2,10 @@
 //! newest sample reached, so measuring it needs no synchronized clocks.
 
 /// Maximum number of pending samples. At the limit, every other sample is dropped.
-const MOST: usize = 64;
+const MAX_SAMPLES: usize = 64;
 
 /// Pending samples, oldest first.
-pub(super) struct Samples<T>(Vec<T>);
+pub(crate) struct Samples<T>(Vec<T>);
 
 impl<T> Default for Samples<T> {
     fn default() -> Self {
@@ -14,8 +14,8 @@ impl<T> Default for Samples<T> {
 }
 
 impl<T> Samples<T> {
-    pub(super) fn push(&mut self, sample: T) {
-        if self.0.len() >= MOST {
+    pub(crate) fn push(&mut self, sample: T) {
+        if self.0.len() >= MAX_SAMPLES {
             let mut keeps = false;
             self.0.retain(|_| {
                 keeps = !keeps;
@@ -25,12 +25,12 @@ impl<T> Samples<T> {
         self.0.push(sample);
     }
 
-    pub(super) fn newest(&self) -> Option<&T> {
+    pub(crate) fn newest(&self) -> Option<&T> {
         self.0.last()
     }
 
     /// Removes and returns the newest sample that has been reached, discarding all older ones.
-    pub(super) fn take(&mut self, is_reached: impl Fn(&T) -> bool) -> Option<T> {
+    pub(crate) fn take(&mut self, is_reached: impl Fn(&T) -> bool) -> Option<T> {
         let newest = self.0.iter().rposition(is_reached)?;
         self.0.drain(..=newest).next_back()
     }

@@ -12,10 +12,10 @@ use tokio::time::sleep;
 
 use super::route::{Parcel, Router};
 use crate::error::{Error, Result};
-use crate::sites::Link;
-use crate::sites::own::OwnMaster;
-use crate::sites::peer::{PAUSES, PeerMaster};
-use crate::sites::problems::Part;
+use crate::Link;
+use crate::local::LocalMaster;
+use crate::peer::{PAUSES, PeerMaster};
+use crate::problems::Component;
 
 /// Retry delay after a failure.
 const RETRY: Duration = Duration::from_millis(100);
@@ -34,7 +34,7 @@ pub(super) struct Follower {
     pub link: Arc<Link>,
     pub stage: Stage,
     pub source: PeerMaster,
-    pub targets: BTreeMap<u16, OwnMaster>,
+    pub targets: BTreeMap<u16, LocalMaster>,
     /// The source's state as of the last read. Saves the next run a round trip.
     last: Option<Status>,
     /// The earliest time for the next copy, and the current retry delay.
@@ -42,13 +42,13 @@ pub(super) struct Follower {
 }
 
 /// Replicates a shard forever.
-pub(super) async fn keep(link: Arc<Link>, stage: Stage, shard: u16) {
+pub(super) async fn run(link: Arc<Link>, stage: Stage, shard: u16) {
     let source = PeerMaster::new(Arc::clone(&link), shard);
     let next_copy = (Instant::now(), RETRY);
     let mut follower = Follower { link, stage, source, targets: BTreeMap::new(), last: None, next_copy };
     loop {
         let outcome = follower.run().await;
-        follower.link.problems.note(Part::Stream(shard), outcome.as_ref().err());
+        follower.link.problems.note(Component::Stream(shard), outcome.as_ref().err());
         if outcome.is_err() {
             sleep(RETRY).await;
         }
@@ -83,13 +83,13 @@ impl Follower {
         let mut router = Router::new(self.stage.epoch, &source, &standby)?;
         let is_caught_up = self.stream(&mut router, &source).await?;
         if router.stale().is_empty() {
-            self.link.problems.note(Part::Copy(source.shard), None);
+            self.link.problems.note(Component::Copy(source.shard), None);
         } else if is_caught_up && self.next_copy.0 <= Instant::now() {
             let link = Arc::clone(&self.link);
             let Ok(_turn) = link.copies.try_acquire() else { return Ok(()) };
             self.last = None;
             let outcome = self.copy(router.stale(), router.next_offset().map(|_| router.routed())).await;
-            link.problems.note(Part::Copy(source.shard), outcome.as_ref().err());
+            link.problems.note(Component::Copy(source.shard), outcome.as_ref().err());
             let rest = if outcome.is_ok() { RETRY } else { (self.next_copy.1 * 2).min(LONGEST_REST) };
             self.next_copy = (Instant::now() + rest, rest);
         }
@@ -104,9 +104,9 @@ impl Follower {
             map.iter().flat_map(|map| &map.shards).filter(|config| !config.slots.is_disjoint(slots));
         let mut before = std::mem::take(&mut self.targets);
         let mut master =
-            |shard| before.remove(&shard).unwrap_or_else(|| OwnMaster::new(Arc::clone(nodes), shard));
+            |shard| before.remove(&shard).unwrap_or_else(|| LocalMaster::new(Arc::clone(nodes), shard));
         self.targets = configs.map(|config| (config.shard, master(config.shard))).collect();
-        let mut all: Vec<_> = join_all(self.targets.values_mut().map(OwnMaster::status::<Status>))
+        let mut all: Vec<_> = join_all(self.targets.values_mut().map(LocalMaster::status::<Status>))
             .await
             .into_iter()
             .collect::<Result<_>>()?;
@@ -133,7 +133,7 @@ impl Follower {
                 self.deliver(router.take(&bytes)).await?;
                 self.last = Some(status);
             }
-            self.link.problems.note(Part::Stream(source.shard), None);
+            self.link.problems.note(Component::Stream(source.shard), None);
             let is_at_end = length < PIECE;
             if is_at_end {
                 sleep(if length > 0 { PAUSES.0 } else { PAUSES.1 }).await;

@@ -6,30 +6,35 @@
 //! |---|---|
 //! | `standby` | the replicator of a primary or standby site |
 //! | `active` | the replicator of an active-active site |
-//! | `peer`, `own` | requests to a peer master and to a local master |
+//! | `peer`, `local` | requests to a peer master and to a local master |
 //! | `masters` | requests to all masters of a site |
 //! | `units` | splitting a stream into commands and transactions |
 //! | `problems`, `samples` | failure tracking and lag measurement |
+//!
+//! This crate is internal to `kv-backup`, which runs it, and has no stable API.
+
+#![doc(hidden)]
 
 mod active;
+mod error;
 mod masters;
-mod own;
+mod local;
 mod peer;
 mod problems;
 mod samples;
 mod standby;
 mod units;
 
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::sync::atomic::AtomicU64;
 
-use kv_core::sites::{LinkSettings, Mode, PeerSettings};
-use tokio::sync::Semaphore;
+use kv_client::Nodes;
+use kv_core::sites::{LinkSettings, Mode, PeerSettings, SiteReport};
+use tokio::sync::{Semaphore, watch};
 
 use self::peer::Peer;
 use self::problems::Problems;
-use crate::nodes::Nodes;
-use crate::state::State;
 
 /// Maximum number of shards copied concurrently. Each copy needs scratch space for the shard's data, or
 /// memory for a batch of slots.
@@ -37,7 +42,7 @@ const COPIES: usize = 3;
 
 /// State shared by all tasks that read from one peer site.
 struct Link {
-    state: Arc<State>,
+    scratch: PathBuf,
     nodes: Arc<Nodes>,
     peer: Peer,
     copies: Semaphore,
@@ -45,11 +50,18 @@ struct Link {
     problems: Problems,
 }
 
-/// Runs the replicator forever.
-pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: LinkSettings) {
+/// Holds the replicator's latest report, or `None` before the first one.
+pub type Reports = watch::Sender<Option<SiteReport>>;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Replicates into the cluster of `nodes` forever. Snapshots are spooled to the directory `scratch`.
+pub async fn run(nodes: Arc<Nodes>, settings: LinkSettings, scratch: PathBuf, reports: Reports) {
     let link = |peer: PeerSettings| {
         Arc::new(Link {
-            state: Arc::clone(&state),
+scratch: scratch.clone(),
             nodes: Arc::clone(&nodes),
             peer: Peer::new(peer),
             copies: Semaphore::new(COPIES),
@@ -59,10 +71,10 @@ pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: LinkSet
     };
     let mut links: Vec<_> = settings.peers.into_iter().map(link).collect();
     match settings.mode {
-        Mode::ActiveActive => active::keep(state, nodes, links).await,
+        Mode::ActiveActive => active::run(nodes, links, reports).await,
         Mode::Standby => {
             if let Some(link) = links.pop() {
-                standby::keep(link).await;
+                standby::run(link, reports).await;
             }
         }
     }

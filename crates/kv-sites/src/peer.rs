@@ -24,11 +24,11 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::Link;
-use super::masters::Told;
-use super::own::json;
+use crate::Link;
+use crate::masters::MasterState;
+use crate::local::json;
 use crate::error::{Error, Result};
-use crate::state::lock;
+use crate::lock;
 
 /// Timeout for connecting and for short replies.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,24 +40,24 @@ const TRANSFER: Duration = Duration::from_secs(10);
 const LONGEST_TRANSFER: Duration = Duration::from_secs(60);
 
 /// Maximum reply size, for example of a slot copy. Equal to a node's default maximum argument length.
-const MOST_BYTES: usize = 512 << 20;
+const MAX_REPLY_BYTES: usize = 512 << 20;
 
 /// Poll intervals when a master has no more confirmed data: right after writes, and when idle.
-pub(super) const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(50));
+pub(crate) const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(50));
 
 /// Number of pipelined requests. With a 100 ms round trip, this allows 20 MB/s per shard.
-pub(super) const IN_FLIGHT: usize = 8;
+pub(crate) const IN_FLIGHT: usize = 8;
 
 /// Master discovery intervals: the normal one, and the minimum while a master is failing.
 const PERIODS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(200));
 
 /// Number of nodes queried concurrently during master discovery.
-const ASKED: usize = 8;
+const MAX_QUERIES: usize = 8;
 
 type Address = (String, u16);
 
 /// The other site.
-pub(super) struct Peer {
+pub(crate) struct Peer {
     pub settings: PeerSettings,
     masters: Mutex<Arc<Masters>>,
     /// The error from the last master discovery, if it failed.
@@ -66,7 +66,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn new(settings: PeerSettings) -> Self {
+    pub(crate) fn new(settings: PeerSettings) -> Self {
         Self { settings, masters: Mutex::default(), failure: Mutex::default(), doubt: Notify::new() }
     }
 
@@ -74,11 +74,11 @@ impl Peer {
         Arc::clone(&lock(&self.masters))
     }
 
-    pub(super) fn shards(&self) -> BTreeSet<u16> {
+    pub(crate) fn shards(&self) -> BTreeSet<u16> {
         self.masters().masters.keys().copied().collect()
     }
 
-    pub(super) fn failure(&self) -> Option<Error> {
+    pub(crate) fn failure(&self) -> Option<Error> {
         lock(&self.failure).clone().map(Error::Sites)
     }
 
@@ -89,7 +89,7 @@ impl Peer {
         })
     }
 
-    pub(super) fn unreachable(&self, why: impl Display) -> Error {
+    pub(crate) fn unreachable(&self, why: impl Display) -> Error {
         self.error("PeerUnreachable", format_args!("cannot be read: {why}"))
     }
 
@@ -155,7 +155,7 @@ impl Peer {
         let password = kv_tls::binary_password(&entry("password").map_err(lacks)?);
         let user =
             entry("username").and_then(|file| kv_tls::password(&file)).unwrap_or_else(|_| DEFAULT.to_owned());
-        let options = Options { tls: self.tls()?, timeout: TIMEOUT, most_bytes: MOST_BYTES };
+        let options = Options { tls: self.tls()?, timeout: TIMEOUT, most_bytes: MAX_REPLY_BYTES };
         let failed = |error| self.explain(address, &error);
         let client = Client::connect((address.0.as_str(), address.1), options).await.map_err(failed)?;
         client.log_in(&user, &password, TIMEOUT).await.map_err(failed)?;
@@ -192,7 +192,7 @@ impl Peer {
         let known = self.masters();
         let mut others: Vec<_> = known.masters.values().chain(&known.others).cloned().collect();
         fastrand::shuffle(&mut others);
-        others.truncate(ASKED);
+        others.truncate(MAX_QUERIES);
         let mut answers = FuturesUnordered::new();
         others.into_iter().for_each(|address| answers.push(ask(address)));
         while let Some(answer) = answers.next().await {
@@ -204,7 +204,7 @@ impl Peer {
     }
 
     /// Keeps the list of masters up to date. Never returns.
-    pub(super) async fn follow_masters(&self) {
+    pub(crate) async fn follow_masters(&self) {
         let mut line: Option<(Address, Client)> = None;
         loop {
             let is_known = match &line {
@@ -226,20 +226,20 @@ impl Peer {
 }
 
 /// The decompressed size of a reply's payload.
-pub(super) fn unpacked_length(reply: &Reply) -> usize {
+pub(crate) fn unpacked_length(reply: &Reply) -> usize {
     let length = zstd::zstd_safe::get_frame_content_size(reply.value().at(1).bytes()).ok().flatten();
-    length.map_or(MOST_BYTES, |length| usize::try_from(length).unwrap_or(usize::MAX))
+    length.map_or(MAX_REPLY_BYTES, |length| usize::try_from(length).unwrap_or(usize::MAX))
 }
 
 /// A connection to the current master of a peer shard.
-pub(super) struct PeerMaster {
+pub(crate) struct PeerMaster {
     link: Arc<Link>,
     shard: u16,
     line: Option<(Address, Client)>,
 }
 
 impl PeerMaster {
-    pub(super) fn new(link: Arc<Link>, shard: u16) -> Self {
+    pub(crate) fn new(link: Arc<Link>, shard: u16) -> Self {
         Self { link, shard, line: None }
     }
 
@@ -293,22 +293,22 @@ impl PeerMaster {
         self.link.peer.parse(&json)
     }
 
-    pub(super) async fn status<T: Told>(&mut self) -> Result<T> {
-        self.ask(self.command(T::WORD), TIMEOUT).await
+    pub(crate) async fn status<T: MasterState>(&mut self) -> Result<T> {
+        self.ask(self.command(T::SUBCOMMAND), TIMEOUT).await
     }
 
-    pub(super) async fn libraries(&mut self) -> Result<Vec<u8>> {
+    pub(crate) async fn libraries(&mut self) -> Result<Vec<u8>> {
         self.call(self.command("LIBRARIES"), TRANSFER).await
     }
 
-    pub(super) async fn users(&mut self) -> Result<Table> {
+    pub(crate) async fn users(&mut self) -> Result<Table> {
         self.ask(self.command("USERS"), TRANSFER).await
     }
 
     /// Reads consecutive pieces of the stream, enough to reach `confirmed`. Each piece comes with the
     /// master's state. The master retains its stream from offset `kept`. An active-active site passes its
     /// name as `site`.
-    pub(super) async fn read<T: Told>(
+    pub(crate) async fn read<T: MasterState>(
         &mut self,
         site: Option<&str>,
         (replid, offset): (&str, u64),
@@ -346,7 +346,7 @@ impl PeerMaster {
 
     /// Returns the state of an active-active master, the next slot to request, and commands carrying the
     /// contexts of a range of slots starting at `first`.
-    pub(super) async fn contexts(
+    pub(crate) async fn contexts(
         &mut self,
         site: &str,
         first: Slot,
@@ -355,12 +355,12 @@ impl PeerMaster {
         command.arg(first);
         let replies = self.call_all(&[command], TRANSFER).await?;
         let reply = replies.first().ok_or_else(|| self.link.peer.unreachable("it does not answer"))?;
-        self.unpack(reply, MOST_BYTES)
+        self.unpack(reply, MAX_REPLY_BYTES)
     }
 
     /// Requests slot copies, to be decoded with [`PeerMaster::unpack_copies`]. Only the first request is
     /// guaranteed a reply.
-    pub(super) async fn copies(&mut self, site: &str, wanted: &[Vec<u8>]) -> Result<Vec<Reply>> {
+    pub(crate) async fn copies(&mut self, site: &str, wanted: &[Vec<u8>]) -> Result<Vec<Reply>> {
         let copy = |wanted: &Vec<u8>| {
             let mut command = self.command_of("COPY", site);
             command.bytes(wanted);
@@ -371,24 +371,24 @@ impl PeerMaster {
     }
 
     /// The slots that a reply covers, and their copies.
-    pub(super) fn unpack_copies(&self, reply: &Reply) -> Result<(SlotSet, Vec<u8>)> {
-        if unpacked_length(reply) > MOST_BYTES {
-            let most = MOST_BYTES >> 20;
+    pub(crate) fn unpack_copies(&self, reply: &Reply) -> Result<(SlotSet, Vec<u8>)> {
+        if unpacked_length(reply) > MAX_REPLY_BYTES {
+            let most = MAX_REPLY_BYTES >> 20;
             return Err(self.link.peer.unreachable(format_args!(
                 "a slot copy is larger than {most} MB; remove or split the large keys at that site"
             )));
         }
-        self.unpack(reply, MOST_BYTES)
+        self.unpack(reply, MAX_REPLY_BYTES)
     }
 
-    pub(super) async fn begin_snapshot(&mut self, slots: &SlotSet) -> Result<SnapshotStart> {
+    pub(crate) async fn begin_snapshot(&mut self, slots: &SlotSet) -> Result<SnapshotStart> {
         let mut command = self.command("SNAPSHOT");
         command.bytes(&json(slots));
         self.ask(command, TIMEOUT).await
     }
 
     /// Fetches the next part of a snapshot. Returns whether it is the last one, and its compressed bytes.
-    pub(super) async fn next_of_snapshot(&mut self, id: &str) -> Result<(bool, Vec<u8>)> {
+    pub(crate) async fn next_of_snapshot(&mut self, id: &str) -> Result<(bool, Vec<u8>)> {
         let next = |_| {
             let mut command = self.command("NEXT");
             command.arg(id);

@@ -16,17 +16,17 @@ use kv_core::slot::SlotSet;
 use kv_crdt::protocol::State;
 use tokio::time::sleep;
 
-use super::aside::Aside;
-use super::judge::{self, Reached};
-use super::sort::{Target, sort};
+use super::backoff::Backoff;
+use super::checks::{self, Reached};
+use super::route::{Target, sort};
 use super::{Source, command};
 use crate::error::{Error, Result};
-use crate::sites::masters::OwnMasters;
-use crate::sites::peer::{PAUSES, PeerMaster};
-use crate::sites::problems::Part;
-use crate::sites::samples::Samples;
-use crate::sites::units::Units;
-use crate::state::lock;
+use crate::masters::LocalMasters;
+use crate::peer::{PAUSES, PeerMaster};
+use crate::problems::Component;
+use crate::samples::Samples;
+use crate::units::Units;
+use crate::lock;
 
 /// Minimum and maximum retry delay.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -37,7 +37,7 @@ const TRAIL: Duration = Duration::from_secs(2);
 const TRAIL_BYTES: u64 = 4 << 20;
 
 /// How often the contexts are compared within a run.
-const COMPARING: Duration = Duration::from_secs(60);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long merges may be deferred while catching up with the stream.
 const TURN: Duration = Duration::from_secs(1);
@@ -46,8 +46,8 @@ pub(super) struct Follower {
     pub source: Arc<Source>,
     shard: u16,
     pub master: PeerMaster,
-    pub own: OwnMasters,
-    pub aside: Aside,
+    pub own: LocalMasters,
+    pub backoff: Backoff,
     /// When slots first fell behind. Kept across runs, because a run may be shorter than the wait for other
     /// sites.
     pub behind_since: Option<Instant>,
@@ -78,15 +78,15 @@ pub(super) struct Run {
 }
 
 /// Replicates a shard forever.
-pub(super) async fn keep(source: Arc<Source>, shard: u16) {
+pub(super) async fn run(source: Arc<Source>, shard: u16) {
     let link = Arc::clone(&source.link);
-    let (master, own) = (PeerMaster::new(Arc::clone(&link), shard), OwnMasters::new(Arc::clone(&link.nodes)));
+    let (master, own) = (PeerMaster::new(Arc::clone(&link), shard), LocalMasters::new(Arc::clone(&link.nodes)));
     let mut follower = Follower {
         source,
         shard,
         master,
         own,
-        aside: Aside::default(),
+        backoff: Backoff::default(),
         behind_since: None,
         position: None,
         trail: Samples::default(),
@@ -98,8 +98,8 @@ pub(super) async fn keep(source: Arc<Source>, shard: u16) {
             // The other tasks report the cause if it is relevant to users.
             outcome => outcome.map(drop),
         };
-        link.problems.note(Part::Copy(shard), None);
-        link.problems.note(Part::Stream(shard), outcome.as_ref().err());
+        link.problems.note(Component::Copy(shard), None);
+        link.problems.note(Component::Stream(shard), outcome.as_ref().err());
         follower.rest = if outcome.is_ok() { RETRY.0 } else { (follower.rest * 3 / 2).min(RETRY.1) };
         sleep(follower.rest).await;
     }
@@ -123,7 +123,7 @@ impl Follower {
             lock(&self.source.progress).remove(&self.shard);
         }
         let fits = targets.iter().map(|one| one.slots.len()).sum::<usize>() == source.status.slots.len()
-            && judge::check(&own, std::slice::from_ref(&source), self.source.name()).is_ok();
+            && checks::check(&own, std::slice::from_ref(&source), self.source.name()).is_ok();
         let Some(site) = own.first().filter(|_| fits).map(|master| master.status.wish.site.clone()) else {
             return Ok(None);
         };
@@ -158,7 +158,7 @@ impl Follower {
     /// Applies the stream and merges lagging slots until a master changes.
     async fn follow(&mut self, mut run: Run) -> Result<()> {
         let Some((replid, mut kept, mut applied)) = self.position.clone() else { return Ok(()) };
-        let terms = judge::terms(&run.own);
+        let terms = checks::terms(&run.own);
         let (mut units, mut samples, mut confirmed) =
             (Units::default(), Samples::default(), run.source.status.head.confirmed);
         let mut last_turn = Instant::now();
@@ -166,7 +166,7 @@ impl Follower {
         // offset.
         let (mut next_context, mut contexts) = (Some(0), None);
         let mut compared = None::<Instant>;
-        while judge::has_terms(&self.source.own(), &terms) {
+        while checks::has_terms(&self.source.own(), &terms) {
             let (asked, mut offset, mut length) = (Instant::now(), applied + units.waiting(), 0);
             let pieces =
                 self.master.read::<State>(Some(&run.site), (&replid, offset), kept, confirmed).await?;
@@ -200,7 +200,7 @@ impl Follower {
                 self.trail.push((Instant::now(), applied));
             }
 
-            let again = compared.filter(|at| at.elapsed() >= COMPARING).map(|_| 0);
+            let again = compared.filter(|at| at.elapsed() >= COMPARE_INTERVAL).map(|_| 0);
             if let Some(first) = next_context.or(again).filter(|_| contexts.is_none()) {
                 let ((state, next), bytes) = self.master.contexts(&run.site, first).await?;
                 if !run.is_source(&state) {
@@ -231,12 +231,12 @@ impl Follower {
             self.show(&run, &terms, behind, reached.map(|(_, reached)| reached));
             if has_compared {
                 self.behind_since = self.behind_since.filter(|_| behind > 0);
-                self.aside.keep(&run.behind);
-                let problem = self.aside.problem(self.source.name()).map(Error::Sites);
-                self.source.link.problems.note(Part::Copy(self.shard), problem.as_ref());
+                self.backoff.keep(&run.behind);
+                let problem = self.backoff.problem(self.source.name()).map(Error::Sites);
+                self.source.link.problems.note(Component::Copy(self.shard), problem.as_ref());
             }
-            if has_merged || (has_compared && behind == self.aside.len()) {
-                self.source.link.problems.note(Part::Stream(self.shard), None);
+            if has_merged || (has_compared && behind == self.backoff.len()) {
+                self.source.link.problems.note(Component::Stream(self.shard), None);
                 self.rest = RETRY.0;
             }
             if is_at_end && !has_merged {

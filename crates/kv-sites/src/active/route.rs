@@ -4,7 +4,7 @@ use kv_core::slot::SlotSet;
 use kv_crdt::protocol::COMMAND;
 use kv_crdt::{Origin, Route, Update};
 
-use crate::sites::units::Units;
+use crate::units::Units;
 
 /// A local master that shares slots with the stream's shard.
 pub(super) struct Target {

@@ -3,11 +3,11 @@
 //! The standby's replicator samples the end offsets of the primary's streams, and then watches for the local
 //! shards to reach them. This needs no synchronized clocks.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kv_core::sites::{Reach, Status, has_all, is_whole};
 
-use crate::sites::samples::Samples;
+use crate::samples::Samples;
 
 /// A sample of the primary's state.
 struct Sample {
@@ -53,7 +53,8 @@ impl Lag {
     /// This is all that the primary's replicator, or a freshly started standby replicator, has to go on. The
     /// local clock substitutes for the primary's only if nothing better is known.
     pub(super) fn hear(&mut self, synced_ms: Option<u64>, primary_ms: Option<u64>) {
-        let now_ms = primary_ms.or_else(|| self.reached.is_none().then(crate::time::now_ms));
+        let local_ms = || UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
+let now_ms = primary_ms.or_else(|| self.reached.is_none().then(local_ms));
         let age = synced_ms
             .zip(now_ms)
             .map(|(synced_ms, now_ms)| Duration::from_millis(now_ms.saturating_sub(synced_ms)));
