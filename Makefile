@@ -101,7 +101,8 @@ test-monitoring: deployed ## Test the chart's alerts and dashboards with a Prome
 .PHONY: test-long
 test-long: export KV_TEST_LONG = 1
 test-long: ## Run every test at its full size, also on a kind cluster
-	cargo check --locked --manifest-path node-image/fuzz/Cargo.toml # also: the node with no other crate's features
+	cargo check --locked -p kv-node # with no other crate's features
+	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
 	eval "$$(scripts/tools $(TOOLS) curl lua5.1 prometheus php-cli php-laravel-framework php-redis)"
 	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test long
 	$(MAKE) deployed
@@ -136,8 +137,8 @@ lint-cli: # separate from lint-docs because it needs the binaries
 .PHONY: lint-workspace
 lint-workspace: lint-docs
 	cargo fmt --all --check
-	cargo fmt --manifest-path node-image/fuzz/Cargo.toml --check
-	cargo tree --locked --quiet --manifest-path node-image/fuzz/Cargo.toml >/dev/null # its lock file is current
+	cargo fmt --manifest-path fuzz/Cargo.toml --check
+	cargo tree --locked --quiet --manifest-path fuzz/Cargo.toml >/dev/null # its lock file is current
 	scripts/clippy
 	scripts/api-check
 	scripts/deny
@@ -158,7 +159,7 @@ explore: ## Run the randomised tests of the node with a new seed (SEED=N: with t
 	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --test server --test shard -- transactions:: partitions::
 
 .PHONY: fuzz
-fuzz: ## Fuzz the node, with a nightly toolchain: each fuzzer for FUZZ_SECONDS (600)
+fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain
 	scripts/fuzz
 
 .PHONY: bench

@@ -36,7 +36,7 @@ pub(crate) const READERS: usize = 16;
 /// The `nice` value of the threads that compress snapshots.
 const NICENESS: i32 = 10;
 
-const CHECKSUM: &str = "checksum";
+pub(crate) const CHECKSUM: &str = "checksum";
 
 #[derive(Clone)]
 pub(crate) struct Archive {
@@ -67,7 +67,7 @@ fn snapshot_folder(snapshot: &Snapshot) -> String {
     format!("snapshots/{:012}-{}", snapshot.segment, snapshot.id)
 }
 
-fn manifest_checksum(fields: &BTreeMap<String, Value>) -> Value {
+pub(crate) fn manifest_checksum(fields: &BTreeMap<String, Value>) -> Value {
     format!("{:016x}", crc_fast::checksum(CRC, &serde_json::to_vec(fields).unwrap_or_default())).into()
 }
 

@@ -131,7 +131,7 @@ impl StoreOptions {
     }
 }
 
-pub(crate) fn main() -> ExitCode {
+pub fn main() -> ExitCode {
     match run(Arguments::parse().command) {
         Ok(text) => {
             // The reader may have closed the pipe, as `head` does.

@@ -126,7 +126,7 @@ fn unpack(frame: &[u8]) -> std::io::Result<Vec<u8>> {
     }
 }
 
-fn checksum(name: &str, bytes: &[u8]) -> [u8; 8] {
+pub(crate) fn checksum(name: &str, bytes: &[u8]) -> [u8; 8] {
     let mut digest = Digest::new(CRC);
     digest.update(name.as_bytes());
     digest.update(bytes);

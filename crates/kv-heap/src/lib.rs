@@ -14,6 +14,8 @@
 
 mod chunk;
 mod class;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod slab;
 #[cfg(test)]
 mod tests;

@@ -1,45 +1,12 @@
+#[path = "../../../fuzz/mutate.rs"]
+mod mutate;
+
+use super::fuzz::Block;
 use super::*;
 
-/// A block filled with a repeated byte, which is verified when the block is freed.
-struct Block<'a> {
-    heap: &'a Heap,
-    start: *mut u8,
-    layout: Layout,
-    byte: u8,
-}
-
-impl<'a> Block<'a> {
-    fn new(heap: &'a Heap, size: usize, align: usize, byte: u8) -> Self {
-        let layout = Layout::from_size_align(size, align).unwrap();
-        let mut block = Self { heap, start: unsafe { heap.alloc_zeroed(layout) }, layout, byte: 0 };
-        assert!(block.start.addr().is_multiple_of(align));
-        block.check(size);
-        block.byte = byte;
-        block.fill();
-        block
-    }
-
-    fn fill(&self) {
-        unsafe { self.start.write_bytes(self.byte, self.layout.size()) };
-    }
-
-    fn check(&self, len: usize) {
-        assert!(unsafe { std::slice::from_raw_parts(self.start, len) } == vec![self.byte; len]);
-    }
-
-    fn resize(&mut self, size: usize) {
-        self.start = unsafe { self.heap.realloc(self.start, self.layout, size) };
-        self.check(size.min(self.layout.size()));
-        self.layout = Layout::from_size_align(size, self.layout.align()).unwrap();
-        self.fill();
-    }
-}
-
-impl Drop for Block<'_> {
-    fn drop(&mut self) {
-        self.check(self.layout.size());
-        unsafe { self.heap.dealloc(self.start, self.layout) };
-    }
+#[test]
+fn fuzz_seeds() {
+    mutate::check_seeds(fuzz::check, &fuzz::seeds(), 30);
 }
 
 #[test]

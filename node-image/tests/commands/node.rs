@@ -90,11 +90,17 @@ impl Node {
         }
     }
 
-    fn run(&mut self, argv: &[&[u8]], now: u64, out: &mut Vec<u8>) -> Result<(), String> {
+    /// Runs a command without checking its reply.
+    pub fn run(&mut self, argv: &[&[u8]], now: u64, out: &mut Vec<u8>) -> Result<(), String> {
         let spec = table::lookup(argv[0]).ok_or("ERR unknown command")?;
         spec.check(Args::new(argv)).map_err(|error| error.to_string())?;
         let Handler::Data(handler) = spec.handler else { panic!("{} is no data command", spec.name) };
-        let mut ctx = Ctx {
+        handler(&mut self.context(now, out), Args::new(argv)).map_err(|error| error.to_string())
+    }
+
+    /// The context for a handler that replies to `out`.
+    pub fn context<'a>(&'a mut self, now: u64, out: &'a mut Vec<u8>) -> Ctx<'a> {
+        Ctx {
             keyspace: &mut self.keyspace,
             db: self.db,
             now,
@@ -102,7 +108,6 @@ impl Node {
             effects: &mut self.effects,
             random: &mut self.random,
             settings: &self.settings,
-        };
-        handler(&mut ctx, Args::new(argv)).map_err(|error| error.to_string())
+        }
     }
 }

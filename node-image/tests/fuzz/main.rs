@@ -1,5 +1,5 @@
 //! Runs the fuzz checks on seeds, random inputs and past findings. The fuzzers themselves are in
-//! `node-image/fuzz`.
+//! `fuzz/`.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,29 +12,11 @@
 mod checks;
 #[path = "../commands/mod.rs"]
 mod commands;
+#[path = "../../../fuzz/mutate.rs"]
+mod mutate;
 
-use checks::{aof, commands as table, rdb, resp};
-
-/// Checks the seeds and random mutations of them. `SEED` replays a failure.
-fn check_seeds(check: fn(&[u8]), seeds: &[Vec<u8>], changed: usize) {
-    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
-    println!("SEED={seed}");
-    let mut random = fastrand::Rng::with_seed(seed);
-    seeds.iter().for_each(|seed| check(seed));
-    for _ in 0..changed {
-        let mut input = random.choice(seeds).unwrap().clone();
-        for _ in 0..random.usize(..8) {
-            let at = random.usize(..=input.len());
-            match random.u8(..4) {
-                0 => input.truncate(at),
-                1 => input.insert(at, random.u8(..)),
-                2 => input.extend_from_within(at..),
-                _ => input.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << random.u8(..8)),
-            }
-        }
-        check(&input);
-    }
-}
+use checks::{aof, commands as table, rdb, resp, scripts, segments, updates};
+use mutate::check_seeds;
 
 #[test]
 fn requests() {
@@ -59,6 +41,21 @@ fn append_only_files() {
 #[test]
 fn command_sequences() {
     check_seeds(table::check, &table::seeds(), 50);
+}
+
+#[test]
+fn lua_scripts() {
+    check_seeds(scripts::check, &scripts::seeds(), 200);
+}
+
+#[test]
+fn value_segments() {
+    check_seeds(segments::check, &segments::seeds(), 100);
+}
+
+#[test]
+fn site_updates() {
+    check_seeds(updates::check, &updates::seeds(), 500);
 }
 
 #[test]

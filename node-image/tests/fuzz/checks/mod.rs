@@ -5,6 +5,9 @@ pub mod aof;
 pub mod commands;
 pub mod rdb;
 pub mod resp;
+pub mod scripts;
+pub mod segments;
+pub mod updates;
 
 use crate::commands::generate::Source;
 

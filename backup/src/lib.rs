@@ -1,0 +1,38 @@
+//! Backs up a cluster to an object store, with point-in-time recovery to any second.
+//!
+//! [`kv_core::backup`] decides what makes up a recovery point (a "moment" in identifiers). This crate does
+//! the I/O:
+//!
+//! | module | contents |
+//! |---|---|
+//! | `store`, `envelope`, `archive` | the object store; compression, checksums and encryption; the layout of a cluster's objects |
+//! | `record` | turning streams, marks and snapshots into segments and backups |
+//! | `restore`, `drill` | turning a recovery point into RDB files for nodes to load |
+//! | `service`, `port`, `state` | `kv-backup run`, its listener and its shared state |
+//!
+//! `kv-backup run` also hosts the cross-site replicator, [`kv_sites`]. Both reach nodes through [`kv_client`].
+//!
+//! This library exists for the binary and its fuzzer, and has no stable API.
+
+#![doc(hidden)]
+
+mod archive;
+mod cli;
+mod drill;
+mod envelope;
+mod error;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+mod port;
+mod record;
+mod restore;
+mod service;
+mod state;
+mod store;
+mod time;
+
+#[cfg(test)]
+#[path = "../../fuzz/mutate.rs"]
+mod mutate;
+
+pub use cli::main;
