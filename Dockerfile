@@ -9,7 +9,7 @@ ARG BUILD_IMAGE=rust:1.95-slim-bookworm
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian12
 
 FROM ${BUILD_IMAGE} AS build
-# dist: node and proxy are optimised by scripts/pgo. release: a plain build, which is sooner done.
+# dist: node and proxy are optimised by scripts/release/pgo. release: a plain build, which is sooner done.
 ARG KV_PROFILE=dist
 RUN if [ "$KV_PROFILE" = dist ]; then \
       apt-get update && apt-get install -y --no-install-recommends python3 && rustup component add llvm-tools; \
@@ -19,7 +19,7 @@ COPY . .
 ARG KV_COMMIT
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target,sharing=locked \
     case "$KV_PROFILE" in \
-      dist) scripts/pgo ;; \
+      dist) scripts/release/pgo ;; \
       release) cargo build --release --locked -p kv-node -p kv-operator -p kv-proxy -p kv-backup --bins ;; \
       *) echo "KV_PROFILE is '$KV_PROFILE': choose dist or release" >&2; false ;; \
     esac \

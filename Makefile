@@ -11,11 +11,11 @@ SAMPLE ?= samples/kvcluster.yaml
 FOR_BACKUPS = $(shell grep -qsE '\b(backup|restore|sites)"?:' $(SAMPLE) && echo -p kv-backup)
 export KV_KIND_NAME ?= kvcluster
 # Programs show it in --version.
-export KV_COMMIT := $(shell scripts/commit)
+export KV_COMMIT := $(shell scripts/build/commit)
 # Programs and scripts of the tests, and what they write: redis-cli is also for you to connect with.
 TOOLS := redis-tools redis-server e2fsprogs faketime openssl
 # Installs them or, without root, unpacks them below the target folder.
-TOOLS_ENV = eval "$$(scripts/tools $(TOOLS))"
+TOOLS_ENV = eval "$$(scripts/install/tools $(TOOLS))"
 # The settings for the kind cluster: KUBECONFIG, and kubectl, helm and kind on PATH.
 KIND_ENV = eval "$$(e2e/kind/cluster env)"
 BIN = $${CARGO_TARGET_DIR:-target}/release
@@ -28,7 +28,7 @@ help: ## List the targets
 
 .PHONY: programs
 programs: # what the sample needs locally: the operator without the client of Kubernetes
-	@export RUSTC_WRAPPER=$${RUSTC_WRAPPER-$$PWD/scripts/quick-rustc}
+	@export RUSTC_WRAPPER=$${RUSTC_WRAPPER-$$PWD/scripts/build/quick-rustc}
 	cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator $(FOR_BACKUPS) --no-default-features --config .cargo/up.toml
 
 .PHONY: build
@@ -37,15 +37,15 @@ build: ## Build release binaries
 
 .PHONY: dist
 dist: ## Build the shipped binaries in target/dist, with profile-guided optimization
-	scripts/pgo --e2e
+	scripts/release/pgo --e2e
 
 .PHONY: package
 package: ## Build tarballs, a Debian package and the Helm chart in target/package
-	@scripts/package
+	@scripts/release/package
 
 .PHONY: release
 release: ## Build a release for amd64 and arm64, and push the images and chart (REGISTRY=HOST[/PATH])
-	@scripts/release "$${REGISTRY-}"
+	@scripts/release/publish "$${REGISTRY-}"
 
 .PHONY: up
 up: programs ## Run the sample cluster as local processes, until Ctrl-C (DETACH=1: in the background)
@@ -76,7 +76,7 @@ images: ## Build the images, and load them into the kind cluster if there is one
 .PHONY: test
 test: ## Run the short tests that need no Kubernetes: unit, property and process tests
 	$(TOOLS_ENV)
-	scripts/test
+	scripts/test/run
 
 .PHONY: test-local
 test-local: test # former name
@@ -94,7 +94,7 @@ test-kind: deployed ## Run the short end-to-end tests on kind, creating the kind
 
 .PHONY: test-monitoring
 test-monitoring: deployed ## Test the chart's alerts and dashboards with a Prometheus, on a kind cluster
-	eval "$$(scripts/tools prometheus)"
+	eval "$$(scripts/install/tools prometheus)"
 	$(KIND_ENV)
 	scripts/nextest --profile long-kind monitoring::
 
@@ -103,8 +103,8 @@ test-long: export KV_TEST_LONG = 1
 test-long: ## Run every test at its full size, also on a kind cluster
 	cargo check --locked -p kv-node # with no other crate's features
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
-	eval "$$(scripts/tools $(TOOLS) curl lua5.1 prometheus php-cli php-laravel-framework php-redis)"
-	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test long
+	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 prometheus php-cli php-laravel-framework php-redis)"
+	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test/run long
 	$(MAKE) deployed
 	$(KIND_ENV)
 	scripts/nextest --profile long-kind
@@ -128,26 +128,26 @@ lint-local: # the operator as `make up` builds it
 
 .PHONY: lint-docs
 lint-docs: ## Check the manual's links, and validate its manifests against the CRDs
-	scripts/docs-lint
+	scripts/lint/docs
 
 .PHONY: lint-cli
 lint-cli: # separate from lint-docs because it needs the binaries
-	scripts/cli-reference --check
+	scripts/docs/cli-reference --check
 
 .PHONY: lint-workspace
 lint-workspace: lint-docs
 	cargo fmt --all --check
 	cargo fmt --manifest-path fuzz/Cargo.toml --check
 	cargo tree --locked --quiet --manifest-path fuzz/Cargo.toml >/dev/null # its lock file is current
-	scripts/clippy
+	scripts/lint/clippy
 	scripts/api-check
-	scripts/deny
-	scripts/shell-lint
-	scripts/python-lint
-	scripts/go-lint
-	scripts/client-lint
-	scripts/dashboard-lint
-	scripts/mistakes --check
+	scripts/lint/deny
+	scripts/lint/shell
+	scripts/lint/python
+	scripts/lint/go
+	scripts/lint/clients
+	scripts/lint/dashboard
+	scripts/test/mistakes --check
 
 .PHONY: explore
 explore: ## Run the randomised tests of the node with a new seed (SEED=N: with that one)
@@ -160,29 +160,29 @@ explore: ## Run the randomised tests of the node with a new seed (SEED=N: with t
 
 .PHONY: fuzz
 fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain
-	scripts/fuzz
+	scripts/test/fuzz
 
 .PHONY: bench
 bench: BIN = $${CARGO_TARGET_DIR:-target}/dist
 bench: dist ## Compare with Valkey and Redis, and write docs/reference/benchmarks.md (QUICK=1: short run, print only)
-	eval "$$(scripts/tools $(TOOLS) jq)"
-	KV_PEER=$$(scripts/peer)
-	KV_PEER_REDIS=$$(scripts/peer redis)
+	eval "$$(scripts/install/tools $(TOOLS) jq)"
+	KV_PEER=$$(scripts/install/peer)
+	KV_PEER_REDIS=$$(scripts/install/peer redis)
 	export KV_PEER KV_PEER_REDIS
 	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/reference/benchmarks.md)
 	$(if $(QUICK),,$(BIN)/kv-e2e bench cache)
-	$(if $(QUICK),,scripts/bench-proxy $(BIN))
+	$(if $(QUICK),,scripts/bench/proxy $(BIN))
 	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-tiering)
 
 .PHONY: bench-proxy
 bench-proxy: build ## Compare the proxy with Envoy (KV_ENVOY) and predixy (KV_PREDIXY)
-	eval "$$(scripts/tools $(TOOLS) jq)"
-	scripts/bench-proxy $(BIN)
+	eval "$$(scripts/install/tools $(TOOLS) jq)"
+	scripts/bench/proxy $(BIN)
 
 .PHONY: bench-tls
 bench-tls: build ## Compare TLS throughput with Debian's redis-server
 	$(TOOLS_ENV)
-	scripts/bench-tls $(BIN)/kv-node
+	scripts/bench/tls $(BIN)/kv-node
 
 .PHONY: bench-faults
 bench-faults: build ## Measure write outages during failures in a local cluster
@@ -202,19 +202,19 @@ bench-history: build ## Check that a million operations on a local cluster are l
 bench-detection: build ## With downAfter 500ms: time to replace a master, and false failovers (SHARDS=20 MINUTES=60); needs root
 	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench detection --minutes 0 --moves 0
-	scripts/with-loss $(BIN)/kv-e2e bench detection --shards $(or $(SHARDS),20) --minutes $(or $(MINUTES),60)
+	scripts/bench/with-loss $(BIN)/kv-e2e bench detection --shards $(or $(SHARDS),20) --minutes $(or $(MINUTES),60)
 
 .PHONY: bench-sentinel
 bench-sentinel: build ## Compare failover times with Valkey under three Sentinels
 	$(TOOLS_ENV)
-	KV_PEER=$$(scripts/peer)
+	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench sentinel
 
 .PHONY: bench-backup
 bench-backup: build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
-	eval "$$(scripts/tools $(TOOLS) curl)"
-	KV_PEER=$$(scripts/peer)
+	eval "$$(scripts/install/tools $(TOOLS) curl)"
+	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench backup $(if $(MEGABYTES),--megabytes $(MEGABYTES))
 
@@ -225,9 +225,9 @@ bench-active-active: build ## Compare SET throughput and memory use of active-ac
 
 .PHONY: bench-tiering
 bench-tiering: build ## Compare tiered storage with Kvrocks (MEGABYTES=10000); needs root and micromamba
-	KV_PEER=$$(scripts/peer)
+	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
-	kvrocks=$$(scripts/conda kvrocks=2.14.0)/kvrocks
+	kvrocks=$$(scripts/install/conda kvrocks=2.14.0)/kvrocks
 	$(BIN)/kv-e2e bench tiering --kvrocks "$$kvrocks" $(if $(MEGABYTES),--megabytes $(MEGABYTES))
 
 .PHONY: bench-kind
@@ -266,7 +266,7 @@ crd: ## Generate crds/, the chart's CRD and docs/reference/{spec,status}.md from
 
 .PHONY: cli
 cli: ## Generate docs/reference/cli.md from --help (KV_BIN_DIR=DIR: use existing binaries)
-	scripts/cli-reference
+	scripts/docs/cli-reference
 
 .PHONY: directives
 directives: ## Generate docs/reference/directives.md from the table of directives
@@ -279,4 +279,4 @@ commands: ## Generate docs/reference/commands.md and the proxy's list of server 
 
 .PHONY: tools
 tools:
-	@scripts/tools $(TOOLS) >/dev/null
+	@scripts/install/tools $(TOOLS) >/dev/null

@@ -11,7 +11,7 @@ ARG KV_COMMIT
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     cargo build --release --locked -p kv-e2e --bins \
     && install -D --strip --target-directory=/out target/release/kv-e2e
-RUN apt-get update && apt-get install -y --no-install-recommends redis-server && scripts/bundle redis-server /out/redis
+RUN apt-get update && apt-get install -y --no-install-recommends redis-server && scripts/release/bundle redis-server /out/redis
 
 FROM ${BASE_IMAGE}
 COPY --from=build /out/kv-e2e /kv-e2e

@@ -1,9 +1,9 @@
 # shellcheck shell=bash disable=SC2034
 # lib.sh: what the scripts of this folder share; they source it in the root of the project.
 
-# shellcheck source=../../scripts/lib.sh
-. scripts/lib.sh
-commit=$(scripts/commit)
+# shellcheck source=../../scripts/release/lib.sh
+. scripts/release/lib.sh
+commit=$(scripts/build/commit)
 work=$(mktemp -d)
 started=() # processes that end with the script
 

@@ -1,6 +1,6 @@
 """Gets rustdoc's JSON for the libraries of the workspace.
 
-`cargo doc` would check many dependencies again, with other features. So rustdoc is run directly, on what scripts/clippy has left.
+`cargo doc` would check many dependencies again, with other features. So rustdoc is run directly, on what scripts/lint/clippy has left.
 """
 
 import json
@@ -18,7 +18,7 @@ Json = Any
 TESTS = "kv-e2e"
 
 # As in `make lint`: with other arguments it would all be checked again.
-CLIPPY = "scripts/clippy --quiet --message-format=json-render-diagnostics"
+CLIPPY = "scripts/lint/clippy --quiet --message-format=json-render-diagnostics"
 
 UNSTABLE = {"RUSTC_BOOTSTRAP": "1"}
 

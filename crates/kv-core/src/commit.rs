@@ -43,7 +43,7 @@ impl fmt::Display for Commit {
     }
 }
 
-/// Sets this binary's commit from the build-time output of `scripts/commit`. Only the first call has an
+/// Sets this binary's commit from the build-time output of `scripts/build/commit`. Only the first call has an
 /// effect.
 pub fn set(text: Option<&'static str>) {
     OWN.get_or_init(|| text.map(Commit::parse).unwrap_or_default());

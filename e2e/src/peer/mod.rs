@@ -188,7 +188,7 @@ impl Bench {
 pub fn program() -> Result<PathBuf> {
     std::env::var_os("KV_PEER").map(PathBuf::from).ok_or_else(|| {
         let text =
-            "no peer to compare with: set KV_PEER to the path of a valkey-server (scripts/peer makes one)";
+            "no peer to compare with: set KV_PEER to the path of a valkey-server (scripts/install/peer makes one)";
         Error::Unexpected(text.into())
     })
 }

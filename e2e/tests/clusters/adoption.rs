@@ -29,7 +29,7 @@ struct Redis {
     _folder: TempDir,
 }
 
-/// Debian's Redis, plus any servers built by `scripts/peer`.
+/// Debian's Redis, plus any servers built by `scripts/install/peer`.
 fn programs() -> Result<Vec<PathBuf>> {
     let ours = Programs::find()?.path("kv-node");
     let built = ours.ancestors().nth(2).expect("a target folder").join("peer/bin");
@@ -39,7 +39,7 @@ fn programs() -> Result<Vec<PathBuf>> {
         if program.exists() {
             programs.push(program);
         } else {
-            let text = format!("\nNOT RUN with {}: scripts/peer {name} builds it\n", program.display());
+            let text = format!("\nNOT RUN with {}: scripts/install/peer {name} builds it\n", program.display());
             // Write directly, to bypass the test harness's output capture.
             std::io::stderr().write_all(text.as_bytes())?;
         }

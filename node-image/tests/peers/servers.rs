@@ -14,7 +14,7 @@ pub struct Peer {
 }
 
 /// The binaries in the colon-separated `KV_PEERS`. Defaults to Debian's Redis, which is always installed,
-/// plus those built by `scripts/peer`. Prints a notice for each missing binary.
+/// plus those built by `scripts/install/peer`. Prints a notice for each missing binary.
 pub fn all() -> Vec<Peer> {
     if let Ok(named) = std::env::var("KV_PEERS") {
         return named.split(':').map(PathBuf::from).map(Peer::new).collect();
@@ -26,7 +26,7 @@ pub fn all() -> Vec<Peer> {
         if program.exists() {
             programs.push(program);
         } else {
-            let text = format!("\nNOT RUN with {}: scripts/peer {name} builds it\n", program.display());
+            let text = format!("\nNOT RUN with {}: scripts/install/peer {name} builds it\n", program.display());
             // Write directly to bypass the test harness's output capture.
             std::io::stderr().write_all(text.as_bytes()).unwrap();
         }
