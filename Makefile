@@ -105,6 +105,7 @@ test-long: ## Run every test at its full size, also on a kind cluster
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
 	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 prometheus php-cli php-laravel-framework php-redis)"
 	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test/run long
+	scripts/test/memcheck
 	$(MAKE) deployed
 	$(KIND_ENV)
 	scripts/nextest --profile long-kind
