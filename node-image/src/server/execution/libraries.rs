@@ -58,10 +58,10 @@ impl Server {
     }
 
     /// Replaces the function libraries and the site record with those of a snapshot.
-    pub(in crate::server) fn load_aux(&mut self, aux: &AuxFields) {
+    pub(in crate::server) fn load_aux(&mut self, functions: &[Text], site_record: Option<&[u8]>) {
         self.functions = Functions::default();
-        self.replication.site.load_record(&self.routing, aux.site_record.as_deref());
-        for text in &aux.functions {
+        self.replication.site.load_record(&self.routing, site_record);
+        for text in functions {
             if let Err(error) = self.functions.load(Text::clone(text), false, None) {
                 self.stats.note_left_out("A function library in a snapshot", &error.to_string());
             }

@@ -333,8 +333,7 @@ impl Server {
                     &self.routing,
                     self.log.history().beyond(&replid, offset, previous.as_ref()),
                 );
-                self.take_libraries(&functions);
-                self.take_site_record(site_record.as_deref());
+                self.load_aux(&functions, site_record.as_deref());
                 self.load_snapshot(*keyspace, replid, offset, stream_db, write_epoch);
                 self.routing.set_data(DataState::Live);
                 self.stream_from(stream, leftover);

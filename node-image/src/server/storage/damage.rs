@@ -99,8 +99,7 @@ impl Server {
         let what = format!("{} is {state}", path.display());
         let empty = self.storage.empty_keyspace(&self.keyspace, &self.tunables);
         self.keyspace.replace_all(empty);
-        self.take_libraries(&[]);
-        self.take_site_record(None);
+        self.load_aux(&[], None);
         if finding == Finding::Refused && self.is_log_intact() {
             return Err(error.into());
         }

@@ -276,7 +276,7 @@ impl Server {
                 {
                     ownership.base_loaded(self.log.file().location());
                 }
-                self.load_aux(&loaded.aux);
+                self.load_aux(&loaded.aux.functions, loaded.aux.site_record.as_deref());
                 Ok(())
             }
             LoadStep::Command(args) => self.replay(Args::new(args), db),
@@ -305,7 +305,7 @@ impl Server {
         let rdb::LoadedSnapshot { keyspace, aux } =
             self.storage.read_snapshot(&self.keyspace, &self.tunables)?;
         self.keyspace.replace_all(keyspace);
-        self.load_aux(&aux);
+        self.load_aux(&aux.functions, aux.site_record.as_deref());
         let expired = if self.may_remove_keys() { self.remove_expired() } else { 0 };
         self.storage.persistence.count_loaded(self.keyspace.total() as u64, expired);
         Ok(())
@@ -389,7 +389,7 @@ impl Server {
         notice!("DB loaded from {}: {} keys", path.display(), loaded.keyspace.total());
         self.keyspace = loaded.keyspace;
         self.keyspace.set_dialect(self.tunables.dialect);
-        self.load_aux(&loaded.aux);
+        self.load_aux(&loaded.aux.functions, loaded.aux.site_record.as_deref());
         let aux = loaded.aux;
         let replid = aux.repl_id.filter(|id| id.len() == 40 && aux.repl_offset.is_some());
         self.storage.restored_db = aux.repl_stream_db.and_then(|db| usize::try_from(db).ok()).unwrap_or(0);
