@@ -43,7 +43,9 @@ fn original(name: &str) -> Vec<u8> {
 
 fn encode(name: &str, flags: u8, content: &[u8]) -> Vec<u8> {
     if name == MANIFEST {
-        let Ok(mut fields) = serde_json::from_slice::<BTreeMap<_, _>>(content) else { return content.to_vec() };
+        let Ok(mut fields) = serde_json::from_slice::<BTreeMap<_, _>>(content) else {
+            return content.to_vec();
+        };
         fields.remove(CHECKSUM);
         fields.insert(CHECKSUM.to_owned(), manifest_checksum(&fields));
         serde_json::to_vec(&fields).unwrap()
@@ -71,7 +73,9 @@ fn restore(flags: u8, content: &[u8]) -> Result<()> {
     let store = Store::open(&StoreSettings { url, keys_dir, ..StoreSettings::default() }).unwrap();
     let target = if flags & POINT_IN_TIME == 0 { Target::Latest } else { Target::Time(1_798_347_223_179) };
     let layout = Layout { shares: vec![(dir.join("dump.rdb"), SlotSet::all())], ..Layout::default() };
-    RUNTIME.block_on(async { crate::restore::write(&find(&store, "shop", &target).await?, layout, dir, |_| {}).await })?;
+    RUNTIME.block_on(async {
+        crate::restore::write(&find(&store, "shop", &target).await?, layout, dir, |_| {}).await
+    })?;
     let file = fs::read(dir.join("dump.rdb")).unwrap();
     kv_data::rdb::read(file.as_slice(), |_| Ok(())).expect("the restored file is invalid");
     Ok(())

@@ -49,7 +49,9 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
     if let Some(restore) = settings.restore {
         tasks.spawn(restore::cluster::keep(Arc::clone(&state), Arc::clone(&nodes), restore));
     }
-    tasks.spawn(async move { nodes.follow_map(|outcome| _ = state.note("nodes", outcome.map_err(Error::from))).await });
+    tasks.spawn(async move {
+        nodes.follow_map(|outcome| _ = state.note("nodes", outcome.map_err(Error::from))).await
+    });
     tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),

@@ -48,8 +48,8 @@ impl State {
             settings,
             orders: watch::Sender::default(),
             source: watch::Sender::default(),
-sites: watch::Sender::default(),
-facts: Mutex::default(),
+            sites: watch::Sender::default(),
+            facts: Mutex::default(),
         }
     }
 

@@ -9,6 +9,7 @@
 
 mod api;
 pub mod cli;
+#[cfg_attr(clippy, deprecated = "kept for external programs only")]
 mod compat;
 mod consent;
 #[cfg(feature = "kubernetes")]
@@ -31,4 +32,5 @@ mod testing;
 pub mod tls;
 pub mod wish;
 
+#[allow(deprecated)]
 pub use compat::crd;

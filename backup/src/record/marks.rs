@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use kv_client::Master;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use kv_client::Master;
 use kv_core::backup::stream::{LONGEST_HOLD_MS, Mark, is_whole};
 use kv_wire::Command;
 use tokio::time::{MissedTickBehavior, interval, sleep};

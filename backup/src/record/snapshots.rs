@@ -99,7 +99,12 @@ async fn cancel(recording: &Recording, shard: u16, connection: &Connection, id: 
     let _ = connection.call(recording.nodes.command("CANCEL", shard).arg(id), TIMEOUT).await;
 }
 
-async fn transfer(recording: &Recording, shard: u16, connection: &Connection, begun: &mut Begun) -> Result<()> {
+async fn transfer(
+    recording: &Recording,
+    shard: u16,
+    connection: &Connection,
+    begun: &mut Begun,
+) -> Result<()> {
     let snapshot = &mut begun.snapshot;
     let mut next = recording.nodes.command("NEXT", shard);
     next.arg(&snapshot.id);
@@ -111,7 +116,8 @@ async fn transfer(recording: &Recording, shard: u16, connection: &Connection, be
             let before = bytes.len();
             {
                 let value = reply.value();
-                is_last = value.at(0).integer().ok_or_else(|| connection.failed("cannot parse its reply"))? == 1;
+                is_last =
+                    value.at(0).integer().ok_or_else(|| connection.failed("cannot parse its reply"))? == 1;
                 bytes.extend_from_slice(value.at(1).bytes());
             }
             // Polling too fast yields small pieces, each of which costs the node an event loop iteration.

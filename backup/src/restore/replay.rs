@@ -6,10 +6,10 @@
 use std::hash::BuildHasher;
 use std::io::BufRead;
 
-use kv_data::command::replicated::Change;
 use kv_core::backup::catalog::Cut;
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::SLOT_COUNT;
+use kv_data::command::replicated::Change;
 use kv_data::command::row::Row;
 use kv_data::command::{Args, Ctx, DataHandler, Effects, Settings};
 use kv_data::keyspace::{ExpiryMode, Keyspace, ResidentEntry};

@@ -77,4 +77,3 @@ impl Connection {
         self.parse(self.call(command, TIMEOUT).await?.value().bytes())
     }
 }
-

@@ -99,7 +99,7 @@ impl Nodes {
             } else {
                 failures += 1;
                 connection = None;
-report(self.search(&suspect).await.map(|found| connection = Some(found)));
+                report(self.search(&suspect).await.map(|found| connection = Some(found)));
             }
             // A failover usually completes within a few seconds.
             let least = if failures < 30 { 2 } else { 10 };
@@ -125,12 +125,12 @@ report(self.search(&suspect).await.map(|found| connection = Some(found)));
     /// waits briefly for the rest.
     async fn search(&self, suspect: &BTreeSet<u16>) -> Result<Connection> {
         let ask = |(host, port): (String, u16)| async move {
-            let connection = Connection::open(&self.settings, format!("{host}:{port}"), (&host, port)).await?;
+            let connection =
+                Connection::open(&self.settings, format!("{host}:{port}"), (&host, port)).await?;
             self.ask_map(&connection).await.map(|()| connection)
         };
         let mut answers: FuturesUnordered<_> = self.candidates(suspect).await.into_iter().map(ask).collect();
-        let mut failure =
-            Error::Node { node: self.settings.nodes.join(", "), why: "no address".to_owned() };
+        let mut failure = Error::Node { node: self.settings.nodes.join(", "), why: "no address".to_owned() };
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok(connection) => {

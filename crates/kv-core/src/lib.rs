@@ -8,6 +8,7 @@
 
 pub mod backup;
 pub mod commit;
+#[cfg_attr(clippy, deprecated = "kept for external programs only")]
 mod compat;
 #[doc(hidden)]
 pub mod condition;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+#[allow(deprecated)]
 pub use crate::compat::spec::ClusterSpec;
 use crate::key_groups::KeyGroups;
 use crate::lease::Failover;

@@ -84,6 +84,7 @@ pub fn check(data: &[u8]) {
 
 /// For each order of magnitude: allocates, frees most blocks, purges, defragments, resizes and allocates again.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let steps = |scale| [[4, 79, 200, scale], [3, 0x11, 0, 0], [0; 4], [1; 4], [2, 3, 255, 8], [4, 9, 7, scale]];
+    let steps =
+        |scale| [[4, 79, 200, scale], [3, 0x11, 0, 0], [0; 4], [1; 4], [2, 3, 255, 8], [4, 9, 7, scale]];
     (0..10).map(|scale| steps(scale).concat()).collect()
 }

@@ -15,6 +15,8 @@ pub(crate) enum Error {
     File { path: PathBuf, source: io::Error },
     #[error("{}", .0.message)]
     Sites(Problem),
+    #[error("a task terminated unexpectedly: {0}")]
+    Task(#[from] tokio::task::JoinError),
 }
 
 impl From<kv_client::Error> for Error {
@@ -41,7 +43,7 @@ impl Error {
     pub(crate) fn problem(&self) -> Problem {
         let reason = match self {
             Self::Node { .. } => "NodeFails",
-            Self::File { .. } => "FileFails",
+            Self::File { .. } | Self::Task(_) => "FileFails",
             Self::Sites(problem) => &problem.reason,
         };
         Problem { reason: reason.to_owned(), message: self.to_string() }

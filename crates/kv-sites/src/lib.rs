@@ -17,8 +17,8 @@
 
 mod active;
 mod error;
-mod masters;
 mod local;
+mod masters;
 mod peer;
 mod problems;
 mod samples;
@@ -26,8 +26,8 @@ mod standby;
 mod units;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kv_client::Nodes;
 use kv_core::sites::{LinkSettings, Mode, PeerSettings, SiteReport};
@@ -61,7 +61,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub async fn run(nodes: Arc<Nodes>, settings: LinkSettings, scratch: PathBuf, reports: Reports) {
     let link = |peer: PeerSettings| {
         Arc::new(Link {
-scratch: scratch.clone(),
+            scratch: scratch.clone(),
             nodes: Arc::clone(&nodes),
             peer: Peer::new(peer),
             copies: Semaphore::new(COPIES),

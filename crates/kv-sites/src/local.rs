@@ -11,8 +11,8 @@ use kv_wire::{Command, Reply};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::masters::MasterState;
 use crate::error::{Error, Result};
+use crate::masters::MasterState;
 
 /// How long to retry a batch while the master has paused writes. Backup marks and the end of a slot migration
 /// pause them for less time.
@@ -40,11 +40,11 @@ impl LocalMaster {
     }
 
     async fn tell(&mut self, command: &Command, limit: Duration) -> Result<()> {
-Ok(self.master.call_within(&self.nodes, command, limit, |_, _| Ok(())).await?)
+        Ok(self.master.call_within(&self.nodes, command, limit, |_, _| Ok(())).await?)
     }
 
     pub(crate) async fn status<T: MasterState>(&mut self) -> Result<T> {
-Ok(self.master.ask(&self.nodes, &self.command(T::SUBCOMMAND)).await?)
+        Ok(self.master.ask(&self.nodes, &self.command(T::SUBCOMMAND)).await?)
     }
 
     pub(crate) async fn enter(&mut self, order: &Order) -> Result<()> {
@@ -87,7 +87,9 @@ Ok(self.master.ask(&self.nodes, &self.command(T::SUBCOMMAND)).await?)
             (Instant::now(), TIMEOUT + Duration::from_secs((bytes / BYTES_PER_SECOND) as u64));
         loop {
             match self.master.call_within(&self.nodes, command, limit, &read).await.map_err(Error::from) {
-                Err(Error::Node { why, .. }) if why.starts_with("TRYAGAIN") && began.elapsed() < PAUSE_TIMEOUT => {
+                Err(Error::Node { why, .. })
+                    if why.starts_with("TRYAGAIN") && began.elapsed() < PAUSE_TIMEOUT =>
+                {
                     sleep(Duration::from_millis(10)).await;
                 }
                 Err(Error::Node { node, why }) if why.starts_with("OOM") => {

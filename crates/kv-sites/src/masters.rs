@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kv_client::Nodes;
 use futures::future::join_all;
+use kv_client::Nodes;
 use kv_core::sites::Status;
 use kv_core::slot::SlotSet;
 use kv_core::users::Table;
@@ -13,10 +13,10 @@ use serde::de::DeserializeOwned;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::Link;
+use crate::error::{Error, Result};
 use crate::local::LocalMaster;
 use crate::peer::PeerMaster;
 use crate::problems::{Component, Problems};
-use crate::error::{Error, Result};
 
 /// The state that a master reports. Each site mode has its own type.
 pub(crate) trait MasterState: DeserializeOwned {

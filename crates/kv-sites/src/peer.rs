@@ -25,10 +25,10 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::Link;
-use crate::masters::MasterState;
-use crate::local::json;
 use crate::error::{Error, Result};
+use crate::local::json;
 use crate::lock;
+use crate::masters::MasterState;
 
 /// Timeout for connecting and for short replies.
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -32,7 +32,7 @@ struct Failing {
 pub(crate) enum Component {
     Sites,
     Peer,
-    Own,
+    Local,
     Copy(u16),
     Stream(u16),
     Orders,
@@ -58,7 +58,8 @@ impl Problems {
 
     /// Clears the problems of a follower that has stopped.
     pub(crate) fn forget(&self, shard: u16) {
-        lock(&self.0).retain(|component, _| ![Component::Copy(shard), Component::Stream(shard)].contains(component));
+        lock(&self.0)
+            .retain(|component, _| ![Component::Copy(shard), Component::Stream(shard)].contains(component));
     }
 
     /// The problem to report.

@@ -4,7 +4,7 @@ mod protocol;
 
 use std::time::Duration;
 
-use super::digest::{Digest, of_value, try_of_all};
+use super::digest::{Digest, of_entry, try_of_all};
 use super::{Args, CommandError, CommandResult, help};
 use crate::keyspace::{At, Expire};
 use crate::persist::rdb::payload::dump;
@@ -84,7 +84,7 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
                 server
                     .keyspace
                     .peek_entry(at, name)
-                    .map_or(Ok(Digest::default()), |entry| server.keyspace.with_resident(&entry, of_value))
+                    .map_or(Ok(Digest::default()), |entry| server.keyspace.with_resident(&entry, of_entry))
             };
             let digests: Vec<_> = args.from(2).iter().map(digest).collect::<Result<_, _>>()?;
             let mut reply = server.reply(key);

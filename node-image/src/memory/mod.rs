@@ -13,6 +13,7 @@ use kv_heap::HEAP;
 pub(crate) use spare::SpareBuffers;
 pub(crate) use waste::{Reading, Waste};
 
+#[allow(deprecated)]
 pub use crate::compat::slack::Slack;
 
 /// Resident memory in bytes, or 0 if the OS does not report it.

@@ -13,6 +13,7 @@ use kv_core::slot::SLOT_COUNT;
 use super::fs::NewFile;
 use super::rdb::{AuxFields, ColdValues, Finisher, Format, Piece, RdbWriter};
 use super::snapshot::{Aborted, Walker};
+#[allow(deprecated)]
 pub use crate::compat::snapshots::save::*;
 use crate::keyspace::Keyspace;
 

@@ -23,4 +23,5 @@ pub use room::Taker;
 pub(crate) use sync::keyless_snapshot;
 pub use sync::{Progress, SentFile, SyncJob};
 
+#[allow(deprecated)]
 pub use crate::compat::snapshots::replication::*;

@@ -17,4 +17,5 @@ pub use state::Sentinel;
 pub use view::info;
 
 pub use crate::command::table::SENTINEL as TABLE;
+#[allow(deprecated)]
 pub use crate::compat::sentinel::COMMANDS;

@@ -95,13 +95,13 @@ impl Sentinel {
     /// Builds the view of this node's shard. Returns `None` if this node is not a member, or does not know
     /// the master and its address. `own` is this node's report, if it should be included. Nodes without an
     /// address on `side` are omitted.
-    pub(super) fn shard_view(
-        &self,
-        routing: &Routing,
-        lease: &Lease,
+    pub(super) fn shard_view<'a>(
+        &'a self,
+        routing: &'a Routing,
+        lease: &'a Lease,
         side: Side,
         mut own: Option<NodeReport>,
-    ) -> Option<View<'_>> {
+    ) -> Option<View<'a>> {
         let identity = routing.identity()?;
         let (config, map, me) = (routing.newest_own()?, routing.map()?, routing.id());
         config.member(me)?;

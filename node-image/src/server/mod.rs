@@ -64,6 +64,7 @@ pub(crate) use write_log::Cause;
 use crate::acl::{Refusals, Users};
 pub use crate::clock::Clock;
 use crate::command::Settings;
+#[allow(deprecated)]
 pub use crate::compat::pauses::{ClientPause, Pause};
 pub use crate::config::Timing;
 use crate::config::{Config, Tunables};

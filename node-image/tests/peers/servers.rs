@@ -26,7 +26,8 @@ pub fn all() -> Vec<Peer> {
         if program.exists() {
             programs.push(program);
         } else {
-            let text = format!("\nNOT RUN with {}: scripts/install/peer {name} builds it\n", program.display());
+            let text =
+                format!("\nNOT RUN with {}: scripts/install/peer {name} builds it\n", program.display());
             // Write directly to bypass the test harness's output capture.
             std::io::stderr().write_all(text.as_bytes()).unwrap();
         }

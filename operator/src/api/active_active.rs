@@ -7,7 +7,7 @@ use kv_core::sites::Mode;
 use serde_json::{Value, json};
 
 use super::validate::{Findings, InvalidField};
-use super::{KvClusterSpec, Restore, Sites};
+use super::{KvClusterSpec, Sites};
 
 const EXCLUDED: &str = "cannot be used with spec.sites.mode ActiveActive";
 const FIXED: &str = "cannot be changed with spec.sites.mode ActiveActive";

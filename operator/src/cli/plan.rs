@@ -152,7 +152,7 @@ async fn preview(
     let cluster = DesiredCluster { has_tls: object.spec.tls.is_some(), ..of(&object)?.limited(is_limited) };
     let inheritance = Inheritance::of(&object, &cluster, &stores);
     let of_nodes = inheritance.of_nodes(&cluster);
-    let hidden = Hidden::default().find(client, &of_nodes, &stores).await;
+    let hidden = Hidden::default().find_pods(client, &of_nodes, &stores).await;
     let engine::Preview { observed, plan, groups, waits } =
         observe(client, &cluster, &of_nodes.uid, &stores, &hidden, &object).await?;
     let rollout = ProxyRollout::wanted(&cluster, &stores, &Restarts::of(&object.metadata), Timestamp::now());

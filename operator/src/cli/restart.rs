@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 
 use super::{Failure, note, print};
-use crate::api::{KvCluster, KvClusterStatus, NodeHealth, RESTARTING, Updates, WantedState};
+use crate::api::{KvCluster, KvClusterStatus, NodeHealth, RESTARTING, WantedState};
 use crate::lifecycle::Restarts;
 
 /// Status polling interval.

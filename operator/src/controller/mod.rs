@@ -35,6 +35,7 @@ use crate::api::{self, InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, 
 use crate::engine::{ClusterEngine, DesiredState, Hook, INVALID_SPEC, STALLED};
 use crate::force::{self, Force};
 use crate::lifecycle::Lifecycle;
+use crate::provider::AnnotationStore;
 use crate::provider::backup::Archiving;
 use crate::provider::kubernetes::build::DesiredCluster;
 use crate::provider::kubernetes::health::Metrics;
@@ -44,7 +45,6 @@ use crate::provider::kubernetes::stores::{
     Key, Objects, SecretWatch, Stores, Wakers, watch_backup_pods, watch_config, watch_secrets,
 };
 use crate::provider::kubernetes::{Error, KubernetesProvider, explain, is_limited, lock, names};
-use crate::provider::{AnnotationStore, Workloads};
 use crate::tls::DesiredTls;
 use crate::wish::wishes;
 

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::{kstatus, size};
 use crate::api::{KvCluster, KvClusterStatus, NodeStatus, UNUSED_VOLUMES};
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::publish::write_status;
 use crate::engine::{Event, FAILED_OVER, HANDED_OVER, Hook, StatusReport, StatusSink, build_status};
 use crate::provider::kubernetes::external::ExternalAccess;

@@ -21,7 +21,9 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::api::{Access, KvClusterStatus};
+#[allow(deprecated)]
 pub use crate::compat::engine::{Engine, Wanted};
+#[allow(deprecated)]
 pub use crate::compat::observe::{look, look_by, observe};
 use crate::force::Force;
 use crate::lifecycle::Lifecycle;
@@ -73,6 +75,7 @@ mod transitions;
 mod usage;
 mod users;
 
+#[allow(deprecated)]
 pub use crate::compat::status::{Publisher, StatusUpdate, resource_status};
 pub(crate) use backup::{BACKUP_NOT_RUNNING, RESTORE_FAILS, backup_client, hindrance, moment, percent};
 pub use hook::{BadHook, Hook};

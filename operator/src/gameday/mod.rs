@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::api::{AcknowledgeMode, GameDays, KvCluster, KvClusterStatus, ShardStatus};
+#[allow(deprecated)]
 pub use crate::compat::gameday::{Ground, hold};
 use crate::engine::dialer::{Dialer, handshake};
 use crate::engine::millis;

@@ -8,7 +8,9 @@ use kv_core::condition::Condition;
 use kv_core::plan::{Presence, Problem, Template, Vote, Workload};
 use kv_core::shard::NodeAddress;
 
+#[allow(deprecated)]
 pub use crate::compat::provider::Provider;
+#[allow(deprecated)]
 pub use crate::compat::sighting::Sighting;
 use crate::object::ObjectMeta;
 use crate::{consent, founded, rebuild, restore};

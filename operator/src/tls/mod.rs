@@ -14,6 +14,7 @@ pub use issued::{BadSecret, CA, Issued, authorities};
 pub use state::{BUNDLE, DamagedState, Goal, State, Uptake};
 
 use crate::api::{KvCluster, Tls, duration};
+#[allow(deprecated)]
 pub use crate::compat::tls::WantedTls;
 
 /// KvCluster annotation. Changing its value makes the operator's CA issue a new certificate.

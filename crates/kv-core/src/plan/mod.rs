@@ -53,7 +53,9 @@ mod progress;
 mod shard_status;
 mod status;
 
+#[allow(deprecated)]
 pub use crate::compat::plan::{plan, plan_with_groups, succeed};
+#[allow(deprecated)]
 pub use crate::compat::status::{ClusterStatus, Condition, ConditionKind, status};
 #[doc(hidden)]
 pub use groups::plan_with_key_groups;

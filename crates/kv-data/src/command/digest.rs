@@ -4,6 +4,7 @@
 
 use sha1::{Digest as _, Sha1};
 
+#[allow(deprecated)]
 pub use crate::compat::digest::*;
 use crate::keyspace::{At, Keyspace, ResidentEntry};
 use crate::resp::format_shortest;

@@ -53,6 +53,7 @@ pub use long_reply::LongReply;
 pub use spec::{CommandSpec, Ctx, DataHandler, Flags, Group, KeySpec, Settings};
 pub use table::{COMMANDS, ROWS};
 
+#[allow(deprecated)]
 pub use crate::compat::command::*;
 
 /// The result of a command. On success the reply was written; otherwise the error is the reply.

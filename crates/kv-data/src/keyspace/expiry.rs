@@ -98,7 +98,7 @@ impl Keyspace {
         };
         let (mut keys, mut soonest): (Vec<Box<[u8]>>, _) = (Vec::new(), u64::MAX);
         let mut looked_at = 0;
-        for entry in found.iter().filter(|entry| entry.expire_at != 0) {
+        for entry in found.entries().filter(|entry| entry.expire_at != 0) {
             looked_at += 1;
             if entry.is_expired(at.now) {
                 keys.push(entry.key.into());

@@ -54,6 +54,7 @@ pub use warm::Member;
 use watch::Watches;
 pub use watch::{Change, Ticket};
 
+#[allow(deprecated)]
 pub use crate::compat::keyspace::*;
 use crate::page::NewValue;
 pub use crate::page::Page;
@@ -61,7 +62,7 @@ pub use crate::page::access::{Tracking, Usage};
 pub use crate::page::entry::{Entry, ResidentEntry, Stored};
 use crate::page::entry::{Meta, STRING_MAX};
 use crate::rdb::Dialect;
-use crate::value::{Collection, Str, Value, ValueRef};
+use crate::value::{Str, Value};
 
 /// The database and time at which a command runs.
 #[derive(Clone, Copy, Debug)]
@@ -297,7 +298,11 @@ impl Keyspace {
     /// # Errors
     /// If the key holds a value of another type.
     #[doc(hidden)]
-    pub fn peek_value<T: Collection>(&self, at: At, key: &[u8]) -> Result<Option<&T>, WrongType> {
+    pub fn peek_value<T: crate::value::Collection>(
+        &self,
+        at: At,
+        key: &[u8],
+    ) -> Result<Option<&T>, WrongType> {
         self.peek_entry(at, key)
             .map(|entry| entry.value.resident().and_then(T::of_ref).ok_or(WrongType))
             .transpose()
@@ -461,7 +466,9 @@ impl Keyspace {
         let (address, place) = self.place(at, key)?;
         let entry = self.db(at.db)?.slot(address.slot)?.entry(place)?.resident()?;
         let text = match entry.value {
-            ValueRef::Str { bytes, .. } if bytes.len() <= STRING_MAX => Some(entry.value.to_value()),
+            crate::value::ValueRef::Str { bytes, .. } if bytes.len() <= STRING_MAX => {
+                Some(entry.value.to_value())
+            }
             _ => None,
         };
         self.watches.touch(at.db, key, Change::Removed);

@@ -38,6 +38,7 @@ pub use load::{LoadedSnapshot, load_matching, load_prepared, load_snapshot};
 pub use reader::{SnapshotKey, SnapshotValue, read_keys};
 pub use writer::{Piece, RdbWriter};
 
+#[allow(deprecated)]
 pub use crate::compat::rdb::*;
 
 /// The RDB version written when no hash has expiring fields. It is the oldest version with all the other

@@ -270,7 +270,7 @@ impl Hash {
         }
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         let form = match &self.0 {
             Form::Packed(packed) => packed.size(),
             Form::Table(fields) => fields.memory(),

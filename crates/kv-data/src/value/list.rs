@@ -580,7 +580,7 @@ impl List {
         }
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         let form = match &self.0 {
             Form::One(chunk) => chunk.size(),
             Form::Many(chunks) => {

@@ -260,7 +260,7 @@ impl Set {
         }
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         let form = match &self.0 {
             Form::Integers(integers) => integers.size(),
             Form::Packed(packed) => packed.size(),

@@ -184,7 +184,7 @@ impl Str {
         }
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         match &self.bytes {
             Bytes::Own(bytes) => bytes.capacity(),
             Bytes::Shared(bytes) => bytes.capacity() + size_of::<Vec<u8>>(),

@@ -306,7 +306,7 @@ impl ZSet {
         }
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         let form = match &self.0 {
             Form::Packed(packed) => packed.size(),
             Form::Scored(scored) => scored.memory(),

@@ -84,7 +84,8 @@ mod tests {
             ("SlotNotMerged", "slot 1 of us cannot be merged: too long")
         );
 
-        let next = |backoff: &Backoff| (0..).find(|time| backoff.choose(&[set(&[1])], 2, at(*time)).is_some());
+        let next =
+            |backoff: &Backoff| (0..).find(|time| backoff.choose(&[set(&[1])], 2, at(*time)).is_some());
         assert_eq!(next(&backoff), Some(1));
         backoff.put(1, failure(), quick, start);
         assert_eq!(next(&backoff), Some(2));

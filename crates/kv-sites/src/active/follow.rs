@@ -21,12 +21,12 @@ use super::checks::{self, Reached};
 use super::route::{Target, sort};
 use super::{Source, command};
 use crate::error::{Error, Result};
+use crate::lock;
 use crate::masters::LocalMasters;
 use crate::peer::{PAUSES, PeerMaster};
 use crate::problems::Component;
 use crate::samples::Samples;
 use crate::units::Units;
-use crate::lock;
 
 /// Minimum and maximum retry delay.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -80,7 +80,8 @@ pub(super) struct Run {
 /// Replicates a shard forever.
 pub(super) async fn run(source: Arc<Source>, shard: u16) {
     let link = Arc::clone(&source.link);
-    let (master, own) = (PeerMaster::new(Arc::clone(&link), shard), LocalMasters::new(Arc::clone(&link.nodes)));
+    let (master, own) =
+        (PeerMaster::new(Arc::clone(&link), shard), LocalMasters::new(Arc::clone(&link.nodes)));
     let mut follower = Follower {
         source,
         shard,

@@ -12,8 +12,8 @@ use super::follow::{Follower, Run};
 use super::order::may_merge;
 use crate::error::Result;
 use crate::local::json;
-use crate::peer::{IN_FLIGHT, unpacked_length};
 use crate::lock;
+use crate::peer::{IN_FLIGHT, unpacked_length};
 
 /// Minimum and maximum number of slots per request. The reply covers only as many as can be copied quickly.
 pub(super) const WIDTHS: (usize, usize) = (16, 1024);

@@ -12,8 +12,8 @@
 //! | `checks` | compatibility checks and replication progress |
 
 mod backoff;
-mod follow;
 mod checks;
+mod follow;
 mod merge;
 mod order;
 mod route;
@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use kv_client::Nodes;
 use futures::future::join_all;
+use kv_client::Nodes;
 use kv_core::sites::{PeerReport, SiteReport};
 use kv_crdt::protocol::{Heard, State};
 use kv_data::rdb::payload::dump_libraries;
@@ -34,10 +34,10 @@ use tokio::time::sleep;
 
 use self::checks::{Libraries, Progress};
 use self::order::Preferred;
-use crate::masters::{Followers, LocalMasters, PeerMasters, is_whole};
-use crate::local::{LocalMaster, json};
-use crate::problems::{Component, Problems};
 use crate::error::{Error, Result};
+use crate::local::{LocalMaster, json};
+use crate::masters::{Followers, LocalMasters, PeerMasters, is_whole};
+use crate::problems::{Component, Problems};
 use crate::{Link, Reports, lock};
 
 /// Poll intervals for the local masters and for a peer's masters.
@@ -147,8 +147,12 @@ async fn poll_local(
             problems.note(Component::Orders, failure.as_ref());
         }
         let conflicts = Some(own.iter().map(|master| master.conflicts).sum());
-        reports.send_replace(
-            Some(SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() }));
+        reports.send_replace(Some(SiteReport {
+            problem: problems.first(),
+            peers,
+            conflicts,
+            ..SiteReport::default()
+        }));
         sleep(PERIODS.0).await;
     }
 }

@@ -11,8 +11,8 @@ use kv_core::slot::SlotSet;
 use tokio::time::sleep;
 
 use super::route::{Parcel, Router};
-use crate::error::{Error, Result};
 use crate::Link;
+use crate::error::{Error, Result};
 use crate::local::LocalMaster;
 use crate::peer::{PAUSES, PeerMaster};
 use crate::problems::Component;

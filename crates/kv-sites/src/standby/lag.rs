@@ -54,7 +54,7 @@ impl Lag {
     /// local clock substitutes for the primary's only if nothing better is known.
     pub(super) fn hear(&mut self, synced_ms: Option<u64>, primary_ms: Option<u64>) {
         let local_ms = || UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
-let now_ms = primary_ms.or_else(|| self.reached.is_none().then(local_ms));
+        let now_ms = primary_ms.or_else(|| self.reached.is_none().then(local_ms));
         let age = synced_ms
             .zip(now_ms)
             .map(|(synced_ms, now_ms)| Duration::from_millis(now_ms.saturating_sub(synced_ms)));

@@ -26,10 +26,10 @@ use kv_core::sites::{
 use tokio::time::sleep;
 
 use self::lag::Lag;
-use crate::{Link, Reports};
+use crate::error::{Error, Result};
 use crate::masters::{Followers, LocalMasters, PeerMasters};
 use crate::problems::Component;
-use crate::error::{Error, Result};
+use crate::{Link, Reports};
 
 /// Interval between polling rounds.
 const PERIOD: Duration = Duration::from_millis(150);
@@ -46,7 +46,7 @@ const SYNC_TIME_INTERVAL: Duration = Duration::from_secs(1);
 /// State kept across polling rounds.
 struct Rounds {
     link: Arc<Link>,
-reports: Reports,
+    reports: Reports,
     own: LocalMasters,
     peer: PeerMasters,
     followers: Followers,
@@ -61,7 +61,8 @@ reports: Reports,
 /// Runs the replicator forever.
 pub(super) async fn run(link: Arc<Link>, reports: Reports) {
     let mut rounds = Rounds {
-        link: Arc::clone(&link), reports,
+        link: Arc::clone(&link),
+        reports,
         own: LocalMasters::new(Arc::clone(&link.nodes)),
         peer: PeerMasters::new(Arc::clone(&link)),
         followers: Followers::default(),
@@ -73,8 +74,12 @@ pub(super) async fn run(link: Arc<Link>, reports: Reports) {
     let work = async {
         loop {
             rounds.round().await;
-            sleep(if rounds.switching.is_some_and(|since| since.elapsed() < SWITCHOVER_WINDOW) { SWITCHOVER_PERIOD } else { PERIOD })
-                .await;
+            sleep(if rounds.switching.is_some_and(|since| since.elapsed() < SWITCHOVER_WINDOW) {
+                SWITCHOVER_PERIOD
+            } else {
+                PERIOD
+            })
+            .await;
         }
     };
     tokio::join!(work, link.peer.follow_masters());

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use kv_data::command::replicated::Change;
 use kv_core::sites::{Batch, Hindrance, Place, Position, Status};
 use kv_core::slot::{Slot, SlotSet};
+use kv_data::command::replicated::Change;
 use kv_data::command::row::{Handling, Row, Split};
 use kv_data::command::{Args, KeySpec};
 use kv_data::resp::encode;

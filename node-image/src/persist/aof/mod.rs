@@ -42,6 +42,7 @@ pub(crate) use values::{ForeignValues, ValuesDir};
 use super::fs;
 use super::rdb::AuxFields;
 use super::save::{SaveError, SaveOptions, save_blocking};
+#[allow(deprecated)]
 pub use crate::compat::snapshots::aof::*;
 use crate::keyspace::Keyspace;
 use log::Log;

@@ -16,8 +16,7 @@ use crate::sentinel::Sentinel;
 use crate::server::shard::routing::Route;
 use crate::server::{ClientKey, Clients, Routing, Server, Side};
 
-/// Memory overhead per subscription, excluding its name.
-const OVERHEAD: usize = 64;
+use super::subscriptions::OVERHEAD;
 
 /// The subscribers for each name.
 pub type Subscribers = HashMap<Arc<[u8]>, BTreeSet<ClientKey>, hashbrown::DefaultHashBuilder>;
@@ -112,7 +111,8 @@ impl Registrar<'_> {
         let mut reply = Reply::new(&mut client.output, client.protocol);
         for name in names {
             if let Some(name) = subscriptions.add(scope, name) {
-                let space = if client.sentinel { self.sentinel.channels(client.side) } else { self.pubsub };
+                let space =
+                    if client.sentinel { self.sentinel.channels(client.side) } else { &mut *self.pubsub };
                 space.add(scope, &name, key);
             }
             confirm(&mut reply, scope.subscribed(), Some(name), subscriptions.count(scope));
@@ -130,7 +130,7 @@ impl Registrar<'_> {
         let all: Vec<_> = subscriptions.of(scope).iter().cloned().collect();
         let all: Vec<&[u8]> =
             if names.is_empty() { all.iter().map(AsRef::as_ref).collect() } else { names.to_vec() };
-        let space = if client.sentinel { self.sentinel.channels(client.side) } else { self.pubsub };
+        let space = if client.sentinel { self.sentinel.channels(client.side) } else { &mut *self.pubsub };
         for name in &all {
             if subscriptions.remove(scope, name) {
                 space.remove(scope, name, key);
@@ -149,7 +149,7 @@ impl Registrar<'_> {
         let Some(client) = self.clients.get_mut(key) else { return };
         let Some(session) = client.session.as_mut() else { return };
         let gone = std::mem::take(&mut session.subscriptions);
-        let space = if client.sentinel { self.sentinel.channels(client.side) } else { self.pubsub };
+        let space = if client.sentinel { self.sentinel.channels(client.side) } else { &mut *self.pubsub };
         for scope in [Scope::Channel, Scope::Pattern, Scope::Shard] {
             gone.of(scope).iter().for_each(|name| space.remove(scope, name, key));
         }

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+/// Memory overhead per subscription, excluding its name.
+pub(super) const OVERHEAD: usize = 64;
+
 /// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {

@@ -148,7 +148,7 @@ impl Replication {
 }
 
 /// The slots of this shard, unless they have all [caught up](kv_crdt::Update::CaughtUp).
-fn slots_to_catch_up(keyspace: &Keyspace, routing: &Routing) -> Option<&SlotSet> {
+fn slots_to_catch_up<'a>(keyspace: &Keyspace, routing: &'a Routing) -> Option<&'a SlotSet> {
     let slots = &routing.config()?.slots;
     (keyspace.is_active() && !active::have_caught_up(keyspace, slots)).then_some(slots)
 }

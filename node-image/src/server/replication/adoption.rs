@@ -115,7 +115,7 @@ impl Replication {
     }
 
     /// The source that this master replicates from, or `None` if the shard is independent.
-    pub(crate) fn source(&self, routing: &Routing) -> Option<&Source> {
+    pub(crate) fn source<'a>(&self, routing: &'a Routing) -> Option<&'a Source> {
         self.adoption.as_ref()?;
         let config = routing.config().filter(|_| routing.state() == NodeState::Master)?;
         config.source.as_ref()

@@ -143,7 +143,7 @@ impl Server {
     fn check_term(&mut self, term: &str) -> CommandResult {
         self.stream_head()?;
         self.routing.check_groups_agreed(&self.keyspace)?;
-        if term(&self.log, &self.routing)? != term {
+        if self::term(&self.log, &self.routing)? != term {
             return Err(CommandError::text("STALE this shard's master or slots have changed"));
         }
         if !self.keyspace.is_active() {

@@ -61,7 +61,7 @@ impl ReaderSnapshot {
     }
 
     fn step(&mut self, keyspace: &mut Keyspace) {
-        let Ok(Some(job)) = &mut self.job else { return false };
+        let Ok(Some(job)) = &mut self.job else { return };
         match job.step(keyspace, self.bytes.len() < AHEAD) {
             Ok(Progress::Bytes(bytes)) => self.bytes.extend(&bytes),
             Ok(Progress::End(bytes)) => {

@@ -322,7 +322,7 @@ impl Server {
         }
         let now = self.clock.unix_ms;
         let databases = (0..loaded.databases()).map(|db| At { db, now });
-        let entries = || databases.clone().flat_map(|at| loaded.entries(at).map(move |entry| (at, entry)));
+        let entries = || databases.clone().flat_map(|at| loaded.iter(at).map(move |entry| (at, entry)));
         let taken =
             entries().find(|(at, entry)| !replaces && self.keyspace.peek_entry(*at, entry.key).is_some());
         if let Some((_, entry)) = taken {

@@ -84,7 +84,7 @@ impl Tracking {
         clients.tidy_session(key);
     }
 
-    fn tracker(&self, clients: &Clients, id: u64) -> Option<&Tracker> {
+    fn tracker<'a>(&self, clients: &'a Clients, id: u64) -> Option<&'a Tracker> {
         clients.get(*self.clients.get(&id)?)?.tracker()
     }
 

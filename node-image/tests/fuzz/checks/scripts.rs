@@ -32,7 +32,12 @@ pub fn check(data: &[u8]) {
     };
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         if let Ok(reply) = run(bytes.0, protocol, Some(Duration::from_millis(100))) {
-            assert_eq!(Scanner::default().scan(&reply).unwrap(), Some(reply.len()), "{}", reply.escape_ascii());
+            assert_eq!(
+                Scanner::default().scan(&reply).unwrap(),
+                Some(reply.len()),
+                "{}",
+                reply.escape_ascii()
+            );
         }
     }
     let next = b"return cjson.encode({KEYS[1]:upper(), #ARGV, #_G, redis.call('ping').ok})";
@@ -54,7 +59,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
         (b"", "redis.setresp(3) return {redis.call(1, 2, 3, 4), redis.call(1, 2, 3, 4, 5)}"),
         (b"", "return {pcall(redis.call, 'get', {}), xpcall(function() redis.call(1, 2, 3) end, tostring)}"),
         (b"a\r\nb", "return {{ok = ARGV[1]}, {err = ARGV[1]}, {big_number = ARGV[1]}, {double = 0 / 0}}"),
-        (b"txt", "return {{map = {a = {set = {b = 1}}}}, {verbatim_string = {format = ARGV[1], string = 'c'}}}"),
+        (
+            b"txt",
+            "return {{map = {a = {set = {b = 1}}}}, {verbatim_string = {format = ARGV[1], string = 'c'}}}",
+        ),
         (b"", "local t = {} t[1] = t return {t, pcall(cjson.encode, t), cmsgpack.pack(t)}"),
         (b"", "error(setmetatable({err = 'a'}, {__index = error, __tostring = error}))"),
         (b"", "return coroutine.wrap(function(a) coroutine.yield(redis.call('get', a)) end)('a')"),

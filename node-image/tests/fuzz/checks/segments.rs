@@ -35,8 +35,9 @@ const VALUES: [(&str, &str, &str); 7] = [
 fn run(node: &mut Node, line: &str) -> Option<Vec<u8>> {
     node.keyspace.load_value(At { db: 0, now: 1 }, b"k").ok()?;
     node.keyspace.begin_command();
-    let (command, mut reply): (Vec<_>, _) = (line.split_whitespace().map(str::as_bytes).collect(), Vec::new());
-let reply = node.run(&command, 1, &mut reply).map_or_else(Vec::from, |()| reply);
+    let (command, mut reply): (Vec<_>, _) =
+        (line.split_whitespace().map(str::as_bytes).collect(), Vec::new());
+    let reply = node.run(&command, 1, &mut reply).map_or_else(Vec::from, |()| reply);
     node.keyspace.end_command(0, [&b"k"[..]].into_iter()).ok().map(|()| reply)
 }
 
@@ -95,7 +96,8 @@ fn update_checksum(file: &mut [u8], store: &Store, record: Locator) {
     let offset = (u64::from_le_bytes(*record.to_bytes().first_chunk().unwrap()) >> 31) % (1 << 28);
     let (checksum, rest) = file[offset as usize..].split_first_chunk_mut().unwrap();
     let id = store.id_of(record.segment()).unwrap().to_le_bytes();
-    *checksum = crc32fast::hash(&[&id[..], &record.to_bytes(), &rest[..record.size()]].concat()).to_le_bytes();
+    *checksum =
+        crc32fast::hash(&[&id[..], &record.to_bytes(), &rest[..record.size()]].concat()).to_le_bytes();
 }
 
 /// Each type, whole and chunked: intact, damaged, and damaged with valid checksums.
@@ -104,7 +106,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     for value in 0..VALUES.len() as u8 {
         for flags in [0, CHUNKED] {
             seeds.push(vec![value, flags | VALID_CHECKSUMS]);
-            seeds.extend([flags, flags | VALID_CHECKSUMS].map(|flags| vec![value, flags, 14, 0, 1, 30, 0, 4]));
+            seeds
+                .extend([flags, flags | VALID_CHECKSUMS].map(|flags| vec![value, flags, 14, 0, 1, 30, 0, 4]));
         }
     }
     seeds

@@ -47,14 +47,19 @@ fn write(node: &mut Node, commands: &str) -> Vec<Vec<u8>> {
 }
 
 fn copy(node: &Node) -> Option<Vec<u8>> {
-    active::copy(&node.keyspace, node.keyspace.groups().slot(KEY), Context::default()).map(|copy| copy.encode())
+    active::copy(&node.keyspace, node.keyspace.groups().slot(KEY), Context::default())
+        .map(|copy| copy.encode())
 }
 
 /// Handles a message as a master does, both as an update and as a slot copy.
 fn receive(node: &mut Node, message: &[u8]) {
-    let apply = |node: &mut Node, key: &[u8], update: &[u8]| active::apply(&mut node.context(NOW, &mut Vec::new()), key, update);
+    let apply = |node: &mut Node, key: &[u8], update: &[u8]| {
+        active::apply(&mut node.context(NOW, &mut Vec::new()), key, update)
+    };
     _ = (Update::slot(message), active::grows(message));
-    if active::admit(&node.keyspace, KEY, message) == Ok(Admission::Apply) && apply(node, KEY, message).is_ok() {
+    if active::admit(&node.keyspace, KEY, message) == Ok(Admission::Apply)
+        && apply(node, KEY, message).is_ok()
+    {
         assert_eq!(active::admit(&node.keyspace, KEY, message), Ok(Admission::Known));
     }
     if let Ok(copy) = SlotCopy::decode(message)

@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use super::Who;
 use super::pool::Pool;
 use super::scope::Join;
-use crate::api::Sites;
 use crate::cli::reach::Reach;
 use crate::cli::show::{Format, columns, words};
 use crate::cli::{Failure, print};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
-use crate::api::{Backup, KvCluster, KvClusterStatus};
+use crate::api::{KvCluster, KvClusterStatus};
 use crate::cli::reach::Node;
 use crate::wish;
 

@@ -47,9 +47,8 @@ impl LocalArchive {
         }
         let address = backup::address(layout.load_settings()?.unwrap_or_default().base_port);
         let password = layout.load_control_password()?.unwrap_or_default();
-        let dialer = Dialer::of(
-            tls::load_state(layout, cluster.metadata.name.as_deref().unwrap_or_default())?.as_ref(),
-        );
+        let dialer =
+            Dialer::of(tls::state(layout, cluster.metadata.name.as_deref().unwrap_or_default())?.as_ref());
         Ok(Self { layout: layout.clone(), client: backup_client(address, password, dialer), stream })
     }
 

@@ -35,7 +35,7 @@ pub async fn gameday(layout: Layout, day: GameDay) -> Result<ExitCode, Failure> 
         }
     };
     let dialer =
-        Dialer::of(tls::load_state(&layout, cluster.metadata.name.as_deref().unwrap_or_default())?.as_ref());
+        Dialer::of(tls::state(&layout, cluster.metadata.name.as_deref().unwrap_or_default())?.as_ref());
     day.run(Processes { layout, dialer, base_port, password }).await
 }
 

@@ -120,7 +120,7 @@ impl Reach for Folder {
     }
 
     async fn secret(&self, name: &str) -> Result<Option<SecretValues>, Failure> {
-        Ok(secrets::read_values(&self.layout, name)?)
+        Ok(secrets::values(&self.layout, name)?)
     }
 
     async fn own_passwords(&self) -> Vec<Vec<u8>> {

@@ -74,7 +74,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
             control_password: layout.load_control_password()?.unwrap_or_default(),
         };
         let inventory = observe_processes(layout, &identity.uid.0, &identity.name, &settings);
-        let dialer = Dialer::of(tls::load_state(layout, &identity.name)?.as_ref());
+        let dialer = Dialer::of(tls::state(layout, &identity.name)?.as_ref());
         let mut proxy = None;
         if cluster.spec.local_proxy().is_some() {
             // Other users can read the status but not the password.

@@ -6,9 +6,13 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::Client;
 use kv_core::source::Source;
 
+use crate::api::PROXY_PASSWORD_KEY;
 use crate::compat::kubernetes::cluster::Cluster;
+use crate::provider::kubernetes::build::DesiredCluster;
+use crate::provider::kubernetes::names;
 use crate::provider::kubernetes::secrets::{
-    Passwords, SecretError, ensure_passwords, read_control_password, read_credentials, read_values,
+    CONTROL_KEY, PASSWORD_KEY, Passwords, SecretError, ensure_one, read_control_password, read_credentials,
+    read_values,
 };
 use crate::provider::{Login, SecretValues};
 
@@ -33,7 +37,23 @@ pub async fn ensure(
     sets: &[Arc<StatefulSet>],
     known: Option<&Passwords>,
 ) -> Result<Passwords, SecretError> {
-    ensure_passwords(client, &cluster.clone().into(), sets, known).await
+    let cluster: &DesiredCluster = &cluster.clone().into();
+    let auth = if cluster.spec.password_secret().is_none() {
+        let known = known.and_then(|known| known.auth.as_deref());
+        Some(ensure_one(client, cluster, names::auth(&cluster.name), PASSWORD_KEY, sets, known).await?)
+    } else {
+        None
+    };
+    let proxy = if cluster.spec.proxy.is_some() {
+        let known = known.and_then(|known| known.proxy.as_deref());
+        Some(ensure_one(client, cluster, names::proxy(&cluster.name), PROXY_PASSWORD_KEY, sets, known).await?)
+    } else {
+        None
+    };
+    let known = known.map(|known| known.control.as_str());
+    let control =
+        ensure_one(client, cluster, names::control(&cluster.name), CONTROL_KEY, sets, known).await?;
+    Ok(Passwords { control, auth, proxy })
 }
 
 /// Reads the Secrets referenced by a source. They use the same keys as the kubernetes.io/basic-auth and

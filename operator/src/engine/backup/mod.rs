@@ -35,7 +35,6 @@ use super::jobs::Job;
 use super::transitions::Transition;
 use super::{ClusterEngine, DesiredState};
 use crate::api::{KvClusterStatus, WantedState};
-use crate::lifecycle::Lifecycle;
 use crate::provider::backup::{Archiving, PROGRAM};
 use crate::provider::{Annotations, Login, Platform};
 use crate::restore::{ANNOTATION, Record, Stage};

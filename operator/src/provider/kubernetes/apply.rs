@@ -22,6 +22,7 @@ use super::retries::Object;
 use super::stores::{Key, Stores};
 use super::{explain, lock, names, volumes};
 use crate::api::ExternalType;
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::apply::{changes, write};
 use crate::provider::backup::BackupWork;
 

@@ -17,6 +17,7 @@ use super::names::{self, CLIENT_PORT, EXTERNAL_PORTS, SENTINEL_PORT};
 use super::settling::settles_at;
 use super::stores::{Key, Stores, containers};
 use crate::api::{External, ExternalStatus, ExternalType, MachineAddress};
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::external::Exposure;
 use crate::provider::Inventory;
 

@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::build::DesiredCluster;
 use super::stores::{Key, Stores, containers};
 use super::{lock, names};
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::hidden::{is_node_of, lost_labels};
 
 /// Maximum number of pods looked up per reconciliation pass.

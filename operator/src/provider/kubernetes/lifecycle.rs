@@ -21,7 +21,7 @@ use super::build::{Built, DesiredCluster, Kind};
 use super::retries::Object;
 use super::stores::{Key, Stores};
 use super::{Error, KubernetesProvider, apply, hidden, lock, names, proxies};
-use crate::api::{KvClusterSpec, Updates, WantedState};
+use crate::api::{KvClusterSpec, WantedState};
 use crate::lifecycle::Restarts;
 use crate::provider::local::launch::RESTARTED;
 use crate::provider::{Applied, Inventory, SightedNode, SightedProxy};

@@ -13,7 +13,7 @@ use super::apply::{ApplyError, foreign};
 use super::build::DesiredCluster;
 use super::stores::unfolded;
 use super::{explain, names};
-use crate::api::PROXY_PASSWORD_KEY;
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::secrets::{control_password, ensure, login, values};
 use crate::provider::{Login, SecretValues};
 
@@ -21,7 +21,7 @@ use crate::provider::{Login, SecretValues};
 pub(crate) const CONTROL_KEY: &str = "control-password";
 
 /// Key of the clients' password in its Secret.
-pub(super) const PASSWORD_KEY: &str = "password";
+pub(crate) const PASSWORD_KEY: &str = "password";
 
 /// Key of the user name in the Secret of a source.
 const USERNAME_KEY: &str = "username";
@@ -86,37 +86,6 @@ pub struct Passwords {
     pub auth: Option<String>,
     /// The proxy password, or `None` if `spec.proxy` is unset.
     pub proxy: Option<String>,
-}
-
-/// Creates missing Secrets and returns all passwords. A deleted Secret is restored from `known`. If the
-/// password is unknown, a new one is generated, provided that none of the cluster's StatefulSets uses the
-/// Secret.
-///
-/// # Errors
-/// Fails if a Secret cannot be read or created.
-#[deprecated(since = "0.2.0", note = "KubernetesProvider now manages its cluster's Secrets")]
-pub(crate) async fn ensure_passwords(
-    client: &Client,
-    cluster: &DesiredCluster,
-    sets: &[Arc<StatefulSet>],
-    known: Option<&Passwords>,
-) -> Result<Passwords, SecretError> {
-    let auth = if cluster.spec.password_secret().is_none() {
-        let known = known.and_then(|known| known.auth.as_deref());
-        Some(ensure_one(client, cluster, names::auth(&cluster.name), PASSWORD_KEY, sets, known).await?)
-    } else {
-        None
-    };
-    let proxy = if cluster.spec.proxy.is_some() {
-        let known = known.and_then(|known| known.proxy.as_deref());
-        Some(ensure_one(client, cluster, names::proxy(&cluster.name), PROXY_PASSWORD_KEY, sets, known).await?)
-    } else {
-        None
-    };
-    let known = known.map(|known| known.control.as_str());
-    let control =
-        ensure_one(client, cluster, names::control(&cluster.name), CONTROL_KEY, sets, known).await?;
-    Ok(Passwords { control, auth, proxy })
 }
 
 /// Returns the control password, if its Secret exists.
@@ -184,7 +153,7 @@ pub(super) fn metadata(cluster: &DesiredCluster, name: &str) -> Value {
 
 /// Returns the password in a Secret. A missing Secret is created with the `known` password, or with a new one
 /// if none of `sets` mounts it.
-pub(super) async fn ensure_one(
+pub(crate) async fn ensure_one(
     client: &Client,
     cluster: &DesiredCluster,
     name: String,

@@ -15,6 +15,7 @@ use super::build::DesiredCluster;
 use super::certificate::Certificate;
 use super::{KubernetesProvider, WRITERS, lock, names, secrets};
 use crate::api::IssuerRef;
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::tls::state;
 use crate::provider::{SecretValues, TlsProvider};
 use crate::tls::{DamagedState, Order, State, state_secret};

@@ -14,6 +14,7 @@ use kv_core::shard::NodeAddress;
 use super::machines::{Machines, ZONE};
 use super::names;
 use super::stores::Stores;
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::view::sighting;
 use crate::provider::{Inventory, SightedNode};
 

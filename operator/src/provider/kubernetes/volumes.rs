@@ -16,6 +16,7 @@ use super::apply::Change;
 use super::build::DesiredCluster;
 use super::names;
 use crate::api::{Metadata, Volume, bytes, quantity};
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::volumes::smallest;
 
 /// How long a file system resize may be pending before that is reported. Most are resized online within a

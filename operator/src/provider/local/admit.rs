@@ -9,7 +9,8 @@ use kv_core::spec::PlannerSpec;
 
 use super::files::{create_dir, random_hex, read, write};
 use super::layout::{Layout, LayoutError};
-use crate::api::{self, InvalidField, KvCluster, ReadError, Restore};
+use crate::api::{self, InvalidField, KvCluster, ReadError};
+#[allow(deprecated)]
 pub use crate::compat::admit::{admit, load, parse, restore};
 use crate::quote::quoted_path;
 use crate::restore::{Record, Stage, under_way};

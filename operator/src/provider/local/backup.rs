@@ -15,7 +15,7 @@ use super::layout::{Layout, LayoutError};
 use super::ports::{BACKUP_OFFSET, check_free};
 use super::process::Record;
 use crate::provider::SightedBackup;
-use crate::provider::backup::{Archiving, BackupPlace, BackupWork, PROGRAM};
+use crate::provider::backup::{BackupPlace, BackupWork, PROGRAM};
 
 /// Maximum number of backup requests forwarded at a time.
 const MOST_REQUESTS: usize = 64;

@@ -9,6 +9,7 @@ use kv_core::directive::is_fixed;
 
 use super::layout::Layout;
 use super::ports::Ports;
+#[allow(deprecated)]
 pub use crate::compat::launch::Launch;
 use crate::lifecycle::Lifecycle;
 pub use crate::lifecycle::RESTARTED;

@@ -39,6 +39,7 @@ use super::{
     Login, MemoryLimits, SecretStore, SecretValues, SightedBackup, SightedNode, VoteStore, Workloads,
 };
 use crate::api::KvCluster;
+#[allow(deprecated)]
 pub use crate::compat::local::sight_processes;
 use crate::force;
 use crate::quote::quoted_path;
@@ -466,7 +467,7 @@ impl AnnotationStore for LocalProvider {
 
 impl SecretStore for LocalProvider {
     async fn secret(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
-        Ok(secrets::read_values(&self.layout, name)?)
+        Ok(secrets::values(&self.layout, name)?)
     }
 
     async fn issued_certificate(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
@@ -482,7 +483,7 @@ impl SecretStore for LocalProvider {
             login.username = files::password(&self.layout.secret(name, "username"))?.map(trimmed);
         }
         if let Some(name) = source.tls.as_ref().and_then(|tls| tls.secret.as_ref()) {
-            let with = login.with_secret(&secrets::read_values(&self.layout, name)?.unwrap_or_default());
+            let with = login.with_secret(&secrets::values(&self.layout, name)?.unwrap_or_default());
             login = with.ok_or_else(|| LocalError::NoCertificates(self.layout.secret(name, "ca.crt")))?;
         }
         Ok(login)

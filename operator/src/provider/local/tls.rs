@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use super::layout::{Layout, LayoutError};
 use super::{LocalError, LocalProvider, running, secrets};
 use crate::api::{IssuerRef, KvCluster};
+#[allow(deprecated)]
 pub use crate::compat::local_tls::first_file;
 use crate::provider::{SecretValues, TlsProvider};
 use crate::tls::{BUNDLE, Order, State, state_secret};
@@ -16,7 +17,7 @@ use crate::tls::{BUNDLE, Order, State, state_secret};
 /// Fails if the files are unreadable or corrupt.
 pub fn state(layout: &Layout, cluster: &str) -> Result<Option<State>, LayoutError> {
     let name = state_secret(cluster);
-    State::of_secret(secrets::read_values(layout, &name)?.as_ref())
+    State::of_secret(secrets::values(layout, &name)?.as_ref())
         .map_err(|error| LayoutError::Damaged { path: layout.secret(&name, ""), why: error.to_string() })
 }
 
@@ -62,11 +63,7 @@ impl TlsProvider for LocalProvider {
     }
 
     async fn own_secret(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
-        if self.layout.is_users_secret(name) {
-            Ok(None)
-        } else {
-            Ok(secrets::read_values(&self.layout, name)?)
-        }
+        if self.layout.is_users_secret(name) { Ok(None) } else { Ok(secrets::values(&self.layout, name)?) }
     }
 
     /// No conflict check is needed, because the directory lock excludes other operators.

@@ -10,6 +10,7 @@ use std::fmt;
 use election::{check_election, check_founding};
 use facts::Facts;
 
+#[allow(deprecated)]
 pub use crate::compat::plan::check;
 use crate::control::{Consent, NodeReport};
 use crate::id::{Epoch, NodeId};

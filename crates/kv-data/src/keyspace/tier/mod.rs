@@ -32,6 +32,7 @@ pub use relocation::Relocation;
 pub use spilling::{Spilling, Swept};
 
 use super::{Keyspace, Page};
+#[allow(deprecated)]
 pub use crate::compat::tier::*;
 pub use crate::page::Stub;
 pub use crate::value::Unreadable;

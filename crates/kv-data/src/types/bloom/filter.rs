@@ -136,7 +136,7 @@ impl Bloom {
         let is_rate = |rate: f64| rate > 0.0 && rate < 1.0;
         let fits = in_last <= layers.last()?.capacity() && layers.len() <= MOST_LAYERS;
         let memory = layers.iter().map(|layer| layer.bytes() + LAYER_OVERHEAD).sum();
-        (fits && is_rate(plan.error_rate) && is_rate(plan.tightening)).then(|| Self {
+        (fits && is_rate(plan.error_rate) && is_rate(plan.tightening)).then_some(Self {
             plan,
             layers,
             in_last,

@@ -431,7 +431,7 @@ impl Stream {
         self.nodes().len() + self.0.groups.values().map(|group| group.pending().len()).sum::<usize>()
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         let nodes = tree_bytes(self.0.nodes.len(), size_of::<(StreamId, Arc<Node>)>());
         let groups = tree_bytes(self.0.groups.len(), size_of::<(Box<[u8]>, Group)>());
         size_of::<Self>()

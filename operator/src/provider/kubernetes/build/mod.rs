@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::names;
 use crate::api::{KvClusterSpec, ServiceTemplate, Volume};
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::cluster::Cluster;
 use crate::provider::backup::BackupWork;
 

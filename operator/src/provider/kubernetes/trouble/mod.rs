@@ -22,6 +22,7 @@ pub mod inquiry;
 #[cfg(test)]
 mod tests;
 
+#[allow(deprecated)]
 pub use crate::compat::kubernetes::trouble::look;
 use inquiry::{About, Answer, Answers, Question};
 
