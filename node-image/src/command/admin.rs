@@ -13,7 +13,7 @@ use crate::server::{ClientKey, NO_SHUTDOWN, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
     "config" -2 [ADMIN LOADING STALE PLAIN] => config::config, keys: None, acl: [], proxy: Forward,
-        summary: "A container for server configuration commands.", usage: "", since: "2.0.0",
+        summary: "Reads and changes directives.", usage: "", since: "2.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "config|get" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
@@ -35,12 +35,12 @@ kv_data::commands! { ServerHandler, Server;
                 history: ["7.0.0" "Accepts multiple directives."];
         };
     "info" -1 [LOADING STALE PLAIN] => info::info, keys: None, acl: [DANGEROUS], proxy: Masters(Info),
-        summary: "Returns information and statistics about the server.", usage: "[section...]", since: "1.0.0",
+        summary: "Reports the node's state and counters, by section.", usage: "[section...]", since: "1.0.0",
         complexity: "O(N) for N connections.",
         tips: "nondeterministic_output request_policy:all_shards response_policy:special",
         history: ["7.0.0" "Accepts multiple sections."];
     "command" -1 [LOADING STALE PLAIN] => introspect::command, keys: None, acl: [CONNECTION], proxy: Forward,
-        summary: "Returns detailed information about all commands.", usage: "", since: "2.8.13",
+        summary: "Describes the supported commands.", usage: "", since: "2.8.13",
         complexity: "O(N) for N commands.", tips: "nondeterministic_output_order",
         subcommands: {
             "command|count" 2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
@@ -66,7 +66,7 @@ kv_data::commands! { ServerHandler, Server;
                 complexity: "O(N) for N commands.", tips: "nondeterministic_output_order";
         };
     "shutdown" -1 [ADMIN LOADING STALE NO_MULTI PLAIN] => shutdown, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "Synchronously saves the database(s) to disk and shuts down the Redis server.",
+        summary: "Stops the node, optionally writing a snapshot first.",
         usage: "[[NOSAVE | SAVE] [NOW] [FORCE] [SAFE] | ABORT]", since: "1.0.0",
         complexity: "O(N) for N keys if a snapshot is saved; O(1) otherwise.",
         history: ["7.0.0" "New options: NOW, FORCE and ABORT.", "9.0.0" "New options: SAFE and FAILOVER."];
@@ -74,20 +74,20 @@ kv_data::commands! { ServerHandler, Server;
     // middle of one. Inside a transaction, SAVE is rejected, and BGSAVE and BGREWRITEAOF are deferred until
     // it ends.
     "save" 1 [ADMIN NO_MULTI PLAIN] => save, keys: None, acl: [], proxy: Masters(First),
-        summary: "Synchronously saves the database(s) to disk.", usage: "", since: "1.0.0",
+        summary: "Writes an RDB snapshot before replying.", usage: "", since: "1.0.0",
         complexity: "O(N) for N keys; blocks all clients.";
     "bgsave" -1 [ADMIN PLAIN] => bgsave, keys: None, acl: [], proxy: Masters(First),
-        summary: "Asynchronously saves the database(s) to disk.", usage: "[SCHEDULE | CANCEL]", since: "1.0.0",
+        summary: "Starts an RDB snapshot in the background.", usage: "[SCHEDULE | CANCEL]", since: "1.0.0",
         complexity: "O(1); the keys are then processed incrementally.",
         history: ["3.2.2" "New option: SCHEDULE.", "8.1.0" "New option: CANCEL."];
     "bgrewriteaof" 1 [ADMIN PLAIN] => bgrewriteaof, keys: None, acl: [], proxy: Masters(First),
-        summary: "Asynchronously rewrites the append-only file to disk.", usage: "", since: "1.0.0",
+        summary: "Starts compacting the AOF in the background.", usage: "", since: "1.0.0",
         complexity: "O(1); the keys are then processed incrementally.";
     "lastsave" 1 [FAST LOADING STALE PLAIN] => lastsave, keys: None, acl: [ADMIN DANGEROUS], proxy: Masters(Info),
-        summary: "Returns the Unix timestamp of the last successful save to disk.", usage: "", since: "1.0.0",
+        summary: "Reports when the latest snapshot was written, in Unix seconds.", usage: "", since: "1.0.0",
         complexity: "O(1)", tips: "nondeterministic_output";
     "time" 1 [FAST LOADING STALE PLAIN] => time, keys: None, acl: [], proxy: Forward,
-        summary: "Returns the server time.", usage: "", since: "2.6.0", complexity: "O(1)",
+        summary: "Reads the node's clock.", usage: "", since: "2.6.0", complexity: "O(1)",
         tips: "nondeterministic_output";
     "lolwut" -1 [READONLY FAST PLAIN] => art::lolwut, keys: None, acl: [], proxy: Forward,
         summary: "Returns a picture and the version.", usage: "[VERSION version]", since: "5.0.0", complexity: "O(1)";

@@ -11,7 +11,7 @@ use crate::unmanaged;
 
 kv_data::commands! { ServerHandler, Cluster;
     "cluster" -2 [LOADING STALE] => cluster, keys: None, acl: [], proxy: Refuse(NoCluster),
-        summary: "A container for Redis Cluster commands.", usage: "", since: "3.0.0",
+        summary: "Inspects and manages the cluster.", usage: "", since: "3.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "cluster|addslots" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
@@ -31,7 +31,7 @@ kv_data::commands! { ServerHandler, Cluster;
                 summary: "Returns how many nodes report a node as failing.", usage: "node-id", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
             "cluster|countkeysinslot" 3 [STALE], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Returns the number of keys in a slot.", usage: "slot", since: "3.0.0", complexity: "O(1)";
+                summary: "Counts a slot's keys.", usage: "slot", since: "3.0.0", complexity: "O(1)";
             "cluster|delslots" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Unassigns slots from their current owners.", usage: "slot...", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
@@ -52,7 +52,7 @@ kv_data::commands! { ServerHandler, Cluster;
                 summary: "Removes a node from the cluster.", usage: "node-id", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|getkeysinslot" 4 [STALE], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Returns the keys in a slot.", usage: "slot count", since: "3.0.0",
+                summary: "Lists a slot's keys.", usage: "slot count", since: "3.0.0",
                 complexity: "O(N) for N keys in the reply.", tips: "nondeterministic_output";
             "cluster|getslotmigrations" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Describes slot migrations between shards.", usage: "", since: "9.0.0",
@@ -127,7 +127,7 @@ kv_data::commands! { ServerHandler, Cluster;
                 complexity: "Depends on the subcommand.";
         };
     "asking" 1 [FAST PLAIN] => asking, keys: None, acl: [CONNECTION], proxy: Refuse(NoCluster),
-        summary: "Signals that a cluster client is following an -ASK redirect.", usage: "", since: "3.0.0",
+        summary: "Lets the next command access a slot that is being imported.", usage: "", since: "3.0.0",
         complexity: "O(1)";
     "clusterscan" -2 [READONLY NOT_KEY] => cluster_scan::clusterscan, keys: FIRST [Slot(NOT_KEY)], acl: [KEYSPACE],
         proxy: Refuse(NoCluster),

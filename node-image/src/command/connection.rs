@@ -11,24 +11,24 @@ use crate::server::{Client, ClientKey, Clients, PauseReason, Replies, Server, Se
 kv_data::commands! { ServerHandler, Connection;
     // Neither `LOADING` nor `STALE`: a client that sends PING wants to know whether the data is available.
     "ping" -1 [FAST WHILE_SUBSCRIBED PLAIN] => ping, keys: None, acl: [CONNECTION], proxy: Local(Ping),
-        summary: "Returns the server's liveliness response.", usage: "[message]", since: "1.0.0", complexity: "O(1)",
+        summary: "Checks that the node responds.", usage: "[message]", since: "1.0.0", complexity: "O(1)",
         tips: "request_policy:all_shards response_policy:all_succeeded";
     "echo" 2 [FAST LOADING STALE PLAIN] => echo, keys: None, acl: [CONNECTION], proxy: Local(Echo),
-        summary: "Returns the given string.", usage: "message", since: "1.0.0", complexity: "O(1)";
+        summary: "Replies with its argument.", usage: "message", since: "1.0.0", complexity: "O(1)";
     "auth" -2 [FAST LOADING STALE NO_AUTH PLAIN NOSCRIPT] => auth, keys: None, acl: [CONNECTION], proxy: Local(Auth),
-        summary: "Authenticates the connection.", usage: "[username] password", since: "1.0.0",
+        summary: "Verifies a user's password.", usage: "[username] password", since: "1.0.0",
         complexity: "O(N) for a user with N passwords.",
         history: ["6.0.0" "Accepts a username."];
     "hello" -1 [FAST LOADING STALE NO_AUTH PLAIN NOSCRIPT] => hello, keys: None, acl: [CONNECTION], proxy: Local(Hello),
-        summary: "Handshakes with the Redis server.", usage: "[protover [AUTH username password] [SETNAME clientname]]",
+        summary: "Negotiates the protocol version.", usage: "[protover [AUTH username password] [SETNAME clientname]]",
         since: "6.0.0", complexity: "O(1)",
         history: ["6.2.0" "The protocol version is optional.",
             "8.1.0" "New field: availability_zone, if the node has one."];
     "select" 2 [FAST LOADING STALE PLAIN] => select, keys: None, scope: Databases(|_| vec![1]), acl: [CONNECTION],
         proxy: Local(Select),
-        summary: "Changes the selected database.", usage: "index", since: "1.0.0", complexity: "O(1)";
+        summary: "Switches to another database.", usage: "index", since: "1.0.0", complexity: "O(1)";
     "client" -2 [LOADING STALE PLAIN NOSCRIPT] => client, keys: None, acl: [], proxy: Local(Client),
-        summary: "A container for client connection commands.", usage: "", since: "2.4.0",
+        summary: "Inspects and manages connections.", usage: "", since: "2.4.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "client|caching" 3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
@@ -111,18 +111,18 @@ kv_data::commands! { ServerHandler, Connection;
         };
     "quit" -1 [FAST LOADING STALE NO_AUTH WHILE_SUBSCRIBED PLAIN NOSCRIPT] => quit, keys: None, acl: [CONNECTION],
         proxy: Local(Quit),
-        summary: "Closes the connection.", usage: "", since: "1.0.0", complexity: "O(1)";
+        summary: "Disconnects the client.", usage: "", since: "1.0.0", complexity: "O(1)";
     "reset" 1 [FAST LOADING STALE NO_AUTH WHILE_SUBSCRIBED PLAIN NOSCRIPT] => reset, keys: None, acl: [CONNECTION],
         proxy: Local(Reset),
-        summary: "Resets the connection.", usage: "", since: "6.2.0",
+        summary: "Clears connection state.", usage: "", since: "6.2.0",
         complexity: "O(N) for N queued commands, watched keys and subscriptions.";
     "readonly" 1 [FAST LOADING STALE PLAIN] => |server, key, _| set_readonly(&mut server.clients, &server.tunables, key, true),
         keys: None, acl: [CONNECTION], proxy: Local(Preference),
-        summary: "Enables read-only queries for a connection to a Redis Cluster replica node.", usage: "",
+        summary: "Lets this connection read from a replica without being redirected.", usage: "",
         since: "3.0.0", complexity: "O(1)";
     "readwrite" 1 [FAST LOADING STALE PLAIN] => |server, key, _| set_readonly(&mut server.clients, &server.tunables, key, false),
         keys: None, acl: [CONNECTION], proxy: Local(Preference),
-        summary: "Enables read-write queries for a connection to a Redis Cluster replica node.", usage: "",
+        summary: "Cancels READONLY for this connection.", usage: "",
         since: "3.0.0", complexity: "O(1)";
 }
 

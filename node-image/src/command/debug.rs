@@ -12,7 +12,7 @@ use crate::server::{Cause, ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
     "debug" -2 [ADMIN LOADING STALE] => debug, keys: None, acl: [], proxy: Masters(First),
-        summary: "A container for debugging commands.", usage: "", since: "1.0.0",
+        summary: "Provides tools for testing a node.", usage: "", since: "1.0.0",
         complexity: "Depends on the subcommand.";
 }
 

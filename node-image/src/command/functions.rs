@@ -13,14 +13,14 @@ use crate::server::{ClientKey, Server, ServerHandler};
 kv_data::commands! { ServerHandler, Scripting;
     "fcall" -3 [STALE MOVABLE_KEYS MAY_REPLICATE NOSCRIPT] => |server, key, args| fcall(server, key, args, false),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS UPDATE)], acl: [SCRIPTING], proxy: Script,
-        summary: "Invokes a function.", usage: "function numkeys [key...] [arg...]", since: "7.0.0",
+        summary: "Runs a function.", usage: "function numkeys [key...] [arg...]", since: "7.0.0",
         complexity: "Depends on the script.";
     "fcall_ro" -3 [READONLY STALE MOVABLE_KEYS NOSCRIPT] => |server, key, args| fcall(server, key, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RO ACCESS)], acl: [SCRIPTING], proxy: AtMaster,
-        summary: "Invokes a read-only function.", usage: "function numkeys [key...] [arg...]", since: "7.0.0",
+        summary: "Like FCALL, but cannot write.", usage: "function numkeys [key...] [arg...]", since: "7.0.0",
         complexity: "Depends on the script.";
     "function" -2 [STALE NOSCRIPT] => function, keys: None, acl: [], proxy: Forward,
-        summary: "A container for function commands.", usage: "", since: "7.0.0",
+        summary: "Manages function libraries.", usage: "", since: "7.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "function|delete" 3 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
@@ -44,7 +44,7 @@ kv_data::commands! { ServerHandler, Scripting;
                 since: "7.0.0", complexity: "O(N) for N scripts or functions.", tips: "nondeterministic_output_order";
             "function|load" -3 [WRITE DENYOOM NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
                 merge: Primary,
-                summary: "Creates a library.", usage: "[REPLACE] function-code", since: "7.0.0",
+                summary: "Installs a library.", usage: "[REPLACE] function-code", since: "7.0.0",
                 complexity: "O(N) for N bytes of source.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|restore" -3 [WRITE DENYOOM NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),

@@ -10,7 +10,7 @@ kv_data::commands! { ServerHandler, Generic;
     "migrate" -6 [WRITE MOVABLE_KEYS NO_MULTI] => migrate,
         keys: Behind { first: 3, word: "KEYS" } [Value(RW ACCESS DELETE), Value(RW ACCESS DELETE INCOMPLETE)],
         acl: [KEYSPACE DANGEROUS], proxy: Forward, merge: Never("use DUMP and RESTORE"),
-        summary: "Atomically transfers a key from one Redis instance to another.",
+        summary: "Moves or copies keys to a different server.",
         usage: "host port <key | \"\"> destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key...]",
         since: "2.6.0", complexity: "O(N) for N bytes in all values.", tips: "nondeterministic_output",
         history: ["3.0.0" "New options: COPY and REPLACE.", "3.0.6" "New option: KEYS.", "4.0.7" "New option: AUTH.",

@@ -10,7 +10,7 @@ use crate::server::{ClientKey, Excess, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
     "slowlog" -2 [ADMIN LOADING STALE PLAIN] => slowlog, keys: None, acl: [], proxy: Forward,
-        summary: "A container for slow log commands.", usage: "", since: "2.2.12",
+        summary: "Inspects or clears the slow log.", usage: "", since: "2.2.12",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "slowlog|get" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
@@ -46,7 +46,7 @@ kv_data::commands! { ServerHandler, Server;
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
         };
     "latency" -2 [ADMIN LOADING STALE PLAIN] => latency::latency, keys: None, acl: [], proxy: Forward,
-        summary: "A container for latency diagnostics commands.", usage: "", since: "2.8.13",
+        summary: "Inspects latency measurements.", usage: "", since: "2.8.13",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "latency|doctor" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
@@ -76,10 +76,10 @@ kv_data::commands! { ServerHandler, Server;
                 complexity: "O(N) for N kinds of events.", tips: "request_policy:all_nodes response_policy:agg_sum";
         };
     "monitor" 1 [ADMIN LOADING STALE NO_MULTI PLAIN] => monitor, keys: None, acl: [], proxy: Local(Monitor),
-        summary: "Listens for all requests received by the server in real-time.", usage: "", since: "1.0.0",
+        summary: "Streams commands to this connection as the node runs them.", usage: "", since: "1.0.0",
         complexity: "O(1)";
     "memory" -2 [READONLY] => memory::memory, keys: SECOND, acl: [], proxy: AtMaster,
-        summary: "A container for memory commands.", usage: "", since: "4.0.0",
+        summary: "Inspects memory usage.", usage: "", since: "4.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "memory|doctor" 2 [PLAIN], keys: None, acl: [], proxy: Masters(Info),
@@ -104,7 +104,7 @@ kv_data::commands! { ServerHandler, Server;
                 complexity: "O(1), plus the time to inspect the samples.";
         };
     "module" -2 [ADMIN LOADING STALE PLAIN] => module, keys: None, acl: [], proxy: Forward,
-        summary: "A container for module commands.", usage: "", since: "4.0.0",
+        summary: "Inspects modules.", usage: "", since: "4.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "module|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,

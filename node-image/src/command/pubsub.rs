@@ -10,45 +10,45 @@ kv_data::commands! { ServerHandler, PubSub;
     "subscribe" -2 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| server.registrar().subscribe(key, Scope::Channel, args.from(1)),
         keys: None, scope: Channels, acl: [], proxy: Local(Subscribe),
-        summary: "Listens for messages published to channels.", usage: "channel...", since: "2.0.0",
+        summary: "Subscribes to channels by name.", usage: "channel...", since: "2.0.0",
         complexity: "O(N) for N arguments.";
     "unsubscribe" -1 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| unsubscribe(server, key, args, Scope::Channel),
         keys: None, acl: [], proxy: Local(Unsubscribe),
-        summary: "Stops listening to messages posted to channels.", usage: "[channel...]", since: "2.0.0",
+        summary: "Cancels channel subscriptions.", usage: "[channel...]", since: "2.0.0",
         complexity: "O(N) for N channels or patterns.";
     "psubscribe" -2 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| server.registrar().subscribe(key, Scope::Pattern, args.from(1)),
         keys: None, scope: ChannelPatterns, acl: [], proxy: Local(Subscribe),
-        summary: "Listens for messages published to channels that match one or more patterns.", usage: "pattern...",
+        summary: "Subscribes to channels by glob pattern.", usage: "pattern...",
         since: "2.0.0", complexity: "O(N) for N arguments.";
     "punsubscribe" -1 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| unsubscribe(server, key, args, Scope::Pattern),
         keys: None, acl: [], proxy: Local(Unsubscribe),
-        summary: "Stops listening to messages published to channels that match one or more patterns.",
+        summary: "Cancels pattern subscriptions.",
         usage: "[pattern...]", since: "2.0.0", complexity: "O(N) for N channels or patterns.";
     "ssubscribe" -2 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| server.registrar().subscribe(key, Scope::Shard, args.from(1)),
         keys: ALL [Slot(NOT_KEY)], scope: Channels, acl: [], proxy: Local(Subscribe),
-        summary: "Listens for messages published to shard channels.", usage: "shardchannel...", since: "7.0.0",
+        summary: "Subscribes to shard channels.", usage: "shardchannel...", since: "7.0.0",
         complexity: "O(N) for N arguments.";
     "sunsubscribe" -1 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| unsubscribe(server, key, args, Scope::Shard),
         keys: ALL [Slot(NOT_KEY)], acl: [], proxy: Local(Unsubscribe),
-        summary: "Stops listening to messages posted to shard channels.", usage: "[shardchannel...]", since: "7.0.0",
+        summary: "Cancels shard channel subscriptions.", usage: "[shardchannel...]", since: "7.0.0",
         complexity: "O(N) for N channels or patterns.";
     "publish" 3 [FAST LOADING STALE PUBSUB MAY_REPLICATE PLAIN] =>
         |server, key, args| publish(server, key, args, Scope::Channel),
         keys: None, scope: Channel, acl: [], proxy: Publish,
-        summary: "Posts a message to a channel.", usage: "channel message", since: "2.0.0",
+        summary: "Notifies a channel's subscribers.", usage: "channel message", since: "2.0.0",
         complexity: "O(N + P) for N subscribers of the channel, and P patterns.";
     "spublish" 3 [FAST LOADING STALE PUBSUB MAY_REPLICATE PLAIN] =>
         |server, key, args| publish(server, key, args, Scope::Shard),
         keys: FIRST [Slot(NOT_KEY)], scope: Channel, acl: [], proxy: Publish,
-        summary: "Posts a message to a shard channel.", usage: "shardchannel message", since: "7.0.0",
+        summary: "Notifies a shard channel's subscribers.", usage: "shardchannel message", since: "7.0.0",
         complexity: "O(N) for N subscribers of the channel.";
     "pubsub" -2 [LOADING STALE PLAIN] => pubsub, keys: None, acl: [], proxy: Forward,
-        summary: "A container for Pub/Sub commands.", usage: "", since: "2.8.0",
+        summary: "Inspects channels and subscriptions.", usage: "", since: "2.8.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "pubsub|channels" -2 [PUBSUB LOADING STALE PLAIN], keys: None, acl: [], proxy: AtMaster,

@@ -12,34 +12,35 @@ use crate::server::{Client, ClientKey, Server, ServerHandler, User};
 
 kv_data::commands! { ServerHandler, Server;
     "replicaof" 3 [ADMIN STALE PLAIN] => replicaof, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "Configures a server as replica of another, or promotes it to a master.",
+        summary: "Sets the node's upstream. With NO ONE, the node becomes a master.",
         usage: "<host port | NO ONE>", since: "5.0.0",
         complexity: "O(1); the keys are then processed incrementally.";
     "slaveof" 3 [ADMIN STALE PLAIN] => replicaof, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "Sets a Redis server as a replica of another, or promotes it to being a master.",
+        summary: "An older name for REPLICAOF.",
         usage: "<host port | NO ONE>", since: "1.0.0",
         complexity: "O(1); the keys are then processed incrementally.";
     "failover" -1 [ADMIN STALE PLAIN] => failover, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "Starts a coordinated failover from a server to one of its replicas.",
+        summary: "Hands the master role over to a replica.",
         usage: "[TO host port [FORCE]] [ABORT] [TIMEOUT milliseconds]", since: "6.2.0",
         complexity: "O(N) for N replicas.";
     "psync" -3 [ADMIN STALE NO_MULTI PLAIN] => psync, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "An internal command used in replication.", usage: "replicationid offset", since: "2.8.0",
+        summary: "Requests a partial or full resync.", usage: "replicationid offset", since: "2.8.0",
         complexity: "O(1); the keys are then processed incrementally.";
     "sync" 1 [ADMIN STALE NO_MULTI PLAIN] => sync, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "An internal command used in replication.", usage: "", since: "1.0.0",
+        summary: "Requests a full resync.", usage: "", since: "1.0.0",
         complexity: "O(1); the keys are then processed incrementally.";
     "replconf" -1 [ADMIN LOADING STALE NO_MULTI PLAIN] => replconf, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "An internal command for configuring the replication stream.", usage: "", since: "3.0.0",
+        summary: "Exchanges options and offsets between a replica and its upstream.", usage: "", since: "3.0.0",
         complexity: "O(1)";
     "role" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => role, keys: None, acl: [ADMIN DANGEROUS], proxy: Masters(Info),
-        summary: "Returns the replication role.", usage: "", since: "2.8.12", complexity: "O(N) for N replicas.";
+        summary: "Reports the node's replication state.",
+        usage: "", since: "2.8.12", complexity: "O(N) for N replicas.";
     "wait" 3 [STALE BLOCKING PLAIN] => wait, keys: None, acl: [CONNECTION], proxy: Local(Wait),
-        summary: "Blocks until the asynchronous replication of all preceding write commands sent by the connection is completed.",
+        summary: "Waits for replicas to acknowledge this client's earlier writes.",
         usage: "numreplicas timeout", since: "3.0.0", complexity: "O(N) for N replicas.",
         tips: "request_policy:all_shards response_policy:agg_min";
     "waitaof" 4 [STALE BLOCKING PLAIN] => waitaof, keys: None, acl: [CONNECTION], proxy: Refuse(OneNode),
-        summary: "Blocks until all of the preceding write commands sent by the connection are written to the append-only file of the master and/or replicas.",
+        summary: "Waits for this client's earlier writes to be fsynced, locally or on replicas.",
         usage: "numlocal numreplicas timeout", since: "7.2.0", complexity: "O(N) for N replicas.",
         tips: "request_policy:all_shards response_policy:agg_min";
     "waitoffset" 4 [STALE PLAIN] => waitoffset, keys: None, acl: [], proxy: Refuse(OneNode),

@@ -9,22 +9,22 @@ kv_data::commands! { ServerHandler, Scripting;
     // Neither `WRITE` nor `READONLY`, because a script's effects are unknown until it runs.
     "eval" -3 [STALE MOVABLE_KEYS MAY_REPLICATE PLAIN NOSCRIPT] => |server, key, args| eval(server, key, args, false),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS UPDATE)], acl: [SCRIPTING], proxy: Script,
-        summary: "Executes a server-side Lua script.", usage: "script numkeys [key...] [arg...]", since: "2.6.0",
+        summary: "Runs the given Lua source code.", usage: "script numkeys [key...] [arg...]", since: "2.6.0",
         complexity: "Depends on the script.";
     "evalsha" -3 [STALE MOVABLE_KEYS MAY_REPLICATE PLAIN NOSCRIPT] => |server, key, args| evalsha(server, key, args, false),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS UPDATE)], acl: [SCRIPTING], proxy: Script,
-        summary: "Executes a server-side Lua script by SHA1 digest.", usage: "sha1 numkeys [key...] [arg...]",
+        summary: "Runs a cached script, identified by its hash.", usage: "sha1 numkeys [key...] [arg...]",
         since: "2.6.0", complexity: "Depends on the script.";
     "eval_ro" -3 [READONLY STALE MOVABLE_KEYS PLAIN NOSCRIPT] => |server, key, args| eval(server, key, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RO ACCESS)], acl: [SCRIPTING], proxy: AtMaster,
-        summary: "Executes a read-only server-side Lua script.", usage: "script numkeys [key...] [arg...]",
+        summary: "Like EVAL, but cannot write.", usage: "script numkeys [key...] [arg...]",
         since: "7.0.0", complexity: "Depends on the script.";
     "evalsha_ro" -3 [READONLY STALE MOVABLE_KEYS PLAIN NOSCRIPT] => |server, key, args| evalsha(server, key, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RO ACCESS)], acl: [SCRIPTING], proxy: AtMaster,
-        summary: "Executes a read-only server-side Lua script by SHA1 digest.", usage: "sha1 numkeys [key...] [arg...]",
+        summary: "Like EVALSHA, but cannot write.", usage: "sha1 numkeys [key...] [arg...]",
         since: "7.0.0", complexity: "Depends on the script.";
     "script" -2 [STALE PLAIN NOSCRIPT] => script, keys: None, acl: [], proxy: Forward,
-        summary: "A container for Lua scripts management commands.", usage: "", since: "2.6.0",
+        summary: "Manages cached and running scripts.", usage: "", since: "2.6.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "script|debug" 3 [PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Refuse(OneNode),

@@ -6,20 +6,20 @@ use crate::server::{ClientKey, Server, ServerHandler};
 kv_data::commands! { ServerHandler, Transactions;
     "multi" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => |server, key, _| server.clients.multi(&server.tunables, key),
         keys: None, acl: [TRANSACTION], proxy: Local(Multi),
-        summary: "Starts a transaction.", usage: "", since: "1.2.0", complexity: "O(1)";
+        summary: "Queues commands until EXEC.", usage: "", since: "1.2.0", complexity: "O(1)";
     "exec" 1 [LOADING STALE BRIEF PLAIN NOSCRIPT] => |server, key, _| server.exec(key),
         keys: None, acl: [TRANSACTION], proxy: Local(Exec),
-        summary: "Executes all commands in a transaction.", usage: "", since: "1.2.0",
+        summary: "Runs the queued commands atomically.", usage: "", since: "1.2.0",
         complexity: "Depends on the queued commands.";
     "discard" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => discard, keys: None, acl: [TRANSACTION], proxy: Local(Discard),
-        summary: "Discards a transaction.", usage: "", since: "2.0.0",
+        summary: "Drops the queued commands.", usage: "", since: "2.0.0",
         complexity: "O(N) for N queued commands, watched keys and subscriptions.";
     "watch" -2 [FAST LOADING STALE PLAIN NOSCRIPT] => watch, keys: ALL [Metadata(RO)], acl: [TRANSACTION],
         proxy: Local(Watch),
-        summary: "Monitors changes to keys to determine the execution of a transaction.", usage: "key...",
+        summary: "Makes the next EXEC abort if any of these keys is modified.", usage: "key...",
         since: "2.2.0", complexity: "O(N) for N arguments.";
     "unwatch" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => unwatch, keys: None, acl: [TRANSACTION], proxy: Local(Unwatch),
-        summary: "Forgets about watched keys of a transaction.", usage: "", since: "2.2.0",
+        summary: "Cancels WATCH for all keys.", usage: "", since: "2.2.0",
         complexity: "O(N) for N queued commands, watched keys and subscriptions.";
 }
 

@@ -8,7 +8,7 @@ use crate::server::{ClientKey, Server, ServerHandler, Side};
 
 kv_data::commands! { ServerHandler, Server;
     "sentinel" -2 [ADMIN STALE PLAIN] => sentinel, keys: None, acl: [], proxy: Forward,
-        summary: "A container for Redis Sentinel commands.", usage: "", since: "2.8.4", complexity: "",
+        summary: "Serves Sentinel clients.", usage: "", since: "2.8.4", complexity: "",
         subcommands: {
             "sentinel|ckquorum" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Returns whether enough nodes are reachable for an election.", usage: "", since: "2.8.4",
@@ -69,7 +69,8 @@ kv_data::commands! { ServerHandler, Server;
                 summary: "Describes the replicas of a master.", usage: "", since: "2.8.0", complexity: "";
         };
     "role" 1 [FAST STALE PLAIN NOSCRIPT] => role, keys: None, acl: [ADMIN DANGEROUS], proxy: Forward,
-        summary: "Returns the replication role.", usage: "", since: "2.8.12", complexity: "O(N) for N replicas.";
+        summary: "Reports the node's replication state.",
+        usage: "", since: "2.8.12", complexity: "O(N) for N replicas.";
 }
 
 /// The reply to SENTINEL HELP.
@@ -80,20 +81,19 @@ const HELP: &[&str] = &[
     "FAILOVER <master-name> [COORDINATED]",
     "    Promote a replica to master.",
     "GET-MASTER-ADDR-BY-NAME <master-name>",
-    "    Return the ip and port number of the master with that name.",
+    "    Look up the current master's address.",
     "GET-PRIMARY-ADDR-BY-NAME <master-name>",
     "    The same as GET-MASTER-ADDR-BY-NAME.",
     "IS-MASTER-DOWN-BY-ADDR <ip> <port> <current-epoch> <runid>",
-    "    Check if the master specified by ip:port is down from current Sentinel's",
-    "    point of view.",
+    "    Report whether this node considers the master at that address down.",
     "IS-PRIMARY-DOWN-BY-ADDR <ip> <port> <current-epoch> <runid>",
     "    The same as IS-MASTER-DOWN-BY-ADDR.",
     "MASTER <master-name>",
-    "    Show the state and info of the specified master.",
+    "    Describe one master.",
     "MASTERS",
-    "    Show a list of monitored masters and their state.",
+    "    Describe every known master.",
     "MYID",
-    "    Return the ID of the Sentinel instance.",
+    "    Report this Sentinel's ID.",
     "PENDING-SCRIPTS",
     "    Return an empty list: no scripts are run.",
     "PRIMARIES",
@@ -101,11 +101,11 @@ const HELP: &[&str] = &[
     "PRIMARY <master-name>",
     "    The same as MASTER.",
     "REPLICAS <master-name>",
-    "    Show a list of replicas for this master and their state.",
+    "    Describe the master's replicas.",
     "RESET <pattern>",
     "    Reset the monitoring state of masters whose names match this pattern.",
     "SENTINELS <master-name>",
-    "    Show a list of Sentinel instances for this master and their state.",
+    "    Describe the other Sentinels that watch the master.",
 ];
 
 fn role(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {

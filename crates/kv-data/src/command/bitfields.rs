@@ -8,11 +8,11 @@ use crate::value::Str;
 crate::commands! { DataHandler, Bitmap;
     "bitfield" -2 [WRITE DENYOOM] => bitfield, keys: FIRST [Value(RW ACCESS UPDATE VARIABLE_FLAGS)],
         variable: access_of_bitfield, acl: [BITMAP], proxy: Forward, merge: Edit,
-        summary: "Performs arbitrary bitfield integer operations on strings.",
+        summary: "Reads, writes and increments integers packed into a string.",
         usage: "key [GET encoding offset | [OVERFLOW <WRAP | SAT | FAIL>] <SET encoding offset value | INCRBY encoding offset increment>]...",
         since: "3.2.0", complexity: "O(N) for N operations, unless the string has to grow.";
     "bitfield_ro" -2 [READONLY FAST] => bitfield_ro, keys: FIRST [Value(RO ACCESS)], acl: [BITMAP], proxy: Forward,
-        summary: "Performs arbitrary read-only bitfield integer operations on strings.",
+        summary: "Reads integers packed into a string.",
         usage: "key [GET encoding offset]...", since: "6.0.0",
         complexity: "O(N) for N operations, unless the string has to grow.";
 }

@@ -8,23 +8,23 @@ use crate::resp::parse_i64;
 crate::commands! { DataHandler, String;
     "incr" 2 [WRITE DENYOOM FAST] => |ctx, args| add(ctx, args.at(1), 1),
         keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward, merge: Counter,
-        summary: "Increments the integer value of a key by one. Uses 0 as initial value if the key doesn't exist.",
+        summary: "Adds 1 to a counter. A missing key counts as 0.",
         usage: "key", since: "1.0.0", complexity: "O(1)";
     "decr" 2 [WRITE DENYOOM FAST] => |ctx, args| add(ctx, args.at(1), -1),
         keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward, merge: Counter,
-        summary: "Decrements the integer value of a key by one. Uses 0 as initial value if the key doesn't exist.",
+        summary: "Subtracts 1 from a counter. A missing key counts as 0.",
         usage: "key", since: "1.0.0", complexity: "O(1)";
     "incrby" 3 [WRITE DENYOOM FAST] => |ctx, args| add(ctx, args.at(1), args.integer(2)?),
         keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward, merge: Counter,
-        summary: "Increments the integer value of a key by a number. Uses 0 as initial value if the key doesn't exist.",
+        summary: "Adds an integer to a counter. A missing key counts as 0.",
         usage: "key increment", since: "1.0.0", complexity: "O(1)";
     "decrby" 3 [WRITE DENYOOM FAST] => decrby, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward,
         merge: Counter,
-        summary: "Decrements a number from the integer value of a key. Uses 0 as initial value if the key doesn't exist.",
+        summary: "Subtracts an integer from a counter. A missing key counts as 0.",
         usage: "key decrement", since: "1.0.0", complexity: "O(1)";
     "incrbyfloat" 3 [WRITE DENYOOM FAST] => incrbyfloat, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING],
         proxy: Forward, merge: Counter,
-        summary: "Increment the floating point value of a key by a number. Uses 0 as initial value if the key doesn't exist.",
+        summary: "Adds a decimal number to a counter. A missing key counts as 0.",
         usage: "key increment", since: "2.6.0", complexity: "O(1)";
 }
 

@@ -10,17 +10,17 @@ use crate::value::{Hash, ValueRef};
 
 crate::commands! { DataHandler, Generic;
     "dump" 2 [READONLY] => dump, keys: FIRST [Value(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
-        summary: "Returns a serialized representation of the value stored at a key.", usage: "key", since: "2.6.0",
+        summary: "Exports a value as a payload for RESTORE.", usage: "key", since: "2.6.0",
         complexity: "O(N) for a value of N bytes.", tips: "nondeterministic_output";
     "restore" -4 [WRITE DENYOOM] => restore, keys: FIRST [Overwrite(OW UPDATE)], acl: [KEYSPACE DANGEROUS],
         proxy: Forward, merge: Payload,
-        summary: "Creates a key from the serialized representation of a value.",
+        summary: "Imports a DUMP payload under the given key.",
         usage: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]", since: "2.6.0",
         complexity: "O(N) for a value of N bytes.",
         history: ["3.0.0" "New option: REPLACE.", "5.0.0" "New options: ABSTTL, IDLETIME and FREQ."];
     "restore-asking" -4 [WRITE DENYOOM ASKING] => restore, keys: FIRST [Overwrite(OW UPDATE)],
         acl: [KEYSPACE DANGEROUS], proxy: Forward, merge: Payload,
-        summary: "An internal command for migrating keys in a cluster.",
+        summary: "Like RESTORE with an implicit ASKING. Used by MIGRATE.",
         usage: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]", since: "3.0.0",
         complexity: "O(N) for a value of N bytes.",
         history: ["3.0.0" "New option: REPLACE.", "5.0.0" "New options: ABSTTL, IDLETIME and FREQ."];

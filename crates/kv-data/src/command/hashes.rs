@@ -13,37 +13,37 @@ use crate::value::{Hash, Text, Unexpired};
 crate::commands! { DataHandler, Hash;
     "hset" -4 [WRITE DENYOOM FAST MEMBER] => hset, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 2, Always)),
-        summary: "Creates or modifies the value of a field in a hash.", usage: "key <field value>...", since: "2.0.0",
+        summary: "Writes hash fields, and reports how many are new.", usage: "key <field value>...", since: "2.0.0",
         complexity: "O(N) for N arguments.",
         history: ["4.0.0" "Accepts multiple elements."];
     "hmset" -4 [WRITE DENYOOM FAST] => hmset, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 2, Always)),
-        summary: "Sets the values of multiple fields.", usage: "key <field value>...", since: "2.0.0",
+        summary: "Like HSET, but replies with OK.", usage: "key <field value>...", since: "2.0.0",
         complexity: "O(N) for N arguments.";
     "hsetnx" 4 [WRITE DENYOOM FAST MEMBER] => hsetnx, keys: FIRST [Value(RW INSERT)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 2, IfChanged)),
-        summary: "Sets the value of a field in a hash only when the field doesn't exist.", usage: "key field value",
+        summary: "Writes a hash field unless it is already present.", usage: "key field value",
         since: "2.0.0", complexity: "O(1)";
     "hget" 3 [READONLY FAST MEMBER] => hget, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Returns the value of a field in a hash.", usage: "key field", since: "2.0.0", complexity: "O(1)";
+        summary: "Reads one hash field.", usage: "key field", since: "2.0.0", complexity: "O(1)";
     "hmget" -3 [READONLY FAST MEMBER] => hmget, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns the values of the specified hash fields.", usage: "key field...", since: "2.0.0",
         complexity: "O(N) for N arguments.";
     "hgetall" 2 [READONLY] => |ctx, args| all_fields(ctx, args, true, true),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Returns all fields and values in a hash.", usage: "key", since: "2.0.0",
+        summary: "Reads a whole hash as field-value pairs.", usage: "key", since: "2.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
     "hkeys" 2 [READONLY] => |ctx, args| all_fields(ctx, args, true, false),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Returns all fields in a hash.", usage: "key", since: "2.0.0",
+        summary: "Lists a hash's field names.", usage: "key", since: "2.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
     "hvals" 2 [READONLY] => |ctx, args| all_fields(ctx, args, false, true),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Returns all values in a hash.", usage: "key", since: "2.0.0",
+        summary: "Lists a hash's values.", usage: "key", since: "2.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
     "hdel" -3 [WRITE FAST MEMBER] => hdel, keys: FIRST [Value(RW DELETE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
-        summary: "Deletes one or more fields and their values from a hash. Deletes the hash if no fields remain.",
+        summary: "Removes hash fields, and the key once the hash is empty.",
         usage: "key field...", since: "2.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "hgetdel" -5 [WRITE FAST] => hgetdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [HASH], proxy: Forward,
@@ -51,24 +51,24 @@ crate::commands! { DataHandler, Hash;
         summary: "Returns the value of a field and deletes it from the hash.", usage: "key FIELDS numfields field...",
         since: "8.0.0", complexity: "O(N) for N arguments.";
     "hlen" 2 [READONLY FAST] => hlen, keys: FIRST [Value(RO)], acl: [HASH], proxy: Forward,
-        summary: "Returns the number of fields in a hash.", usage: "key", since: "2.0.0", complexity: "O(1)";
+        summary: "Counts a hash's fields.", usage: "key", since: "2.0.0", complexity: "O(1)";
     "hstrlen" 3 [READONLY FAST] => hstrlen, keys: FIRST [Value(RO)], acl: [HASH], proxy: Forward,
-        summary: "Returns the length of the value of a field.", usage: "key field", since: "3.2.0", complexity: "O(1)";
+        summary: "Reports a hash value's size in bytes.", usage: "key field", since: "3.2.0", complexity: "O(1)";
     "hexists" 3 [READONLY FAST MEMBER] => hexists, keys: FIRST [Value(RO)], acl: [HASH], proxy: Forward,
-        summary: "Determines whether a field exists in a hash.", usage: "key field", since: "2.0.0", complexity: "O(1)";
+        summary: "Checks if a hash has the given field.", usage: "key field", since: "2.0.0", complexity: "O(1)";
     "hincrby" 4 [WRITE DENYOOM FAST MEMBER] => hincrby, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [HASH],
         proxy: Forward, merge: Elements(|_| Named::from(2, 2, Add(3))),
-        summary: "Increments the integer value of a field in a hash by a number. Uses 0 as initial value if the field doesn't exist.",
+        summary: "Adds an integer to a hash field. A missing field counts as 0.",
         usage: "key field increment", since: "2.0.0", complexity: "O(1)";
     "hincrbyfloat" 4 [WRITE DENYOOM FAST] => hincrbyfloat, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [HASH],
         proxy: Forward, merge: Elements(|_| Named::from(2, 2, Add(3))),
-        summary: "Increments the floating point value of a field by a number. Uses 0 as initial value if the field doesn't exist.",
+        summary: "Adds a decimal number to a hash field. A missing field counts as 0.",
         usage: "key field increment", since: "2.6.0", complexity: "O(1)";
     "hrandfield" -2 [READONLY] => hrandfield, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Returns one or more random fields from a hash.", usage: "key [count [WITHVALUES]]", since: "6.2.0",
+        summary: "Samples hash fields at random.", usage: "key [count [WITHVALUES]]", since: "6.2.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output";
     "hscan" -3 [READONLY] => hscan, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: AtMaster,
-        summary: "Iterates over fields and values of a hash.",
+        summary: "Pages through a hash with a cursor.",
         usage: "key cursor [MATCH pattern] [COUNT count] [NOVALUES]", since: "2.8.0",
         complexity: "O(N) for a COUNT of N; a full iteration visits every element.", tips: "nondeterministic_output";
 }

@@ -1,5 +1,5 @@
-//! HELP replies for data commands that have subcommands. The text matches Redis, minus unsupported
-//! subcommands.
+//! HELP replies for data commands that have subcommands. A differential test compares the OBJECT text
+//! with that of Redis.
 
 use super::{Args, CommandError, CommandResult};
 use crate::resp::Reply;
@@ -26,29 +26,29 @@ pub(super) const OBJECT: &[&str] = &[
 pub(super) const XGROUP: &[&str] = &[
     "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CREATE <key> <groupname> <id|$> [option]",
-    "    Create a new consumer group. Options are:",
+    "    Add a group that reads the entries after the given ID. Options:",
     "    * MKSTREAM",
-    "      Create the empty stream if it does not exist.",
+    "      Start a new stream if <key> is missing.",
     "    * ENTRIESREAD entries_read",
-    "      Set the group's entries_read counter (internal use).",
+    "      How many entries count as already read, for computing the lag.",
     "CREATECONSUMER <key> <groupname> <consumer>",
-    "    Create a new consumer in the specified group.",
+    "    Add <consumer> to a group.",
     "DELCONSUMER <key> <groupname> <consumer>",
-    "    Remove the specified consumer.",
+    "    Delete <consumer> and its pending entries from a group.",
     "DESTROY <key> <groupname>",
-    "    Remove the specified group.",
+    "    Delete a group and its consumers.",
     "SETID <key> <groupname> <id|$> [ENTRIESREAD entries_read]",
-    "    Set the current group ID and entries_read counter.",
+    "    Move a group's read position.",
 ];
 
 pub(super) const XINFO: &[&str] = &[
     "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CONSUMERS <key> <groupname>",
-    "    Show consumers of <groupname>.",
+    "    Describe each consumer in a group.",
     "GROUPS <key>",
-    "    Show the stream consumer groups.",
+    "    Describe each group that reads the stream.",
     "STREAM <key> [FULL [COUNT <count>]",
-    "    Show information about the stream.",
+    "    Describe the stream. FULL includes its entries and groups.",
 ];
 
 /// The error for an unknown subcommand.

@@ -17,10 +17,10 @@ use crate::value::Str;
 crate::commands! { DataHandler, HyperLogLog;
     "pfadd" -2 [WRITE DENYOOM FAST] => pfadd, keys: FIRST [Value(RW INSERT)], acl: [HYPERLOGLOG], proxy: Forward,
         merge: Primary,
-        summary: "Adds elements to a HyperLogLog key. Creates the key if it doesn't exist.", usage: "key [element...]",
+        summary: "Records items in a HyperLogLog.", usage: "key [element...]",
         since: "2.8.9", complexity: "O(N) for N arguments.";
     "pfcount" -2 [READONLY] => pfcount, keys: ALL [Value(RW ACCESS)], acl: [HYPERLOGLOG], proxy: Split(Compute),
-        summary: "Returns the approximated cardinality of the set(s) observed by the HyperLogLog key(s).",
+        summary: "Estimates how many distinct items the given HyperLogLogs have recorded together.",
         usage: "key...", since: "2.8.9", complexity: "O(N) for N keys, each with 16,384 registers.";
     "pfdebug" 3 [WRITE DENYOOM ADMIN] => pfdebug, keys: SECOND [ChangeByRead(RW ACCESS)], acl: [HYPERLOGLOG], proxy: Forward,
         merge: Primary,
@@ -31,7 +31,7 @@ crate::commands! { DataHandler, HyperLogLog;
         complexity: "O(1), but it takes seconds.";
     "pfmerge" -2 [WRITE DENYOOM] => pfmerge, keys: ALL [Value(RW ACCESS INSERT), Value(RO ACCESS)], acl: [HYPERLOGLOG],
         proxy: Forward, merge: Primary,
-        summary: "Merges one or more HyperLogLog values into a single key.", usage: "destkey [sourcekey...]",
+        summary: "Adds the contents of HyperLogLogs to a destination HyperLogLog.", usage: "destkey [sourcekey...]",
         since: "2.8.9", complexity: "O(N) for N keys, each with 16,384 registers.";
 }
 

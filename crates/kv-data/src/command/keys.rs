@@ -9,55 +9,55 @@ use crate::value::Value;
 crate::commands! { DataHandler, Generic;
     "del" -2 [WRITE] => |ctx, args| delete(ctx, args, ctx.keyspace.lazily().user_del),
         keys: ALL [Overwrite(RM DELETE)], acl: [KEYSPACE], proxy: Split(Count), merge: Whole,
-        summary: "Deletes one or more keys.", usage: "key...", since: "1.0.0",
+        summary: "Removes the given keys.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N keys, and the time to free their elements.",
         tips: "request_policy:multi_shard response_policy:agg_sum";
     "unlink" -2 [WRITE FAST] => |ctx, args| delete(ctx, args, true),
         keys: ALL [Overwrite(RM DELETE)], acl: [KEYSPACE], proxy: Split(Count), merge: Whole,
-        summary: "Asynchronously deletes one or more keys.", usage: "key...", since: "4.0.0",
+        summary: "Like DEL, but can free memory later.", usage: "key...", since: "4.0.0",
         complexity: "O(N) for N keys; large values are freed by another thread.",
         tips: "request_policy:multi_shard response_policy:agg_sum";
     "exists" -2 [READONLY FAST] => exists, keys: ALL [Metadata(RO)], acl: [KEYSPACE], proxy: Split(Count),
-        summary: "Determines whether one or more keys exist.", usage: "key...", since: "1.0.0",
+        summary: "Counts how many of the given keys are present.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N arguments.", tips: "request_policy:multi_shard response_policy:agg_sum",
         history: ["3.0.3" "Accepts multiple keys."];
     "touch" -2 [READONLY FAST] => touch, keys: ALL [Metadata(RO)], acl: [KEYSPACE], proxy: Split(Count),
-        summary: "Returns the number of existing keys out of those specified after updating the time they were last accessed.",
+        summary: "Marks keys as recently used, and reports how many were found.",
         usage: "key...", since: "3.2.1", complexity: "O(N) for N arguments.",
         tips: "request_policy:multi_shard response_policy:agg_sum";
     "type" 2 [READONLY FAST] => type_, keys: FIRST [Metadata(RO)], acl: [KEYSPACE], proxy: Forward,
-        summary: "Determines the type of value stored at a key.", usage: "key", since: "1.0.0", complexity: "O(1)";
+        summary: "Reports a key's data type.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "rename" 3 [WRITE] => rename, keys: TWO [Value(RW ACCESS DELETE), Overwrite(OW UPDATE)], acl: [KEYSPACE],
         proxy: Forward, merge: Whole,
-        summary: "Renames a key and overwrites the destination.", usage: "key newkey", since: "1.0.0",
+        summary: "Changes a key's name, replacing any key with the new name.", usage: "key newkey", since: "1.0.0",
         complexity: "O(1) for a collection; O(N) for a string of N bytes.";
     "renamenx" 3 [WRITE FAST] => renamenx, keys: TWO [Value(RW ACCESS DELETE), Overwrite(OW INSERT)], acl: [KEYSPACE],
         proxy: Forward, merge: Whole,
-        summary: "Renames a key only when the target key name doesn't exist.", usage: "key newkey", since: "1.0.0",
+        summary: "Changes a key's name unless the new name is taken.", usage: "key newkey", since: "1.0.0",
         complexity: "O(1) for a collection; O(N) for a string of N bytes.",
         history: ["3.2.0" "A key can be renamed to itself without an error."];
     "copy" -3 [WRITE DENYOOM] => copy, keys: TWO [Value(RO ACCESS), Overwrite(OW UPDATE)],
         scope: Databases(databases_of_copy), acl: [KEYSPACE], proxy: Forward, merge: Conditional,
-        summary: "Copies the value of a key to a new key.", usage: "source destination [DB destination-db] [REPLACE]",
+        summary: "Duplicates a key.", usage: "source destination [DB destination-db] [REPLACE]",
         since: "6.2.0", complexity: "O(N) for a value of N bytes.";
     "move" 3 [WRITE FAST] => move_, keys: FIRST [Value(RW ACCESS UPDATE)], scope: Databases(|_| vec![2]),
         acl: [KEYSPACE], proxy: Forward, merge: Conditional,
-        summary: "Moves a key to another database.", usage: "key db", since: "1.0.0",
+        summary: "Transfers a key between databases.", usage: "key db", since: "1.0.0",
         complexity: "O(1) for a collection; O(N) for a string of N bytes.";
     "flushdb" -1 [WRITE] => flushdb, keys: None, acl: [KEYSPACE DANGEROUS], proxy: Masters(First), merge: Never(NO_KEYS),
-        summary: "Remove all keys from the current database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
+        summary: "Empties the selected database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
         complexity: "O(N) for N keys; with ASYNC another thread frees them.",
         tips: "request_policy:all_shards response_policy:all_succeeded",
         history: ["4.0.0" "New option: ASYNC.", "6.2.0" "New option: SYNC."];
     "flushall" -1 [WRITE] => flushall, keys: None, scope: AllDatabases, acl: [KEYSPACE DANGEROUS],
         proxy: Masters(First), merge: Never(NO_KEYS),
-        summary: "Removes all keys from all databases.", usage: "[ASYNC | SYNC]", since: "1.0.0",
+        summary: "Empties every database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
         complexity: "O(N) for N keys; with ASYNC another thread frees them.",
         tips: "request_policy:all_shards response_policy:all_succeeded",
         history: ["4.0.0" "New option: ASYNC.", "6.2.0" "New option: SYNC."];
     "swapdb" 3 [WRITE FAST] => swapdb, keys: None, scope: Databases(|_| vec![1, 2]), acl: [KEYSPACE DANGEROUS],
         proxy: Masters(First), merge: Never(NO_KEYS),
-        summary: "Swaps two Redis databases.", usage: "index1 index2", since: "4.0.0",
+        summary: "Exchanges the contents of two databases.", usage: "index1 index2", since: "4.0.0",
         complexity: "O(N) for N keys that clients watch or wait for.";
     "object" -2 [READONLY NO_KEYMISS] => object, keys: SECOND, acl: [], proxy: AtMaster,
         summary: "Shows how the value of a key is stored.", usage: "", since: "2.2.3",

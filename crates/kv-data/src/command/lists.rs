@@ -12,95 +12,95 @@ use crate::value::{Collection, End, List, ValueRef};
 crate::commands! { DataHandler, List;
     "lpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, true),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Prepends one or more elements to a list. Creates the key if it doesn't exist.",
+        summary: "Pushes elements onto the head of a new or existing list.",
         usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "rpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, true),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Appends one or more elements to a list. Creates the key if it doesn't exist.",
+        summary: "Pushes elements onto the tail of a new or existing list.",
         usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "lpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, false),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Prepends one or more elements to a list only when the list exists.", usage: "key element...",
+        summary: "Like LPUSH, but never creates the list.", usage: "key element...",
         since: "2.2.0", complexity: "O(N) for N arguments.",
         history: ["4.0.0" "Accepts multiple elements."];
     "rpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, false),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Appends an element to a list only when the list exists.", usage: "key element...", since: "2.2.0",
+        summary: "Like RPUSH, but never creates the list.", usage: "key element...", since: "2.2.0",
         complexity: "O(N) for N arguments.",
         history: ["4.0.0" "Accepts multiple elements."];
     "lpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Left),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Returns the first elements in a list after removing it. Deletes the list if the last element was popped.",
+        summary: "Pops elements off a list's head.",
         usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.",
         history: ["6.2.0" "New argument: a count."];
     "rpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Right),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Returns and removes the last elements of a list. Deletes the list if the last element was popped.",
+        summary: "Pops elements off a list's tail.",
         usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.",
         history: ["6.2.0" "New argument: a count."];
     "lmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
         keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Returns multiple elements from a list after removing them. Deletes the list if the last element was popped.",
+        summary: "Pops elements off the first of the given lists that is not empty.",
         usage: "numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
         complexity: "O(K + N) for K keys, and N elements popped.";
     "llen" 2 [READONLY FAST] => |ctx, args| length(ctx, args, List::len), keys: FIRST [Value(RO)], acl: [LIST], proxy: Forward,
-        summary: "Returns the length of a list.", usage: "key", since: "1.0.0", complexity: "O(1)";
+        summary: "Counts a list's elements.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "lrange" 4 [READONLY] => lrange, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
-        summary: "Returns a range of elements from a list.", usage: "key start stop", since: "1.0.0",
+        summary: "Reads a list between two positions.", usage: "key start stop", since: "1.0.0",
         complexity: "O(N + M) for N elements before the range, and M within it.";
     "lindex" 3 [READONLY] => lindex, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
-        summary: "Returns an element from a list by its index.", usage: "key index", since: "1.0.0",
+        summary: "Reads the list element at a position.", usage: "key index", since: "1.0.0",
         complexity: "O(N) for a list of N elements; O(1) near its ends.";
     "lset" 4 [WRITE DENYOOM] => lset, keys: FIRST [Value(RW UPDATE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Sets the value of an element in a list by its index.", usage: "key index element", since: "1.0.0",
+        summary: "Replaces the list element at a position.", usage: "key index element", since: "1.0.0",
         complexity: "O(N) for a list of N elements; O(1) near its ends.";
     "linsert" 5 [WRITE DENYOOM] => linsert, keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Inserts an element before or after another element in a list.",
+        summary: "Adds a list element next to the first occurrence of a pivot.",
         usage: "key <BEFORE | AFTER> pivot element", since: "2.2.0", complexity: "O(N) for a list of N elements.";
     "lrem" 4 [WRITE] => lrem, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Removes elements from a list. Deletes the list if the last element was removed.",
+        summary: "Deletes occurrences of a value in a list.",
         usage: "key count element", since: "1.0.0", complexity: "O(N) for a list of N elements.";
     "ltrim" 4 [WRITE] => ltrim, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Trims a list to a range. Deletes the list if no elements remain.",
         usage: "key start stop", since: "1.0.0", complexity: "O(N) for N elements removed.";
     "lpos" -3 [READONLY] => lpos, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
-        summary: "Returns the index of matching elements in a list.",
+        summary: "Finds the positions at which a list contains a value.",
         usage: "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", since: "6.0.6",
         complexity: "O(N) for a list of N elements.";
     "lmove" 5 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, end(args, 3)?, end(args, 4)?).map(drop),
         keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         per_key: |args, at, value| shift_per_key(args, at, value, end(args, at + 2).ok()?),
-        summary: "Returns an element after popping it from one list and pushing it to another. Deletes the list if the last element was moved.",
+        summary: "Transfers one element between the chosen ends of two lists.",
         usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT>", since: "6.2.0", complexity: "O(1)";
     "rpoplpush" 3 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, End::Right, End::Left).map(drop),
         keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         per_key: |args, at, value| shift_per_key(args, at, value, if at == 1 { End::Right } else { End::Left }),
-        summary: "Returns the last element of a list after removing and pushing it to another list. Deletes the list if the last element was popped.",
+        summary: "Transfers one element from the source list's tail to the destination's head.",
         usage: "source destination", since: "1.2.0", complexity: "O(1)";
     "blpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Left),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Removes and returns the first element in a list. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
+        summary: "Pops the head of the first non-empty list, waiting for data if necessary.",
         usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
         history: ["6.0.0" "Accepts a fractional timeout."];
     "brpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Right),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Removes and returns the last element in a list. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
+        summary: "Pops the tail of the first non-empty list, waiting for data if necessary.",
         usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
         history: ["6.0.0" "Accepts a fractional timeout."];
     "blmpop" -5 [WRITE BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Pops the first element from one of multiple lists. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
+        summary: "Like LMPOP, but waits for data if all the lists are empty.",
         usage: "timeout numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
         complexity: "O(K + N) for K keys, and N elements popped.";
     "blmove" 6 [WRITE DENYOOM BLOCKING] => blmove, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST],
         proxy: Forward, merge: Primary,
-        summary: "Pops an element from a list, pushes it to another list and returns it. Blocks until an element is available otherwise. Deletes the list if the last element was moved.",
+        summary: "Like LMOVE, but waits for data if the source is empty.",
         usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout", since: "6.2.0", complexity: "O(1)";
     "brpoplpush" 4 [WRITE DENYOOM BLOCKING] => brpoplpush, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)],
         acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Pops an element from a list, pushes it to another list and returns it. Block until an element is available otherwise. Deletes the list if the last element was popped.",
+        summary: "Like RPOPLPUSH, but waits for data if the source is empty.",
         usage: "source destination timeout", since: "2.2.0", complexity: "O(1)",
         history: ["6.0.0" "Accepts a fractional timeout."];
 }

@@ -11,70 +11,71 @@ use crate::value::{Collection, Kind, Set, Text, ValueRef};
 crate::commands! { DataHandler, Set;
     "sadd" -3 [WRITE DENYOOM FAST MEMBER] => sadd, keys: FIRST [Value(RW INSERT)], acl: [SET], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
-        summary: "Adds one or more members to a set. Creates the key if it doesn't exist.", usage: "key member...",
+        summary: "Inserts members into a new or existing set.", usage: "key member...",
         since: "1.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "srem" -3 [WRITE FAST MEMBER] => srem, keys: FIRST [Value(RW DELETE)], acl: [SET], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
-        summary: "Removes one or more members from a set. Deletes the set if the last member was removed.",
+        summary: "Deletes set members, and the key once the set is empty.",
         usage: "key member...", since: "1.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "smembers" 2 [READONLY] => smembers, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: Forward,
-        summary: "Returns all members of a set.", usage: "key", since: "1.0.0",
+        summary: "Reads a whole set.", usage: "key", since: "1.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
     "sismember" 3 [READONLY FAST MEMBER] => sismember, keys: FIRST [Value(RO)], acl: [SET], proxy: Forward,
-        summary: "Determines whether a member belongs to a set.", usage: "key member", since: "1.0.0",
+        summary: "Checks if a set contains a value.", usage: "key member", since: "1.0.0",
         complexity: "O(1)";
     "smismember" -3 [READONLY FAST MEMBER] => smismember, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: Forward,
-        summary: "Determines whether multiple members belong to a set.", usage: "key member...", since: "6.2.0",
+        summary: "Like SISMEMBER, for several values.", usage: "key member...", since: "6.2.0",
         complexity: "O(N) for N arguments.";
     "scard" 2 [READONLY FAST] => |ctx, args| length(ctx, args, Set::len), keys: FIRST [Value(RO)], acl: [SET], proxy: Forward,
-        summary: "Returns the number of members in a set.", usage: "key", since: "1.0.0", complexity: "O(1)";
+        summary: "Counts a set's members.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "spop" -2 [WRITE FAST] => spop, keys: FIRST [Value(RW ACCESS DELETE)], acl: [SET], proxy: Forward, merge: Taken,
-        summary: "Returns one or more random members from a set after removing them. Deletes the set if the last member was popped.",
+        summary: "Pops set members at random.",
         usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.", tips: "nondeterministic_output",
         history: ["3.2.0" "New argument: a count."];
     "srandmember" -2 [READONLY] => srandmember, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: Forward,
-        summary: "Get one or multiple random members from a set", usage: "key [count]", since: "1.0.0",
+        summary: "Samples set members at random.", usage: "key [count]", since: "1.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output",
         history: ["2.6.0" "New argument: a count."];
     "smove" 4 [WRITE FAST] => smove, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [SET], proxy: Forward,
         merge: Elements(|_| Named::from(3, 1, IfChanged)),
         per_key: |args, at, _| Some(vec![if at == 1 { b"SREM" } else { b"SADD" }.into(), args.at(at).into(), args.at(3).into()]),
-        summary: "Moves a member from one set to another.", usage: "source destination member", since: "1.0.0",
+        summary: "Transfers a member between two sets.", usage: "source destination member", since: "1.0.0",
         complexity: "O(1)";
     "sinter" -2 [READONLY] => sinter, keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),
-        summary: "Returns the intersect of multiple sets.", usage: "key...", since: "1.0.0",
+        summary: "Lists the members common to all given sets.", usage: "key...", since: "1.0.0",
         complexity: "O(N * K) for K sets, of which the smallest has N members.", tips: "nondeterministic_output_order";
     "sinterstore" -3 [WRITE DENYOOM LOOKUP] =>
         |ctx, args| store(ctx, args, "sinterstore", |sets, meter| collect(common(sets), meter)),
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
-        summary: "Stores the intersect of multiple sets in a key.", usage: "destination key...", since: "1.0.0",
+        summary: "Like SINTER, but writes the result to a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N * K) for K sets, of which the smallest has N members.";
     "sintercard" -3 [READONLY MOVABLE_KEYS] => sintercard, keys: NUMBERED [Value(RO ACCESS)], acl: [SET],
         proxy: Split(Compute),
-        summary: "Returns the number of members of the intersect of multiple sets.",
+        summary: "Counts the members common to all given sets.",
         usage: "numkeys key... [LIMIT limit]", since: "7.0.0",
         complexity: "O(N * K) for K sets, of which the smallest has N members.";
     "sunion" -2 [READONLY] => sunion,
         keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),
-        summary: "Returns the union of multiple sets.", usage: "key...", since: "1.0.0",
+        summary: "Lists the members found in any given set.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.", tips: "nondeterministic_output_order";
     "sunionstore" -3 [WRITE DENYOOM LOOKUP] => |ctx, args| store(ctx, args, "sunionstore", union),
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
-        summary: "Stores the union of multiple sets in a key.", usage: "destination key...", since: "1.0.0",
+        summary: "Like SUNION, but writes the result to a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.";
     "sdiff" -2 [READONLY] => sdiff,
         keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),
-        summary: "Returns the difference of multiple sets.", usage: "key...", since: "1.0.0",
+        summary: "Lists the members found only in the first set.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.", tips: "nondeterministic_output_order";
     "sdiffstore" -3 [WRITE DENYOOM LOOKUP] =>
         |ctx, args| store(ctx, args, "sdiffstore", |sets, meter| collect(difference(sets), meter)),
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
-        summary: "Stores the difference of multiple sets in a key.", usage: "destination key...", since: "1.0.0",
+        summary: "Like SDIFF, but writes the result to a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.";
     "sscan" -3 [READONLY] => sscan, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: AtMaster,
-        summary: "Iterates over members of a set.", usage: "key cursor [MATCH pattern] [COUNT count]", since: "2.8.0",
+        summary: "Pages through a set with a cursor.",
+        usage: "key cursor [MATCH pattern] [COUNT count]", since: "2.8.0",
         complexity: "O(N) for a COUNT of N; a full iteration visits every element.", tips: "nondeterministic_output";
 }
 

@@ -15,13 +15,13 @@ crate::commands! { DataHandler, Generic;
     "sort" -2 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] => |ctx, args| run(ctx, args, true),
         keys: FirstAndStore { options_at: 2 } [Value(RO ACCESS), Value(RO ACCESS UNKNOWN), Overwrite(OW UPDATE UNKNOWN)],
         scope: KeyPatterns(pattern_option), acl: [SET SORTEDSET LIST DANGEROUS], proxy: Forward, merge: PrimaryResult,
-        summary: "Sorts the elements in a list, a set, or a sorted set, optionally storing the result.",
+        summary: "Orders a collection's elements by value or by other keys, and can save them as a list.",
         usage: "key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC | DESC] [ALPHA] [STORE destination]",
         since: "1.0.0", complexity: "O(N log N) for N elements; O(N) if they are not sorted.";
     "sort_ro" -2 [READONLY MOVABLE_KEYS] => |ctx, args| run(ctx, args, false),
         keys: FIRST [Value(RO ACCESS), Value(RO ACCESS UNKNOWN)],
         scope: KeyPatterns(pattern_option), acl: [SET SORTEDSET LIST DANGEROUS], proxy: AtMaster,
-        summary: "Returns the sorted elements of a list, a set, or a sorted set.",
+        summary: "Like SORT, but read-only.",
         usage: "key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC | DESC] [ALPHA]", since: "7.0.0",
         complexity: "O(N log N) for N elements; O(N) if they are not sorted.";
 }

@@ -8,10 +8,10 @@ use crate::keyspace::Expire;
 
 crate::commands! { DataHandler, String;
     "get" 2 [READONLY FAST] => get, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
-        summary: "Returns the string value of a key.", usage: "key", since: "1.0.0", complexity: "O(1)";
+        summary: "Reads a string.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "set" -3 [WRITE DENYOOM BRIEF] => set, keys: FIRST [Value(RW ACCESS UPDATE VARIABLE_FLAGS)],
         variable: access_of_set, acl: [STRING], proxy: Forward, merge: Set,
-        summary: "Sets the string value of a key, ignoring its type. The key is created if it doesn't exist.",
+        summary: "Writes a string, replacing any existing value.",
         usage: "key value [NX | XX | IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         since: "1.0.0", complexity: "O(1)",
         history: ["2.6.12" "New options: EX, PX, NX and XX.", "6.0.0" "New option: KEEPTTL.",
@@ -19,30 +19,30 @@ crate::commands! { DataHandler, String;
             "8.1.0" "New option: IFEQ."];
     "setnx" 3 [WRITE DENYOOM FAST] => setnx, keys: FIRST [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward,
         merge: Set,
-        summary: "Sets the string value of a key only when the key doesn't exist.", usage: "key value", since: "1.0.0",
+        summary: "Writes a string unless the key is already present.", usage: "key value", since: "1.0.0",
         complexity: "O(1)";
     "setex" 4 [WRITE DENYOOM] => |ctx, args| set_for(ctx, args, true),
         keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Set,
-        summary: "Sets the string value and expiration time of a key. Creates the key if it doesn't exist.",
+        summary: "Writes a string with a TTL in seconds.",
         usage: "key seconds value", since: "2.0.0", complexity: "O(1)";
     "psetex" 4 [WRITE DENYOOM] => |ctx, args| set_for(ctx, args, false),
         keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Set,
-        summary: "Sets both string value and expiration time in milliseconds of a key. The key is created if it doesn't exist.",
+        summary: "Writes a string with a TTL in milliseconds.",
         usage: "key milliseconds value", since: "2.6.0", complexity: "O(1)";
     "getset" 3 [WRITE DENYOOM FAST LOOKUP] => getset, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING],
         proxy: Forward, merge: Set,
-        summary: "Returns the previous string value of a key after setting it to a new value.", usage: "key value",
+        summary: "Replaces a string, and replies with the old one.", usage: "key value",
         since: "1.0.0", complexity: "O(1)";
     "getdel" 2 [WRITE FAST LOOKUP] => getdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [STRING], proxy: Forward,
         merge: Whole,
-        summary: "Returns the string value of a key after deleting the key.", usage: "key", since: "6.2.0",
+        summary: "Reads a string and removes its key.", usage: "key", since: "6.2.0",
         complexity: "O(1)";
     "delifeq" 3 [WRITE FAST] => delifeq, keys: FIRST [Value(RM DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Deletes a key if its string value equals the given value.", usage: "key value", since: "8.4.0",
         complexity: "O(1)";
     "getex" -2 [WRITE FAST LOOKUP] => getex, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward,
         merge: Expiry,
-        summary: "Returns the string value of a key after setting its expiration time.",
+        summary: "Reads a string, and can change or clear its TTL.",
         usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]",
         since: "6.2.0", complexity: "O(1)";
     "delex" -2 [WRITE FAST] => delex, keys: FIRST [Value(RW DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
@@ -50,14 +50,14 @@ crate::commands! { DataHandler, String;
         usage: "key [IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest]", since: "8.4.0",
         complexity: "O(N) for N bytes of the key or the string.";
     "mget" -2 [READONLY FAST] => mget, keys: ALL [Value(RO ACCESS)], acl: [STRING], proxy: Split(Values),
-        summary: "Atomically returns the string values of one or more keys.", usage: "key...", since: "1.0.0",
+        summary: "Reads several strings in one atomic step.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N arguments.", tips: "request_policy:multi_shard";
     "mset" -3 [WRITE DENYOOM] => mset, keys: PAIRS [Overwrite(OW UPDATE)], acl: [STRING], proxy: Split(Pairs), merge: Whole,
-        summary: "Atomically creates or modifies the string values of one or more keys.", usage: "<key value>...",
+        summary: "Writes several strings in one atomic step.", usage: "<key value>...",
         since: "1.0.1", complexity: "O(N) for N arguments.",
         tips: "request_policy:multi_shard response_policy:all_succeeded";
     "msetnx" -3 [WRITE DENYOOM] => msetnx, keys: PAIRS [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward, merge: Conditional,
-        summary: "Atomically modifies the string values of one or more keys only when all keys don't exist.",
+        summary: "Like MSET, but writes nothing if any key is already present.",
         usage: "<key value>...", since: "1.0.1", complexity: "O(N) for N arguments.";
     "msetex" -4 [WRITE DENYOOM MOVABLE_KEYS] => msetex, keys: NumberedPairs { count_at: 1 } [Overwrite(OW UPDATE)],
         acl: [STRING], proxy: Forward, merge: Conditional,
@@ -66,18 +66,18 @@ crate::commands! { DataHandler, String;
         since: "8.4.0", complexity: "O(N) for N arguments.",
         tips: "request_policy:multi_shard response_policy:all_succeeded";
     "append" 3 [WRITE DENYOOM FAST] => append, keys: FIRST [Value(RW INSERT)], acl: [STRING], proxy: Forward, merge: Edit,
-        summary: "Appends a string to the value of a key. Creates the key if it doesn't exist.", usage: "key value",
+        summary: "Adds bytes to the end of a new or existing string.", usage: "key value",
         since: "2.0.0", complexity: "O(N) for N bytes added; a string that is moved or being saved is copied first.";
     "strlen" 2 [READONLY FAST] => strlen, keys: FIRST [Value(RO)], acl: [STRING], proxy: Forward,
-        summary: "Returns the length of a string value.", usage: "key", since: "2.2.0", complexity: "O(1)";
+        summary: "Reports a string's size in bytes.", usage: "key", since: "2.2.0", complexity: "O(1)";
     "getrange" 4 [READONLY] => getrange, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
-        summary: "Returns a substring of the string stored at a key.", usage: "key start end", since: "2.4.0",
+        summary: "Reads a string between two byte offsets.", usage: "key start end", since: "2.4.0",
         complexity: "O(N) for N bytes in the range.";
     "substr" 4 [READONLY] => getrange, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
-        summary: "Returns a substring from a string value.", usage: "key start end", since: "1.0.0",
+        summary: "An older name for GETRANGE.", usage: "key start end", since: "1.0.0",
         complexity: "O(N) for N bytes in the range.";
     "setrange" 4 [WRITE DENYOOM] => setrange, keys: FIRST [Value(RW UPDATE)], acl: [STRING], proxy: Forward, merge: Edit,
-        summary: "Overwrites a part of a string value with another by an offset. Creates the key if it doesn't exist.",
+        summary: "Writes bytes at a position in a string, padding with zero bytes as needed.",
         usage: "key offset value", since: "2.2.0",
         complexity: "O(N) for N bytes added; a string that is moved or being saved is copied first.";
 }

@@ -13,42 +13,42 @@ use crate::value::{ValueRef, ZSet};
 crate::commands! { DataHandler, SortedSet;
     "zunion" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Union, Purpose::Show),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
-        summary: "Returns the union of multiple sorted sets.",
+        summary: "Lists the members found in any given sorted set.",
         usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]", since: "6.2.0",
         complexity: "O(N + M log M) for N members in all sets, and M in the result.";
     "zinter" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Show),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
-        summary: "Returns the intersect of multiple sorted sets.",
+        summary: "Lists the members common to all given sorted sets.",
         usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]", since: "6.2.0",
         complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
     "zdiff" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Difference, Purpose::Show),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
-        summary: "Returns the difference between multiple sorted sets.", usage: "numkeys key... [WITHSCORES]",
+        summary: "Lists the members found only in the first sorted set.", usage: "numkeys key... [WITHSCORES]",
         since: "6.2.0", complexity: "O(N + M log M) for N members in all sets, and M in the result.";
     "zintercard" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Count),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
-        summary: "Returns the number of members of the intersect of multiple sorted sets.",
+        summary: "Counts the members common to all given sorted sets.",
         usage: "numkeys key... [LIMIT limit]", since: "7.0.0",
         complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
     "zunionstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Union, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
         proxy: Forward, merge: Whole,
-        summary: "Stores the union of multiple sorted sets in a key.",
+        summary: "Like ZUNION, but writes the result to a key.",
         usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
         complexity: "O(N + M log M) for N members in all sets, and M in the result.";
     "zinterstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
         proxy: Forward, merge: Whole,
-        summary: "Stores the intersect of multiple sorted sets in a key.",
+        summary: "Like ZINTER, but writes the result to a key.",
         usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
         complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
     "zdiffstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Difference, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
         proxy: Forward, merge: Whole,
-        summary: "Stores the difference of multiple sorted sets in a key.", usage: "destination numkeys key...",
+        summary: "Like ZDIFF, but writes the result to a key.", usage: "destination numkeys key...",
         since: "6.2.0", complexity: "O(N + M log M) for N members in all sets, and M in the result.";
 }
 

@@ -12,62 +12,62 @@ use crate::value::{Kind, Text, ZSet};
 crate::commands! { DataHandler, SortedSet;
     "zrange" -4 [READONLY] => |ctx, args| show(ctx, args, None, None),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Returns members in a sorted set within a range of indexes.",
+        summary: "Reads part of a sorted set, selected by rank, score or name.",
         usage: "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", since: "1.2.0",
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.",
         history: ["6.2.0" "New options: BYSCORE, BYLEX, REV and LIMIT."];
     "zrangestore" -5 [WRITE DENYOOM LOOKUP] => zrangestore, keys: TWO [Overwrite(OW UPDATE), Value(RO ACCESS)],
         acl: [SORTEDSET], proxy: Forward, merge: Whole,
-        summary: "Stores a range of members from sorted set in a key.",
+        summary: "Like ZRANGE, but writes the result to a key.",
         usage: "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]", since: "6.2.0",
         complexity: "O(log N + M log M) for a sorted set of N members, with M in the range.";
     "zrevrange" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Rank), Some(true)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Returns members in a sorted set within a range of indexes in reverse order.",
+        summary: "Reads a sorted set between two ranks, highest first.",
         usage: "key start stop [WITHSCORES]", since: "1.2.0",
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
     "zrangebyscore" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Score), Some(false)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Returns members in a sorted set within a range of scores.",
+        summary: "Reads a sorted set between two scores, lowest first.",
         usage: "key min max [WITHSCORES] [LIMIT offset count]", since: "1.0.5",
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.",
         history: ["2.0.0" "New option: WITHSCORES."];
     "zrevrangebyscore" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Score), Some(true)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Returns members in a sorted set within a range of scores in reverse order.",
+        summary: "Reads a sorted set between two scores, highest first.",
         usage: "key max min [WITHSCORES] [LIMIT offset count]", since: "2.2.0",
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
     "zrangebylex" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Lex), Some(false)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Returns members in a sorted set within a lexicographical range.",
+        summary: "Reads a sorted set between two names, in ascending byte order.",
         usage: "key min max [LIMIT offset count]", since: "2.8.9",
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
     "zrevrangebylex" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Lex), Some(true)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Returns members in a sorted set within a lexicographical range in reverse order.",
+        summary: "Reads a sorted set between two names, in descending byte order.",
         usage: "key max min [LIMIT offset count]", since: "2.8.9",
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
     "zcount" 4 [READONLY FAST] => |ctx, args| count(ctx, args, By::Score),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Returns the count of members in a sorted set that have scores within a range.", usage: "key min max",
+        summary: "Counts sorted set members between two scores.", usage: "key min max",
         since: "2.0.0", complexity: "O(log N) for a sorted set of N members.";
     "zlexcount" 4 [READONLY FAST] => |ctx, args| count(ctx, args, By::Lex),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Returns the number of members in a sorted set within a lexicographical range.", usage: "key min max",
+        summary: "Counts sorted set members between two names.", usage: "key min max",
         since: "2.8.9", complexity: "O(log N) for a sorted set of N members.";
     "zremrangebyrank" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Rank, "zremrangebyrank"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Removes members in a sorted set within a range of indexes. Deletes the sorted set if all members were removed.",
+        summary: "Deletes sorted set members between two ranks.",
         usage: "key start stop", since: "2.0.0",
         complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zremrangebyscore" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Score, "zremrangebyscore"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Removes members in a sorted set within a range of scores. Deletes the sorted set if all members were removed.",
+        summary: "Deletes sorted set members between two scores.",
         usage: "key min max", since: "1.2.0",
         complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zremrangebylex" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Lex, "zremrangebylex"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Removes members in a sorted set within a lexicographical range. Deletes the sorted set if all members were removed.",
+        summary: "Deletes sorted set members between two names.",
         usage: "key min max", since: "2.8.9",
         complexity: "O(M log N) for M members removed from a sorted set of N.";
 }

@@ -17,19 +17,19 @@ use crate::value::stream::{Entry, Group, StreamId};
 crate::commands! { DataHandler, Stream;
     "xadd" -5 [WRITE DENYOOM FAST] => entries::xadd, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
-        summary: "Appends a new message to a stream. Creates the key if it doesn't exist.",
+        summary: "Writes an entry at the end of a stream, and returns its ID.",
         usage: "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> <field value>...",
         since: "5.0.0", complexity: "O(log N) for a stream of N entries, and the time to trim it.",
         tips: "nondeterministic_output",
         history: ["6.2.0" "New options: NOMKSTREAM, MINID and LIMIT.",
             "7.0.0" "The server can generate the sequence number of an ID: ms-*."];
     "xtrim" -4 [WRITE] => entries::xtrim, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
-        summary: "Deletes messages from the beginning of a stream.",
+        summary: "Drops a stream's oldest entries.",
         usage: "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]", since: "5.0.0",
         complexity: "O(N) for N entries removed.", tips: "nondeterministic_output",
         history: ["6.2.0" "New options: MINID and LIMIT."];
     "xdel" -3 [WRITE FAST] => entries::xdel, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
-        summary: "Returns the number of messages after removing them from a stream.", usage: "key id...",
+        summary: "Removes stream entries by ID.", usage: "key id...",
         since: "5.0.0",
         complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
     "xdelex" -5 [WRITE FAST] => references::xdelex, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
@@ -44,46 +44,46 @@ crate::commands! { DataHandler, Stream;
         complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
     "xrange" -4 [READONLY] => |ctx, args| entries::range(ctx, args, false),
         keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
-        summary: "Returns the messages from a stream within a range of IDs.", usage: "key start end [COUNT count]",
+        summary: "Reads stream entries between two IDs, oldest first.", usage: "key start end [COUNT count]",
         since: "5.0.0", complexity: "O(log N + M) for a stream of N entries, with M in the reply.",
         history: ["6.2.0" "Accepts exclusive bounds."];
     "xrevrange" -4 [READONLY] => |ctx, args| entries::range(ctx, args, true),
         keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
-        summary: "Returns the messages from a stream within a range of IDs in reverse order.",
+        summary: "Reads stream entries between two IDs, newest first.",
         usage: "key end start [COUNT count]", since: "5.0.0",
         complexity: "O(log N + M) for a stream of N entries, with M in the reply.",
         history: ["6.2.0" "Accepts exclusive bounds."];
     "xlen" 2 [READONLY FAST] => |ctx, args| length(ctx, args, Stream::len), keys: FIRST [Value(RO)], acl: [STREAM], proxy: Forward,
-        summary: "Returns the number of messages in a stream.", usage: "key", since: "5.0.0", complexity: "O(1)";
+        summary: "Counts a stream's entries.", usage: "key", since: "5.0.0", complexity: "O(1)";
     "xsetid" -3 [WRITE DENYOOM FAST] => entries::xsetid, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
-        summary: "An internal command for replicating stream values.",
+        summary: "Overwrites a stream's last ID and related metadata.",
         usage: "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", since: "5.0.0",
         complexity: "O(log N) for N entries, groups or consumers.",
         history: ["7.0.0" "New options: ENTRIESADDED and MAXDELETEDID."];
     "xread" -4 [READONLY BLOCKING MOVABLE_KEYS] => read::xread, keys: Streams [Value(RO ACCESS)], acl: [STREAM],
         proxy: Split(Streams),
-        summary: "Returns messages from multiple streams with IDs greater than the ones requested. Blocks until a message is available otherwise.",
+        summary: "Reads the stream entries after the given IDs, and can wait for new ones.",
         usage: "[COUNT count] [BLOCK milliseconds] STREAMS key... id...", since: "5.0.0",
         complexity: "O(log N + M) for a stream of N entries, with M in the reply.";
     "xreadgroup" -7 [WRITE BLOCKING MOVABLE_KEYS LOOKUP] => read::xreadgroup, keys: Streams [ChangeByRead(RO ACCESS)],
         acl: [STREAM], proxy: Forward, merge: Primary,
-        summary: "Returns new or historical messages from a stream for a consumer in a group. Blocks until a message is available otherwise.",
+        summary: "Delivers new or pending entries to a group's consumer, and can wait for new ones.",
         usage: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key... id...",
         since: "5.0.0",
         complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
     "xgroup" -2 [WRITE DENYOOM] => groups::xgroup, keys: SECOND, acl: [], proxy: Forward, merge: Primary,
-        summary: "A container for consumer groups commands.", usage: "", since: "5.0.0",
+        summary: "Manages consumer groups.", usage: "", since: "5.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "xgroup|create" -5 [WRITE DENYOOM], keys: SECOND [Value(RW INSERT)], acl: [STREAM], proxy: Forward,
                 merge: Primary,
-                summary: "Creates a consumer group.", usage: "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
+                summary: "Adds a group to a stream.", usage: "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
                 since: "5.0.0", complexity: "O(log N) for N entries, groups or consumers.",
                 history: ["7.0.0" "New option: ENTRIESREAD."];
             "xgroup|createconsumer" 5 [WRITE DENYOOM], keys: SECOND [Value(RW INSERT)], acl: [STREAM], proxy: Forward,
                 merge: Primary,
-                summary: "Creates a consumer in a group.", usage: "key group consumer", since: "6.2.0",
+                summary: "Adds a consumer to a group.", usage: "key group consumer", since: "6.2.0",
                 complexity: "O(log N) for N entries, groups or consumers.";
             "xgroup|delconsumer" 5 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
                 summary: "Deletes a consumer of a group.", usage: "key group consumer", since: "5.0.0",
@@ -99,7 +99,7 @@ crate::commands! { DataHandler, Stream;
                 history: ["7.0.0" "New option: ENTRIESREAD."];
         };
     "xinfo" -2 [READONLY] => info::xinfo, keys: SECOND, acl: [], proxy: Forward,
-        summary: "A container for stream introspection commands.", usage: "", since: "5.0.0",
+        summary: "Inspects streams, groups and consumers.", usage: "", since: "5.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "xinfo|consumers" 4 [READONLY], keys: SECOND [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
@@ -121,25 +121,25 @@ crate::commands! { DataHandler, Stream;
         };
     "xack" -4 [WRITE FAST LOOKUP] => claims::xack, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
-        summary: "Returns the number of messages that were successfully acknowledged by the consumer group member of a stream.",
+        summary: "Marks a group's pending entries as processed.",
         usage: "key group id...", since: "5.0.0",
         complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
     "xpending" -3 [READONLY] => claims::xpending, keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
-        summary: "Returns the information and entries from a stream consumer group's pending entries list.",
+        summary: "Summarizes or lists the entries that a group has not acknowledged yet.",
         usage: "key group [[IDLE min-idle-time] start end count [consumer]]", since: "5.0.0",
         complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
         tips: "nondeterministic_output",
         history: ["6.2.0" "New option: IDLE.", "6.2.0" "Accepts exclusive bounds."];
     "xclaim" -6 [WRITE FAST LOOKUP] => claims::xclaim, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
-        summary: "Changes, or acquires, ownership of a message in a consumer group, as if the message was delivered a consumer group member.",
+        summary: "Reassigns the given pending entries to a consumer.",
         usage: "key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
         since: "5.0.0",
         complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
         tips: "nondeterministic_output";
     "xautoclaim" -6 [WRITE FAST LOOKUP] => claims::xautoclaim, keys: FIRST [Value(RW DELETE)], acl: [STREAM],
         proxy: Forward, merge: Primary,
-        summary: "Changes, or acquires, ownership of messages in a consumer group, as if the messages were delivered to as consumer group member.",
+        summary: "Scans for idle pending entries, and reassigns them to a consumer.",
         usage: "key group consumer min-idle-time start [COUNT count] [JUSTID]", since: "6.2.0",
         complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
         tips: "nondeterministic_output",
