@@ -1,15 +1,16 @@
-# The images of kvcluster: one build stage, two targets.
+# Builds the kvcluster images. Both targets share one build stage.
 #
 #   docker build --target operator -t kvcluster/operator:0.2.0 .
 #   docker build --target node     -t kvcluster/node:0.2.0 .
 #
-# Without an image registry e2e/kind/images builds the programs on the host and gives them in place of the stage
-# `build` (a named build context overrides the stage of its name), upon a base image of its own making.
+# If no image registry is available, e2e/kind/images builds the binaries on the host and passes them
+# as a named build context that overrides the `build` stage. It also uses a locally built base
+# image.
 ARG BUILD_IMAGE=rust:1.95-slim-bookworm
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian12
 
 FROM ${BUILD_IMAGE} AS build
-# dist: node and proxy are optimised by scripts/release/pgo. release: a plain build, which is sooner done.
+# dist: optimises the node and proxy with scripts/release/pgo. release: a plain, quicker build.
 ARG KV_PROFILE=dist
 RUN if [ "$KV_PROFILE" = dist ]; then \
       apt-get update && apt-get install -y --no-install-recommends python3 && rustup component add llvm-tools; \

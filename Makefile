@@ -10,11 +10,11 @@ SAMPLE ?= samples/kvcluster.yaml
 # kv-backup is built only for a sample that has backups, a restore or sites.
 FOR_BACKUPS = $(shell grep -qsE '\b(backup|restore|sites)"?:' $(SAMPLE) && echo -p kv-backup)
 export KV_KIND_NAME ?= kvcluster
-# Programs show it in --version.
+# Shown by --version.
 export KV_COMMIT := $(shell scripts/build/commit)
-# Programs and scripts of the tests, and what they write: redis-cli is also for you to connect with.
+# Debian packages that the tests need. They also provide redis-cli for interactive use.
 TOOLS := redis-tools redis-server e2fsprogs faketime openssl
-# Installs them or, without root, unpacks them below the target folder.
+# Installs TOOLS or, without root, unpacks them in the target directory.
 TOOLS_ENV = eval "$$(scripts/install/tools $(TOOLS))"
 # The settings for the kind cluster: KUBECONFIG, and kubectl, helm and kind on PATH.
 KIND_ENV = eval "$$(e2e/kind/cluster env)"
@@ -27,7 +27,7 @@ help: ## List the targets
 ##@ Run
 
 .PHONY: programs
-programs: # what the sample needs locally: the operator without the client of Kubernetes
+programs: # the binaries for a local sample; the operator is built without Kubernetes support
 	@export RUSTC_WRAPPER=$${RUSTC_WRAPPER-$$PWD/scripts/build/quick-rustc}
 	cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator $(FOR_BACKUPS) --no-default-features --config .cargo/up.toml
 
@@ -49,12 +49,12 @@ release: ## Build a release for amd64 and arm64, and push the images and chart (
 
 .PHONY: up
 up: programs ## Run the sample cluster as local processes, until Ctrl-C (DETACH=1: in the background)
-	@command -v redis-cli >/dev/null || echo "redis-cli, to connect with, is in Debian's package redis-tools"
+	@command -v redis-cli >/dev/null || echo "To connect, install redis-cli (Debian package redis-tools)"
 	@$(BIN)/kv-operator local up -f $(SAMPLE) $(if $(DETACH),--detach)
 
 .PHONY: down
 down: ## Stop the local cluster (PURGE=1: and delete its data)
-	@[ -x $(BIN)/kv-operator ] || $(MAKE) programs # never to wait for a build
+	@[ -x $(BIN)/kv-operator ] || $(MAKE) programs # build only if the binary is missing
 	@$(BIN)/kv-operator local down $(if $(PURGE),--purge)
 
 .PHONY: kind-up
@@ -82,7 +82,7 @@ test: ## Run the short tests that need no Kubernetes: unit, property and process
 test-local: test # former name
 
 .PHONY: deployed
-deployed: # the operator of this checkout on a kind cluster
+deployed: # deploys this checkout's operator to a kind cluster
 	e2e/kind/cluster up
 	e2e/kind/images
 	e2e/kind/deploy
@@ -100,7 +100,7 @@ test-monitoring: deployed ## Test the chart's alerts and dashboards with a Prome
 
 .PHONY: test-long
 test-long: export KV_TEST_LONG = 1
-test-long: ## Run every test at its full size, also on a kind cluster
+test-long: ## Run every test at full size, including those on kind
 	cargo check --locked -p kv-node # with no other crate's features
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
 	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 prometheus php-cli php-laravel-framework php-redis)"
@@ -139,7 +139,7 @@ lint-cli: # separate from lint-docs because it needs the binaries
 lint-workspace: lint-docs
 	cargo fmt --all --check
 	cargo fmt --manifest-path fuzz/Cargo.toml --check
-	cargo tree --locked --quiet --manifest-path fuzz/Cargo.toml >/dev/null # its lock file is current
+	cargo tree --locked --quiet --manifest-path fuzz/Cargo.toml >/dev/null # checks that the lock file is up to date
 	scripts/lint/clippy
 	scripts/api-check
 	scripts/lint/deny
@@ -151,7 +151,7 @@ lint-workspace: lint-docs
 	scripts/test/mistakes --check
 
 .PHONY: explore
-explore: ## Run the randomised tests of the node with a new seed (SEED=N: with that one)
+explore: ## Run the randomised tests of the node with a new seed (SEED=N: use seed N)
 	$(TOOLS_ENV)
 	export SEED=$${SEED:-$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')}
 	echo "SEED=$$SEED"

@@ -1,6 +1,6 @@
-# The image of the end-to-end tests' client, kv-e2e: it runs as a pod, since the pod network cannot be reached from
-# outside. With it comes a redis-server, for a KvCluster to take over from. Built like the other images (../Dockerfile), by
-# e2e/kind/images.
+# Image for kv-e2e, the end-to-end test client. It runs as a pod because the pod network is
+# unreachable from outside. The image includes redis-server as a migration source. e2e/kind/images
+# builds it like the other images (../Dockerfile).
 ARG BUILD_IMAGE=rust:1.95-slim-bookworm
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian12
 

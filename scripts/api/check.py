@@ -1,7 +1,7 @@
 """Compares the public items of the libraries with those in released.txt, or records them there.
 
-The file has each public path, and below it the facts about its item, in which `@` stands for the path.
-A further path of the same item is written `path = first path`.
+The file lists each public path, followed by the facts about its item, in which `@` stands for the path.
+An additional path to the same item is written `path = first path`.
 """
 
 import re
@@ -31,7 +31,7 @@ def record(items: Items) -> str:
             continue
         known = [re.sub(rf"{path}\b(?!::)", "@", fact) for item in found for fact in facts(items, item)]
         pending |= {used for fact in known for used in PATH.findall(fact) if UNNAMED in used and used not in entries}
-        if UNNAMED in path:  # nobody can construct or match it
+        if UNNAMED in path:  # users cannot construct or match it
             known = [fact for fact in known if not fact.startswith(("exhaustive", "variant"))]
         lines = [fact for fact in known if not fact.startswith("impl ")]
         traits = sorted(fact.removeprefix("impl ") for fact in known if fact.startswith("impl "))
@@ -40,7 +40,7 @@ def record(items: Items) -> str:
 
 
 def parse(text: str) -> dict[str, list[str]]:
-    """The facts at each path of a record."""
+    """Parses a record into the facts for each path."""
     entries, further = {}, {}
     for entry in re.split(r"\n(?!\t)", text.strip()):
         head, *lines = entry.split("\n\t")
@@ -51,7 +51,7 @@ def parse(text: str) -> dict[str, list[str]]:
 
 
 def breaks(released: str, items: Items) -> Iterator[str]:
-    """What no longer holds of a record."""
+    """Yields the breaking changes relative to a record."""
 
     def renamed(path: re.Match[str]) -> str:
         types = [item for item in items.paths.get(path[0], []) if item.kind in TYPES]

@@ -1,6 +1,6 @@
-"""Says what a program can rely on about an item, as short texts that look like Rust.
+"""Describes an item's API guarantees as "facts": short strings in Rust-like syntax.
 
-A compatible change keeps every fact. So what must not grow has a fact of its own: `exhaustive: 3 variants`.
+A compatible change preserves every fact. Items that must not gain members therefore have an extra fact, such as `exhaustive: 3 variants`.
 """
 
 from dataclasses import dataclass, field, replace
@@ -20,7 +20,7 @@ def angled(parts: Iterable[str]) -> str:
 
 @dataclass(frozen=True)
 class Writer:
-    """Writes the types in one crate's JSON. Aliases are expanded, and a type of the workspace has one name wherever it is imported from."""
+    """Formats the types in one crate's JSON. Aliases are expanded, and a workspace type has the same name wherever it is imported from."""
 
     items: Items
     crate: str
@@ -52,7 +52,7 @@ class Writer:
                 return f"fn{self.signature(inner['sig'])}"
             case "qualified_path":
                 return f"{self.type(inner['self_type'])}.{inner['name']}"
-        raise ValueError(f"rustdoc has a kind of type that scripts/api/facts.py does not know: {kind}")
+        raise ValueError(f"scripts/api/facts.py does not support this kind of rustdoc type: {kind}")
 
     def path(self, path: Json) -> str:
         kind, given = variant(path["args"] or {"angle_bracketed": {"args": [], "constraints": []}})
@@ -75,7 +75,7 @@ class Writer:
         summary = self.items.crates[self.crate]["paths"].get(str(path["id"]))
         if not summary:  # a hidden type
             return str(path["path"].split("::")[-1])
-        # The private modules of dependencies are left out: they change with their versions.
+        # Omit the private modules of dependencies, because they change between versions.
         crate, *modules, name = summary["path"]
         if crate not in ("std", "core", "alloc"):
             return f"{crate}::{name}"
@@ -123,7 +123,7 @@ class Writer:
         return self.items.public(self.crate, ids)
 
     def fields(self, kind: Json) -> tuple[list[str], bool]:
-        """The public fields of a struct or a variant, and whether these are all."""
+        """The public fields of a struct or a variant, and whether all fields are public."""
         shape, inner = variant(kind)
         ids = inner if shape == "tuple" else inner["fields"] if inner else []
         public = [f"{each.name}: {self.type(each.inner)}" for each in self.members(ids)]

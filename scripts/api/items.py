@@ -6,7 +6,8 @@ from typing import Iterable, Iterator
 from rustdoc import Json
 
 TYPES = ("struct", "enum", "trait")
-# In the path of a type that has no public one. It can still be used where a function or a field gives it.
+# Marks the path of a type that has no public path. Users can still obtain such a type from a
+# function or field.
 UNNAMED = "::_::"
 
 
@@ -18,7 +19,7 @@ def variant(value: Json) -> tuple[str, Json]:
 
 @dataclass(frozen=True)
 class Item:
-    """An item where it is defined."""
+    """An item at its definition site."""
 
     crate: str
     id: int
@@ -70,7 +71,7 @@ class Items:
         for item in sorted(types, key=lambda item: item in self.names):
             self.paths.setdefault(item.crate + UNNAMED + item.name, []).append(item)
             self.names.setdefault(item, item.crate + UNNAMED + item.name)
-        for item in types:  # for one that has moved to another crate
+        for item in types:  # in case a type has moved to another crate
             for crate in self.crates:
                 self.paths.setdefault(crate + UNNAMED + item.name, [item])
 
@@ -78,7 +79,7 @@ class Items:
         return Item(crate, id, self.crates[crate]["index"][str(id)])
 
     def find(self, crate: str, id: int | None) -> Item | None:
-        """What an ID in this crate's JSON stands for, unless that is of a dependency."""
+        """Resolves an ID in this crate's JSON, unless it belongs to a dependency."""
         json = self.crates[crate]["index"].get(str(id))
         if json and json["crate_id"] == 0:
             return Item(crate, json["id"], json)
@@ -89,7 +90,7 @@ class Items:
         return [item for id in ids if (item := self.find(crate, id)) and item.is_public]
 
     def unalias(self, item: Item) -> Item:
-        """The type for which `type Old = New` or `type Old<T> = New<T>` stands; any other item as it is."""
+        """Resolves `type Old = New` or `type Old<T> = New<T>`. Returns any other item unchanged."""
         path = item.inner["type"].get("resolved_path") if item.kind == "type_alias" else None
         if not path:
             return item

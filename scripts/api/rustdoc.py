@@ -1,6 +1,6 @@
 """Gets rustdoc's JSON for the libraries of the workspace.
 
-`cargo doc` would check many dependencies again, with other features. So rustdoc is run directly, on what scripts/lint/clippy has left.
+`cargo doc` would check many dependencies again, with other features. So rustdoc is run directly, on the artifacts of scripts/lint/clippy.
 """
 
 import json
@@ -14,10 +14,10 @@ from typing import Any
 
 Json = Any
 
-# The library of the tests promises nothing.
+# The test library has no stable API.
 TESTS = "kv-e2e"
 
-# As in `make lint`: with other arguments it would all be checked again.
+# Must match `make lint`, or cargo would check everything again.
 CLIPPY = "scripts/lint/clippy --quiet --message-format=json-render-diagnostics"
 
 UNSTABLE = {"RUSTC_BOOTSTRAP": "1"}
@@ -39,7 +39,7 @@ def document(name: str, arguments: list[str], env: dict[str, str]) -> Json:
 
 
 def libraries() -> dict[str, list[Json]]:
-    """Cargo's messages about each library, by the ID of its package. One that a macro or a build script uses can have two."""
+    """Cargo's messages about each library, by package ID. A library that a macro or a build script uses can have two."""
     found: dict[str, list[Json]] = {}
     for message in map(json.loads, output(CLIPPY).splitlines()):
         if message["reason"] == "compiler-artifact" and not message["profile"]["test"]:
@@ -49,7 +49,7 @@ def libraries() -> dict[str, list[Json]]:
 
 
 def file(library: Json) -> Path:
-    """What the compiler reads of a library: its metadata, or a macro's code."""
+    """The artifact that the compiler reads: a library's metadata, or a macro's code."""
     return max(map(Path, library["filenames"]), key=lambda path: path.suffix == ".rmeta")
 
 

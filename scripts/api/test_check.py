@@ -1,4 +1,4 @@
-"""Changes a small library, and looks at what the check says."""
+"""Tests the API check against changes to a small library."""
 
 import subprocess
 import tempfile

@@ -1,18 +1,18 @@
 # shellcheck shell=bash disable=SC2034
-# lib.sh: what the scripts that make and test a release share; they source it in the root of the project.
+# lib.sh: shared helpers for building and testing a release. Source it from the project root.
 
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 packages=$target/package
 own_architecture=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
-read -ra architectures <<<"${KV_ARCHITECTURES:-amd64 arm64}" # of a release
+read -ra architectures <<<"${KV_ARCHITECTURES:-amd64 arm64}" # included in a release
 
 die() {
   echo "${0##*/}: $*" >&2
   exit 1
 }
 
-# machine ARCHITECTURE: its name for uname and compilers
+# machine ARCHITECTURE: prints the name that uname and compilers use for ARCHITECTURE
 machine() {
   case $1 in
   amd64) echo x86_64 ;;
@@ -22,7 +22,7 @@ machine() {
   esac
 }
 
-# archive_name PACKAGE ARCHITECTURE: without .tar.gz
+# archive_name PACKAGE ARCHITECTURE: prints the archive name without .tar.gz
 archive_name() {
   echo "$1-$version-linux-$(machine "$2")"
 }

@@ -12,7 +12,7 @@ from recording import COPY, Request
 from resp import Connection, Failure, encode
 from servers import Address
 
-# Requests that are sent at once, and their number.
+# Pipelined requests and their count.
 Batch = tuple[bytes, int]
 
 DEPTHS = [1] * 12 + [2, 3, 5, 10, 10, 20, 20, 30, 50, 100]
@@ -21,7 +21,7 @@ copy_numbers = itertools.count(1000)
 
 
 def batches(requests: list[Request]) -> list[Batch]:
-    """A transaction is not divided, so any batch can be the last one."""
+    """Transactions are never split, so the replay can stop after any batch."""
     depths = itertools.cycle(DEPTHS)
     made, pending, depth, in_transaction = [], [], next(depths), False
     for request in requests:
@@ -34,7 +34,7 @@ def batches(requests: list[Request]) -> list[Batch]:
 
 
 def play(address: Address, load: list[Batch], copies: int) -> None:
-    """Each copy has a connection and keys of its own. Every third one speaks RESP3."""
+    """Each copy has its own connection and keys. Every third copy uses RESP3."""
     clients = [(address.connect(), b"%d" % next(copy_numbers)) for _ in range(copies)]
     for client, number in clients[1::3]:
         client.call("HELLO", 3, "SETNAME", number)

@@ -1,7 +1,7 @@
-"""record.py PROGRAMS: records the load anew, with the kv-node of that folder.
+"""record.py PROGRAMS: records the training workload, using the kv-node in the PROGRAMS directory.
 
-It runs shop.py, and applications of e2e/clients under MONITOR. Of a library's scripts it keeps the commands that they ran, not their text.
-Of values it keeps the length, since they hold paths and names of this machine.
+It runs shop.py, and applications of e2e/clients under MONITOR. Library scripts are recorded as the commands that they ran.
+Values are reduced to their length, because they contain paths and names from the host.
 """
 
 import re
@@ -24,7 +24,8 @@ APPLICATIONS = {
     "node": "bullmq_jobs bull_jobs socketio_rooms",
 }
 ROUNDS = 20
-# An application is replayed on one connection, beside others. These would block it, change its state, or touch the others' keys.
+# Applications are replayed concurrently, on one connection each. These commands would block the
+# connection, change its state, or touch other applications' keys.
 LEFT_OUT = re.compile(rb"EVAL.*|SCRIPT|FCALL.*|FUNCTION|AUTH|HELLO|CLIENT|SELECT|QUIT|INFO|.*SUBSCRIBE|FLUSH.*|KEYS|B[LRZ].*|XREAD.*", re.I)
 HARMLESS = re.compile(rb"[\w*$~=+(.:-]{0,24}")
 
@@ -60,7 +61,7 @@ def monitored(monitor: Connection) -> Iterator[list[bytes]]:
 def keys_of(words: list[bytes], node: Connection) -> list[bytes]:
     try:
         return node.call("COMMAND", "GETKEYS", *words)
-    except Failure:  # it has none
+    except Failure:  # the command has no keys
         return []
 
 

@@ -1,4 +1,4 @@
-"""The file of the recorded load. `xzless load.txt.xz` shows it.
+"""Reads and writes the recorded workload. View it with `xzless load.txt.xz`.
 
 A line `[NAME]` begins an application. Each other line is a request, with tabs between its arguments. In an argument,
 

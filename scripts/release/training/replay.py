@@ -1,6 +1,6 @@
-"""replay.py PROGRAMS [SCENE...]: replays the recorded load against the programs of that folder, in each form in which they are deployed.
+"""replay.py PROGRAMS [SCENE...]: replays the recorded workload against the binaries in PROGRAMS, in each deployment mode.
 
-The work is fixed, and not the time, so that a slow machine gives the same profile.
+The amount of work is fixed rather than the duration, so a slow host produces the same profile.
 """
 
 import signal
@@ -20,7 +20,7 @@ recorded = recording.read()
 SHOP = batches(recorded.pop("shop"))
 FRAMEWORKS = batches([request for requests in recorded.values() for request in requests])
 VISIT = SHOP[:len(SHOP) // 4]
-# Data to save, to copy and to evict: a fifth are documents of about 1 kB.
+# Data for snapshots, replication and eviction. A fifth of the values are documents of about 1 kB.
 CATALOGUE = batches([["SET", f"{COPY}:article:{n}", f"#{20 + n % 70 if n % 5 else 900 + n % 300}.{n}"] for n in range(10_000)])
 BROWSING = batches([["GET", f"{COPY}:article:{n * 7919 % 10_000}"] for n in range(5000)])
 
@@ -50,7 +50,7 @@ def threads(servers: Servers) -> None:
 
 
 def copies(servers: Servers) -> None:
-    """Saving, loading, a full synchronisation, and a rewrite of the append-only file under load."""
+    """Saving, loading, a full resync and an AOF rewrite under load."""
     with servers.node("master") as master:
         play(master, CATALOGUE, 12)
         play(master, SHOP, 1)
@@ -123,7 +123,7 @@ SCENES = {scene.__name__: scene for scene in (bare, threads, copies, full, shard
 
 
 def main(programs: str, *names: str) -> None:
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so the servers end, too
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped too
     for name in names or SCENES:
         print(name, flush=True)
         started = time.monotonic()

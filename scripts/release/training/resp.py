@@ -8,7 +8,7 @@ PATIENCE = 60
 
 
 class Failure(Exception):
-    """A server does not do what the training expects."""
+    """A server behaved unexpectedly during training."""
 
 
 def encode(arguments: Sequence[bytes]) -> bytes:
@@ -59,7 +59,7 @@ class Connection:
                 replies += max(int(line[1:]), 0)
             elif kind in b"%":
                 replies += 2 * int(line[1:])
-            elif kind in b">":  # it comes beside the replies
+            elif kind in b">":  # push messages do not count as replies
                 replies += int(line[1:]) + 1
             elif kind in b"-":
                 errors.append(line[1:-2])

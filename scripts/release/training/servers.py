@@ -1,4 +1,4 @@
-"""Starts nodes and local clusters on loopback, and ends them by SIGTERM: a process writes its counts only when it exits by itself."""
+"""Starts nodes and local clusters on loopback, and stops them with SIGTERM, because profiles are written only on a clean exit."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from resp import PATIENCE, Connection, Failure
 
 PASSWORD = secrets.token_hex(16)
 PROXY_OFFSET = 4500
-# These ports and their offsets lie below those that the kernel gives to clients.
+# These ports and their offsets are below the ephemeral port range.
 unused_ports = random.sample(range(24000, 25500, 10), 150)
 
 
@@ -55,7 +55,7 @@ def until(what: str, holds: Callable[[], object]) -> None:
 
 
 def free_port() -> int:
-    """A port that is free together with all that a small local cluster derives from it."""
+    """Returns a base port for which all ports of a small local cluster are free."""
     while unused_ports:
         base = unused_ports.pop()
         with suppress(OSError):
@@ -91,7 +91,7 @@ class Servers:
 
     @contextmanager
     def node(self, name: str, options: str = "", password: str = "") -> Iterator[Address]:
-        """A node of the same name as an earlier one starts from its files."""
+        """Starts a node, reusing the files of any earlier node with the same name."""
         (self.folder / name).mkdir(exist_ok=True)
         address = Address(free_port(), password)
         login = ["--requirepass", password, "--masterauth", password] if password else []
@@ -101,7 +101,7 @@ class Servers:
             yield address
 
     def scale(self, name: str, shards: int) -> None:
-        """Asks a cluster for another number of shards."""
+        """Changes a cluster's shard count."""
         command = [str(self.programs / "kv-operator"), "local", "scale", "--dir", name, "--shards", str(shards)]
         subprocess.run(command, cwd=self.folder, stdout=subprocess.DEVNULL, check=True)
 

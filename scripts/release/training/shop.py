@@ -1,4 +1,4 @@
-"""A made-up shop. It uses the commands that the frameworks leave out, since code that never ran is optimised for size.
+"""A synthetic shop workload. It uses the commands that the frameworks leave out, since code that never ran is optimised for size.
 
 An action is a line of requests, separated by semicolons. `<name>` is drawn once for the action, from `draws`. Keys that begin with `all:`
 are shared by all copies of the shop, so those collections grow large.
@@ -20,7 +20,7 @@ SCRIPTS = {
 
 OPENING = "SCRIPT LOAD <LIMIT>; SCRIPT LOAD <SWAP>; XGROUP CREATE orders packers $ MKSTREAM; BF.RESERVE coupons 0.01 100"
 
-# How often each action is taken.
+# Actions and their frequencies.
 ACTIONS = [
     # Caches
     (8000, "GET page:<page>"),
@@ -77,7 +77,7 @@ ACTIONS = [
     (50, "SMEMBERS {tags}<few>; SMEMBERS likes:<user>; SREM {tags}<few> tag:<number>; SPOP likes:<user>; SRANDMEMBER all:online"),
     (15, "SINTER {tags}<few> {tags}<few2>; SUNION {tags}<few> {tags}1; SDIFF {tags}<few> {tags}2; SINTERCARD 2 {tags}<few> {tags}3"),
     (15, "SUNIONSTORE {tags}all {tags}<few> {tags}1; SMOVE {tags}all {tags}2 tag:1; SMISMEMBER all:online <member> 1; SSCAN all:online 0"),
-    # Sorted sets and places
+    # Sorted sets and geospatial indexes
     (700, "ZADD all:ranking <id>%%%% <member>"),
     (200, "ZSCORE all:ranking <member>; ZINCRBY all:ranking <price> <member>; ZRANK all:ranking <member2>"),
     (70, "ZRANGE all:ranking 0 <number>; ZREVRANGE all:ranking 0 9 WITHSCORES; ZRANGEBYSCORE all:ranking <id>0000 +inf LIMIT 0 10"),
@@ -101,7 +101,7 @@ ACTIONS = [
          "XAUTOCLAIM orders packers p2 0 0 COUNT 2; XDEL orders <serial>-0; XTRIM orders MAXLEN 80"),
     (150, "PUBLISH news:<few> <value>"),
     (30, "SPUBLISH prices <word>"),
-    # Transactions, scripts and chores
+    # Transactions, scripts and administration
     (60, "WATCH stock:<user>; GET stock:<user>; MULTI; SET stock:<user> <number>; INCR stock:<user>; EXEC"),
     (150, "EVALSHA <LIMIT_SHA> 1 limit:<user> 500; EVALSHA <SWAP_SHA> 1 page:<page> <value>"),
     (40, "EVAL <CHECKOUT> 1 cart:<user>; EVAL <SWAP> 1 page:<page> <word>"),

@@ -1,4 +1,4 @@
-# What scripts/suites/valkey changes in the harness of Valkey's tests. No assertion is changed.
+# Overrides that scripts/suites/valkey applies to Valkey's test harness. No assertion is changed.
 
 # The processes that tests have frozen, each with the name of its test.
 set ::frozen {}
@@ -8,8 +8,8 @@ proc pause_process {pid} {
     pause_unchanged $pid
 }
 
-# A failed test leaves no frozen process, open request, transaction, pause or tracking to the next one: the test's client is
-# connected anew.
+# Cleans up and reconnects the client after a failed test, so that the next test inherits no frozen
+# process, pending request, transaction, pause or tracking state.
 proc recover {} {
     dict for {pid test} $::frozen {
         if {$test eq $::cur_test} {catch {resume_process $pid}}
@@ -17,7 +17,7 @@ proc recover {} {
     if {[catch {srv client} old]} return
     if {![catch {process_is_paused [srv pid]} is_frozen] && $is_frozen} return
     if {[catch {valkey [srv host] [srv port] 0 $::tls} new]} return
-    # Tests keep the name of the client in variables, so the name gets the new socket.
+    # Tests store the client handle in variables, so attach the new socket to the old handle.
     regexp {\d+$} $old id
     regexp {\d+$} $new spare
     lassign [list $::valkey::fd($id) $::valkey::fd($spare)] ::valkey::fd($spare) ::valkey::fd($id)
@@ -38,7 +38,8 @@ proc send_data_packet {fd status data {elapsed 0}} {
     if {$status eq "err" && [string first "$::cur_test\n" $data] == 0} recover
 }
 
-# Runs the tests of one server. An error outside of a test ends these tests, and not the file. An error inside of a test fails that test.
+# Runs the tests for one server. An error inside a test fails that test. An error outside a test
+# aborts this server's tests, but not the whole file.
 proc guarded {code} {
     if {[catch {uplevel 1 $code} result details] != 1 || [string match skipped:* $result]} {
         return -options [dict incr details -level] $result
@@ -47,7 +48,7 @@ proc guarded {code} {
     send_unchanged $::test_server_fd err "outside of a test: $result"
 }
 
-# The same holds for a server that does not start.
+# A server that fails to start is handled the same way.
 rename start_server start_unchanged
 proc start_server {options {code undefined}} {
     lassign [list $::tags $::singledb] tags singledb
@@ -59,14 +60,15 @@ proc start_server {options {code undefined}} {
     return -options [dict incr details -level] $result
 }
 
-# A test whose server does not come up has failed. Valkey's harness would leave out its code, and count it as passed.
+# Fail a test whose server does not start. Valkey's harness would skip its body and count it as
+# passed.
 rename start_server_error report_unchanged
 proc start_server_error {executable config_file error} {
     if {$::cur_test ne ""} {error "assertion:the server did not start: $error"}
     report_unchanged $executable $config_file $error
 }
 
-# A server that has ended at its start is not waited for.
+# Stop waiting for a server that exited during startup.
 rename wait_server_started wait_unchanged
 proc wait_server_started {executable config_file stdout stderr pid} {
     while {1} {
@@ -78,7 +80,8 @@ proc wait_server_started {executable config_file stdout stderr pid} {
     wait_unchanged $executable $config_file $stdout $stderr $pid
 }
 
-# A test that hangs loses its connections, so that it fails and the next one runs. If that does not help, the file ends.
+# Close a hung test's connections, so that it fails and the next test runs. If that does not help,
+# abort the file.
 set ::interrupted 0
 rename test_server_cron cron_unchanged
 proc test_server_cron {} {
@@ -103,8 +106,8 @@ proc create_server_config_file {filename config config_lines} {
     create_unchanged $filename $config $config_lines
 }
 
-# These subcommands of DEBUG tune structures that kv-node does not have, and change no reply. The harness answers them, and the report
-# says how many tests sent one.
+# These DEBUG subcommands tune structures that kv-node does not have, and affect no replies. The
+# harness stubs them, and the report counts the tests that used them.
 set ::tunings {quicklist-packed-threshold dict-resizing hashtable-can-abort-shrink replybuffer client-enforce-reply-list}
 rename ::valkey::__dispatch__raw__ ::valkey::dispatch_unchanged
 proc ::valkey::__dispatch__raw__ {id method argv} {

@@ -1,8 +1,9 @@
-# What scripts/suites/valkey changes in the harness of Sentinel's tests. No assertion is changed.
+# Overrides that scripts/suites/valkey applies to the Sentinel test harness. No assertion is
+# changed.
 
 fconfigure stdout -buffering line
 
-# Results have the form of the other tests, and a failed test does not end its file.
+# Print results in the same format as the other tests, and continue after a failure.
 proc test {name code} {
     set since [clock milliseconds]
     if {[catch {uplevel 1 $code} result] == 1} {
