@@ -1,7 +1,9 @@
-# The defaults of values.yaml that older charts lack, by the defaultsVersion that added them. `helm upgrade --reuse-values` replaces
-# values.yaml by that of the installed chart; templates/zz-defaults.yaml then takes the missing values from here.
+# Defaults that older charts lack, grouped by the defaultsVersion that added them. `helm upgrade
+# --reuse-values` uses the installed chart's values.yaml, so templates/zz-defaults.yaml fills in the
+# missing values from this file.
 #
-# A key is the path of a value. A value that is there stays as a whole: it may lack a part because the user has set that to null.
+# Each key is a value's path. Existing values are never merged with these defaults, because the user
+# may have removed a nested key by setting it to null.
 "2": # 0.1.0 of commit 764e4932
   operator.image.digest: ""
   node.image.digest: ""

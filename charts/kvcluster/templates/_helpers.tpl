@@ -20,12 +20,12 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end -}}
 
-{{- /* The common labels and the user's, which win. The argument is a list of the root and those labels. */ -}}
+{{- /* Merges the common labels with the user's, which take precedence. Takes a list: root context, user labels. */ -}}
 {{- define "kvcluster.labelsWith" -}}
 {{ mergeOverwrite (include "kvcluster.labels" (first .) | fromYaml) (last . | default dict) | toYaml }}
 {{- end -}}
 
-{{- /* The name of an image. The argument is a list of the root and the image's values. */ -}}
+{{- /* Renders an image reference. Takes a list: root context, image values. */ -}}
 {{- define "kvcluster.image" -}}
 {{- $image := last . -}}
 {{ $image.repository }}:{{ $image.tag | default (first .).Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}

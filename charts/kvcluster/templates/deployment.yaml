@@ -92,7 +92,7 @@ spec:
               fieldPath: metadata.namespace
         - name: KV_DEPLOYMENT
           value: {{ $name }}
-        - name: MALLOC_ARENA_MAX # each thread would keep memory of its own
+        - name: MALLOC_ARENA_MAX # per-thread arenas would retain memory
           value: "2"
         - name: RUST_LOG
           value: {{ .Values.operator.log | quote }}

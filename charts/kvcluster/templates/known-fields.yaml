@@ -1,5 +1,5 @@
 {{- /*
-A CEL expression for the paths of the unknown fields in a value, each after a comma; empty if it can have none.
+Renders a CEL expression that lists a value's unknown field paths, each preceded by a comma. Empty if there can be none.
 The arguments: value (an expression), its path and schema, and the paths of freeForm objects.
 */ -}}
 {{- define "kvcluster.unknownFields" -}}
@@ -22,7 +22,8 @@ The arguments: value (an expression), its path and schema, and the paths of free
 {{- $definition := include (print .Template.BasePath "/crd.yaml") . | fromYaml }}
 {{- $spec := (first $definition.spec.versions).schema.openAPIV3Schema.properties.spec }}
 {{- $freeForm := get $definition.metadata.annotations "kvcluster.io/free-form" | splitList "," }}
-# The CRD keeps unknown fields, so that a rollback loses none. This refuses those that a KvCluster did not have before.
+# The CRD preserves unknown fields so that they survive a rollback. This policy rejects newly added
+# ones.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -30,7 +31,7 @@ metadata:
   labels:
     {{- include "kvcluster.labels" . | nindent 4 }}
 spec:
-  # The operator reports what gets through.
+  # The operator reports any unknown fields that the policy misses.
   failurePolicy: Ignore
   matchConstraints:
     resourceRules:

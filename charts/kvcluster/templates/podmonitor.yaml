@@ -76,7 +76,7 @@ spec:
     {{- with $monitor.interval }}
     interval: {{ . }}
     {{- end }}
-    # The metrics of a KvCluster keep its namespace.
+    # Preserve the KvCluster's namespace label on its metrics.
     honorLabels: true
     relabelings:
     - {action: replace, targetLabel: job, replacement: kvcluster-operator}

@@ -33,7 +33,8 @@ rules:
 - apiGroups: [apps]
   resources: [deployments]
   verbs: [get, list, watch, create, patch, delete]
-# delete: never used. The admission plugin OwnerReferencesPermissionEnforcement, as in OpenShift, asks for it when an orphan is adopted.
+# delete: never used, but the OwnerReferencesPermissionEnforcement admission plugin (enabled in
+# OpenShift) requires it to adopt an orphan.
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch, create, patch, delete]
@@ -67,8 +68,10 @@ rules:
 - apiGroups: [""]
   resources: [limitranges]
   verbs: [list]
-# list, watch: only the metadata of Secrets with a cluster's label, to restore a deleted one at once. update: the operator's own.
-# delete: as for ConfigMaps, and when claims become owners of NAME-recovery.
+# list, watch: reads only the metadata of Secrets with a cluster label, to restore deleted ones
+# immediately.
+# update: changes the operator's own Secrets.
+# delete: required as for ConfigMaps, and to make PVCs owners of NAME-recovery.
 - apiGroups: [""]
   resources: [secrets]
   verbs: [get, list, watch, create, update, delete]

@@ -1,5 +1,5 @@
 {{- /* Adds the values of added-values.yaml that are missing. Helm renders templates in reverse order of their names, so this one is first. */ -}}
-{{- /* The charts 0.1.0 have no defaultsVersion. A value that is missing in the chart's own defaults was set to null, and stays so. */ -}}
+{{- /* The 0.1.0 charts have no defaultsVersion. If a value known to the installed chart is missing, the user set it to null, so it stays unset. */ -}}
 {{- $isSecond := and (hasKey .Values "extraEnv") (hasKey .Values.node.image "digest") }}
 {{- $has := .Values.defaultsVersion | default (ternary 2 1 $isSecond) | int }}
 {{- range $version, $added := .Files.Get "added-values.yaml" | fromYaml }}
