@@ -1,4 +1,4 @@
-// Command checker says whether a history of operations on keys is linearizable, by Porcupine.
+// Command checker uses Porcupine to check whether a history of key operations is linearizable.
 //
 // Its argument is a file with a line for each operation:
 //
@@ -23,7 +23,7 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// patience is how long the search for one key may take.
+// patience is the search timeout per key.
 const patience = time.Minute
 
 func main() {
@@ -37,7 +37,7 @@ func main() {
 	}
 }
 
-// check takes one key after the other: a history is linearizable if that of each key is.
+// check verifies each key separately. A history is linearizable if every key's history is.
 func check(path string) error {
 	keys, err := read(path)
 	if err != nil {
@@ -91,7 +91,8 @@ func parse(line string) (key string, operation porcupine.Operation, err error) {
 	operation.Input = request{kind: fields[2], expected: number(fields[3]), value: number(fields[4])}
 	operation.Call = number(fields[6])
 	if fields[5] == "?" {
-		// It may take effect at any later time. After all other operations, that is the same as never.
+		// The write may take effect at any later time. Ordering it last is equivalent to never applying
+		// it.
 		operation.Output, operation.Return = nil, math.MaxInt64
 	} else {
 		operation.Output, operation.Return = number(fields[5]), number(fields[7])

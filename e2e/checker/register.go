@@ -13,7 +13,7 @@ type request struct {
 	expected, value int64
 }
 
-// kinds has, for each kind of operation, its result and the next value of a key that holds `now`.
+// kinds maps each operation to its result and the key's next value, given the current value `now`.
 var kinds = map[string]func(now int64, asked request) (result, next int64){
 	"get":    func(now int64, _ request) (int64, int64) { return now, now },
 	"exists": func(now int64, _ request) (int64, int64) { return min(now, 1), now },
@@ -27,7 +27,7 @@ var kinds = map[string]func(now int64, asked request) (result, next int64){
 	},
 }
 
-// register is how one key behaves on a single server.
+// register models one key on a single server.
 var register = porcupine.Model{
 	Init: func() any { return missing },
 	Step: func(state, input, output any) (bool, any) {

@@ -1,4 +1,5 @@
-// container.js ENDPOINT ACCOUNT KEY NAME: creates a container at Azurite, whose endpoint ends with the account.
+// container.js ENDPOINT ACCOUNT KEY NAME: creates an Azurite container. ENDPOINT must end with the
+// account name.
 const { createHmac } = require("node:crypto");
 
 const [endpoint, account, key, name] = process.argv.slice(2);

@@ -458,7 +458,7 @@ pub struct FedReplica {
     pub offset: u64,
     /// Milliseconds since the last acknowledgement.
     pub ack_age_ms: u64,
-    /// Whether it receives the stream; false during a full synchronisation.
+    /// Whether the replica is receiving the stream. False during a full resync.
     pub online: bool,
 }
 

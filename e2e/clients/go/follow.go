@@ -1,4 +1,4 @@
-// Writes through go-redis' FailoverClient until standard input ends. See ../README.md for what it is told and says.
+// Writes through go-redis' FailoverClient until stdin is closed. See ../README.md for arguments and output.
 package main
 
 import (
@@ -29,7 +29,7 @@ func main() {
 	}()
 	for number := 0; !ended.Load(); number++ {
 		if err := client.Set(context.Background(), fmt.Sprintf("go:%d", number), number, 0).Err(); err != nil {
-			fmt.Printf("error %d %v\n", number, err) // an application would go on, too
+			fmt.Printf("error %d %v\n", number, err) // continue, as a real application would
 		} else {
 			fmt.Printf("ok %d\n", number)
 		}

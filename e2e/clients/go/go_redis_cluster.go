@@ -1,4 +1,4 @@
-// Writes through go-redis' ClusterClient until standard input ends. See ../README.md for what it is told and says.
+// Writes through go-redis' ClusterClient until stdin is closed. See ../README.md for arguments and output.
 package main
 
 import (

@@ -8,7 +8,7 @@ import java.io.OutputStream;
 import java.time.Duration;
 import java.util.Arrays;
 
-/** Writes through Lettuce's cluster client until standard input ends. See ../README.md for what it is told and says. */
+/** Writes through Lettuce's cluster client until stdin is closed. See ../README.md for arguments and output. */
 public final class LettuceCluster {
   private LettuceCluster() {}
 

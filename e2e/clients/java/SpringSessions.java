@@ -18,7 +18,7 @@ import org.springframework.session.FindByIndexNameSessionRepository;
 import org.springframework.session.Session;
 import org.springframework.session.data.redis.RedisIndexedSessionRepository;
 
-/** Keeps sessions with Spring Session until standard input ends. See ../README.md for what it is told and says. */
+/** Keeps sessions with Spring Session until stdin is closed. See ../README.md for arguments and output. */
 public final class SpringSessions {
   private static final Duration ANSWER_WITHIN = Duration.ofSeconds(2);
 
@@ -63,7 +63,7 @@ public final class SpringSessions {
       try {
         System.in.transferTo(OutputStream.nullOutputStream());
       } catch (IOException error) {
-        // It ended.
+        // Standard input was closed.
       }
       ended.set(true);
     });
@@ -74,7 +74,7 @@ public final class SpringSessions {
       try {
         kept.add(keep(sessions, "user-" + number));
         System.out.println("ok " + number);
-      } catch (RuntimeException error) { // an application would go on, too
+      } catch (RuntimeException error) { // continue, as a real application would
         System.out.println("error " + number + " " + String.valueOf(error).lines().findFirst().orElse(""));
       }
       Thread.sleep(5);

@@ -1,11 +1,11 @@
-// Has a Bull worker answer jobs until standard input ends. See ../README.md for what it is told and says.
+// Runs jobs on a Bull worker until stdin is closed. See ../README.md for arguments and output.
 "use strict";
 
 const Queue = require("bull");
 const { ANSWER_WITHIN_MS, count, expect, pause, url } = require("./rounds");
 
 const [queue, worker] = [new Queue("jobs", url), new Queue("jobs", url)];
-for (const part of [queue, worker]) part.on("error", () => {}); // it connects again
+for (const part of [queue, worker]) part.on("error", () => {}); // reconnects automatically
 worker.process(async (job) => {
   const { number } = job.data;
   if (number % 10 === 5 && job.attemptsMade === 0) throw new Error("the first attempt fails");

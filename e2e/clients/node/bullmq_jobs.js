@@ -1,4 +1,4 @@
-// Has a BullMQ worker answer jobs until standard input ends. See ../README.md for what it is told and says.
+// Runs jobs on a BullMQ worker until stdin is closed. See ../README.md for arguments and output.
 "use strict";
 
 const { Queue, QueueEvents, Worker } = require("bullmq");
@@ -6,7 +6,7 @@ const Redis = require("ioredis");
 const { ANSWER_WITHIN_MS, addresses, count, master, password, pause } = require("./rounds");
 
 const LAST_ANSWER_WITHIN_MS = 20000;
-// A job fails if its worker is told to ask another node, and is then done again.
+// A job fails and is retried if its worker is redirected to another node.
 const ATTEMPTS = 10;
 
 const places = addresses.split(",").map((address) => {
@@ -16,13 +16,13 @@ const places = addresses.split(",").map((address) => {
 const where = master ? { sentinels: places, name: master, sentinelPassword: password || undefined } : places[0];
 const connect = () => {
   const connection = new Redis({ ...where, password: password || undefined, maxRetriesPerRequest: null });
-  connection.on("error", () => {}); // it connects again
+  connection.on("error", () => {}); // reconnects automatically
   return connection;
 };
 
 const queue = new Queue("jobs", { connection: connect() });
 const events = new QueueEvents("jobs", { connection: connect() });
-// A job whose worker lost its connection is taken up again after these times.
+// Timeouts for retrying a job whose worker lost its connection.
 const patience = { lockDuration: 3000, stalledInterval: 1000, maxStalledCount: 10 };
 const answer = async ({ data: { number }, attemptsMade }) => {
   if (number % 10 === 5 && attemptsMade === 0) throw new Error("the first attempt fails");
@@ -31,7 +31,7 @@ const answer = async ({ data: { number }, attemptsMade }) => {
 const worker = new Worker("jobs", answer, { connection: connect(), ...patience });
 for (const part of [queue, events, worker]) part.on("error", () => {});
 
-// Says which of the jobs that were taken have no answer in the end.
+// Reports accepted jobs that never produced a result.
 const judge = async (jobs) => {
   const until = Date.now() + LAST_ANSWER_WITHIN_MS;
   for (const [number, id] of jobs) {

@@ -1,4 +1,4 @@
-// Writes through ioredis' Sentinel connector until standard input ends. See ../README.md for what it is told and says.
+// Writes through ioredis' Sentinel connector until stdin is closed. See ../README.md for arguments and output.
 "use strict";
 
 const Redis = require("ioredis");
@@ -10,7 +10,7 @@ const places = sentinels.split(",").map((place) => {
 });
 const options = password ? { password, sentinelPassword: password } : {};
 const client = new Redis({ sentinels: places, name, ...options, commandTimeout: 1000, connectTimeout: 1000 });
-client.on("error", () => {}); // each command that fails tells of it
+client.on("error", () => {}); // failed commands report the error
 
 let ended = false;
 process.stdin.on("end", () => (ended = true)).resume();
@@ -21,7 +21,7 @@ process.stdin.on("end", () => (ended = true)).resume();
       await client.set(`node:${number}`, number);
       console.log(`ok ${number}`);
     } catch (error) {
-      console.log(`error ${number} ${error.message}`); // an application would go on, too
+      console.log(`error ${number} ${error.message}`); // continue, as a real application would
     }
     await new Promise((resolve) => setTimeout(resolve, 5));
   }

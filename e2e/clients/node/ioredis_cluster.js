@@ -1,4 +1,4 @@
-// Writes through ioredis' cluster client until standard input ends. See ../README.md for what it is told and says.
+// Writes through ioredis' cluster client until stdin is closed. See ../README.md for arguments and output.
 "use strict";
 
 const { readFileSync } = require("node:fs");
@@ -13,7 +13,7 @@ const { KV_USER: username, KV_CA_FILE: caFile } = process.env;
 const tls = caFile && { ca: readFileSync(caFile) };
 const patience = process.env.KV_PATIENT && { maxRedirections: 200 };
 const client = new Cluster(places, { ...patience, redisOptions: { username, password: password || undefined, tls } });
-client.on("error", () => {}); // each command that fails tells of it
+client.on("error", () => {}); // failed commands report the error
 process.stdin.on("end", () => process.exit(0)).resume();
 
 (async () => {

@@ -1,4 +1,4 @@
-// Writes through node-redis' cluster client until standard input ends. See ../README.md for what it is told and says.
+// Writes through node-redis' cluster client until stdin is closed. See ../README.md for arguments and output.
 "use strict";
 
 const { createCluster } = require("redis");
@@ -8,7 +8,7 @@ const client = createCluster({
   rootNodes: addresses.split(",").map((address) => ({ url: `redis://${address}` })),
   defaults: password ? { password } : {},
 });
-client.on("error", () => {}); // each command that fails tells of it
+client.on("error", () => {}); // failed commands report the error
 process.stdin.on("end", () => process.exit(0)).resume();
 
 (async () => {

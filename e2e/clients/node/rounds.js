@@ -1,4 +1,4 @@
-// What the programs of frameworks share: their arguments, and the counting. See ../README.md.
+// Argument parsing and the main loop shared by the framework clients. See ../README.md.
 "use strict";
 
 const [addresses, master, password] = process.argv.slice(2);
@@ -8,7 +8,7 @@ const ANSWER_WITHIN_MS = 3000;
 
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-// Calls `use` with 1, 2 and so on until standard input ends. Returns the numbers for which it threw nothing.
+// Calls `use` with 1, 2 and so on until stdin is closed. Returns the numbers for which it succeeded.
 const count = async (use) => {
   let ended = false;
   process.stdin.on("end", () => (ended = true)).resume();
@@ -19,7 +19,7 @@ const count = async (use) => {
       done.push(number);
       console.log(`ok ${number}`);
     } catch (error) {
-      // An application would go on, too.
+      // Continue, as a real application would.
       console.log(`${/timed out|timeout/i.test(error.message) ? "late" : "error"} ${number} ${error.message}`);
     }
     await pause(20);
@@ -31,7 +31,7 @@ const expect = (found, wanted) => {
   if (JSON.stringify(found) !== JSON.stringify(wanted)) throw new Error(`found ${JSON.stringify(found)}, not ${JSON.stringify(wanted)}`);
 };
 
-// Libraries send some requests outside of any promise that they return. Node.js would end the program for an error there.
+// Libraries send some requests in the background. An unhandled error there would terminate Node.js.
 process.on("unhandledRejection", (error) => console.log(`error in the background: ${error.message}`));
 
 module.exports = { ANSWER_WITHIN_MS, addresses, count, expect, master, password, pause, url };

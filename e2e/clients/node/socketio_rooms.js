@@ -1,4 +1,4 @@
-// Has three Socket.IO servers, each with one client, share rooms until standard input ends. See ../README.md for what it is told and says.
+// Shares rooms among three Socket.IO servers, each with one client, until stdin is closed. See ../README.md for arguments and output.
 "use strict";
 
 const { once } = require("node:events");
@@ -13,7 +13,7 @@ const NAMES = ["a", "b", "c"];
 
 const serve = async (name) => {
   const clients = [createClient({ url }), createClient({ url })];
-  await Promise.all(clients.map((client) => client.on("error", () => {}).connect())); // it connects again
+  await Promise.all(clients.map((client) => client.on("error", () => {}).connect())); // reconnects automatically
   const http = createServer();
   const server = new Server(http, { adapter: createAdapter(...clients) });
   server.on("connection", (socket) => {
@@ -30,7 +30,7 @@ const serve = async (name) => {
 
 (async () => {
   const servers = await Promise.all(NAMES.map(serve));
-  // Each call waits for as many servers as the count of subscribers says, so a count that is too low gives no error.
+  // Each call waits for one reply per reported subscriber, so an undercount causes no error.
   await count(async (number) => {
     const [server, own] = [servers[number % NAMES.length], NAMES[number % NAMES.length]];
     const tell = async (rooms) => (await server.to(rooms).timeout(ANSWER_WITHIN_MS).emitWithAck("news", number)).sort();

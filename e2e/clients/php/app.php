@@ -1,5 +1,5 @@
 <?php
-// What the programs of Laravel share: an application with the settings of a new project, and the counting. See ../README.md.
+// A default Laravel application and the main loop shared by the Laravel clients. See ../README.md.
 
 declare(strict_types=1);
 
@@ -78,10 +78,10 @@ function expect(mixed $found, mixed $wanted): void
 }
 
 /**
- * Calls $use with 1, 2 and so on until standard input ends.
+ * Calls $use with 1, 2 and so on until stdin is closed.
  *
  * @param callable(int): void $use
- * @return list<int> the numbers for which it threw nothing
+ * @return list<int> the numbers for which it succeeded
  */
 function rounds(callable $use): array
 {
@@ -94,7 +94,7 @@ function rounds(callable $use): array
             echo "ok $number\n";
         } catch (Exception $error) {
             echo $error instanceof Late ? 'late' : 'error', " $number {$error->getMessage()}\n";
-            // The next request to a web server has connections of its own.
+            // Reconnect, as the next web request would.
             app('redis')->purge('default');
             app('redis')->purge('cache');
         }

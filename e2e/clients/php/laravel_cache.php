@@ -1,5 +1,5 @@
 <?php
-// Uses Laravel's cache, which is in database 1, until standard input ends. See ../README.md for what it is told and says.
+// Uses Laravel's cache, which is in database 1, until stdin is closed. See ../README.md for arguments and output.
 
 declare(strict_types=1);
 
@@ -12,7 +12,7 @@ use Illuminate\Support\Facades\Redis as Database;
 /** @var list<int> $cached the numbers whose pages were cached since the cache was last cleared */
 $cached = [];
 
-/** Says which pages the cache has lost, and clears it. */
+/** Reports which pages the cache has lost, and clears it. */
 $clear = function () use (&$cached): void {
     [$numbers, $cached] = [$cached, []];
     foreach ($numbers as $number) {
@@ -38,7 +38,7 @@ $done = rounds(function (int $number) use (&$cached, $clear): void {
     Cache::tags('authors')->flush();
     expect(Cache::tags(['people', 'authors'])->get("author:$number"), null);
 
-    if (($number & ($number - 1)) === 0) { // ever more rarely, since slots that move start again
+    if (($number & ($number - 1)) === 0) { // at growing intervals, because this restarts slot migrations
         $clear();
     }
 });

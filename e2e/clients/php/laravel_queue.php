@@ -1,5 +1,5 @@
 <?php
-// Has a worker of Laravel's queue answer jobs until standard input ends. See ../README.md for what it is told and says.
+// Runs jobs on a Laravel queue worker until stdin is closed. See ../README.md for arguments and output.
 
 declare(strict_types=1);
 

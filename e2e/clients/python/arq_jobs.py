@@ -1,4 +1,4 @@
-"""Has an arq worker answer jobs until standard input ends. See ../README.md for what it is told and says."""
+"""Runs jobs on an arq worker until stdin is closed. See ../README.md for arguments and output."""
 
 import asyncio
 import sys
@@ -23,7 +23,7 @@ async def answer(context: dict[str, Any], number: int) -> int:
 async def use(number: int) -> None:
     worker.supervise()
     options = {"_job_id": f"answer-{number}", "_defer_by": None if number % 10 else 0.1}
-    # arq takes a WATCH that has failed for a job that exists, also if a move of its slot could not wait for it.
+    # arq treats a failed WATCH as a duplicate job, even if a slot migration caused the failure.
     job = await pool.enqueue_job("answer", number, **options) or await pool.enqueue_job("answer", number, **options)
     if job is None:
         raise RuntimeError("the job was not taken")

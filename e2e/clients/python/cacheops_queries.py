@@ -1,4 +1,4 @@
-"""Has django-cacheops cache queries until standard input ends. See ../README.md for what it is told and says."""
+"""Caches queries with django-cacheops until stdin is closed. See ../README.md for arguments and output."""
 
 import os
 

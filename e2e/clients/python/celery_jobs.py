@@ -1,4 +1,4 @@
-"""Has a Celery worker of its own add numbers until standard input ends. See ../README.md for what it is told and says."""
+"""Runs addition tasks on a Celery worker until stdin is closed. See ../README.md for arguments and output."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Sends messages to groups of Django Channels until standard input ends. See ../README.md for what it is told and says."""
+"""Sends messages to groups of Django Channels until stdin is closed. See ../README.md for arguments and output."""
 
 import asyncio
 
@@ -7,12 +7,12 @@ from redis import Redis
 
 import rounds
 
-# Each layer stands for a server, and has the channel of one consumer.
+# Each layer simulates a server with one consumer channel.
 layers = [RedisChannelLayer(hosts=[rounds.url]) for _ in range(3)]
 
 
 async def receive(layer: RedisChannelLayer, channel: str, text: str) -> None:
-    """Waits for a message. Those of numbers that have failed may come before it."""
+    """Waits for a message. Messages from failed rounds may arrive first."""
     async with asyncio.timeout(rounds.ANSWER_WITHIN):
         while (await layer.receive(channel))["text"] != text:
             pass

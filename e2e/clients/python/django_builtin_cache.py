@@ -1,4 +1,4 @@
-"""Uses Django's own Redis cache until standard input ends. See ../README.md for what it is told and says."""
+"""Uses Django's own Redis cache until stdin is closed. See ../README.md for arguments and output."""
 
 from django.conf import settings
 from django.core.cache import cache, caches
@@ -16,7 +16,7 @@ settings.configure(
 
 
 def use(number: int) -> None:
-    """Keeps `page:NUMBER` by way of everything that takes several keys."""
+    """Stores `page:NUMBER`, exercising every multi-key operation."""
     drafts = {f"draft:{number}:{part}": part for part in range(4)}
     pages = {f"page:{number}": number, **drafts}
     cache.set_many(pages, timeout=3600)
@@ -28,7 +28,7 @@ def use(number: int) -> None:
     rounds.expect(cache.incr("visits"), number + 1)
     caches["fragments"].set_many(drafts)
     rounds.expect(caches["fragments"].get_many(pages), drafts)
-    if number.bit_count() == 1:  # ever more rarely, since slots that move start again
+    if number.bit_count() == 1:  # at growing intervals, because this restarts slot migrations
         caches["fragments"].clear()
         rounds.expect(caches["fragments"].get_many(pages), {})
 

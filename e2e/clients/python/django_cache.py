@@ -1,4 +1,4 @@
-"""Uses Django's cache through django-redis until standard input ends. See ../README.md for what it is told and says."""
+"""Uses Django's cache through django-redis until stdin is closed. See ../README.md for arguments and output."""
 
 from django.conf import settings
 from django.core.cache import cache
@@ -29,7 +29,7 @@ settings.configure(
 
 
 def use(number: int) -> None:
-    """Keeps `page:NUMBER` by way of everything that takes several keys, or a script."""
+    """Stores `page:NUMBER`, exercising every multi-key or scripted operation."""
     pages = {f"page:{number}": number, f"draft:{number}": number}
     with cache.lock(f"editor:{number}", timeout=60, blocking_timeout=rounds.ANSWER_WITHIN):
         cache.set_many(pages, timeout=None)

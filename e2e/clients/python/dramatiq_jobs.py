@@ -1,4 +1,4 @@
-"""Has a Dramatiq worker answer messages until standard input ends. See ../README.md for what it is told and says."""
+"""Runs messages on a Dramatiq worker until stdin is closed. See ../README.md for arguments and output."""
 
 import logging
 
@@ -27,7 +27,8 @@ def answer(number: int) -> int:
 
 
 def use(number: int) -> None:
-    # One request in a thousand looks for the messages of dead workers, by KEYS in a script. Here one in each ten numbers does.
+    # By default, one request in a thousand runs KEYS in a script to find dead workers' messages.
+    # Force this every tenth round.
     chance = broker.maintenance_chance
     if number % 10 == 3:
         broker.maintenance_chance = 1_000_000

@@ -1,4 +1,4 @@
-"""Writes through redis-py's Sentinel client until standard input ends. See ../README.md for what it is told and says."""
+"""Writes through redis-py's Sentinel client until stdin is closed. See ../README.md for arguments and output."""
 
 import sys
 import threading
@@ -18,7 +18,7 @@ while reader.is_alive():
     try:
         client.set(f"python:{number}", number)
         print(f"ok {number}", flush=True)
-    except Exception as error:  # an application would go on, too
+    except Exception as error:  # continue, as a real application would
         print(f"error {number} {type(error).__name__}: {error}", flush=True)
     number += 1
     time.sleep(0.005)

@@ -1,4 +1,4 @@
-"""What the programs of frameworks share: their arguments, the counting, and a worker. See ../README.md."""
+"""Argument parsing, the main loop and worker supervision shared by the framework clients. See ../README.md."""
 
 import ctypes
 import signal
@@ -20,7 +20,7 @@ def say(line: str) -> None:
 
 
 def count(use: Callable[[int], None]) -> list[int]:
-    """Calls `use` with 1, 2 and so on until standard input ends. Returns the numbers for which it raised nothing."""
+    """Calls `use` with 1, 2 and so on until stdin is closed. Returns the numbers for which it succeeded."""
     reader = threading.Thread(target=sys.stdin.read, daemon=True)
     reader.start()
     number, done = 0, []
@@ -30,8 +30,8 @@ def count(use: Callable[[int], None]) -> list[int]:
             use(number)
             done.append(number)
             say(f"ok {number}")
-        except Exception as error:  # an application would go on, too
-            name = type(error).__name__  # each library has a class of its own for timeouts
+        except Exception as error:  # continue, as a real application would
+            name = type(error).__name__  # each library has its own timeout class
             say(f"{'late' if 'Timeout' in name else 'error'} {number} {name}: {error}")
         time.sleep(0.02)
     return done
@@ -51,13 +51,13 @@ def until(is_answered: Callable[[], bool]) -> None:
 
 
 def end_with_parent() -> None:
-    """Has this process killed when the one that started it ends, however that comes about."""
+    """Ensures that this process is killed when its parent exits for any reason."""
     pr_set_pdeathsig = 1
     ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
 
 
 class Worker:
-    """A Python process under a supervisor. A worker that loses its connection while it has a job may end, with any Redis."""
+    """A supervised Python process. With any Redis server, a worker may exit if it is disconnected during a job."""
 
     def __init__(self, *arguments: str) -> None:
         self.command = [sys.executable, "-W", "ignore", *arguments]
@@ -67,7 +67,7 @@ class Worker:
         return subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=sys.stderr, preexec_fn=end_with_parent)
 
     def supervise(self) -> None:
-        """If the worker has ended, starts it again and raises an error."""
+        """If the worker has exited, restarts it and raises an error."""
         if (status := self.process.poll()) is not None:
             self.process = self.start()
             raise ChildProcessError(f"the worker ended with {status}")

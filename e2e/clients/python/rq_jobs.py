@@ -1,4 +1,4 @@
-"""Has an RQ worker answer jobs until standard input ends. See ../README.md for what it is told and says."""
+"""Runs jobs on an RQ worker until stdin is closed. See ../README.md for arguments and output."""
 
 import sys
 from datetime import timedelta
@@ -30,7 +30,7 @@ def use(number: int) -> None:
     else:
         job = queue.enqueue("rq_jobs.answer", number, retry=Retry(max=1))
     taken[number] = job.id
-    # A scheduler that loses its connection stays away for minutes, so only the first delay is waited for.
+    # A disconnected scheduler takes minutes to recover, so wait only for the first delayed job.
     if number % 10 == 0 and number > 10:
         return
     rounds.until(lambda: job.return_value(refresh=True) is not None)
@@ -39,7 +39,7 @@ def use(number: int) -> None:
 
 if __name__ == "__main__":
     if sys.argv[4:] == ["work"]:
-        import rq_jobs  # noqa: F401 (so that not each job imports it)
+        import rq_jobs  # noqa: F401 (avoids importing it for every job)
 
         Worker(queues, connection=connection).work(with_scheduler=True, logging_level="CRITICAL")
         sys.exit()

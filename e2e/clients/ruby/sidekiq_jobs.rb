@@ -1,4 +1,4 @@
-# Has a Sidekiq process of its own answer jobs until standard input ends. See ../README.md for what it is told and says.
+# Runs jobs on a Sidekiq process until stdin is closed. See ../README.md for arguments and output.
 
 require "sidekiq"
 
@@ -20,7 +20,7 @@ Sidekiq.configure_server do |config|
   config.options[:average_scheduled_poll_interval] = 1
 end
 
-# Keeps the number that it is given.
+# Stores its argument.
 class Answer
   include Sidekiq::Worker
 
@@ -42,7 +42,7 @@ def await_answer(number, within)
   end
 end
 
-# A job that is scheduled is answered later: Sidekiq looks for such jobs every few seconds.
+# Scheduled jobs finish later, because Sidekiq polls for them every few seconds.
 def ask(number)
   queue = Answer.set(queue: QUEUES[number % QUEUES.size])
   return queue.perform_in(0.5, number) if (number % SCHEDULED_EVERY).zero?
@@ -63,7 +63,7 @@ def run
     ask(number)
     acknowledged << number
     puts "ok #{number}"
-  rescue StandardError => e # an application would go on, too
+  rescue StandardError => e # continue, as a real application would
     puts "error #{number} #{e.class}: #{e.message}"
   ensure
     sleep 0.005

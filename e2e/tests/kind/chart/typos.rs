@@ -1,11 +1,12 @@
-//! The chart's CRD keeps unknown fields, and its admission policy refuses them.
+//! The chart's CRD preserves unknown fields, and its admission policy rejects them.
 
 use kube::api::{Patch, PatchParams};
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::{Result, manifest};
 use serde_json::{Value, json};
 
-/// Why the API server would refuse a cluster with these fields; empty if it would not.
+/// Returns the API server's error for a cluster with these fields. Empty if the cluster is
+/// accepted.
 pub async fn refusal(kind: &Kind, fields: &Value) -> String {
     let (parameters, cluster) = (PatchParams::apply("test").dry_run(), manifest("typo", 1, 1, fields));
     let applied = kind.kvclusters().patch("typo", &parameters, &Patch::Apply(cluster)).await;
