@@ -37,18 +37,20 @@ impl Columns {
     pub(super) fn section(&self, machine: &str, all: &[Figures]) -> String {
         let peer = self.name(Side::Peer(0)).split(' ').next().unwrap_or_default();
         let mut text = format!(
-            "## One node beside {peer}\n\n\
-             `make bench` measured this on {machine}. The servers take turns. A cell has the median of its turns, and their range. \
-             The ratio is our median divided by that of the better peer.\n\n\
-             Unless a table says otherwise, the server has core {SERVER_CORE}, and {CONNECTIONS} clients on core {CLIENT_CORE} choose \
-             at random among 100,000 keys with 64-byte values, or 1,000 with 10 kB. The *floor* is a server that reads requests and writes fixed replies \
-             of the real size. *Over the floor* is our processor time divided by the floor's.\n"
+            "## One node compared with {peer}\n\n\
+             `make bench` measured this on {machine}. Runs alternate between the servers. Each cell shows \
+             the median and range of the runs. The ratio is kv-node's median divided by that of the best \
+             other server.\n\n\
+             Unless stated otherwise, the server runs on core {SERVER_CORE}, and {CONNECTIONS} clients on \
+             core {CLIENT_CORE} choose at random among 100,000 keys with 64-byte values, or 1,000 keys with \
+             10 kB values. The *floor* is a baseline server that reads requests and writes fixed replies of \
+             the real size. *Over the floor* is kv-node's CPU time divided by the floor's.\n"
         );
         for group in Group::ALL {
             let rows: Vec<&Figures> = all.iter().filter(|one| one.row.group == group).collect();
             if let Some(turns) = rows.iter().flat_map(|one| one.values.values().map(Vec::len)).max() {
                 text +=
-                    &format!("\n### {} Turns: {turns}.\n\n{}", introduction(group, &rows), self.table(&rows));
+                    &format!("\n### {} Runs: {turns}.\n\n{}", introduction(group, &rows), self.table(&rows));
             }
         }
         text
@@ -98,43 +100,52 @@ fn cell(figures: &Figures, side: Side) -> String {
 /// The title of a table, and what its figures mean.
 fn introduction(group: Group, rows: &[&Figures]) -> String {
     match group {
-        Group::Bare => "A bare server\n\n\
-             It has no files, replicas or password. Elements have 8 bytes, and go into one collection. CPU time is per request; it \
-             says more than the rate where the clients' core is the limit."
+        Group::Bare => "Standalone server\n\n\
+             Persistence, replication and authentication are off. Elements are 8 bytes long and are added to \
+             a single collection. CPU time is per request, and is a better measure than throughput when the \
+             clients' core is the bottleneck."
             .into(),
         Group::Commands => {
             let ratios: Vec<f64> = rows.iter().filter_map(|one| one.ratio()).collect();
             let Spread { median, min, .. } = Spread::of(&ratios);
             format!(
                 "Commands\n\n\
-                 Requests that a bare server answers in a second of its own processor time, at pipeline {PIPELINE}. All turns of a \
-                 row work on the same data. The median of the {} ratios is {}, the lowest {}.",
+                 Requests per CPU-second on a standalone server, at pipeline depth {PIPELINE}. All runs in a \
+                 row use the same data. The median of the {} ratios is {}, and the lowest is {}.",
                 ratios.len(),
                 times(median),
                 times(min),
             )
         }
         Group::Deployed => "As deployed\n\n\
-             Requests in a second of the master's processor time, with all its threads and children. Our shard is run by \
-             `kv-operator local`. All servers have cluster mode, an append-only file (`everysec`), a password, and values of random \
-             words. TLS also covers replication. Replicas and proxy share the clients' core.\n\n\
-             `Async` has one replica. `Quorum` has two, and `copies: 2`; the peers then have two replicas, and do not wait for them. \
-             The proxy is kv-proxy for all servers, and its time is not counted. The floor has TLS where the row has.\n\n\
-             Turns with 1000 bytes include rewrites of the file. The peers compress these, and kv-node by default does not when they \
-             come so often. Most turns with 64 bytes have none. For writes, a master's idle time between its turns counts, too."
+             Requests per CPU-second of the master, including all its threads and child processes. The \
+             kv-node shard runs under `kv-operator local`. All servers use cluster mode, an AOF \
+             (`everysec`), a password, and values of random words. TLS also covers replication. The replicas \
+             and the proxy share the clients' core.\n\n\
+             `Async` has one replica. `Quorum` has two replicas and `copies: 2`. In those rows, the other \
+             servers also have two replicas, but do not wait for them. Proxy rows use kv-proxy for all \
+             servers and exclude its CPU time. In TLS rows, the floor also uses TLS.\n\n\
+             Runs with 1000-byte values include AOF rewrites. The other servers compress the rewritten file; \
+             by default, kv-node skips compression when rewrites are this frequent. Most runs with 64-byte \
+             values include no rewrite. For writes, the CPU time that a master uses between runs is also \
+             counted."
             .into(),
         Group::Waiting => "Waiting for a replica\n\n\
-             `SET` at pipeline 16 in a second of the clock, on such shards with two replicas. In place of `Quorum`, the clients of the \
-             peers end each pipeline with `WAIT 1 0`."
+             `SET` requests per wall-clock second at pipeline depth 16, on shards configured as above with \
+             two replicas. Instead of using `Quorum`, clients of the other servers end each pipeline with \
+             `WAIT 1 0`."
             .into(),
-        Group::Loading => "Loading and full synchronisation\n\n\
-             The servers have both cores, and values of random words. All load the same snapshot of kv-node from the page cache, timed from the \
-             start of the process. A synchronisation lasts from `REPLICAOF` until a replica of the same program has all keys, with \
-             `repl-diskless-sync-delay 0` and `repl-diskless-load swapdb`, and without compression. Sizes are those in memory."
+        Group::Loading => "Loading and full resync\n\n\
+             The servers use both cores, and values consist of random words. All servers load the same \
+             kv-node snapshot from the page cache, timed from process start. A full resync is timed from \
+             `REPLICAOF` until a replica running the same binary has all keys, with \
+             `repl-diskless-sync-delay 0` and `repl-diskless-load swapdb`, and without compression. Sizes \
+             refer to the data in memory."
             .into(),
         Group::Others => "Memory, threads and pauses\n\n\
-             With `io-threads`, and while slots move, the servers have both cores. Snapshots, full sync, moves and latencies \
-             are measured beside the first peer only. The replica of the full sync discards what it reads."
+             The servers use both cores in the `io-threads` and slot migration rows. Snapshots, full \
+             resyncs, slot migrations and latencies are compared only with the first of the other servers. \
+             In the full resync, the replica discards the data that it receives."
             .into(),
     }
 }
