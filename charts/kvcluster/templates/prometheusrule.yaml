@@ -4,7 +4,7 @@
 {{- $overrides := $rules.overrides | default dict }}
 {{- range $name, $override := $overrides }}
 {{- if not (hasKey $alerts $name) }}
-{{- fail (printf "monitoring.rules.overrides.%s is no alert; choose from %s" $name (keys $alerts | sortAlpha | join ", ")) }}
+{{- fail (printf "monitoring.rules.overrides.%s is not a known alert; choose from %s" $name (keys $alerts | sortAlpha | join ", ")) }}
 {{- else if and (hasKey $override "threshold") (not (hasKey (get $alerts $name) "threshold")) }}
 {{- fail (printf "monitoring.rules.overrides.%s.threshold: this alert has no threshold; remove the value" $name) }}
 {{- end }}

@@ -36,7 +36,7 @@ fn an_alert_can_be_changed_or_left_out() {
 #[test]
 fn a_wrong_override_is_refused_by_name() {
     for (overrides, told) in [
-        (json!({"KvNodeGone": {"for": "1m"}}), "KvNodeGone is no alert"),
+        (json!({"KvNodeGone": {"for": "1m"}}), "KvNodeGone is not a known alert"),
         (json!({"KvNodeDown": {"threshold": 1}}), "has no threshold"),
         (json!({"KvNodeDown": {"for": "5 minutes"}}), "KvNodeDown"),
     ] {
