@@ -213,7 +213,7 @@ pub(super) const MEMORY: &[&str] = &[
     "STATS",
     "    Return a breakdown of memory usage.",
     "USAGE <key> [SAMPLES <count>]",
-    "    Estimate the size of a key and its value, in bytes.",
+    "    Report the size of a key and its value, in bytes. SAMPLES is ignored.",
 ];
 
 pub(super) const MODULE: &[&str] = &[
