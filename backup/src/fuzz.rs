@@ -77,7 +77,7 @@ fn restore(flags: u8, content: &[u8]) -> Result<()> {
         crate::restore::write(&find(&store, "shop", &target).await?, layout, dir, |_| {}).await
     })?;
     let file = fs::read(dir.join("dump.rdb")).unwrap();
-    kv_data::rdb::read(file.as_slice(), |_| Ok(())).expect("the restored file is invalid");
+    kv_data::rdb::read_keys(file.as_slice(), |_| Ok(())).expect("the restored file is invalid");
     Ok(())
 }
 

@@ -22,6 +22,7 @@ mod drill;
 mod envelope;
 mod error;
 #[cfg(any(test, fuzzing))]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // a fuzzer reports by panicking
 pub mod fuzz;
 mod port;
 mod record;

@@ -9,7 +9,7 @@ pub mod acl;
 pub mod bus;
 mod clock;
 pub mod command;
-#[cfg_attr(clippy, deprecated = "kept for external programs only")]
+#[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
 mod compat;
 pub mod config;
 pub mod courier;

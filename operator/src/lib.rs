@@ -9,7 +9,8 @@
 
 mod api;
 pub mod cli;
-#[cfg_attr(clippy, deprecated = "kept for external programs only")]
+#[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
+#[allow(deprecated)]
 mod compat;
 mod consent;
 #[cfg(feature = "kubernetes")]

@@ -48,7 +48,7 @@ pub(crate) struct Tally {
 impl Tally {
     pub(crate) fn add(&mut self, db: u64, entry: &ResidentEntry<'_>) {
         let mut context = Context::new(&SHA256);
-        let value = of_value(entry).to_string();
+        let value = of_entry(entry).to_string();
         [&db.to_le_bytes()[..], &entry.expire_at.to_le_bytes(), value.as_bytes(), entry.key]
             .iter()
             .for_each(|part| context.update(part));

@@ -8,7 +8,7 @@
 
 pub mod backup;
 pub mod commit;
-#[cfg_attr(clippy, deprecated = "kept for external programs only")]
+#[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
 mod compat;
 #[doc(hidden)]
 pub mod condition;

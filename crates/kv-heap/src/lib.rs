@@ -15,6 +15,7 @@
 mod chunk;
 mod class;
 #[cfg(any(test, fuzzing))]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // a fuzzer reports by panicking
 pub mod fuzz;
 mod slab;
 #[cfg(test)]

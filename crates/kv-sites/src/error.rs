@@ -43,7 +43,8 @@ impl Error {
     pub(crate) fn problem(&self) -> Problem {
         let reason = match self {
             Self::Node { .. } => "NodeFails",
-            Self::File { .. } | Self::Task(_) => "FileFails",
+            Self::File { .. } => "FileFails",
+            Self::Task(_) => "InternalError",
             Self::Sites(problem) => &problem.reason,
         };
         Problem { reason: reason.to_owned(), message: self.to_string() }

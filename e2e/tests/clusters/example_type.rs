@@ -1,7 +1,7 @@
 //! Writes and reads values of the test-only type in kv-data's `types/example`.
 
+use kv_e2e::cluster::Result;
 use kv_e2e::cluster::local::Local;
-use kv_e2e::cluster::{Cluster, Result};
 use kv_e2e::ledger::route::Access;
 use kv_e2e::scenario::SETTLE_WITHIN;
 

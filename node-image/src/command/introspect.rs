@@ -181,7 +181,7 @@ impl<'a> Filter<'a> {
 }
 
 /// The name of a command's group in `COMMAND DOCS`.
-pub(super) fn group_name(spec: &CommandSpec) -> &'static str {
+pub(super) fn group_name<H>(spec: &kv_data::command::CommandSpec<H>) -> &'static str {
     match spec.group {
         _ if let Some(group) = types::command_group(spec.name) => group,
         Group::Generic => "generic",

@@ -106,7 +106,7 @@ fn a_single_site_answers_as_an_ordinary_node_does_and_its_replica_is_equal() {
                 let shown = |keyspace| {
                     let mut all = contents(keyspace);
                     all.retain(|_, (value, at)| {
-                        !(1..site.now).contains(at) && !matches!(value, Content::Bloom(_))
+                        !(1..site.now).contains(at) && !matches!(value, Content::Module(_))
                     });
                     all
                 };

@@ -84,8 +84,6 @@ impl Sites {
 }
 
 impl Sites {
-    pub(super) const FIELD: &str = "spec.sites";
-
     pub(super) fn schema(_: &mut SchemaGenerator) -> Schema {
         let name = |description: &str| json!({ "description": description, "type": "string", "maxLength": LONGEST_NAME, "pattern": NAME });
         let secret = |description: &str| {

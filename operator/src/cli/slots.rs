@@ -311,7 +311,7 @@ mod tests {
         assert!(plan(&cluster(), 0).is_err());
         assert!(!text.contains("Redis Cluster"), "its clients know it: {text}");
         let mut paused = cluster();
-        paused.spec = paused.spec.paused();
+        paused.spec.state = crate::api::WantedState::Paused;
         assert_eq!(plan(&paused, 1).unwrap().last().unwrap(), "slots do not move while spec.state is Paused");
         let mut one = cluster();
         let shards = &mut one.status.as_mut().unwrap().shards;

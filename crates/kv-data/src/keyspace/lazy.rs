@@ -197,7 +197,7 @@ mod tests {
         let removals: [(LazyFree, Removal); 4] = [
             (LazyFree { expire: true, ..NEVER }, |k| k.expire_if_due(At { now: 3000, ..AT }, b"k")),
             (LazyFree { server_del: true, ..NEVER }, |k| k.set_str(AT, b"k", b"v", Expire::Never)),
-            (LazyFree { server_del: true, ..NEVER }, |k| k.insert(AT, b"k", large(), Expire::Never)),
+            (LazyFree { server_del: true, ..NEVER }, |k| k.set_value(AT, b"k", large(), Expire::Never)),
             (NEVER, |k| _ = k.delete(AT, b"k", true)),
         ];
         for (lazily, removal) in removals {

@@ -109,7 +109,7 @@ fn flush_swap_and_replace() {
     assert!(!keyspace.swap_databases(0, 2));
     assert_eq!((keyspace.len(0), keyspace.len(1)), (0, 1));
     let mut loaded = Keyspace::new(1);
-    loaded.insert_loaded(0, b"b", Value::string(b"2"), 0);
+    loaded.import_value(0, b"b", Value::string(b"2"), 0);
     keyspace.replace_all(loaded);
     assert_eq!((keyspace.len(0), keyspace.len(1), keyspace.databases()), (1, 0, 2));
     keyspace.flush(0, true);

@@ -298,7 +298,7 @@ mod tests {
         assert!(!changed_by(b"a", set(b"b")));
         assert!(!changed_by(b"a", |k| k.set_str(At { db: 1, ..AT }, b"a", b"2", Expire::Never)));
         assert!(changed_by(b"a", |k| assert!(k.remove(AT, b"a"))));
-        assert!(changed_by(b"a", |k| assert!(k.take(AT, b"a").is_some())));
+        assert!(changed_by(b"a", |k| assert!(k.take_value(AT, b"a").is_some())));
         assert!(changed_by(b"a", |k| assert!(k.set_expire(AT, b"a", 5000).is_some())));
         assert!(changed_by(b"a", |k| k.update_str(AT, b"a", |_| ()).unwrap()));
         assert!(changed_by(b"a", |k| k.flush(0, true)));
@@ -331,7 +331,7 @@ mod tests {
         assert!(changed_by(b"old", |k| k.set_str(AT, b"old", b"2", Expire::Never)));
         let expired_key_comes = |key: &'static [u8]| {
             move |k: &mut Keyspace| {
-                k.insert_loaded(1, key, Value::string(b"1"), 500);
+                k.import_value(1, key, Value::string(b"1"), 500);
                 assert!(k.swap_databases_at(0, 1, AT.now));
             }
         };

@@ -157,18 +157,18 @@ fn what_is_written_is_read_back_and_nothing_beyond() {
 /// Returns a file written by Redis, and one of our own with every type, a TTL and a second database.
 fn files() -> [Vec<u8>; 2] {
     let mut small = Keyspace::new(2);
-    small.insert_loaded(0, b"text".as_slice(), Value::string(b"value"), 4_102_444_800_123);
-    small.insert_loaded(0, b"number".as_slice(), Value::string(b"-70000"), 0);
+    small.import_value(0, b"text".as_slice(), Value::string(b"value"), 4_102_444_800_123);
+    small.import_value(0, b"number".as_slice(), Value::string(b"-70000"), 0);
     let (mut list, mut set, mut hash, mut zset) =
         (List::default(), Set::default(), Hash::default(), ZSet::default());
     list.push(End::Right, b"one");
     set.insert(b"two");
     hash.set(b"field", b"three");
     zset.set(b"four", 4.5);
-    small.insert_loaded(0, b"list".as_slice(), list.into_value(), 0);
-    small.insert_loaded(1, b"set".as_slice(), set.into_value(), 0);
-    small.insert_loaded(1, b"hash".as_slice(), hash.into_value(), 1);
-    small.insert_loaded(1, b"zset".as_slice(), zset.into_value(), 0);
+    small.import_value(0, b"list".as_slice(), list.into_value(), 0);
+    small.import_value(1, b"set".as_slice(), set.into_value(), 0);
+    small.import_value(1, b"hash".as_slice(), hash.into_value(), 1);
+    small.import_value(1, b"zset".as_slice(), zset.into_value(), 0);
     let aux = AuxFields { repl_offset: Some(77), write_epoch: Some(Epoch(7)), ..AuxFields::default() };
     [BY_REDIS.to_vec(), write(&small, &aux)]
 }

@@ -312,14 +312,12 @@ impl IoThreads {
     fn add_lent(
         &mut self,
         clients: &mut Clients,
-        tunables: &Tunables,
         stream: Socket,
         lent: Lent,
         peer: SocketAddr,
         user: User,
         now: Instant,
     ) -> ClientKey {
-        sockets::tune(&SockRef::from(&stream.tcp), tunables.keepalive);
         let local = stream.tcp.local_addr().unwrap_or(peer);
         let id = clients.next_id();
         self.lend(&lent, clients.vacant_key(), id, stream);
@@ -468,15 +466,17 @@ impl Server {
         let user = if self.users.are_open() { User::Default } else { User::Nobody };
         let key = match self.io_threads.choose(stream.tcp.as_raw_fd()) {
             None => self.clients.register(&self.poll, &self.tunables, stream, peer, user, self.clock.instant),
-            Some(lent) => Some(self.io_threads.add_lent(
-                &mut self.clients,
-                &self.tunables,
-                stream,
-                lent,
-                peer,
-                user,
-                self.clock.instant,
-            )),
+            Some(lent) => {
+                sockets::tune(&SockRef::from(&stream.tcp), self.tunables.keepalive);
+                Some(self.io_threads.add_lent(
+                    &mut self.clients,
+                    stream,
+                    lent,
+                    peer,
+                    user,
+                    self.clock.instant,
+                ))
+            }
         };
         let Some(key) = key else { return };
         if let Some(client) = self.clients.get_mut(key) {

@@ -12,13 +12,11 @@ use super::Connections;
 use super::lookahead::{self, Parsing, first_key};
 use super::read::{GATHERED, LINE, READ_CHUNK, ReadResult, read_once};
 use crate::command::{Args, CommandSpec, Flags};
-use crate::config::Tunables;
 use crate::heartbeat::Running;
 use crate::names;
 use crate::resp::{ParseError, Parsed, Reply};
-use crate::server::counters::Counters;
 use crate::server::execution::busy::Behind;
-use crate::server::{Client, ClientKey, Clients, Clock, Excess, Server, User};
+use crate::server::{Client, ClientKey, Clients, Excess, Server, User};
 
 /// Maximum bytes per read from the upstream or a slot migration source.
 const NODE_CHUNK: usize = 2 * READ_CHUNK;
@@ -206,32 +204,6 @@ impl Connections {
         let mut buffer = std::mem::take(&mut self.read_buffer);
         buffer.resize(READ_BUFFER, 0);
         buffer
-    }
-}
-
-impl Counters {
-    #[cold]
-    fn log_large_request(
-        &mut self,
-        clients: &Clients,
-        tunables: &Tunables,
-        key: ClientKey,
-        spec: Option<&CommandSpec>,
-        args: &[&[u8]],
-        bytes: usize,
-        clock: Clock,
-    ) {
-        if let Some(spec) = spec.filter(|_| clients.get(key).is_some_and(|client| !client.is_applied())) {
-            self.log_command(
-                clients,
-                tunables,
-                Excess::Request,
-                key,
-                (spec, Args::new(args)),
-                bytes as u64,
-                clock,
-            );
-        }
     }
 }
 
@@ -565,16 +537,12 @@ impl Server {
                 if let Some(outer) = outer {
                     self.shared.heartbeats.activity.set_running(outer);
                 }
-                if bytes.len() > self.tunables.large_requests.above && done {
-                    self.counters.log_large_request(
-                        &self.clients,
-                        &self.tunables,
-                        key,
-                        *spec,
-                        &args,
-                        bytes.len(),
-                        self.clock,
-                    );
+                if bytes.len() > self.tunables.large_requests.above
+                    && done
+                    && let Some(spec) = *spec
+                    && self.clients.get(key).is_some_and(|client| !client.is_applied())
+                {
+                    self.log_command(Excess::Request, key, (spec, Args::new(&args)), bytes.len() as u64);
                 }
                 words += args.len().max(1);
                 spare = recycle(args);

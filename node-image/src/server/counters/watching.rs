@@ -146,44 +146,6 @@ impl Counters {
         }
     }
 
-    /// Adds a command to a log. `amount` is its duration in microseconds or its size in bytes.
-    #[cold]
-    pub(in crate::server) fn log_command(
-        &mut self,
-        clients: &Clients,
-        tunables: &Tunables,
-        excess: Excess,
-        key: ClientKey,
-        (spec, args): (&CommandSpec, Args<'_>),
-        amount: u64,
-        clock: Clock,
-    ) {
-        let most = match excess {
-            Excess::Time => tunables.slow.entries,
-            Excess::Request => tunables.large_requests.entries,
-            Excess::Reply => tunables.large_replies.entries,
-        };
-        let client = clients.get(key);
-        // The maps and reports exchanged with the operator are expected to be large.
-        if excess != Excess::Time && client.is_some_and(|client| client.user.is_peer()) {
-            return;
-        }
-        let log = self.log_mut(excess);
-        if most == 0 {
-            return log.entries.clear();
-        }
-        log.entries.push_front(Slow {
-            id: log.next_id,
-            unix_seconds: clock.unix_ms / 1000,
-            amount,
-            args: shortened(&shown(spec, args)),
-            address: client.map(Client::address).unwrap_or_default(),
-            name: client.map(|client| client.name.clone()).unwrap_or_default(),
-        });
-        log.next_id += 1;
-        log.entries.truncate(most);
-    }
-
     /// `MONITOR`: streams other clients' commands to this client until it disconnects or sends RESET.
     pub(crate) fn add_monitor(&mut self, clients: &mut Clients, key: ClientKey) {
         let Some(client) = clients.get_mut(key) else { return };
@@ -236,6 +198,41 @@ impl Tally {
 }
 
 impl Server {
+    /// Adds a command to a log. `amount` is its duration in microseconds or its size in bytes.
+    #[cold]
+    pub(in crate::server) fn log_command(
+        &mut self,
+        excess: Excess,
+        key: ClientKey,
+        (spec, args): (&CommandSpec, Args<'_>),
+        amount: u64,
+    ) {
+        let most = match excess {
+            Excess::Time => self.tunables.slow.entries,
+            Excess::Request => self.tunables.large_requests.entries,
+            Excess::Reply => self.tunables.large_replies.entries,
+        };
+        let client = self.clients.get(key);
+        // The maps and reports exchanged with the operator are expected to be large.
+        if excess != Excess::Time && client.is_some_and(|client| client.user.is_peer()) {
+            return;
+        }
+        let log = self.counters.log_mut(excess);
+        if most == 0 {
+            return log.entries.clear();
+        }
+        log.entries.push_front(Slow {
+            id: log.next_id,
+            unix_seconds: self.clock.unix_ms / 1000,
+            amount,
+            args: shortened(&shown(spec, args)),
+            address: client.map(Client::address).unwrap_or_default(),
+            name: client.map(|client| client.name.clone()).unwrap_or_default(),
+        });
+        log.next_id += 1;
+        log.entries.truncate(most);
+    }
+
     /// Records the duration of a command, and logs it if it was slow.
     pub(in crate::server) fn end_timing(
         &mut self,
@@ -267,14 +264,11 @@ impl Server {
         if waits {
             return; // a blocked command is logged once it completes
         }
-        self.counters.log_command(
-            &self.clients,
-            &self.tunables,
+        self.log_command(
             Excess::Time,
             key,
             (spec, args),
             u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
-            self.clock,
         );
     }
 }

@@ -156,15 +156,7 @@ impl Server {
         }
         let bytes = self.clients.end_reply(key, start);
         if bytes > self.tunables.large_replies.above {
-            self.counters.log_command(
-                &self.clients,
-                &self.tunables,
-                Excess::Reply,
-                key,
-                (spec, args),
-                bytes as u64,
-                self.clock,
-            );
+            self.log_command(Excess::Reply, key, (spec, args), bytes as u64);
         }
         if spec.name != "asking" {
             self.clients.end_asking(key);
@@ -274,8 +266,7 @@ impl Server {
                             &mut self.clients,
                             &mut self.keyspace,
                             key,
-                            (spec, handler),
-                            args,
+                            (spec, handler, args),
                             *wait,
                             self.clock.instant,
                         );

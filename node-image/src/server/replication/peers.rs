@@ -121,9 +121,8 @@ impl Server {
         let state = self.state_for(peer)?;
         let bytes = self.replication.reader.read_for_peer(
             &self.keyspace,
-            &self.log,
             peer,
-            &state.status.head,
+            (self.log.history(), &state.status.head),
             from,
             kept,
             self.clock.instant,

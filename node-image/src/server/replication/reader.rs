@@ -146,14 +146,13 @@ impl Reader {
     pub(super) fn read_for_peer(
         &mut self,
         keyspace: &Keyspace,
-        log: &Log,
         peer: &str,
-        head: &Head,
+        (history, head): (&History, &Head),
         from: (&str, u64),
         kept: u64,
         now: Instant,
     ) -> Vec<u8> {
-        let bytes = self.read(Purpose::Site, (log.history(), head), from, kept, now);
+        let bytes = self.read(Purpose::Site, (history, head), from, kept, now);
         let first = first_to_keep(head.end, keyspace).max(head.start);
         self.note_peer(peer, first, now);
         bytes
@@ -167,11 +166,10 @@ impl Reader {
         durability: &Durability,
         log: &Log,
         routing: &Routing,
-        members: usize,
-        acknowledge: Acknowledge,
         clock: Clock,
     ) -> u64 {
-        if let (Acknowledge::Quorum { .. }, Some(report)) = (acknowledge, durability.report(routing)) {
+        let Some(config) = routing.config() else { return 0 };
+        if let (Acknowledge::Quorum { .. }, Some(report)) = (config.acknowledge, durability.report(routing)) {
             return report.durable;
         }
         let feeds = clients.feeds().map(|(_, feed)| feed).filter(|feed| feed.online() && feed.node.is_some());
@@ -182,7 +180,7 @@ impl Reader {
         let alone_since = &mut self.alone_since;
         *alone_since = acked.is_empty().then(|| alone_since.unwrap_or(clock.instant));
         let alone_ms = self.alone_since.map_or(0, |since| clock.millis_since(since));
-        let offset = confirmed(members, log.offset(), acked, alone_ms);
+        let offset = confirmed(config.members.len(), log.offset(), acked, alone_ms);
         if offset < durability.barrier() { 0 } else { offset }
     }
 
@@ -237,16 +235,13 @@ impl Server {
 
     /// Returns the stream's state, and asks replicas to acknowledge any unconfirmed part.
     pub(crate) fn stream_head(&mut self) -> Result<Head, Refusal> {
-        let config = self.config_for_reader()?;
-        let (epoch, members, acknowledge) = (config.epoch, config.members.len(), config.acknowledge);
+        let epoch = self.config_for_reader()?.epoch;
         self.log.record();
         let confirmed = self.replication.reader.confirmed_offset(
             &self.clients,
             &self.gate.durability,
             &self.log,
             &self.routing,
-            members,
-            acknowledge,
             self.clock,
         );
         if confirmed < self.log.offset()

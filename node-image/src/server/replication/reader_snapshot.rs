@@ -13,7 +13,6 @@ use crate::keyspace::Keyspace;
 use crate::persist::rdb::AuxFields;
 use crate::replication::{Progress, SyncJob, random_hex};
 use crate::server::Server;
-use crate::server::write_log::Log;
 use crate::{notice, warning};
 
 /// Once this many bytes are buffered for the reader, only pages modified by clients are added.
@@ -110,32 +109,6 @@ impl ReaderSnapshots {
         Ok(())
     }
 
-    fn start(
-        &mut self,
-        keyspace: &mut Keyspace,
-        log: &Log,
-        id: String,
-        purpose: Purpose,
-        aux: &AuxFields,
-        slots: Option<SlotSet>,
-        now: Instant,
-    ) -> SnapshotStart {
-        let job = SyncJob::diskless(keyspace, aux, Vec::new(), String::new());
-        slots.into_iter().for_each(|slots| job.restrict(slots));
-        let (bytes, asked_at) = (VecDeque::new(), now);
-        self.current =
-            Some(Box::new(ReaderSnapshot { id: id.clone(), purpose, job: Ok(Some(job)), bytes, asked_at }));
-        notice!("Starting a snapshot for {purpose} at offset {}", log.offset());
-        SnapshotStart {
-            id,
-            replid: log.history().replid.clone(),
-            offset: log.offset(),
-            db: aux.repl_stream_db.map_or(0, |db| db as usize),
-            databases: keyspace.databases(),
-            memory: keyspace.data_bytes() as u64,
-        }
-    }
-
     /// The [next piece](ReaderSnapshot::next_piece) of the snapshot with this id.
     pub(crate) fn next_piece(&mut self, id: &str, now: Instant) -> Result<(bool, Vec<u8>), CommandError> {
         let snapshot = self.current.as_mut().filter(|snapshot| snapshot.id == id);
@@ -198,14 +171,19 @@ impl Server {
         // Omit the site record, which is of no use to the other clusters that load this data.
         let (id, aux) =
             (random_hex(&mut self.random), AuxFields { site_record: None, ..self.snapshot_aux() });
-        Ok(self.replication.reader_snapshots.start(
-            &mut self.keyspace,
-            &self.log,
+        let job = SyncJob::diskless(&mut self.keyspace, &aux, Vec::new(), String::new());
+        slots.into_iter().for_each(|slots| job.restrict(slots));
+        let (bytes, asked_at) = (VecDeque::new(), self.clock.instant);
+        self.replication.reader_snapshots.current =
+            Some(Box::new(ReaderSnapshot { id: id.clone(), purpose, job: Ok(Some(job)), bytes, asked_at }));
+        notice!("Starting a snapshot for {purpose} at offset {}", self.log.offset());
+        Ok(SnapshotStart {
             id,
-            purpose,
-            &aux,
-            slots,
-            self.clock.instant,
-        ))
+            replid: self.log.history().replid.clone(),
+            offset: self.log.offset(),
+            db: aux.repl_stream_db.map_or(0, |db| db as usize),
+            databases: self.keyspace.databases(),
+            memory: self.keyspace.data_bytes() as u64,
+        })
     }
 }

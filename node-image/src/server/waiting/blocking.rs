@@ -133,8 +133,7 @@ impl Queues {
         clients: &mut Clients,
         keyspace: &mut Keyspace,
         key: ClientKey,
-        (spec, handler): (&'static CommandSpec, DataHandler),
-        args: Args<'_>,
+        (spec, handler, args): (&'static CommandSpec, DataHandler, Args<'_>),
         mut wait: Wait,
         now: Instant,
     ) {

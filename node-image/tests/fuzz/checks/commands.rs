@@ -367,11 +367,11 @@ fn empty_by_commands(node: &mut Node, all: &Contents, now: u64) {
             Content::Set(_) => b"SREM",
             Content::Hash(_) => b"HDEL",
             Content::ZSet(_) => b"ZREM",
-            Content::Stream(_) | Content::Bloom(_) => b"DEL",
+            Content::Stream(_) | Content::Module(_) => b"DEL",
         };
         let mut command = vec![name.to_vec(), key.clone()];
         match content {
-            Content::Str(_) | Content::Stream(_) | Content::Bloom(_) => {}
+            Content::Str(_) | Content::Stream(_) | Content::Module(_) => {}
             Content::List(items) => command.push(items.len().to_string().into()),
             Content::Set(members) => command.extend(members.iter().cloned()),
             Content::Hash(fields) => command.extend(fields.keys().cloned()),

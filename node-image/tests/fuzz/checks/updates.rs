@@ -8,7 +8,7 @@ use kv_crdt::{Admission, Context, SlotCopy, Update, Wire};
 use kv_data::active::{self, Site};
 use kv_data::command::{Args, row};
 use kv_data::keyspace::{ExpiryMode, Keyspace};
-use kv_data::rdb::{Aux, load};
+use kv_data::rdb::{AuxFields, load_snapshot};
 use kv_data::resp::Protocol;
 
 use super::{Bytes, part};
@@ -77,8 +77,9 @@ pub fn check(data: &[u8]) {
     while !bytes.0.is_empty() {
         receive(&mut node, bytes.part());
     }
-    let file = snapshot(&node.keyspace, &Aux::default());
-    let loaded = load(file.as_slice(), Keyspace::new(DATABASES)).expect("the snapshot does not load");
+    let file = snapshot(&node.keyspace, &AuxFields::default());
+    let loaded =
+        load_snapshot(file.as_slice(), Keyspace::new(DATABASES)).expect("the snapshot does not load");
     assert_eq!(contents(&loaded.keyspace), contents(&node.keyspace));
     copy(&node).into_iter().for_each(|copy| receive(&mut site(3), &copy));
     local.into_iter().for_each(|commands| _ = write(&mut node, commands));

@@ -118,14 +118,14 @@ impl Scene {
     }
 
     fn consent(&mut self, index: u16) {
-        let nodes = EmptyNodes::of(&self.pass().1.shards[usize::from(index)]).unwrap();
+        let nodes = EmptyNodes::of(&self.pass().1.overview.shards[usize::from(index)]).unwrap();
         self.annotations.insert(consent::annotation(index), nodes.consent());
     }
 
     /// Simulates a new operator that starts from the annotations and this status.
     fn restart(&mut self, status: Option<StatusReport>) {
         let status = status
-            .map(|status| KvStatusReport { shards: status.overview.shards, ..KvStatusReport::default() });
+            .map(|status| KvClusterStatus { shards: status.overview.shards, ..KvClusterStatus::default() });
         self.losses = Losses::of(status.as_ref(), &self.annotations);
     }
 }

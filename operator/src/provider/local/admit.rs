@@ -372,9 +372,9 @@ mod tests {
                 apply(&layout, &text("a", &format!("{{shards: 1, {}}}", restore.unwrap_or_default())), "f");
             outcome.map(|(cluster, _)| cluster).map_err(|error| error.to_string())
         };
-        apply(Some("wrong")).unwrap();
-        assert!(apply(None).unwrap_err().ends_with(api::NOT_REMOVED));
-        let cluster = apply(Some("right")).unwrap();
+        admit(Some("wrong")).unwrap();
+        assert!(admit(None).unwrap_err().ends_with(api::NOT_REMOVED));
+        let cluster = admit(Some("right")).unwrap();
         let (uid, restore) = (cluster.metadata.uid.unwrap(), cluster.spec.restore.unwrap());
         let record = Record {
             uid,
@@ -385,9 +385,9 @@ mod tests {
             groups: kv_core::key_groups::KeyGroups::default(),
         };
         annotate(&layout, crate::restore::ANNOTATION, |_| Some(Some(record.text()))).unwrap();
-        assert!(apply(Some("other")).unwrap_err().ends_with(api::NOT_CHANGED));
-        apply(None).unwrap();
-        assert!(apply(Some("right")).unwrap_err().ends_with(api::NOT_ADDED));
+        assert!(admit(Some("other")).unwrap_err().ends_with(api::NOT_CHANGED));
+        admit(None).unwrap();
+        assert!(admit(Some("right")).unwrap_err().ends_with(api::NOT_ADDED));
     }
 
     #[test]
@@ -397,9 +397,9 @@ mod tests {
         let admit = |size: &str| {
             apply(&layout, &text("a", &format!("{{shards: 2, storage: {{volume: {{size: {size}}}}}}}")), "f")
         };
-        assert!(apply("1Gi").is_ok());
-        assert!(apply("1500Mi").is_ok());
-        let error = apply("1Gi").unwrap_err().to_string();
+        assert!(admit("1Gi").is_ok());
+        assert!(admit("1500Mi").is_ok());
+        let error = admit("1Gi").unwrap_err().to_string();
         assert!(error.contains("spec.storage.volume.size: may only grow"), "{error}");
     }
 }

@@ -4,7 +4,7 @@ use kv_core::key_groups::KeyGroup;
 
 use super::*;
 use crate::keyspace::{At, Expire, Tracking};
-use crate::value::{End, Hash, List, Set, Value, ZSet};
+use crate::value::{End, Hash, List, Set, Value, ValueRef, ZSet};
 
 const AT: At = At { db: 0, now: 1_900_000_000_000 };
 

@@ -337,8 +337,14 @@ fn a_look_at_a_request_holds_nothing() {
     (0..2000).for_each(|seed| _ = act(&mut keyspace, seed));
     let look = |keyspace: &Keyspace| {
         let entry = keyspace.peek_entry(AT, b"stream").unwrap();
-        let fetches =
-            missing(keyspace, "xrange", Args::new(&[b"XRANGE", b"stream", b"-", b"+"]), 1, &entry).fetches;
+        let fetches = missing(
+            keyspace,
+            "xrange",
+            Args::new(&[b"XRANGE", b"stream", b"-", b"+"]),
+            1,
+            &entry.resident().unwrap(),
+        )
+        .fetches;
         assert!(!entry.value.resident().unwrap().chunked().unwrap().holds_chunks());
         fetches
     };

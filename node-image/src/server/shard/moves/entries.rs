@@ -250,7 +250,7 @@ mod tests {
             keyspace.set_expire(AT, b"k", time);
         }
         let mut out = Vec::new();
-        push_entry(&mut out, &keyspace.peek_entry(AT, b"k").unwrap());
+        push_entry(&mut out, &keyspace.peek_entry(AT, b"k").unwrap().resident().unwrap());
         let text = String::from_utf8(out).unwrap();
         let words = text.split("\r\n").filter(|line| !line.starts_with(['*', '$']));
         words.collect::<Vec<_>>().join(" ").trim_end().to_owned()
@@ -292,7 +292,7 @@ mod tests {
         let mut keyspace = Keyspace::new(1);
         keyspace.set_str(AT, b"s", b"v", Expire::At(7));
         let mut out = Vec::new();
-        push_entry(&mut out, &keyspace.peek_entry(AT, b"s").unwrap());
+        push_entry(&mut out, &keyspace.peek_entry(AT, b"s").unwrap().resident().unwrap());
         assert!(String::from_utf8(out).unwrap().ends_with("$4\r\nPXAT\r\n$1\r\n7\r\n"));
     }
 
@@ -304,7 +304,7 @@ mod tests {
         }
         let (mut out, mut batch) = (Vec::new(), Batch::new(keyspace.tracking(), AT.now));
         for key in ["{s}1", "{s}2", "{s}3"] {
-            batch.add(&mut out, &keyspace.peek_entry(AT, key.as_bytes()).unwrap());
+            batch.add(&mut out, &keyspace.peek_entry(AT, key.as_bytes()).unwrap().resident().unwrap());
         }
         (0..2).for_each(|_| batch.end(&mut out));
         let mut expected = Vec::new();

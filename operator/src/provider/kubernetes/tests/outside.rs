@@ -56,7 +56,7 @@ async fn a_load_balancer_is_awaited_and_may_have_a_name() {
         (None, false, "WaitingForLoadBalancer")
     );
     assert!(
-        condition.message.contains("at [2001:db8::1]:6379; Service shop-0-0-external waits"),
+        condition.message.contains("to [2001:db8::1]:6379; Service shop-0-0-external is waiting"),
         "{condition:?}"
     );
 

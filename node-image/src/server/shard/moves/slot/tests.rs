@@ -367,8 +367,7 @@ fn a_value_starts_again_rather_than_keep_too_many_removed_elements() {
 #[test]
 fn keys_that_go_while_their_slot_is_copied_go_at_the_target_too() {
     let mut it = Move::new();
-    (0..1000)
-        .for_each(|n| it.source.insert_loaded(0, format!("{{x}}{n}").as_bytes(), Value::string(b"v"), 0));
+    (0..1000).for_each(|n| it.source.import_value(0, format!("{{x}}{n}").as_bytes(), Value::string(b"v"), 0));
     it.step();
     assert!(!it.out.is_empty() && !it.copy.scanned);
     // Delete the keys, and touch enough others that the slot copy starts over.
