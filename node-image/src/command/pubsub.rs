@@ -77,6 +77,7 @@ fn unsubscribe(server: &mut Server, key: ClientKey, args: Args<'_>, scope: Scope
 }
 
 fn publish(server: &mut Server, key: ClientKey, args: Args<'_>, scope: Scope) -> CommandResult {
+    server.pubsub.check_memory(scope, args.at(1), args.at(2))?;
     server.publish_for(key, scope, args.at(1), args.at(2));
     Ok(())
 }

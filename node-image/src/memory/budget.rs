@@ -22,6 +22,9 @@ const MEASURE_EVERY: u64 = 256 << 10;
 /// glibc maps larger blocks separately, and enlarges them without copying.
 const LARGEST_COPY: usize = 32 << 20;
 
+/// Requests up to this size are covered by the reserve, and are not checked.
+pub(crate) const LARGE_REQUEST: usize = 512 << 10;
+
 /// A cached measurement of the container's memory.
 #[derive(Clone, Copy)]
 struct Gauge {
@@ -97,6 +100,29 @@ pub(crate) fn check(bytes: usize, held: usize) -> Result<(), Shortfall> {
 /// so there must be memory left to copy it.
 pub(crate) fn check_in_transaction(bytes: usize, held: usize) -> Result<(), Shortfall> {
     check(bytes.saturating_add(held.saturating_add(bytes).min(LARGEST_COPY)), held)
+}
+
+/// Checks that a write of `bytes` can be copied into the keyspace, the replication backlog and the AOF buffer.
+#[cold]
+pub(crate) fn check_write(bytes: usize) -> Result<(), Shortfall> {
+    check(bytes.saturating_mul(3), bytes)
+}
+
+/// Like [`check_write`], for a transaction or script whose size grows from `before` to `after` bytes. Memory is
+/// measured only at multiples of [`LARGE_REQUEST`].
+#[inline]
+pub(crate) fn check_batch(before: usize, after: usize) -> Result<(), Shortfall> {
+    if before / LARGE_REQUEST == after / LARGE_REQUEST {
+        Ok(())
+    } else {
+        check(after.saturating_mul(2), after)
+    }
+}
+
+/// Checks that an input buffer can receive `bytes` more.
+pub(crate) fn check_input(buffer: &Vec<u8>, bytes: usize) -> Result<(), Shortfall> {
+    let copied = if buffer.capacity() - buffer.len() < bytes { buffer.len().min(LARGEST_COPY) } else { 0 };
+    check(bytes + copied, buffer.len())
 }
 
 /// Whether adding even an error to an output buffer could get the process killed.

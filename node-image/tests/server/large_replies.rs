@@ -57,9 +57,9 @@ fn assert_refused(node: &Process, commands: &str) {
         assert_oom(&client.run(command), command);
         assert_oom(&client.run(&format!("EVAL return(redis.pcall(unpack(ARGV))) 0 {command}")), command);
         client.run("HELLO 3");
-        ["MULTI", command, "PING"].iter().for_each(|line| _ = client.run(line));
+        ["MULTI", command, "DEL k"].iter().for_each(|line| _ = client.run(line));
         let reply = client.run("EXEC");
-        assert!(reply.starts_with("*[-OOM ") && reply.ends_with(" +PONG]"), "{reply:.200}");
+        assert!(reply.starts_with("-EXECABORT ") && reply.contains(": OOM "), "{reply:.200}");
         assert_eq!(node.info("rdb_changes_since_last_save"), changes);
     }
 }
@@ -109,6 +109,7 @@ fn commands_on_a_large_sorted_set_are_refused() {
     );
     assert_refused(node, "ZPOPMIN k 9999, ZRANGESTORE l k 0 -1, ZINTERSTORE l 1 k, ZDIFFSTORE l 1 k");
     assert_refused(node, "GEORADIUS k 1 1 1 km, GEORADIUS k 1 1 1 km STORE l");
+    assert_eq!(Wire::connect(node).run("ZREMRANGEBYRANK k 5 -6"), ":3990", "removal needs no copy");
 }
 
 #[test]
@@ -152,7 +153,54 @@ fn many_values_are_refused_in_one_reply_but_served_in_a_pipeline() {
 
     let error = pipeline.atomic().cmd("INCR").arg("n").query::<Vec<String>>(&mut node.connect()).unwrap_err();
     assert!(error.to_string().contains("OOM"), "{:.200}", error.to_string());
-    assert_eq!(node.run::<usize>(&["GET", "n"]).unwrap(), 1, "the transaction ran to its end");
+    assert_eq!(node.run::<usize>(&["EXISTS", "n"]).unwrap(), 0, "the transaction was discarded");
+}
+
+#[test]
+fn a_transaction_that_has_written_continues_after_a_refused_read_and_stops_at_a_refused_write() {
+    let Some(Container { node, .. }) = &Container::filled("SADD k @") else { return };
+    let mut client = Wire::connect(node);
+    ["MULTI", "INCR n", "SMEMBERS k", "INCR n", "COPY k l", "DEL k"]
+        .iter()
+        .for_each(|line| _ = client.run(line));
+    let reply = client.run("EXEC");
+    assert_eq!(reply.matches("earlier commands remain in effect: OOM").count(), 2, "{reply}");
+    assert!(reply.contains("-ERR not run") && !reply.contains("-OOM"), "{reply}");
+    assert_eq!([client.run("INCR n"), client.run("SCARD k")], [":3", ":4000"]);
+}
+
+#[test]
+fn large_writes_are_refused() {
+    let Some(Container { node, .. }) = &Container::start(&["--appendonly", "yes"]) else { return };
+    fill(node, "HSET k # @");
+    let mut client = Wire::connect(node);
+    assert_oom(&client.run(&format!("SET l {}", "x".repeat(6_000_000))), "SET");
+    assert_eq!(client.run(&format!("SET l {}", "x".repeat(1_000_000))), "+OK");
+
+    let mut transaction = redis::pipe();
+    (0..COUNT).for_each(|n| _ = transaction.set(n, "x".repeat(VALUE_BYTES)));
+    assert!(transaction.atomic().exec(&mut node.connect()).is_err());
+    // This request does not even fit into an input buffer.
+    assert!(node.run::<()>(&["SET", "m", &"x".repeat(80_000_000)]).is_err());
+    assert_eq!(client.run("DBSIZE"), ":2");
+
+    client.send(&[
+        "EVAL",
+        "for i = 0, 3999 do redis.call('HSET', 'm', i, redis.call('HGET', 'k', i)) end",
+        "0",
+    ]);
+    let reply = client.read();
+    assert!(reply.contains("its writes remain in effect: OOM"), "{reply}");
+}
+
+#[test]
+fn a_message_is_refused_if_its_copies_do_not_fit() {
+    let Some(Container { node, .. }) = &Container::start(&[]) else { return };
+    let mut subscribers: Vec<_> = (0..200).map(|_| Wire::connect(node)).collect();
+    subscribers.iter_mut().for_each(|subscriber| _ = subscriber.run("SUBSCRIBE c"));
+    let publish = |bytes| Wire::connect(node).run(&format!("PUBLISH c {}", "x".repeat(bytes)));
+    assert_oom(&publish(500_000), "PUBLISH");
+    assert_eq!(publish(50_000), ":200");
 }
 
 #[test]

@@ -122,6 +122,8 @@ pub(super) struct Busy {
     pub output: Vec<u8>,
     /// The offset of the first unwritten byte in `output`.
     pub sent: usize,
+    /// The expected size of each outstanding reply.
+    pub reply_estimate: usize,
     /// Whether the next request must wait until the pipeline is empty.
     pub awaits_empty: bool,
     /// What the current request is waiting for. The pipeline is empty during the wait.

@@ -53,6 +53,7 @@ impl Serve<'_> {
     #[inline]
     pub fn complete(&mut self, mut job: Job, reply: &[u8]) {
         self.busy.request_bytes -= job.spilled();
+        self.busy.reply_estimate = reply.len().max(self.busy.reply_estimate / 8 * 7);
         let then = std::mem::replace(&mut job.then, Then::Reply);
         self.use_reply(&job, then, reply);
         // `ASKING` consumed the `CLIENT CACHING` flag, so the node is not tracking the keys that it returned.

@@ -36,6 +36,9 @@ const TIGHT: usize = 32 << 20;
 const FEW_OPEN: usize = 8;
 const FEW_BYTES: usize = 4096;
 
+/// The reply size that is assumed at the start of a pipeline.
+const FIRST_REPLY_ESTIMATE: usize = 32 << 10;
+
 /// A client and the context needed to serve it.
 pub(super) struct Serve<'a> {
     pub client: &'a mut Client,
@@ -59,8 +62,14 @@ impl Serve<'_> {
     pub fn turn(&mut self) -> bool {
         self.client.is_queued = false;
         if self.client.phase < Phase::Leaving {
-            self.advance();
-            self.write();
+            loop {
+                self.advance();
+                let was_backlogged = self.is_backlogged();
+                self.write();
+                if !was_backlogged || self.is_backlogged() {
+                    break;
+                }
+            }
         }
         if self.client.phase != Phase::Open || self.hub.ending.is_some() || self.client.socket.has_hung_up() {
             self.approach_end();
@@ -92,6 +101,8 @@ impl Serve<'_> {
             if self.deliver() || (!wants_input && self.has_room()) {
                 continue;
             }
+            // Many libraries send a whole pipeline before they read a reply, so not reading would deadlock.
+            let wants_input = wants_input || self.is_backlogged();
             if !wants_input || !self.client.socket.is_readable() || self.client.phase != Phase::Open {
                 return;
             }
@@ -136,16 +147,29 @@ impl Serve<'_> {
         }
     }
 
+    /// The limit for a client's unread replies, and separately for those that it still awaits.
+    #[inline]
+    fn reply_window(&self) -> usize {
+        (self.hub.most_memory / 8).max(2 * MOST_BEFORE_LOGIN)
+    }
+
+    /// Whether the client must read some replies before more of its requests are forwarded.
+    #[inline]
+    fn is_backlogged(&self) -> bool {
+        self.busy.output.len() > self.reply_window()
+    }
+
     /// Whether the next request may be processed.
     #[inline]
     fn has_room(&self) -> bool {
         let Busy { pipeline, awaits_empty, wait, request_bytes, .. } = &*self.busy;
         let is_ending = self.hub.ending == Some(Ending::Firm) && !self.client.is_in_transaction();
-        if self.client.phase > Phase::Spent || wait.is_some() || is_ending {
+        if self.client.phase > Phase::Spent || wait.is_some() || is_ending || self.is_backlogged() {
             return false;
         }
         let is_few = pipeline.len() < FEW_OPEN && *request_bytes < FEW_BYTES;
-        let is_tight = self.hub.open_memory + *request_bytes > TIGHT.min(self.hub.most_memory / 4);
+        let is_tight = self.hub.open_memory + *request_bytes > TIGHT.min(self.hub.most_memory / 4)
+            || pipeline.len() * self.busy.reply_estimate > self.reply_window();
         pipeline.is_empty() || (!awaits_empty && (is_few || (pipeline.len() < MOST_OPEN && !is_tight)))
     }
 
@@ -157,6 +181,7 @@ impl Serve<'_> {
         }
         if self.busy.pipeline.is_empty() {
             self.busy.published_at = None;
+            self.busy.reply_estimate = self.busy.reply_estimate.max(FIRST_REPLY_ESTIMATE);
         }
         let (mut input, mut request) =
             (std::mem::take(&mut self.busy.input), std::mem::take(&mut self.busy.request));

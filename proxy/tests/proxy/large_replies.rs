@@ -68,6 +68,19 @@ fn concurrent_and_merged_replies_share_the_budget() {
     assert_eq!(proxy.client().ask(&requests[0]).len(), 28_000_000);
 }
 
+#[test]
+fn a_pipeline_whose_replies_exceed_the_budget_is_served_as_its_client_reads() {
+    let Some(group) = Group::with_memory(LIMIT) else { return };
+    let server = Server::start("");
+    let proxy = limited_proxy(&group, &server);
+    server.client().expect("SETRANGE k 49999 x", "50000");
+    let mut client = proxy.client();
+    client.send(&["GET k"; 2000].join("\n"));
+    // This request shares the pipeline's connection to the node, so earlier replies have reached the proxy.
+    proxy.client().expect("STRLEN k", "50000");
+    (0..2000).for_each(|_| assert_eq!(client.next().len(), 50_000));
+}
+
 /// The replies to reads that were in flight when their master was killed.
 fn replies_after_failover(replicas: usize, reads: &[&str]) -> Vec<String> {
     let master = Server::start("");

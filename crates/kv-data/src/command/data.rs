@@ -216,6 +216,12 @@ pub(super) fn negatable(args: Args<'_>, index: usize) -> Result<i64, CommandErro
     Some(args.integer(index)?).filter(|number| *number != i64::MIN).ok_or(CommandError::text(text))
 }
 
+/// Returns the entry of a key whose value the command needs. Such values are loaded before the command runs.
+/// If one is cold nevertheless, this fails like the typed accessors of the keyspace.
+pub(super) fn loaded(entry: Option<Entry<'_>>) -> Result<Option<ResidentEntry<'_>>, CommandError> {
+    entry.map(|entry| entry.resident().ok_or(CommandError::WrongType)).transpose()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -233,10 +239,4 @@ mod tests {
         assert_eq!(resolve_index(i64::MIN, 5), None);
         assert_eq!(resolve_index(5, 5), None);
     }
-}
-
-/// Returns the entry of a key whose value the command needs. Such values are loaded before the command runs.
-/// If one is cold nevertheless, this fails like the typed accessors of the keyspace.
-pub(super) fn loaded(entry: Option<Entry<'_>>) -> Result<Option<ResidentEntry<'_>>, CommandError> {
-    entry.map(|entry| entry.resident().ok_or(CommandError::WrongType)).transpose()
 }

@@ -158,8 +158,22 @@ impl ZSet {
         if let Some(chunked) = self.chunked_mut() {
             chunked.remove_scored(range);
         } else {
-            let members: Vec<Box<[u8]>> = self.range(range).map(|(_, member)| member.into()).collect();
-            members.iter().for_each(|member| _ = self.remove(member));
+            // Members must be copied to be removed. Batches keep the copies small.
+            const BATCH_BYTES: usize = 32 << 10;
+            loop {
+                let (mut batch, mut bytes) = (Vec::<Box<[u8]>>::new(), 0);
+                for (_, member) in self.range(range.start..range.end - (before - self.len())) {
+                    bytes += member.len() + size_of::<Box<[u8]>>();
+                    batch.push(member.into());
+                    if bytes >= BATCH_BYTES {
+                        break;
+                    }
+                }
+                batch.iter().for_each(|member| _ = self.remove(member));
+                if bytes < BATCH_BYTES {
+                    break;
+                }
+            }
         }
         before - self.len()
     }

@@ -13,6 +13,7 @@ use super::lookahead::{self, Parsing, first_key};
 use super::read::{GATHERED, LINE, READ_CHUNK, ReadResult, read_once};
 use crate::command::{Args, CommandSpec, Flags};
 use crate::heartbeat::Running;
+use crate::memory::budget::{self, LARGE_REQUEST};
 use crate::names;
 use crate::resp::{ParseError, Parsed, Reply};
 use crate::server::execution::busy::Behind;
@@ -108,6 +109,11 @@ impl Client {
     /// others depend on it.
     fn is_short(&self) -> bool {
         self.is_brief || self.is_parent() || self.user.is_peer()
+    }
+
+    /// Whether the client's requests may be refused for lack of memory. Replicated data never is.
+    pub(in crate::server) fn is_budgeted(&self) -> bool {
+        !self.is_applied() && !self.user.is_peer()
     }
 
     /// Whether the client must first read its replies before more of its requests run.
@@ -420,6 +426,17 @@ impl Server {
             crate::warning!("Closing client that reached max query buffer length: {}", client.peer);
             self.stats.query_limit_disconnections += 1;
             self.clients.doom(key);
+        } else if client.input.len() > 4 * LARGE_REQUEST
+            && client.is_budgeted()
+            && let Err(shortfall) = budget::check_input(&client.input, LARGE_CHUNK)
+        {
+            crate::warning!("Closing client {}: {shortfall}", client.peer);
+            self.stats.query_limit_disconnections += 1;
+            if client.is_full() || client.blocked.is_some() {
+                self.clients.doom(key); // the error would be mistaken for an earlier request's reply
+            } else {
+                self.clients.protocol_error(key, &shortfall.to_string());
+            }
         } else if self.tunables.maxmemory_clients > 0 {
             self.settle_memory(key);
         }
@@ -532,6 +549,9 @@ impl Server {
                     Some(client) if client.is_parent() => self.apply(key, &args, bytes),
                     Some(client) if client.is_applied() => self.apply_import(key, &args, bytes),
                     Some(client) if client.feed().is_some() => self.dispatch_of_replica(key, *spec, &args),
+                    _ if bytes.len() > LARGE_REQUEST => {
+                        self.dispatch_large(key, *spec, &names::translate(*spec, &args), bytes.len())
+                    }
                     _ => args.is_empty() || self.dispatch(key, *spec, &names::translate(*spec, &args)),
                 };
                 if let Some(outer) = outer {

@@ -115,7 +115,7 @@ impl Server {
             let queued: u64 = open.requests().map(|words| encoded_len(Args::new(&words))).sum();
             meter.bytes_in += encoded_len(Args::new(&[b"MULTI"])) + queued;
         }
-        self.run_command(key, spec, args);
+        _ = self.run_command(key, spec, args);
         if self.clients.get(key).is_none_or(|client| client.blocked != Some(Blocked::Keys)) {
             self.counters.charge(&self.clients, &self.log, key, meter);
         }

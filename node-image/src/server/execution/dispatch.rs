@@ -127,6 +127,25 @@ impl Server {
         is_done
     }
 
+    /// Like [`Server::dispatch`], but rejects a write of `bytes` that the container has no memory for.
+    #[cold]
+    pub(in crate::server) fn dispatch_large(
+        &mut self,
+        key: ClientKey,
+        spec: Option<&'static CommandSpec>,
+        args: &[&[u8]],
+        bytes: usize,
+    ) -> bool {
+        let is_budgeted = self.clients.get(key).is_some_and(crate::server::Client::is_budgeted);
+        if let Some(spec) = spec.filter(|spec| spec.flags.intersects(Flags::DENYOOM | Flags::MAY_REPLICATE))
+            && is_budgeted
+            && let Err(shortfall) = crate::memory::budget::check_write(bytes)
+        {
+            return self.carry_out(key, spec, Args::new(args), Verdict::Refuse(shortfall.into()));
+        }
+        self.dispatch(key, spec, args)
+    }
+
     /// Acts on the admission verdict for a request. Returns false if the request is held.
     #[inline(always)]
     pub(super) fn carry_out(
@@ -145,7 +164,7 @@ impl Server {
         let start = self.clients.begin_reply(key, spec.name);
         match verdict {
             Verdict::Run => match self.counters.demand().note() {
-                None => self.run_command(key, spec, args),
+                None => _ = self.run_command(key, spec, args),
                 Some(slot) => self.run_measured(slot, key, spec, args),
             },
             Verdict::Queue => self.queue(key, spec, args),
@@ -206,12 +225,13 @@ impl Server {
         self.reply(key).error(text);
     }
 
+    /// Runs a command and writes its reply, including the error that it returns.
     pub(in crate::server) fn run_command(
         &mut self,
         key: ClientKey,
         spec: &'static CommandSpec,
         args: Args<'_>,
-    ) {
+    ) -> Result<(), CommandError> {
         let spec = as_asked(spec, args);
         self.stats.commands += 1;
         if let Some(client) = self.clients.get_mut(key) {
@@ -292,17 +312,17 @@ impl Server {
         if let Some(began) = began {
             self.end_timing(key, spec, args, began);
         }
-        let failed = result.is_err();
-        if let Err(error) = result {
-            self.refuse(key, &error);
+        if let Err(error) = &result {
+            self.refuse(key, error);
         }
-        self.tally.end(spec, failed);
+        self.tally.end(spec, result.is_err());
         if tracks {
             self.track_command(key, spec, args);
         }
         if self.counters.has_monitors() && !spec.runs_script() {
             self.counters.feed_monitors(&mut self.clients, &self.tunables, key, spec, args);
         }
+        result
     }
 
     /// Decides how expired keys are handled. A master deletes them and replicates the deletion. A replica, a

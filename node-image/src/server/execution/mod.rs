@@ -12,6 +12,7 @@ pub(super) mod propagate;
 pub(super) mod pubsub;
 pub(super) mod run;
 mod scripting;
+mod shortfall;
 pub(super) mod subscriptions;
 pub(super) mod transactions;
 

@@ -10,6 +10,7 @@ use super::subscriptions::Scope;
 use crate::command::glob::glob_match;
 use crate::command::{Args, CommandError, CommandResult};
 use crate::config::Tunables;
+use crate::memory::budget;
 use crate::outside::Address;
 use crate::resp::{Protocol, Reply};
 use crate::sentinel::Sentinel;
@@ -17,6 +18,9 @@ use crate::server::shard::routing::Route;
 use crate::server::{ClientKey, Clients, Routing, Server, Side};
 
 use super::subscriptions::OVERHEAD;
+
+/// The copies of a larger message are checked against the memory budget.
+const LARGE_MESSAGE: usize = 4096;
 
 /// The subscribers for each name.
 pub type Subscribers = HashMap<Arc<[u8]>, BTreeSet<ClientKey>, hashbrown::DefaultHashBuilder>;
@@ -56,6 +60,23 @@ impl PubSub {
     #[must_use]
     pub fn has_listeners(&self) -> bool {
         !(self.channels.is_empty() && self.patterns.is_empty())
+    }
+
+    /// Checks that there is memory to copy a message to each of this node's subscribers.
+    pub(crate) fn check_memory(
+        &self,
+        scope: Scope,
+        channel: &[u8],
+        message: &[u8],
+    ) -> Result<(), kv_data::resp::Shortfall> {
+        if message.len() <= LARGE_MESSAGE {
+            return Ok(());
+        }
+        let receivers = match scope {
+            Scope::Shard => self.of(scope).get(channel).map_or(0, BTreeSet::len),
+            _ => self.receivers(channel),
+        };
+        budget::check(message.len().saturating_mul(receivers), 0)
     }
 
     /// How many subscribers get a message to this channel.
@@ -373,6 +394,14 @@ pub(in crate::server) fn send(
     let most = client.most_output(tunables);
     if most > 0 && waiting as u64 > most {
         return;
+    }
+    // A message from another node cannot be refused. Its subscriber must notice the loss.
+    if frame.len() > LARGE_MESSAGE && budget::check(frame.len(), 0).is_err() {
+        crate::warning!(
+            "Closing client {}: the node's memory limit leaves no space for its messages",
+            client.peer
+        );
+        return clients.doom(key);
     }
     let start = client.output.len();
     let out = match client.session.as_mut() {

@@ -131,7 +131,7 @@ impl Server {
 
 /// Removes the incomplete reply that begins at `start`, and frees its memory.
 #[cold]
-fn discard_reply(client: &mut Client, start: usize) {
+pub(super) fn discard_reply(client: &mut Client, start: usize) {
     const LARGE: usize = 1 << 20;
     const KEPT: usize = 16 << 10;
     let discarded = client.output.len().saturating_sub(start);

@@ -9,6 +9,7 @@ use kv_core::slot::Slot;
 
 use super::Execution;
 use super::busy::{Busy, overdue_script};
+use super::shortfall::after_writes;
 use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
 use crate::config::Tunables;
@@ -132,6 +133,8 @@ struct Run<'a> {
     wrote: bool,
     /// A command may have changed data.
     changed: bool,
+    /// The total size of the commands that may have added data.
+    written_bytes: usize,
     /// The slot that the script is restricted to, once known.
     slot: Option<Slot>,
     /// The error from a command that was rejected because of the node's state.
@@ -294,6 +297,7 @@ impl Server {
                 rules,
                 wrote: false,
                 changed: false,
+                written_bytes: 0,
                 slot: None,
                 refusal: None,
                 noted: None,
@@ -352,7 +356,7 @@ impl Host for Run<'_> {
         let script = client.last_command;
         client.output.clear();
         client.protocol = protocol;
-        self.server.run_command(self.key, spec, args);
+        _ = self.server.run_command(self.key, spec, args);
         let client = self.server.clients.get_mut(self.key).ok_or_else(gone)?;
         client.last_command = script;
         Ok(&client.output)
@@ -476,21 +480,15 @@ impl Run<'_> {
                 Ok(()) => {}
             }
         }
+        // The alternative to stopping here is being OOM-killed, and a retry would then kill the replica too.
+        if spec.flags.contains(Flags::DENYOOM) {
+            let total = self.written_bytes + super::transactions::command_bytes(args);
+            budget::check_batch(self.written_bytes, total)?;
+            self.written_bytes = total;
+        }
         self.wrote |= writes;
         self.changed |= changes;
         Ok(())
-    }
-}
-
-/// The error of a script that has written. Clients take `OOM` to mean that a request was rejected and can be retried,
-/// so running out of the memory budget gets another error code.
-#[cold]
-fn after_writes(error: CommandError) -> CommandError {
-    match error {
-        CommandError::Text(text) if text.starts_with("OOM this ") => CommandError::text(format!(
-            "ERR the script failed after writing, and its writes remain in effect: {text}"
-        )),
-        other => other,
     }
 }
 

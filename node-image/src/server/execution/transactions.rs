@@ -6,10 +6,13 @@ use std::collections::btree_map::Entry;
 use kv_core::key_groups::advice::Way;
 
 use super::incoming::Incoming;
+use super::run::discard_reply;
+use super::shortfall::{Progress, Refusal};
 use super::subscriptions::Subscriptions;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
 use crate::config::Tunables;
 use crate::keyspace::{At, Keyspace, Ticket};
+use crate::memory::budget;
 use crate::resp::Protocol;
 use crate::server::connections::combined::keys_of;
 use crate::server::gate::rights::Moment;
@@ -20,6 +23,11 @@ use crate::server::{Client, ClientKey, Clients, Clock, Server};
 
 /// Memory overhead per queued argument.
 const ARGUMENT_OVERHEAD: usize = 32;
+
+/// The memory that a command takes while it is queued.
+pub(super) fn command_bytes(args: Args<'_>) -> usize {
+    args.all().iter().map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum()
+}
 
 /// State that only some clients have. It is boxed, so that other clients need less memory.
 #[derive(Debug, Default)]
@@ -185,7 +193,7 @@ impl Transaction {
 
     /// Queues a command. Returns false if the transaction would then be larger than `limit` bytes.
     fn push(&mut self, (spec, flags): (&'static CommandSpec, Flags), args: Args<'_>, limit: usize) -> bool {
-        let bytes = args.all().iter().map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum::<usize>();
+        let bytes = command_bytes(args);
         if self.bytes.saturating_add(bytes) > limit {
             return false;
         }
@@ -396,10 +404,18 @@ impl Server {
     pub(in crate::server) fn queue(&mut self, key: ClientKey, spec: &'static CommandSpec, args: Args<'_>) {
         let (limit, databases) = (self.tunables.query_buffer, self.settings.databases);
         let flags = self.execution.flags_of(&self.functions, spec, args);
+        let is_budgeted = self.clients.get(key).is_some_and(Client::is_budgeted);
         let Some(open) = self.clients.open_transaction(key) else { return };
         if spec.name == "select" {
             let db = args.integer(1).ok().and_then(|db| usize::try_from(db).ok());
             open.selected = db.filter(|db| *db < databases).or(open.selected);
+        }
+        if is_budgeted
+            && !open.aborted
+            && let Err(shortfall) = budget::check_batch(open.bytes, open.bytes + command_bytes(args))
+        {
+            open.abort();
+            return self.refuse(key, &shortfall.into());
         }
         if open.aborted || open.push((spec, flags), args, limit) {
             return self.reply(key).simple("QUEUED");
@@ -432,15 +448,18 @@ impl Server {
         let mut may_move = !watches && open.can_move();
         self.clients.set_executing(key, true);
         let before = self.log.offset();
+        let (mut progress, mut outcome) = (Progress::default(), Ok(()));
         self.atomically(|server| {
             for queued in open.queued {
                 let args = queued.args();
                 let args = Args::new(&args);
                 server.execution.confinement.begin_command(std::mem::take(&mut may_move));
-                match server.authorizer().permit(key, (queued.spec, args), Moment::Exec) {
-                    Ok(()) => server.run_command(key, queued.spec, args),
-                    Err(error) => server.refuse(key, &error),
-                }
+                let (dirty, reply_start) = (server.stats.dirty, written(server));
+                let result = progress
+                    .check()
+                    .and_then(|()| server.authorizer().permit(key, (queued.spec, args), Moment::Exec))
+                    .inspect_err(|error| server.refuse(key, error))
+                    .and_then(|()| server.run_command(key, queued.spec, args));
                 if server.execution.confinement.end_command() {
                     // The script's redirect replaces the transaction's reply.
                     if let Some(client) =
@@ -450,15 +469,33 @@ impl Server {
                     }
                     break;
                 }
+                match progress.record(queued.spec, server.stats.dirty != dirty, result) {
+                    None => {}
+                    Some(Refusal::Command(error)) => {
+                        server
+                            .clients
+                            .get_mut(key)
+                            .into_iter()
+                            .for_each(|client| client.output.truncate(reply_start));
+                        server.reply(key).error(error.to_string());
+                    }
+                    Some(Refusal::Transaction(error)) => {
+                        outcome = Err(error);
+                        break;
+                    }
+                }
             }
         });
         self.clients.set_executing(key, false);
         self.switch_aof_if_due();
         if let Some(client) = self.clients.get_mut(key) {
             client.last_command = "exec";
+            if outcome.is_err() {
+                discard_reply(client, start);
+            }
         }
         self.clients.note_written(&self.log, key, before);
-        Ok(())
+        outcome
     }
 
     /// Clears all session state, on disconnect or RESET.
