@@ -171,11 +171,14 @@ impl Receipts {
     }
 
     /// Inserts a receipt at this index. If the list is full, the oldest receipt is dropped, unless it is the
-    /// only record of a total loss.
+    /// new one or the only record of a total loss.
     fn keep(&mut self, index: usize, receipt: Receipt) {
         self.kept.insert(index, receipt);
-        if self.kept.iter().position(|receipt| receipt.lost == Lost::All) == Some(KEPT) {
-            self.kept.remove(KEPT - 1);
+        let total_loss = self.kept.iter().position(|receipt| receipt.lost == Lost::All);
+        if self.kept.len() > KEPT
+            && let Some(oldest) = (0..=KEPT).rfind(|other| *other != index && Some(*other) != total_loss)
+        {
+            self.kept.remove(oldest);
         }
         self.kept.truncate(KEPT);
     }
