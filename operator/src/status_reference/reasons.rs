@@ -124,7 +124,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("MountFailed", "A pod's volume cannot be mounted."),
             ("ImageNotPulled", "A pod's image cannot be pulled."),
             ("PodNotStarting", "A pod does not start for another reason, given in the message."),
-("OOMKilled", "A container exceeded its memory limit."),
+            ("OOMKilled", "A container exceeded its memory limit."),
             ("CrashLoop", "A container keeps crashing."),
             ("EvictionRefused", "A pod needs a restart, but its eviction is blocked."),
             ("ProxyNotStarted", "A proxy cannot be started."),

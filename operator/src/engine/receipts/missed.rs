@@ -4,6 +4,8 @@
 //! term history shows the earlier failovers.
 
 use kv_core::id::Epoch;
+use kv_core::quorum::Acknowledge;
+use kv_core::shard::ShardConfig;
 use kv_core::terms::{DataLoss, Term, TermHistory};
 
 use super::Receipts;
@@ -16,10 +18,11 @@ impl Receipts {
     /// Adds receipts for the failovers in the shard's unexplained epochs, and returns them, oldest first.
     pub(super) fn report_missed(
         &mut self,
-        shard: u16,
+        config: &ShardConfig,
         history: &TermHistory,
         now: &MicroTime,
     ) -> Vec<Receipt> {
+        let (shard, is_quorum) = (config.shard, matches!(config.acknowledge, Acknowledge::Quorum { .. }));
         let unexplained = std::mem::take(&mut self.shards.entry(shard).or_default().unexplained);
         let terms = unexplained.into_iter().flat_map(|(after, until)| history.between(after, until));
         let mut missed = Vec::new();
@@ -29,6 +32,8 @@ impl Receipts {
             };
             let loss = history
                 .bytes_lost_between(before.epoch, term.epoch)
+                // Under Quorum, the history does not show whether discarded writes had been acknowledged.
+                .filter(|bytes| *bytes == 0 || !is_quorum)
                 .map_or(DataLoss::Unknown, DataLoss::exactly);
             let receipt = receipt_of_term(shard, term, loss, now);
             self.keep_in_order(receipt.clone(), history);

@@ -155,7 +155,7 @@ impl Receipts {
                 self.keep(0, receipt);
             }
             if master_has_accepted(config, seen) {
-                news.extend(self.report_missed(shard.index, &history, &now).into_iter().map(News::Changed));
+                news.extend(self.report_missed(config, &history, &now).into_iter().map(News::Changed));
             }
             for restart in &restarts {
                 news.extend(self.report_restart(shard.index, restart, &history, &now));
