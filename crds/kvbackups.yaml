@@ -44,15 +44,17 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          One backup of a KvCluster. It has the name of this object in the store of
-          spec.backup, and stays there until retention deletes it, even if this object is
-          deleted.
+          An on-demand backup of a KvCluster. The backup is saved in the cluster's
+          spec.backup.store under this object's name. It is kept until the retention policy
+          deletes it, even if this object is deleted.
         properties:
           spec:
-            description: The wanted backup.
+            description: The requested backup.
             properties:
               cluster:
-                description: The name of a KvCluster in the same namespace. It needs spec.backup.
+                description: >-
+                  Name of a KvCluster in the same namespace. The cluster must have spec.backup
+                  set.
                 maxLength: 40
                 pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
                 type: string
@@ -63,20 +65,22 @@ spec:
             - cluster
             type: object
           status:
-            description: What has become of the request.
+            description: Observed state of the backup.
             nullable: true
             properties:
               bytes:
-                description: The size of its snapshots before compression.
+                description: Total size of the snapshots before compression, in bytes.
                 minimum: 0
                 nullable: true
                 type: integer
               cluster:
-                description: "Whose backup it is, as `NAME/UID`: the value for spec.restore.cluster."
+                description: The backed-up cluster as `NAME/UID`, for use in spec.restore.cluster.
                 nullable: true
                 type: string
               conditions:
-                description: "Complete: the backup was made; until then, the message says what it waits for. Failed: it will not be made."
+                description: |-
+                  Complete: the backup has been taken. Until then, the message says what it is waiting for. Failed: the
+                  backup will not be taken.
                 items:
                   description: A condition.
                   properties:
@@ -85,20 +89,20 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: The reason for people, with what they can do.
+                      description: Human-readable explanation, including any suggested action.
                       type: string
                     observedGeneration:
-                      description: The metadata.generation that the condition is about.
+                      description: The metadata.generation that the condition is based on.
                       format: int64
                       type: integer
                     reason:
-                      description: The reason for programs, in CamelCase.
+                      description: Machine-readable reason, in CamelCase.
                       type: string
                     status:
                       description: True, False or Unknown.
                       type: string
                     type:
-                      description: Which condition it is.
+                      description: Type of the condition.
                       type: string
                   required:
                   - lastTransitionTime
@@ -112,15 +116,16 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               keys:
-                description: The number of its keys.
+                description: Number of keys in the backup.
                 minimum: 0
                 nullable: true
                 type: integer
               phase:
                 default: Pending
                 description: |-
-                  Pending: the cluster cannot take the request yet. Running: the backup is being made, and is tried again after a failure.
-                  Completed: it can be restored. Expired: the store no longer has it. Failed: it will not be made.
+                  Pending: the cluster cannot accept the request yet. Running: the backup is in progress, and is retried
+                  after a failure. Completed: the backup can be restored. Expired: the backup is no longer in the store.
+                  Failed: the backup will not be taken.
                 enum:
                 - Pending
                 - Running
@@ -129,11 +134,11 @@ spec:
                 - Failed
                 type: string
               progress:
-                description: How much of the snapshots is in the store, such as `40%`.
+                description: Snapshot upload progress, such as `40%`.
                 nullable: true
                 type: string
               time:
-                description: The moment that the backup holds.
+                description: The point in time that the backup captures.
                 format: date-time
                 nullable: true
                 type: string

@@ -55,17 +55,20 @@ spec:
         description: A replicated, sharded key-value cluster that speaks the Redis protocol.
         properties:
           spec:
-            description: The wanted cluster.
+            description: Desired state of the cluster.
             properties:
               auth:
-                description: "How clients log in. Default: with a generated password, in the key `password` of the Secret `NAME-auth`."
+                description: |-
+                  Client authentication. Default: a generated password, stored in the `password` key of the `NAME-auth`
+                  Secret.
                 nullable: true
                 properties:
                   gracePeriod:
                     default: 1h
                     description: |-
-                      How long a password stays valid after it was replaced in its Secret, up to 720h: applications may get the new one
-                      late. This holds for all users of the spec. `0s` ends replaced passwords at once.
+                      How long an old password stays valid after it is replaced in its Secret, up to 720h. This gives
+                      applications time to pick up the new password. Applies to all users in the spec. `0s` revokes old
+                      passwords immediately.
                     maxLength: 16
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                     type: string
@@ -74,8 +77,8 @@ spec:
                       rule: duration(self) <= duration('720h')
                   secretRef:
                     description: |-
-                      A Secret in the same namespace with the password of the user `default` in its key `password`. Absent: the Secret
-                      `NAME-auth`, which the operator generates. If the password in the Secret changes, all nodes accept the new one
+                      A Secret in the same namespace whose `password` key holds the `default` user's password. If unset, the
+                      operator generates the `NAME-auth` Secret. When the password changes, all nodes accept the new one
                       within seconds, without a restart.
                     nullable: true
                     properties:
@@ -92,21 +95,24 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
               backup:
                 description: >-
-                  Backups of the whole cluster, and the writes between them, in an object store.
-                  Changes restart no node. The condition Restorable tells whether the cluster could
-                  be restored. If the field is removed, the store keeps what it has.
+                  Backs up the whole cluster to an object store, and archives the writes between
+                  backups for point-in-time recovery. Changes do not restart nodes. The Restorable
+                  condition reports whether the cluster can be restored. Removing this field
+                  deletes nothing from the store.
                 properties:
                   drill:
-                    description: "When the latest moment is restored on trial, checked, and thrown away. Absent: never."
+                    description: >-
+                      Schedule for drills (restore tests). A drill restores the latest recovery
+                      point, verifies it and discards the result. If unset, no drills run.
                     properties:
                       cron:
-                        description: "The times, in the five fields of cron: `0 2 * * *` is each day at 02:00."
+                        description: A five-field cron expression. For example, `0 2 * * *` is daily at 02:00.
                         maxLength: 128
                         pattern: ^\s*(@[A-Za-z]+|\S+(\s+\S+){4})\s*$
                         type: string
                       timeZone:
                         default: UTC
-                        description: The time zone of `cron`, by its IANA name, such as `Europe/Berlin`.
+                        description: IANA time zone for `cron`, such as `Europe/Berlin`.
                         maxLength: 64
                         type: string
                     required:
@@ -114,10 +120,15 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   encryption:
-                    description: Encrypts what is written to the store. Without the key nothing can be restored.
+                    description: >-
+                      Encrypts data before it is written to the store. Nothing can be restored
+                      without the key.
                     properties:
                       secretRef:
-                        description: "A Secret in the same namespace. Its key `key` encrypts, and has at least 32 characters. Each of its keys decrypts: keep older ones under other names."
+                        description: >-
+                          A Secret in the same namespace. Its `key` entry is the encryption key, and must
+                          have at least 32 characters. Every entry can be used for decryption, so keep
+                          older keys under other names.
                         properties:
                           name:
                             description: Name of the Secret.
@@ -133,18 +144,18 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   resources:
-                    description: "Compute resources of the container of kv-backup. Default: requests of 10m CPU and 32Mi memory, or the defaults of a LimitRange. Local clusters ignore this field."
+                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
                     properties:
                       limits:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "The most that it may use of each resource, such as `memory: 1Gi`."
+                        description: "Resource limits, such as `memory: 1Gi`."
                         maxProperties: 32
                         type: object
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "What is reserved for it, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object
@@ -152,8 +163,8 @@ spec:
                   retention:
                     default: 336h
                     description: >-
-                      For how long a time can be restored, from 1m to 87600h. What is not needed for
-                      that is deleted; the newest backup always stays.
+                      Length of the recovery window, from 1m to 87600h. Data that is not needed for
+                      recovery within the window is deleted. The latest backup is always kept.
                     maxLength: 16
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                     type: string
@@ -164,16 +175,16 @@ spec:
                     default:
                       cron: 0 2 * * *
                       timeZone: UTC
-                    description: "When a backup is made. The first one is made at once. Default: each day at 02:00 UTC."
+                    description: "Backup schedule. The first backup is taken immediately. Default: daily at 02:00 UTC."
                     properties:
                       cron:
-                        description: "The times, in the five fields of cron: `0 2 * * *` is each day at 02:00."
+                        description: A five-field cron expression. For example, `0 2 * * *` is daily at 02:00.
                         maxLength: 128
                         pattern: ^\s*(@[A-Za-z]+|\S+(\s+\S+){4})\s*$
                         type: string
                       timeZone:
                         default: UTC
-                        description: The time zone of `cron`, by its IANA name, such as `Europe/Berlin`.
+                        description: IANA time zone for `cron`, such as `Europe/Berlin`.
                         maxLength: 64
                         type: string
                     required:
@@ -185,8 +196,8 @@ spec:
                     properties:
                       caSecretRef:
                         description: >-
-                          A Secret in the same namespace whose key `ca.crt` has the authorities that sign
-                          the certificate of the service.
+                          A Secret in the same namespace whose `ca.crt` key contains the CAs for
+                          verifying the endpoint's certificate.
                         properties:
                           name:
                             description: Name of the Secret.
@@ -199,16 +210,18 @@ spec:
                         x-kubernetes-preserve-unknown-fields: true
                       claimName:
                         description: >-
-                          The PersistentVolumeClaim that has the folder of a `file://` URL. Local
+                          The PersistentVolumeClaim that holds the directory of a `file://` URL. Local
                           clusters ignore this field.
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
                       credentials:
-                        description: "How to log in: by one of `secretRef` and `workloadIdentity`. Required, except for a `file://` URL."
+                        description: >-
+                          Credentials for the store. Set exactly one of `secretRef` and
+                          `workloadIdentity`. Required, except for a `file://` URL.
                         properties:
                           secretRef:
-                            description: "A Secret in the same namespace. For S3: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, and perhaps `AWS_SESSION_TOKEN`. For Azure: `AZURE_STORAGE_ACCOUNT`, and `AZURE_STORAGE_KEY` or `AZURE_STORAGE_SAS_TOKEN`. For GCS: the key of a service account, under a name that ends in `.json`."
+                            description: "A Secret in the same namespace. For S3: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, and optionally `AWS_SESSION_TOKEN`. For Azure: `AZURE_STORAGE_ACCOUNT`, and `AZURE_STORAGE_KEY` or `AZURE_STORAGE_SAS_TOKEN`. For GCS: a service account key, in an entry whose name ends in `.json`."
                             properties:
                               name:
                                 description: Name of the Secret.
@@ -220,10 +233,10 @@ spec:
                             type: object
                             x-kubernetes-preserve-unknown-fields: true
                           workloadIdentity:
-                            description: "`{}` uses the identity that the cloud gives to the pod or machine."
+                            description: "Set to `{}` to authenticate with the pod's workload identity: IRSA or EKS Pod Identity for S3, Microsoft Entra Workload ID for Azure, or the metadata server's identity for GCS. EC2 instance profiles and Azure VM managed identities are not used."
                             properties:
                               serviceAccountName:
-                                description: "The service account of the pod of kv-backup. Default: that of spec.podTemplate. Local clusters ignore this field."
+                                description: "Service account for the kv-backup pod. Default: the service account in spec.podTemplate. Local clusters ignore this field."
                                 maxLength: 253
                                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                                 type: string
@@ -232,10 +245,12 @@ spec:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                         x-kubernetes-validations:
-                        - message: spec.backup.store.credentials must have one of secretRef and workloadIdentity
+                        - message: >-
+                            spec.backup.store.credentials must have exactly one of secretRef and
+                            workloadIdentity
                           rule: has(self.secretRef) != has(self.workloadIdentity)
                       endpoint:
-                        description: "The URL of the service, such as `https://s3.example.com`. Default: that of the cloud."
+                        description: "URL of the storage service, such as `https://s3.example.com`. Default: the cloud provider's endpoint. Azure with workloadIdentity requires `https://ACCOUNT.blob.core.windows.net`."
                         maxLength: 1024
                         pattern: ^https?://[^/?#@ ]+(/[^?# ]*)?$
                         type: string
@@ -245,7 +260,7 @@ spec:
                         minLength: 1
                         type: string
                       url:
-                        description: "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///FOLDER`. Many clusters can share one URL."
+                        description: "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///PATH`. Several clusters can share one URL."
                         maxLength: 1024
                         pattern: ^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$
                         type: string
@@ -254,9 +269,11 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                     x-kubernetes-validations:
-                    - message: "spec.backup.store.credentials is required, since none are looked for: set secretRef, or workloadIdentity: {}"
+                    - message: "spec.backup.store.credentials is required, because credentials are not discovered automatically: set secretRef, or workloadIdentity: {}"
                       rule: self.url.startsWith('file:') || has(self.credentials)
-                    - message: spec.backup.store.claimName is required for a file:// URL, and only for that
+                    - message: >-
+                        spec.backup.store.claimName is required for a file:// URL, and not allowed for
+                        other URLs
                       rule: self.url.startsWith('file:') == has(self.claimName)
                     - message: >-
                         spec.backup.store must have no credentials, endpoint, region or caSecretRef
@@ -266,7 +283,7 @@ spec:
                       rule: "!self.url.contains('/../') && !self.url.endsWith('/..')"
                   stream:
                     default: Continuous
-                    description: "Continuous: writes are archived each second, and each second can be restored. \"Off\", which YAML needs in quotes: only backups can."
+                    description: "Continuous: writes are archived every second, which allows point-in-time recovery. \"Off\" (quote it in YAML): only backups can be restored."
                     enum:
                     - Continuous
                     - "Off"
@@ -279,10 +296,12 @@ spec:
                 additionalProperties:
                   x-kubernetes-int-or-string: true
                 description: |-
-                  Directives for every node, as in the configuration file of Redis, such as `maxmemory: 512mb`. Directives that a
-                  running node can change take effect at once. For the others, the nodes restart as for a new image. Directives
-                  that the operator sets itself are refused. If somebody changes these directives by CONFIG SET, the operator
-                  changes them back. Other directives that are changed by CONFIG SET stay until the node restarts.
+                  Configuration directives for every node, as in redis.conf, such as `maxmemory: 512mb`. Directives that
+                  can be changed at runtime take effect immediately; others trigger a rolling restart. Directives
+                  managed by the operator are rejected. CONFIG SET cannot override a directive listed here: the operator
+                  reverts the change on a node, and the proxy rejects it. For other directives, CONFIG SET sent directly
+                  to a node lasts until that node restarts, while CONFIG SET sent through the proxy applies to all nodes
+                  and persists across restarts.
                 maxProperties: 256
                 type: object
               failover:
@@ -293,10 +312,10 @@ spec:
                   gameDays: Forbidden
                   onIsolation: RefuseWrites
                   onQuorumLoss: Abort
-                description: When a replica takes over.
+                description: Failure detection and failover settings.
                 properties:
                   busyAfter:
-                    description: "How long a node may work on one command or script, from 1s to 1h. Until then a master stays the master. Afterwards it counts as silent, and is replaced after `downAfter`. Default: 15s."
+                    description: "How long a node may spend on a single command or script, from 1s to 1h. A busy master keeps its role during this time. After that it is considered unresponsive, and is replaced once `downAfter` has passed. Default: 15s."
                     maxLength: 16
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                     type: string
@@ -306,8 +325,8 @@ spec:
                   downAfter:
                     default: 2s
                     description: |-
-                      How long a master may be silent before it counts as down, from 500ms to 60s. A master whose process is known to
-                      have ended, or whose pod is being deleted, is replaced at once.
+                      How long a master may be unresponsive before it is considered down, from 500ms to 60s. A master is
+                      replaced immediately if its process is known to have exited or its pod is being deleted.
                     maxLength: 16
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m))+$
                     type: string
@@ -317,8 +336,8 @@ spec:
                   failback:
                     default: Never
                     description: |-
-                      Whether a master switches over to a preferred node only because that node is preferred. Never: it does not.
-                      WhenCaughtUp: it does when the preferred node has been in sync for `failbackAfter`.
+                      Whether to move the master role back to a preferred node automatically. Never: do not fail back.
+                      WhenCaughtUp: switch over once a preferred node has been in sync for `failbackAfter`.
                     enum:
                     - Never
                     - WhenCaughtUp
@@ -326,8 +345,8 @@ spec:
                   failbackAfter:
                     default: 1m
                     description: |-
-                      How long a preferred node must have been in sync without interruption before a master switches over to it, from 1s
-                      to 24h. This keeps masters away from a node that comes and goes.
+                      How long a preferred node must be continuously in sync before failback, from 1s to 24h. This prevents
+                      failing back to a flapping node.
                     maxLength: 16
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                     type: string
@@ -337,17 +356,17 @@ spec:
                   gameDays:
                     default: Forbidden
                     description: |-
-                      Whether `kubectl kv gameday` may kill, freeze and isolate nodes for a moment, to show how that affects clients.
-                      Otherwise nodes refuse these faults.
+                      Whether `kubectl kv gameday` may kill nodes, or briefly freeze or isolate them, to show the effect on
+                      clients. If Forbidden, nodes reject fault injection.
                     enum:
                     - Forbidden
                     - Allowed
                     type: string
                   lease:
                     description: |-
-                      How long a master that cannot reach a majority of its shard's voters goes on as before, from 200ms to less than
-                      `downAfter`. The voters are the nodes of the shard, and also the operator if the number of nodes is even.
-                      Default: three quarters of `downAfter`.
+                      How long a master keeps serving after it loses contact with a majority of its shard's voters. Must be
+                      at least 200ms and less than `downAfter`. The voters are the shard's nodes, plus the operator if the
+                      number of nodes is even. Default: three quarters of `downAfter`.
                     maxLength: 16
                     nullable: true
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m))+$
@@ -358,9 +377,9 @@ spec:
                   onIsolation:
                     default: RefuseWrites
                     description: |-
-                      What a master does when its lease has expired. RefuseWrites: it refuses writes, since another master may have
-                      been elected. KeepWriting: it accepts writes, which are lost if another master was elected. KeepWriting needs
-                      spec.replication.acknowledge.mode Async.
+                      What a master does when its lease expires. RefuseWrites: reject writes, because another master may
+                      have been elected. KeepWriting: keep accepting writes, which are lost if another master was elected.
+                      KeepWriting requires spec.replication.acknowledge.mode Async.
                     enum:
                     - RefuseWrites
                     - KeepWriting
@@ -368,19 +387,19 @@ spec:
                   onQuorumLoss:
                     default: Abort
                     description: |-
-                      What happens if a shard has lost its master, and too few nodes answer to elect another one safely. Abort: the
-                      shard waits until enough nodes are back. ForceWithPossibleDataLoss: the shard goes on with the nodes that
-                      answer, and loses acknowledged writes that only the others have. This works once, for the shards that need it at
-                      that time. For a later loss, set it to Abort first, and then again. Before you use it, make sure that the
-                      missing nodes do not run any more.
+                      What happens if a shard loses its master and too few nodes respond for a safe election. Abort: wait
+                      until enough nodes are back. ForceWithPossibleDataLoss: continue with the responding nodes, and lose
+                      any acknowledged writes that only the missing nodes have. Before forcing, make sure that the missing
+                      nodes are no longer running. Forcing applies once, to the shards that need it at the time. To force
+                      again later, first set the field back to Abort.
                     enum:
                     - Abort
                     - ForceWithPossibleDataLoss
                     type: string
                   pingInterval:
                     description: |-
-                      How often the nodes of a shard ask each other for their state, from 50ms to 5s, and at most a quarter of the
-                      lease. Default: 250ms, or a quarter of the lease if that is less.
+                      How often the nodes of a shard poll each other's state, from 50ms to 5s and at most a quarter of the
+                      lease. Default: 250ms or a quarter of the lease, whichever is less.
                     maxLength: 16
                     nullable: true
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m))+$
@@ -390,18 +409,22 @@ spec:
                       rule: duration(self) >= duration('50ms') && duration(self) <= duration('5s')
                   preferred:
                     description: |-
-                      Where masters should live. Among nodes with equally new data, a preferred node is elected. A master that switches
-                      over for another reason chooses a preferred node if it can. Absent: no place is preferred.
+                      Preferred location of masters. An election favors a preferred node among those with equally recent
+                      data, and a switchover chooses a preferred node if possible. If unset, there is no preference.
                     nullable: true
                     properties:
                       ordinal:
-                        description: "The preferred node of each shard, by its number: 1 for NAME-SHARD-1."
+                        description: >-
+                          Ordinal of the preferred node in each shard. For example, 1 selects
+                          NAME-SHARD-1.
                         maximum: 8
                         minimum: 0
                         nullable: true
                         type: integer
                       zone:
-                        description: "The preferred zone: the label topology.kubernetes.io/zone of the nodes' machines. Local processes have none."
+                        description: |-
+                          Preferred zone, matched against the topology.kubernetes.io/zone label of Kubernetes nodes. Local
+                          clusters have no zones.
                         maxLength: 63
                         minLength: 1
                         nullable: true
@@ -409,7 +432,7 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                     x-kubernetes-validations:
-                    - message: spec.failover.preferred must have one of zone and ordinal
+                    - message: spec.failover.preferred must have exactly one of zone and ordinal
                       rule: has(self.zone) != has(self.ordinal)
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -420,9 +443,10 @@ spec:
                   rule: self.failback == 'Never' || has(self.preferred)
               image:
                 description: |-
-                  Image of the nodes. Default: the node image of the installed chart. Then an upgrade of the chart restarts the
-                  nodes of this cluster; set this field to choose the time yourself. Nodes restart one at a time in each shard,
-                  while all others are in sync: replicas first, and the master after a switchover. The condition UpToDate names
+                  Container image for the nodes. Defaults to the installed chart's node image, in which case upgrading
+                  the chart restarts this cluster's nodes. Set this field to control when that happens. A change
+                  triggers a rolling restart: each shard restarts one node at a time, and only while its other nodes are
+                  in sync. Replicas restart first, then the master after a switchover. The UpToDate condition lists
                   outdated nodes.
                 maxLength: 512
                 minLength: 1
@@ -430,8 +454,8 @@ spec:
                 type: string
               imagePullSecrets:
                 description: >-
-                  Secrets in the same namespace for pulling the image, in addition to those of
-                  the service account `default`.
+                  Image pull Secrets in the same namespace, in addition to those of the `default`
+                  service account.
                 items:
                   description: The name of a Secret in the same namespace.
                   properties:
@@ -448,19 +472,19 @@ spec:
                 type: array
               keyGroups:
                 description: >-
-                  Keys with a given prefix share a slot, so that transactions and scripts can use
-                  them together. No key is renamed. A change takes effect without a restart, and
-                  is refused while keys would belong to another shard.
+                  Assigns all keys with a given prefix to the same slot, so that transactions and
+                  scripts can use them together. Keys are not renamed. Changes take effect without
+                  a restart, but are rejected while any existing key would change shard.
                 items:
                   properties:
                     hashTag:
-                      description: "The keys are in the slot of this hash tag. Groups with the same one share a slot; an empty one is the slot of the empty key. Default: the prefix."
+                      description: "Hash tag that determines the group's slot. Groups with the same hash tag share a slot. An empty string selects the slot of the empty key. Default: the prefix."
                       maxLength: 128
                       minLength: 0
                       type: string
                     prefix:
                       description: >-
-                        What the keys begin with. The longest prefix that fits a key wins, also over a
+                        Key prefix. The longest matching prefix applies, and takes precedence over a
                         hash tag in the key.
                       maxLength: 128
                       minLength: 1
@@ -476,14 +500,16 @@ spec:
                 x-kubernetes-list-type: map
               networkPolicy:
                 description: |-
-                  Who may connect to nodes and proxies. Absent: the operator makes no NetworkPolicy. The nodes, the operator and what is named
-                  here can connect then, and nobody else. Local clusters ignore this field.
+                  Restricts who can connect to nodes and proxies. If set, only the cluster's own pods, the operator and
+                  the peers allowed by the fields below can connect. If unset, the operator creates no NetworkPolicy, so
+                  any pod can connect. Local clusters ignore this field.
                 nullable: true
                 properties:
                   clients:
                     description: |-
-                      Who may connect as a client, as in `from` of a NetworkPolicy: `podSelector`, `namespaceSelector` and `ipBlock`.
-                      Absent: all pods of the namespace. Empty: nobody.
+                      Peers that may connect as clients, in the format of a NetworkPolicy's `from` list: `podSelector`,
+                      `namespaceSelector` and `ipBlock`. If unset, all pods in the namespace may connect. An empty list
+                      allows none.
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
@@ -491,7 +517,9 @@ spec:
                     nullable: true
                     type: array
                   external:
-                    description: "Who may connect through spec.service.external, in the same form. Absent: everybody."
+                    description: |-
+                      Peers that may connect through spec.service.external, in the same format as `clients`. If unset,
+                      anyone may connect.
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
@@ -500,8 +528,8 @@ spec:
                     type: array
                   metrics:
                     description: |-
-                      Who may read the metrics, in the same form. Absent: everybody, since some networks treat the checks of kubelets like
-                      any other connection.
+                      Peers that may scrape metrics, in the same format as `clients`. If unset, anyone may, because some
+                      network plugins also apply the policy to kubelet probes.
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
@@ -511,19 +539,21 @@ spec:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               podTemplate:
-                description: >-
-                  What is added to the pods, such as labels, more containers, or `affinity`.
-                  Local clusters ignore this field.
+                description: |-
+                  Pod customizations, such as labels, sidecar containers or `affinity`. Local clusters ignore this
+                  field.
                 nullable: true
                 properties:
                   metadata:
-                    description: Labels and annotations of the pods. Running pods get them without a restart.
+                    description: >-
+                      Pod labels and annotations. Changes are applied to running pods without a
+                      restart.
                     properties:
                       annotations:
                         additionalProperties:
                           maxLength: 4096
                           type: string
-                        description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                        description: Annotations. The prefix `kvcluster.io/` is reserved for the operator.
                         maxProperties: 64
                         type: object
                       labels:
@@ -531,7 +561,7 @@ spec:
                           maxLength: 63
                           pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
                           type: string
-                        description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                        description: "Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator."
                         maxProperties: 64
                         type: object
                     type: object
@@ -543,12 +573,12 @@ spec:
                       rule: "!has(self.annotations) || !self.annotations.exists(key, key.startsWith('kvcluster.io/'))"
                   spec:
                     description: |-
-                      Fields as in `kubectl explain pod.spec`. They are merged into those of the operator as by `kubectl patch`: containers,
-                      volumes, environment variables and the like by their names, other lists as a whole. The container of the nodes is
-                      named `node`.
+                      Pod spec fields, as in `kubectl explain pod.spec`. They are merged into the generated spec like a
+                      strategic merge patch: containers, volumes, environment variables and similar lists are merged by
+                      name, and other lists are replaced. The KV node's container is named `node`.
                     properties:
                       containers:
-                        description: "More containers, and changes to the container `node`: `env`, `envFrom`, `volumeMounts`, `volumeDevices`, `securityContext`, `lifecycle` and `imagePullPolicy`."
+                        description: "Additional containers, and overrides for these fields of the `node` container: `env`, `envFrom`, `volumeMounts`, `volumeDevices`, `securityContext`, `lifecycle` and `imagePullPolicy`."
                         items:
                           properties:
                             image:
@@ -568,8 +598,8 @@ spec:
                           x-kubernetes-preserve-unknown-fields: true
                           x-kubernetes-validations:
                           - message: >-
-                              the container node has its image by spec.image, and its resources by
-                              spec.resources
+                              use spec.image and spec.resources to set the image and resources of the node
+                              container
                             rule: self.name != 'node' || !(has(self.image) || has(self.resources))
                         maxItems: 16
                         type: array
@@ -578,8 +608,8 @@ spec:
                         x-kubernetes-list-type: map
                       terminationGracePeriodSeconds:
                         description: >-
-                          How long a node may take to stop, in seconds. A master that is the only one
-                          with the data waits for a replica for as long.
+                          How long a node may take to shut down, in seconds. A master with the only copy
+                          of the data waits up to this long for a replica.
                         format: int64
                         minimum: 30
                         type: integer
@@ -589,14 +619,15 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
               proxy:
                 description: |-
-                  Proxies behind the Service `NAME-proxy`, for clients that know no cluster: they see one server, whatever happens to
-                  shards and masters. Changes restart no node. Absent: no proxies on Kubernetes, and one in a local cluster.
+                  Proxies for non-cluster-aware clients, behind the `NAME-proxy` Service. Clients see a single server
+                  across resharding and failovers. Changes do not restart nodes. If unset, no proxies run on Kubernetes,
+                  and a local cluster runs one.
                 nullable: true
                 properties:
                   image:
                     description: |-
-                      Image of the proxies. Default: the image of the nodes. Set it while spec.image names a release without the program
-                      `/kv-proxy`.
+                      Container image for the proxies. Default: the node image. Set this if spec.image is a release that
+                      does not include the `/kv-proxy` binary.
                     maxLength: 512
                     minLength: 1
                     nullable: true
@@ -611,8 +642,8 @@ spec:
                       from:
                         default: Master
                         description: |-
-                          Master: the masters serve all reads. Replicas: the replicas share them. Nearest: nodes in the zone of the proxy are
-                          preferred. If no replica is fresh enough, the master serves.
+                          Master: masters serve all reads. Replicas: reads are spread across the replicas. Nearest: nodes in the
+                          proxy's zone are preferred. Reads fall back to the master if no replica is fresh enough.
                         enum:
                         - Master
                         - Replicas
@@ -620,7 +651,9 @@ spec:
                         type: string
                       maxStaleness:
                         default: 1s
-                        description: The age of its data at which a replica gets no more reads, from 100ms to 1h.
+                        description: >-
+                          How stale a replica's data may be before it stops receiving reads, from 100ms
+                          to 1h.
                         maxLength: 16
                         pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                         type: string
@@ -629,7 +662,9 @@ spec:
                           rule: duration(self) >= duration('100ms') && duration(self) <= duration('1h')
                       ownWrites:
                         default: true
-                        description: Whether a connection always reads what it wrote itself, also from replicas.
+                        description: |-
+                          Read-your-writes consistency for replica reads. If true, a read sees every write acknowledged by the
+                          same proxy, including writes on other connections. The guarantee does not extend across proxies.
                         type: boolean
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -641,28 +676,30 @@ spec:
                     type: integer
                   resources:
                     description: |-
-                      Compute resources of each proxy's container. Default: requests of 10m CPU and 32Mi memory, or the defaults of a
-                      LimitRange in the namespace.
+                      Compute resources for each proxy's container. Default: requests of 10m CPU and 32Mi memory, or the
+                      namespace's LimitRange defaults.
                     nullable: true
                     properties:
                       limits:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "The most that a proxy may use of each resource, such as `memory: 256Mi`."
+                        description: |-
+                          Resource limits for each proxy, such as `memory: 1Gi`. The proxy derives its memory budget from the
+                          memory limit.
                         maxProperties: 32
                         type: object
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "The amount of each resource that is reserved for a proxy, such as `cpu: 500m`. A proxy uses one core at most."
+                        description: "Resource requests for each proxy, such as `cpu: 500m`. A proxy uses at most one core."
                         maxProperties: 32
                         type: object
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   service:
-                    description: >-
-                      The Service `NAME-proxy`. It also gets the labels, annotations and IP families
-                      of spec.service.
+                    description: |-
+                      Template for the `NAME-proxy` Service, which also inherits the labels, annotations and IP families of
+                      spec.service.
                     nullable: true
                     properties:
                       metadata:
@@ -672,7 +709,7 @@ spec:
                             additionalProperties:
                               maxLength: 4096
                               type: string
-                            description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                            description: Annotations. The prefix `kvcluster.io/` is reserved for the operator.
                             maxProperties: 64
                             type: object
                           labels:
@@ -680,7 +717,7 @@ spec:
                               maxLength: 63
                               pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
                               type: string
-                            description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                            description: "Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator."
                             maxProperties: 64
                             type: object
                         type: object
@@ -692,15 +729,15 @@ spec:
                           rule: "!has(self.annotations) || !self.annotations.exists(key, key.startsWith('kvcluster.io/'))"
                       spec:
                         description: |-
-                          Fields as in `kubectl explain service.spec`, such as `type` and `loadBalancerSourceRanges`. Of a port, `nodePort` can
-                          be set.
+                          Service spec fields, as in `kubectl explain service.spec`, such as `type` and
+                          `loadBalancerSourceRanges`. For ports, only `nodePort` can be set.
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   transactionsAcrossShards:
                     default: Refuse
-                    description: "What happens to a transaction with keys of several slots. Refuse: it fails with CROSSSLOT. Split: each shard runs its part as one transaction, so the whole is not atomic. This is for libraries that send a pipeline as a transaction."
+                    description: "How to handle a transaction whose keys span several slots. Refuse: fail with CROSSSLOT. Split: run a separate transaction on each shard, so the transaction as a whole is not atomic. Split is intended for libraries that wrap pipelines in transactions."
                     enum:
                     - Refuse
                     - Split
@@ -715,20 +752,22 @@ spec:
                   singleServerClients: Protect
                   stabilizationWindow: 0s
                   strategy: Slots
-                description: How slots move between shards. Changes take effect without a restart.
+                description: >-
+                  How slots are distributed and migrated between shards. Changes take effect
+                  without a restart.
                 properties:
                   batchSlots:
                     default: 1024
-                    description: >-
-                      The most slots that move together. Writes to these slots wait for a moment when
-                      the slots change their owner.
+                    description: |-
+                      Maximum number of slots per migration. Writes to these slots pause briefly while ownership is
+                      transferred.
                     maximum: 16384
                     minimum: 1
                     type: integer
                   maxBytesPerSecond:
                     description: |-
-                      The most bytes that a shard sends per second for a move, such as `50Mi`, at least 1Ki. New writes to the moving
-                      slots count towards this limit, but do not wait for it. Absent: no limit.
+                      Per-shard rate limit for slot migration in bytes per second, such as `50Mi`. Minimum: 1Ki. New writes
+                      to migrating slots count towards the limit but are not throttled. If unset, there is no limit.
                     maxLength: 32
                     minLength: 1
                     nullable: true
@@ -740,21 +779,24 @@ spec:
                       rule: isQuantity(self) && quantity(self).compareTo(quantity('1Ki')) >= 0
                   maxConcurrentMoves:
                     default: 1
-                    description: The most moves at the same time. No shard takes part in two of them.
+                    description: >-
+                      Maximum number of concurrent slot migrations. A shard takes part in at most one
+                      at a time.
                     maximum: 64
                     minimum: 1
                     type: integer
                   paused:
                     default: false
                     description: |-
-                      Whether to start no further moves. Moves that have begun are completed. The condition Rebalancing shows how many
-                      slots are left.
+                      If true, no new slot migrations start. Migrations in progress still complete. The Rebalancing
+                      condition shows how many slots remain.
                     type: boolean
                   singleServerClients:
                     default: Protect
-                    description: >-
-                      How clients without support for Redis Cluster are treated when a cluster of one
-                      shard gets more shards.
+                    description: |-
+                      How to treat non-cluster-aware clients when a single-shard cluster scales out. Protect: migrate slots
+                      only after ten minutes without a cross-slot command. Refuse: migrate immediately, after which such
+                      commands fail with CROSSSLOT.
                     enum:
                     - Protect
                     - Refuse
@@ -762,9 +804,9 @@ spec:
                   stabilizationWindow:
                     default: 0s
                     description: |-
-                      How long the spec must ask for fewer shards before surplus shards are removed, up to 24h. So an autoscaler that
-                      changes its mind moves no data. Shards are added at once, and moves that have begun go on. The time starts again
-                      when the operator restarts.
+                      How long spec.shards must stay lower before surplus shards are removed, up to 24h. This keeps a
+                      flapping autoscaler from moving data. Scale-out is immediate, and migrations in progress continue. The
+                      timer resets when the operator restarts.
                     maxLength: 16
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                     type: string
@@ -773,7 +815,9 @@ spec:
                       rule: duration(self) <= duration('24h')
                   strategy:
                     default: Slots
-                    description: What is divided equally among the shards.
+                    description: |-
+                      The metric to balance across shards. Slots: the number of slots. Memory: the memory used by keys.
+                      Commands: the rate of key commands, averaged over five minutes.
                     enum:
                     - Slots
                     - Memory
@@ -785,15 +829,15 @@ spec:
                       minimum: 1
                       type: integer
                     description: |-
-                      Weights of shards, from 1 to 100, by index. With `{"2": 3}`, shard 2 gets three times as much as any other
-                      shard, whose weight is 1. A weight may be set before the shard exists.
+                      Relative shard weights from 1 to 100, keyed by shard index. The default weight is 1, so `{"2": 3}`
+                      gives shard 2 three times the share of any other shard. A weight may be set before the shard exists.
                     maxProperties: 1024
                     type: object
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               replicasPerShard:
                 default: 1
-                description: Replicas of each shard. The master is not counted.
+                description: Number of replicas per shard, not counting the master.
                 maximum: 8
                 minimum: 0
                 type: integer
@@ -805,7 +849,7 @@ spec:
                   topology:
                     type: Star
                 description: >-
-                  How data is copied from a shard's master to its replicas. Changes take effect
+                  Replication from each shard's master to its replicas. Changes take effect
                   without a restart.
                 properties:
                   acknowledge:
@@ -823,12 +867,13 @@ spec:
                       mode:
                         default: Async
                         description: |-
-                          Async: when the master has the write. If the master is lost, so are the writes that it had not sent yet.
-                          SemiSync: when `replicas` replicas have it as well. If they do not answer within `timeout`, the shard goes on as
-                          with Async until they have caught up, and the condition Durable says so. Quorum: when `copies` nodes have it.
-                          Acknowledged writes survive the loss of fewer nodes than that. If too few nodes answer within `timeout`, the
-                          reply is the error UNCERTAIN, and while too few nodes are there, writes are refused with NOREPLICAS. For
-                          SemiSync and Quorum, only replicas that the master feeds itself count.
+                          Async: acknowledge once the master has the write. If the master is lost, so are any writes that it has
+                          not replicated yet. SemiSync: also wait for `replicas` replicas. If they do not respond within
+                          `timeout`, the shard falls back to Async until they catch up, and the Durable condition reports this.
+                          Quorum: wait until `copies` nodes have the write, so that it survives the loss of fewer than `copies`
+                          nodes. If too few nodes respond within `timeout`, the client receives an UNCERTAIN error. While too
+                          few nodes are available, writes are rejected with NOREPLICAS. SemiSync and Quorum count only the
+                          master's direct replicas.
                         enum:
                         - Async
                         - SemiSync
@@ -852,17 +897,19 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                     x-kubernetes-validations:
-                    - message: spec.replication.acknowledge.replicas has a meaning with mode SemiSync only
+                    - message: spec.replication.acknowledge.replicas is only valid with mode SemiSync
                       rule: "!has(self.replicas) || self.mode == 'SemiSync'"
-                    - message: spec.replication.acknowledge.copies has a meaning with mode Quorum only
+                    - message: spec.replication.acknowledge.copies is only valid with mode Quorum
                       rule: "!has(self.copies) || self.mode == 'Quorum'"
                   topology:
                     default:
                       type: Star
-                    description: Which nodes feed the replicas of a shard.
+                    description: Replication topology within each shard.
                     properties:
                       fanout:
-                        description: "For Tree: how many replicas a node may feed. Tree needs this field, and the other types refuse it."
+                        description: >-
+                          Maximum number of direct replicas per node. Required for type Tree, and not
+                          allowed for other types.
                         maximum: 8
                         minimum: 1
                         nullable: true
@@ -870,8 +917,9 @@ spec:
                       type:
                         default: Star
                         description: |-
-                          Star: the master feeds every replica. Chain: the master feeds one replica, which feeds the next, and so on.
-                          Tree: the master and every replica feed up to `fanout` replicas each.
+                          Star: every replica replicates directly from the master. Chain: the first replica replicates from the
+                          master, and each further replica from the previous one. Tree: each node has up to `fanout` direct
+                          replicas.
                         enum:
                         - Star
                         - Chain
@@ -881,40 +929,42 @@ spec:
                     x-kubernetes-preserve-unknown-fields: true
                     x-kubernetes-validations:
                     - message: >-
-                        spec.replication.topology.fanout must be given with type Tree, and with no
-                        other type
+                        spec.replication.topology.fanout must be set for type Tree, and unset for other
+                        types
                       rule: (self.type == 'Tree') == has(self.fanout)
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               resources:
                 description: |-
-                  Compute resources of each node's container. A change restarts the nodes as for a new image. Default: requests of
-                  10m CPU and 32Mi memory, or the defaults of a LimitRange in the namespace. Without `maxmemory` in `config`,
-                  nodes use 80 % of `limits.memory`: so they refuse writes, or evict keys, before Kubernetes kills them.
+                  Compute resources for each node's container. A change triggers a rolling restart. Default: requests of
+                  10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Unless `config` sets `maxmemory`, it
+                  defaults to 80% of `limits.memory`, so that nodes reject writes or evict keys instead of being
+                  OOM-killed.
                 nullable: true
                 properties:
                   limits:
                     additionalProperties:
                       x-kubernetes-int-or-string: true
                     description: |-
-                      The most that a node may use of each resource, such as `memory: 1Gi`. A node that uses more memory is killed:
-                      the limit should be at least a quarter above `maxmemory` in spec.config.
+                      Resource limits for each node, such as `memory: 1Gi`. Set the memory limit at least 25% above
+                      `maxmemory` in spec.config. A node that approaches the limit evicts keys or rejects writes even below
+                      `maxmemory`, and a node that exceeds it is OOM-killed.
                     maxProperties: 32
                     type: object
                   requests:
                     additionalProperties:
                       x-kubernetes-int-or-string: true
-                    description: "The amount of each resource that is reserved for a node, such as `cpu: 500m`."
+                    description: "Resource requests for each node, such as `cpu: 500m`."
                     maxProperties: 32
                     type: object
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               restore:
                 description: >-
-                  Fills a new KvCluster from the backups of another one, with any number of
-                  shards. The cluster is Ready when it has all data; the condition Restored shows the
-                  progress. The field can be corrected until the data is loaded, and be removed
-                  afterwards.
+                  Initializes a new KvCluster from the backups of another cluster. The number of
+                  shards may differ. The cluster becomes Ready once all data is loaded, and the
+                  Restored condition reports progress. This field can be corrected until the data is
+                  loaded, and removed afterwards.
                 properties:
                   backup:
                     description: The name of the backup to restore.
@@ -922,15 +972,20 @@ spec:
                     pattern: ^[A-Za-z0-9][-A-Za-z0-9._]*$
                     type: string
                   cluster:
-                    description: "Whose backups: the name of the other KvCluster, or `NAME/UID` if several have had that name."
+                    description: >-
+                      Name of the KvCluster whose backups to restore. Use `NAME/UID` if several
+                      clusters have had that name.
                     maxLength: 128
                     pattern: ^[a-z][-a-z0-9]*(/[-A-Za-z0-9]+)?$
                     type: string
                   encryption:
-                    description: The keys of encrypted backups.
+                    description: Keys for decrypting the backups.
                     properties:
                       secretRef:
-                        description: "A Secret in the same namespace. Its key `key` encrypts, and has at least 32 characters. Each of its keys decrypts: keep older ones under other names."
+                        description: >-
+                          A Secret in the same namespace. Its `key` entry is the encryption key, and must
+                          have at least 32 characters. Every entry can be used for decryption, so keep
+                          older keys under other names.
                         properties:
                           name:
                             description: Name of the Secret.
@@ -954,29 +1009,29 @@ spec:
                     maxItems: 32
                     type: array
                   resources:
-                    description: "Compute resources of the container of kv-backup. Default: requests of 10m CPU and 32Mi memory, or the defaults of a LimitRange. Local clusters ignore this field."
+                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
                     properties:
                       limits:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "The most that it may use of each resource, such as `memory: 1Gi`."
+                        description: "Resource limits, such as `memory: 1Gi`."
                         maxProperties: 32
                         type: object
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "What is reserved for it, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   store:
-                    description: Where the backups are, as in spec.backup.store of the other cluster.
+                    description: Location of the backups, as in spec.backup.store of the original cluster.
                     properties:
                       caSecretRef:
                         description: >-
-                          A Secret in the same namespace whose key `ca.crt` has the authorities that sign
-                          the certificate of the service.
+                          A Secret in the same namespace whose `ca.crt` key contains the CAs for
+                          verifying the endpoint's certificate.
                         properties:
                           name:
                             description: Name of the Secret.
@@ -989,16 +1044,18 @@ spec:
                         x-kubernetes-preserve-unknown-fields: true
                       claimName:
                         description: >-
-                          The PersistentVolumeClaim that has the folder of a `file://` URL. Local
+                          The PersistentVolumeClaim that holds the directory of a `file://` URL. Local
                           clusters ignore this field.
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
                       credentials:
-                        description: "How to log in: by one of `secretRef` and `workloadIdentity`. Required, except for a `file://` URL."
+                        description: >-
+                          Credentials for the store. Set exactly one of `secretRef` and
+                          `workloadIdentity`. Required, except for a `file://` URL.
                         properties:
                           secretRef:
-                            description: "A Secret in the same namespace. For S3: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, and perhaps `AWS_SESSION_TOKEN`. For Azure: `AZURE_STORAGE_ACCOUNT`, and `AZURE_STORAGE_KEY` or `AZURE_STORAGE_SAS_TOKEN`. For GCS: the key of a service account, under a name that ends in `.json`."
+                            description: "A Secret in the same namespace. For S3: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, and optionally `AWS_SESSION_TOKEN`. For Azure: `AZURE_STORAGE_ACCOUNT`, and `AZURE_STORAGE_KEY` or `AZURE_STORAGE_SAS_TOKEN`. For GCS: a service account key, in an entry whose name ends in `.json`."
                             properties:
                               name:
                                 description: Name of the Secret.
@@ -1010,10 +1067,10 @@ spec:
                             type: object
                             x-kubernetes-preserve-unknown-fields: true
                           workloadIdentity:
-                            description: "`{}` uses the identity that the cloud gives to the pod or machine."
+                            description: "Set to `{}` to authenticate with the pod's workload identity: IRSA or EKS Pod Identity for S3, Microsoft Entra Workload ID for Azure, or the metadata server's identity for GCS. EC2 instance profiles and Azure VM managed identities are not used."
                             properties:
                               serviceAccountName:
-                                description: "The service account of the pod of kv-backup. Default: that of spec.podTemplate. Local clusters ignore this field."
+                                description: "Service account for the kv-backup pod. Default: the service account in spec.podTemplate. Local clusters ignore this field."
                                 maxLength: 253
                                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                                 type: string
@@ -1022,10 +1079,12 @@ spec:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                         x-kubernetes-validations:
-                        - message: spec.restore.store.credentials must have one of secretRef and workloadIdentity
+                        - message: >-
+                            spec.restore.store.credentials must have exactly one of secretRef and
+                            workloadIdentity
                           rule: has(self.secretRef) != has(self.workloadIdentity)
                       endpoint:
-                        description: "The URL of the service, such as `https://s3.example.com`. Default: that of the cloud."
+                        description: "URL of the storage service, such as `https://s3.example.com`. Default: the cloud provider's endpoint. Azure with workloadIdentity requires `https://ACCOUNT.blob.core.windows.net`."
                         maxLength: 1024
                         pattern: ^https?://[^/?#@ ]+(/[^?# ]*)?$
                         type: string
@@ -1035,7 +1094,7 @@ spec:
                         minLength: 1
                         type: string
                       url:
-                        description: "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///FOLDER`. Many clusters can share one URL."
+                        description: "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///PATH`. Several clusters can share one URL."
                         maxLength: 1024
                         pattern: ^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$
                         type: string
@@ -1044,9 +1103,11 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                     x-kubernetes-validations:
-                    - message: "spec.restore.store.credentials is required, since none are looked for: set secretRef, or workloadIdentity: {}"
+                    - message: "spec.restore.store.credentials is required, because credentials are not discovered automatically: set secretRef, or workloadIdentity: {}"
                       rule: self.url.startsWith('file:') || has(self.credentials)
-                    - message: spec.restore.store.claimName is required for a file:// URL, and only for that
+                    - message: >-
+                        spec.restore.store.claimName is required for a file:// URL, and not allowed for
+                        other URLs
                       rule: self.url.startsWith('file:') == has(self.claimName)
                     - message: >-
                         spec.restore.store must have no credentials, endpoint, region or caSecretRef
@@ -1055,7 +1116,7 @@ spec:
                     - message: spec.restore.store.url must not have '..' in its path
                       rule: "!self.url.contains('/../') && !self.url.endsWith('/..')"
                   time:
-                    description: "Instead of `backup`: the time to restore, such as `2026-12-26T09:00:00Z`. Default: the latest moment."
+                    description: "Point in time to restore, such as `2026-12-26T09:00:00Z`. Mutually exclusive with `backup`. Default: the latest recovery point."
                     format: date-time
                     maxLength: 40
                     type: string
@@ -1069,26 +1130,26 @@ spec:
                   rule: "!(has(self.backup) && has(self.time))"
               scheduling:
                 description: |-
-                  Which machines the pods run on. A change restarts the nodes as for a new image. Local clusters ignore this
+                  Scheduling constraints for the pods. A change triggers a rolling restart. Local clusters ignore this
                   field.
                 nullable: true
                 properties:
                   nodeSelector:
                     additionalProperties:
                       type: string
-                    description: "Labels that a machine must have, such as `kubernetes.io/arch: amd64`."
+                    description: "Labels that a Kubernetes node must have to run the pods, such as `kubernetes.io/arch: amd64`."
                     maxProperties: 32
                     type: object
                   priorityClassName:
                     description: >-
-                      PriorityClass of the pods. On a full machine, pods with a lower priority make
-                      way for them.
+                      PriorityClass of the pods. They can preempt lower-priority pods when a
+                      Kubernetes node is full.
                     maxLength: 253
                     minLength: 1
                     nullable: true
                     type: string
                   tolerations:
-                    description: "Taints that the pods tolerate: they may run on machines with these taints."
+                    description: Tolerations that allow the pods to run on tainted Kubernetes nodes.
                     items:
                       description: Taints that the pods tolerate.
                       properties:
@@ -1101,7 +1162,7 @@ spec:
                           nullable: true
                           type: string
                         key:
-                          description: "Key of the taints. Absent: any key."
+                          description: Taint key to match. If unset, all keys match.
                           maxLength: 317
                           minLength: 1
                           nullable: true
@@ -1114,12 +1175,14 @@ spec:
                           - Exists
                           type: string
                         tolerationSeconds:
-                          description: "How many seconds a pod stays after its machine got such a taint. Absent: forever."
+                          description: |-
+                            How many seconds a pod keeps running after a matching taint is added to its Kubernetes node. If unset,
+                            the taint is tolerated forever.
                           format: int64
                           nullable: true
                           type: integer
                         value:
-                          description: Value of the taints.
+                          description: Taint value to match.
                           maxLength: 63
                           nullable: true
                           type: string
@@ -1143,7 +1206,7 @@ spec:
                 nullable: true
                 properties:
                   cluster:
-                    description: The Service `NAME`, which leads to all nodes.
+                    description: Template for the `NAME` Service, which routes to all nodes.
                     nullable: true
                     properties:
                       metadata:
@@ -1153,7 +1216,7 @@ spec:
                             additionalProperties:
                               maxLength: 4096
                               type: string
-                            description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                            description: Annotations. The prefix `kvcluster.io/` is reserved for the operator.
                             maxProperties: 64
                             type: object
                           labels:
@@ -1161,7 +1224,7 @@ spec:
                               maxLength: 63
                               pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
                               type: string
-                            description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                            description: "Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator."
                             maxProperties: 64
                             type: object
                         type: object
@@ -1173,22 +1236,22 @@ spec:
                           rule: "!has(self.annotations) || !self.annotations.exists(key, key.startsWith('kvcluster.io/'))"
                       spec:
                         description: |-
-                          Fields as in `kubectl explain service.spec`, such as `type` and `loadBalancerSourceRanges`. Of a port, `nodePort` can
-                          be set.
+                          Service spec fields, as in `kubectl explain service.spec`, such as `type` and
+                          `loadBalancerSourceRanges`. For ports, only `nodePort` can be set.
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   external:
                     description: >-
-                      Access for clients outside the pods' network. Adding or removing it renews the
-                      pods.
+                      Access for clients outside the pod network. Adding or removing this field
+                      triggers a rolling restart.
                     nullable: true
                     properties:
                       bootstrap:
                         description: |-
-                          The Service `NAME-external`, from which clients start. It leads to all nodes. Annotations can have the placeholders
-                          of bootstrapHost, and `{host}` for its result.
+                          Template for the `NAME-external` Service, which routes to all nodes and is the initial endpoint for
+                          clients. Annotations may use the bootstrapHost placeholders, and `{host}` for the resulting name.
                         nullable: true
                         properties:
                           metadata:
@@ -1198,7 +1261,7 @@ spec:
                                 additionalProperties:
                                   maxLength: 4096
                                   type: string
-                                description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                                description: Annotations. The prefix `kvcluster.io/` is reserved for the operator.
                                 maxProperties: 64
                                 type: object
                               labels:
@@ -1206,7 +1269,7 @@ spec:
                                   maxLength: 63
                                   pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
                                   type: string
-                                description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                                description: "Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator."
                                 maxProperties: 64
                                 type: object
                             type: object
@@ -1218,8 +1281,8 @@ spec:
                               rule: "!has(self.annotations) || !self.annotations.exists(key, key.startsWith('kvcluster.io/'))"
                           spec:
                             description: |-
-                              Fields as in `kubectl explain service.spec`, such as `type` and `loadBalancerSourceRanges`. Of a port, `nodePort` can
-                              be set.
+                              Service spec fields, as in `kubectl explain service.spec`, such as `type` and
+                              `loadBalancerSourceRanges`. For ports, only `nodePort` can be set.
                             type: object
                             x-kubernetes-preserve-unknown-fields: true
                         type: object
@@ -1234,23 +1297,23 @@ spec:
                         type: string
                       firstPort:
                         description: |-
-                          For HostPort: the nodes of shard N take the port firstPort + 2N of their machines, and the next one for the
-                          Sentinel protocol.
+                          First host port, for type HostPort. The nodes of shard N use port firstPort + 2N for clients, and the
+                          following port for the Sentinel protocol.
                         maximum: 63488
                         minimum: 1024
                         nullable: true
                         type: integer
                       hostTemplate:
                         description: |-
-                          DNS name of each node, such as `{node}.kv.example.com`. The placeholders are `{cluster}`, `{namespace}`, `{node}`,
-                          `{shard}` and `{ordinal}`. Clients are told these names if spec.config has `cluster-preferred-endpoint-type:
-                          hostname`, as it has by default with spec.tls.
+                          Template for each node's DNS name, such as `{node}.kv.example.com`. The placeholders are `{cluster}`,
+                          `{namespace}`, `{node}`, `{shard}` and `{ordinal}`. These names are advertised to clients if
+                          spec.config sets `cluster-preferred-endpoint-type: hostname`, which is the default with spec.tls.
                         maxLength: 253
                         minLength: 1
                         nullable: true
                         type: string
                       machineAddress:
-                        description: A kind of address of a machine, as `kubectl get nodes -o wide` shows them.
+                        description: Address type of a Kubernetes node, as shown by `kubectl get nodes -o wide`.
                         enum:
                         - ExternalIP
                         - InternalIP
@@ -1258,8 +1321,8 @@ spec:
                         type: string
                       nodes:
                         description: |-
-                          The Service `NODE-external` of each node. Annotations can have the placeholders of hostTemplate, and `{host}` for
-                          its result.
+                          Template for the per-node `NODE-external` Services. Annotations may use the hostTemplate placeholders,
+                          and `{host}` for the resulting name.
                         nullable: true
                         properties:
                           metadata:
@@ -1269,7 +1332,7 @@ spec:
                                 additionalProperties:
                                   maxLength: 4096
                                   type: string
-                                description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                                description: Annotations. The prefix `kvcluster.io/` is reserved for the operator.
                                 maxProperties: 64
                                 type: object
                               labels:
@@ -1277,7 +1340,7 @@ spec:
                                   maxLength: 63
                                   pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
                                   type: string
-                                description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                                description: "Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator."
                                 maxProperties: 64
                                 type: object
                             type: object
@@ -1289,14 +1352,14 @@ spec:
                               rule: "!has(self.annotations) || !self.annotations.exists(key, key.startsWith('kvcluster.io/'))"
                           spec:
                             description: |-
-                              Fields as in `kubectl explain service.spec`, such as `type` and `loadBalancerSourceRanges`. Of a port, `nodePort` can
-                              be set.
+                              Service spec fields, as in `kubectl explain service.spec`, such as `type` and
+                              `loadBalancerSourceRanges`. For ports, only `nodePort` can be set.
                             type: object
                             x-kubernetes-preserve-unknown-fields: true
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                       settleTime:
-                        description: "How long load balancers and DNS need until they lead to a node, up to 1h. It counts from when the node's Service got its address, and from when the node started. Until then the node gets no slots, and does not become master in an update or a drain. A failover does not wait. Default: 3m for load balancers, otherwise 0s."
+                        description: "Time that load balancers and DNS need to start routing to a node, up to 1h. It is measured from when the node's Service got its address or the node started, whichever is later. During this time the node receives no slots, and is not promoted for an update or a drain. Failovers do not wait. Default: 3m for load balancers, otherwise 0s."
                         maxLength: 16
                         pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                         type: string
@@ -1305,8 +1368,8 @@ spec:
                           rule: duration(self) <= duration('1h')
                       type:
                         description: |-
-                          LoadBalancer and NodePort: a Service of this type for each node. HostPort: a port of the node's machine, without a
-                          Service.
+                          How nodes are exposed. LoadBalancer and NodePort create a Service of that type for each node. HostPort
+                          uses a port on the Kubernetes node instead of a Service.
                         enum:
                         - LoadBalancer
                         - NodePort
@@ -1318,11 +1381,11 @@ spec:
                     x-kubernetes-preserve-unknown-fields: true
                     x-kubernetes-validations:
                     - message: >-
-                        spec.service.external.firstPort must be set for the type HostPort, and for no
-                        other
+                        spec.service.external.firstPort must be set for type HostPort, and unset for
+                        other types
                       rule: has(self.firstPort) == (self.type == 'HostPort')
                   ipFamilies:
-                    description: "IP families of the Services' addresses, the main one first. Default: that of the Kubernetes cluster."
+                    description: "IP families of the Services, primary family first. Default: the Kubernetes cluster's primary family."
                     items:
                       description: A family of IP addresses.
                       enum:
@@ -1332,7 +1395,7 @@ spec:
                     maxItems: 2
                     type: array
                   ipFamilyPolicy:
-                    description: Whether Services have addresses of one IP family or of two.
+                    description: Whether Services are single-stack or dual-stack.
                     enum:
                     - SingleStack
                     - PreferDualStack
@@ -1340,7 +1403,9 @@ spec:
                     nullable: true
                     type: string
                   master:
-                    description: The Service `NAME-master`. It exists while one shard has all slots.
+                    description: >-
+                      Template for the `NAME-master` Service, which exists only while a single shard
+                      owns all slots.
                     nullable: true
                     properties:
                       metadata:
@@ -1350,7 +1415,7 @@ spec:
                             additionalProperties:
                               maxLength: 4096
                               type: string
-                            description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                            description: Annotations. The prefix `kvcluster.io/` is reserved for the operator.
                             maxProperties: 64
                             type: object
                           labels:
@@ -1358,7 +1423,7 @@ spec:
                               maxLength: 63
                               pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
                               type: string
-                            description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                            description: "Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator."
                             maxProperties: 64
                             type: object
                         type: object
@@ -1370,8 +1435,8 @@ spec:
                           rule: "!has(self.annotations) || !self.annotations.exists(key, key.startsWith('kvcluster.io/'))"
                       spec:
                         description: |-
-                          Fields as in `kubectl explain service.spec`, such as `type` and `loadBalancerSourceRanges`. Of a port, `nodePort` can
-                          be set.
+                          Service spec fields, as in `kubectl explain service.spec`, such as `type` and
+                          `loadBalancerSourceRanges`. For ports, only `nodePort` can be set.
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                     type: object
@@ -1385,7 +1450,7 @@ spec:
                         additionalProperties:
                           maxLength: 4096
                           type: string
-                        description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                        description: Annotations. The prefix `kvcluster.io/` is reserved for the operator.
                         maxProperties: 64
                         type: object
                       labels:
@@ -1393,7 +1458,7 @@ spec:
                           maxLength: 63
                           pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
                           type: string
-                        description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                        description: "Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator."
                         maxProperties: 64
                         type: object
                     type: object
@@ -1404,9 +1469,9 @@ spec:
                     - message: annotations that begin with kvcluster.io/ are set by the operator
                       rule: "!has(self.annotations) || !self.annotations.exists(key, key.startsWith('kvcluster.io/'))"
                   readonly:
-                    description: >-
-                      The Service `NAME-readonly`, which leads to the replicas. It exists while one
-                      shard has all slots.
+                    description: |-
+                      Template for the `NAME-readonly` Service, which routes to the replicas and exists only while a single
+                      shard owns all slots.
                     nullable: true
                     properties:
                       metadata:
@@ -1416,7 +1481,7 @@ spec:
                             additionalProperties:
                               maxLength: 4096
                               type: string
-                            description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                            description: Annotations. The prefix `kvcluster.io/` is reserved for the operator.
                             maxProperties: 64
                             type: object
                           labels:
@@ -1424,7 +1489,7 @@ spec:
                               maxLength: 63
                               pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
                               type: string
-                            description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                            description: "Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator."
                             maxProperties: 64
                             type: object
                         type: object
@@ -1436,8 +1501,8 @@ spec:
                           rule: "!has(self.annotations) || !self.annotations.exists(key, key.startsWith('kvcluster.io/'))"
                       spec:
                         description: |-
-                          Fields as in `kubectl explain service.spec`, such as `type` and `loadBalancerSourceRanges`. Of a port, `nodePort` can
-                          be set.
+                          Service spec fields, as in `kubectl explain service.spec`, such as `type` and
+                          `loadBalancerSourceRanges`. For ports, only `nodePort` can be set.
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                     type: object
@@ -1446,45 +1511,49 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
               shards:
                 description: |-
-                  Number of shards. Each serves a part of the 16384 slots. After a change, slots move between the shards while
-                  clients go on.
+                  Number of shards. The 16384 hash slots are divided among them. Changing this value migrates slots
+                  while the cluster keeps serving clients.
                 maximum: 1024
                 minimum: 1
                 type: integer
               sites:
                 description: >-
-                  Makes this cluster one of several sites that have the same data. All have this
-                  field. In the mode Standby, adding it restarts no node, and after its removal the
-                  cluster takes writes and is on its own.
+                  Cross-site replication. Set this field at every site. In Standby mode, adding
+                  it does not restart nodes, and removing it makes the cluster independent and
+                  writable.
                 properties:
                   forceEpoch:
                     description: >-
-                      Promotes this site without the other, which may lose writes. `primary` must
-                      name this site, and the value must be the next site epoch, as the condition
-                      SitesInSync gives it. So it works once.
+                      Forces promotion of this site without the other site's agreement, which may
+                      lose writes. `primary` must name this site. The value must be the next site epoch,
+                      as shown in the SitesInSync condition, so each value works only once.
                     maximum: 1000000000.0
                     minimum: 2
                     type: integer
                   mode:
                     default: Standby
-                    description: "Standby: one site takes writes, and the other follows it and serves reads. ActiveActive: up to five sites take writes, and merge those of the others. A cluster is ActiveActive from its creation on, or never."
+                    description: "Standby: the primary site accepts writes, and the standby site replicates from it and serves reads. ActiveActive: up to five sites accept writes and merge each other's changes. The mode cannot be changed to or from ActiveActive after creation."
                     enum:
                     - Standby
                     - ActiveActive
                     type: string
                   peers:
-                    description: "The other sites: one in the mode Standby."
+                    description: The other sites. Standby mode requires exactly one.
                     items:
                       properties:
                         address:
                           description: >-
-                            HOST:PORT of any of its nodes, or of a Service in front of them; not of its
-                            proxies. The masters must be reachable at the addresses that clients are told there.
+                            HOST:PORT of any node of the peer, or of a Service in front of its nodes. Do
+                            not use a proxy address. The peer's masters must be reachable at the addresses that
+                            this endpoint advertises to clients.
                           maxLength: 260
                           pattern: ^([-._A-Za-z0-9]+|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$
                           type: string
                         caSecretRef:
-                          description: "A Secret whose `ca.crt` has the authorities that sign the certificate of that site. The certificate must have the host of `address`. Absent: no TLS."
+                          description: >-
+                            A Secret whose `ca.crt` contains the CAs for verifying the peer's certificate.
+                            The certificate must be valid for the host in `address`. If unset, TLS is not
+                            used.
                           properties:
                             name:
                               description: Name of the Secret.
@@ -1496,15 +1565,12 @@ spec:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
                         name:
-                          description: Its spec.sites.self.
+                          description: The peer's spec.sites.self.
                           maxLength: 63
                           pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                           type: string
                         secretRef:
-                          description: >-
-                            A Secret in the same namespace with the `password` of a user of that site, and
-                            its `username` unless it is the default user. The user must be allowed to run
-                            SITESYNC.
+                          description: "A Secret in the same namespace with credentials for the peer: `password`, and `username` unless it is the default user. The user must be allowed to run SITESYNC."
                           properties:
                             name:
                               description: Name of the Secret.
@@ -1527,7 +1593,11 @@ spec:
                     - name
                     x-kubernetes-list-type: map
                   primary:
-                    description: "The same at all sites. Standby: the site that takes writes; once both sites name the standby, they switch over without losing a write. ActiveActive: the site that takes the writes that do not merge, such as those of lists and streams."
+                    description: >-
+                      Name of the primary site. Must be the same at all sites. In Standby mode, the
+                      primary accepts all writes. Setting this field to the standby's name at both sites
+                      triggers a switchover without data loss. In ActiveActive mode, the primary
+                      accepts the writes that cannot be merged, such as list and stream writes.
                     maxLength: 63
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                     type: string
@@ -1545,9 +1615,9 @@ spec:
                 x-kubernetes-validations:
                 - message: the name of a peer must differ from spec.sites.self
                   rule: self.peers.all(peer, peer.name != self.self)
-                - message: peers must have one site in the mode Standby
+                - message: peers must have exactly one site in Standby mode
                   rule: self.mode != 'Standby' || size(self.peers) == 1
-                - message: "forceEpoch is only for the mode Standby: active-active sites need no promotion"
+                - message: "forceEpoch is only valid in Standby mode: active-active sites need no promotion"
                   rule: self.mode == 'Standby' || !has(self.forceEpoch)
                 - message: primary must be spec.sites.self, or the name of a peer
                   rule: >-
@@ -1555,24 +1625,23 @@ spec:
                     peer.name == self.primary)
               source:
                 description: |-
-                  A running Redis, Valkey or Redis Cluster whose data a new cluster takes over. The cluster starts as its replica:
-                  clients can read, and writes are refused. To cut over, remove spec.source: the cluster accepts writes as soon as
-                  it has all data. Until then you can set spec.source again to stop the cut-over. The condition Adopting and
-                  status.shards[].source show the progress.
+                  A running Redis, Valkey or Redis Cluster to migrate into a new cluster. The cluster starts as a
+                  read-only replica of the source. To cut over, remove spec.source: the cluster accepts writes as soon
+                  as it has all the data. Until then, setting spec.source again cancels the cutover. The Adopting
+                  condition and status.shards[].source report progress.
                 nullable: true
                 properties:
                   host:
-                    description: >-
-                      Host name or IP address of a single master that has all data. Then spec.shards
-                      must be 1.
+                    description: Host name or IP address of a standalone master. Requires spec.shards to be 1.
                     maxLength: 253
                     minLength: 1
                     nullable: true
                     type: string
                   masters:
                     description: |-
-                      Instead of `host` and `port`: the masters of a Redis Cluster, with the slots of each, as CLUSTER SHARDS shows
-                      them. Each shard follows one master and serves its slots, so spec.shards must be the number of masters.
+                      The masters of a Redis Cluster and their slots, as shown by CLUSTER SHARDS. Use instead of `host` and
+                      `port`. Each shard replicates one master and serves its slots, so spec.shards must equal the number of
+                      masters.
                     items:
                       description: A master of a Redis Cluster.
                       properties:
@@ -1588,7 +1657,7 @@ spec:
                           minimum: 1
                           type: integer
                         slots:
-                          description: "All slots of the master, as ranges: 0-5460 or 7."
+                          description: All slots of the master, as ranges such as 0-5460 or single slots such as 7.
                           items:
                             type: string
                           maxItems: 16384
@@ -1611,9 +1680,9 @@ spec:
                     type: integer
                   secretRef:
                     description: |-
-                      A Secret in the same namespace with the password in its key `password`, and the user in `username`, unless it is
-                      the default user. The user must be allowed to run PSYNC, REPLCONF, PING, INFO and CLIENT, and for a Redis
-                      Cluster also CLUSTER NODES. Absent: no login.
+                      A Secret in the same namespace with credentials for the source: `password`, and `username` unless it
+                      is the default user. The user must be allowed to run PSYNC, REPLCONF, PING, INFO and CLIENT, plus
+                      CLUSTER NODES for a Redis Cluster. If unset, nodes connect without authentication.
                     nullable: true
                     properties:
                       name:
@@ -1626,17 +1695,15 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   tls:
-                    description: >-
-                      Set this if the source uses TLS. `{}` trusts the authorities that the node
-                      image trusts.
+                    description: Set this if the source uses TLS. `{}` trusts the CAs in the node image.
                     nullable: true
                     properties:
                       secretRef:
                         description: |-
-                          A Secret in the same namespace, as cert-manager creates them. `ca.crt` has the authorities that sign the
-                          source's certificate; the name in that certificate is not checked then. `tls.crt` and `tls.key` have the client
-                          certificate, if the source asks for one. Absent: public authorities, and the certificate must have the name of
-                          the host.
+                          A Secret in the same namespace, in cert-manager's format. `ca.crt` contains the CAs for verifying the
+                          source's certificate; if it is present, the host name is not verified. `tls.crt` and `tls.key` contain
+                          the client certificate, if the source requires one. If unset, public CAs are trusted and the
+                          certificate must match the host name.
                         nullable: true
                         properties:
                           name:
@@ -1653,9 +1720,9 @@ spec:
                   writers:
                     default: Pause
                     description: |-
-                      How the source's writers are stopped at the cut-over. Pause: the source holds their writes (CLIENT PAUSE WRITE,
-                      since Redis 6.2) until the cluster has all data, and for another minute. Stopped: you stop them yourself; the
-                      cut-over waits while the source accepts writes.
+                      How writes to the source are stopped at cutover. Pause: writes are paused with CLIENT PAUSE WRITE
+                      (Redis 6.2 or later) until the cluster has all the data, and for one more minute. Stopped: you stop
+                      the writers yourself, and the cutover waits while the source is still being written to.
                     enum:
                     - Pause
                     - Stopped
@@ -1664,28 +1731,28 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
               state:
                 default: Running
-                description: "Running: the operator keeps the cluster as specified. Paused: it changes no workload, config or slots, and restarts nothing, so changes of the spec wait; lost masters are still replaced. Hibernated: no node and no proxy runs, and volumes, Secrets and Services stay; this needs spec.storage.volume."
+                description: "Running: the operator reconciles the cluster normally. Paused: spec changes are deferred, and the operator does not change workloads, configuration or slots, or restart anything; failover still works. Hibernated: all nodes and proxies are stopped, while volumes, Secrets and Services are kept. Hibernated requires spec.storage.volume."
                 enum:
                 - Running
                 - Paused
                 - Hibernated
                 type: string
               storage:
-                description: "Where the data is kept. Absent: in memory only."
+                description: Persistent storage. If unset, data is kept in memory only.
                 nullable: true
                 properties:
                   tiering:
                     description: >-
-                      With `{}`, values that are seldom used go to the volume when a node reaches
-                      `maxmemory`; keys stay in memory. It needs `volume`, the append-only file, and a
-                      memory limit in spec.resources or `maxmemory` in spec.config. Adding the field
-                      restarts no node. After its removal, nodes go on with tiering until the data of every
-                      shard fit 90 % of `maxmemory`.
+                      Set to `{}` to spill rarely used values to the volume when a node reaches
+                      `maxmemory`. Keys stay in memory. Requires `volume`, AOF persistence, and either a
+                      memory limit in spec.resources or `maxmemory` in spec.config. Adding this field does
+                      not restart nodes. After it is removed, tiering stays enabled until every
+                      shard's data fits in 90% of `maxmemory`.
                     type: object
                   volume:
                     description: |-
-                      A volume for each node. Absent: data is only in memory, and a node that restarts is empty until it has copied
-                      the data again.
+                      A persistent volume for each node. If unset, data is kept in memory only, and a restarted node is
+                      empty until it has resynchronized. Cannot be added or removed after creation.
                     nullable: true
                     properties:
                       metadata:
@@ -1697,7 +1764,7 @@ spec:
                             additionalProperties:
                               maxLength: 4096
                               type: string
-                            description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                            description: Annotations. The prefix `kvcluster.io/` is reserved for the operator.
                             maxProperties: 64
                             type: object
                           labels:
@@ -1705,7 +1772,7 @@ spec:
                               maxLength: 63
                               pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
                               type: string
-                            description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                            description: "Labels, such as `team: payments`. The prefix `kvcluster.io/` is reserved for the operator."
                             maxProperties: 64
                             type: object
                         type: object
@@ -1718,16 +1785,17 @@ spec:
                       retention:
                         default: Retain
                         description: |-
-                          Whether volumes are kept when the KvCluster or a node is deleted. A new KvCluster with the same name gets the
-                          data of retained volumes. It must have as many shards as the old one.
+                          Whether volumes are kept when the KvCluster or a node is deleted. A new KvCluster with the same name
+                          reuses the retained volumes and their data, and must have the same number of shards.
                         enum:
                         - Retain
                         - Delete
                         type: string
                       size:
                         description: |-
-                          Size of each node's volume, such as `10Gi`. It can grow if the storage class allows expansion. If volumes could
-                          not grow, it can be reduced to the size of the smallest volume (status.volumeSize).
+                          Size of each node's volume, such as `10Gi`. Can be increased if the storage class allows expansion. If
+                          expansion fails, the value can be lowered again, down to the size of the smallest volume
+                          (status.volumeSize).
                         maxLength: 32
                         minLength: 1
                         type: string
@@ -1736,8 +1804,8 @@ spec:
                           rule: isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))
                       storageClassName:
                         description: |-
-                          Storage class of the volumes. Absent: the default of the Kubernetes cluster. Empty: no class, for volumes that
-                          were created by hand. It cannot be changed after creation.
+                          Storage class of the volumes. If unset, the default storage class is used. An empty string selects no
+                          class, for manually provisioned volumes. Cannot be changed after creation.
                         maxLength: 253
                         nullable: true
                         type: string
@@ -1754,16 +1822,17 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
               tls:
                 description: |-
-                  TLS on the ports for clients and for Sentinel, among the nodes, and for the operator. With `{}` the operator keeps a
-                  CA, and renews certificates by itself. Clients find the CA in the key `ca.crt` of the Secret `NAME-ca`. Adding or
-                  removing this field restarts the nodes as for a new image; changes within it restart nothing.
+                  Enables TLS for client, Sentinel, node-to-node and operator connections. With `{}`, the operator
+                  manages a CA and renews certificates automatically. The CA certificate for clients is in the `ca.crt`
+                  key of the `NAME-ca` Secret. Adding or removing this field triggers a rolling restart; changing its
+                  contents does not.
                 nullable: true
                 properties:
                   caGracePeriod:
                     default: 1h
                     description: |-
-                      How long a certificate of another CA waits before nodes serve it, up to 720h. Meanwhile the Secret `NAME-ca` has both
-                      CAs, and applications can load them.
+                      Delay before nodes switch to a certificate from a new CA, up to 720h. During this time the `NAME-ca`
+                      Secret contains both CAs, so that clients can load the new one first.
                     maxLength: 16
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                     type: string
@@ -1773,8 +1842,8 @@ spec:
                   certificateLifetime:
                     default: 2160h
                     description: |-
-                      How long a certificate is valid, from 1h to 26280h. It is renewed after two thirds of this time. Without effect with
-                      `secretRef`.
+                      How long a certificate is valid, from 1h to 26280h. It is renewed after two thirds of this time.
+                      Ignored with `secretRef`.
                     maxLength: 16
                     pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                     type: string
@@ -1782,13 +1851,15 @@ spec:
                     - message: spec.tls.certificateLifetime must be from 1h to 26280h
                       rule: duration(self) >= duration('1h') && duration(self) <= duration('26280h')
                   clientCertificates:
-                    description: "The certificates of clients. Absent: clients are not asked for one."
+                    description: >-
+                      Client certificate verification (mTLS). If unset, clients are not asked for a
+                      certificate.
                     nullable: true
                     properties:
                       caSecretRef:
                         description: >-
-                          A Secret in the same namespace whose key `ca.crt` has the CAs that sign the
-                          certificates of clients.
+                          A Secret in the same namespace whose `ca.crt` key contains the CAs for
+                          verifying client certificates.
                         properties:
                           name:
                             description: Name of the Secret.
@@ -1802,14 +1873,14 @@ spec:
                       mode:
                         default: Required
                         description: >-
-                          Whether a client with TLS must show a certificate. A certificate that is shown
-                          must be valid in both modes.
+                          Whether TLS clients must present a certificate. In both modes, a presented
+                          certificate must be valid.
                         enum:
                         - Required
                         - Optional
                         type: string
                       userFrom:
-                        description: The part of a client's certificate that names its user.
+                        description: The client certificate field that holds the user name.
                         enum:
                         - CommonName
                         - URI
@@ -1821,8 +1892,9 @@ spec:
                     x-kubernetes-preserve-unknown-fields: true
                   extraNames:
                     description: |-
-                      DNS names and IP addresses for the certificate, in addition to those of the cluster's Services and nodes. With `secretRef`,
-                      a renewed certificate is refused if it has lost all of these names.
+                      DNS names and IP addresses to include in the certificate, in addition to those of the cluster's
+                      Services and nodes. With `secretRef`, a renewed certificate is rejected if it no longer covers any of
+                      these names.
                     items:
                       maxLength: 253
                       minLength: 1
@@ -1831,8 +1903,8 @@ spec:
                     type: array
                   issuerRef:
                     description: |-
-                      An issuer of cert-manager. The operator makes the Certificate `NAME-tls` with all names of the cluster. Not for local
-                      clusters.
+                      A cert-manager issuer. The operator creates a Certificate named `NAME-tls` that covers all of the
+                      cluster's names. Not supported for local clusters.
                     nullable: true
                     properties:
                       group:
@@ -1858,26 +1930,26 @@ spec:
                     x-kubernetes-preserve-unknown-fields: true
                   plaintext:
                     default: Refuse
-                    description: >-
-                      Whether nodes also serve clients without TLS, on the same ports. Set `Allow`
-                      while clients move to TLS, or away from it.
+                    description: |-
+                      Whether nodes also accept plaintext connections on the same ports. Set to `Allow` while migrating
+                      clients to or from TLS.
                     enum:
                     - Refuse
                     - Allow
                     type: string
                   privateKey:
-                    description: "The key that cert-manager makes for `issuerRef`. Some issuers, such as a role of Vault with its defaults, sign only for RSA. Default: ECDSA with 256 bits."
+                    description: "The private key that cert-manager generates for `issuerRef`. Some issuers, such as a Vault role with default settings, only sign RSA keys. Default: 256-bit ECDSA."
                     properties:
                       algorithm:
                         default: ECDSA
-                        description: The algorithm of the key.
+                        description: Key algorithm.
                         enum:
                         - ECDSA
                         - RSA
                         - Ed25519
                         type: string
                       size:
-                        description: "Bits of the key: 256 (the default), 384 or 521 for ECDSA; 2048 (the default), 3072 or 4096 for RSA."
+                        description: "Key size in bits: 256 (the default), 384 or 521 for ECDSA; 2048 (the default), 3072 or 4096 for RSA."
                         type: integer
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
@@ -1888,8 +1960,9 @@ spec:
                       rule: "!has(self.size) || (self.algorithm == 'ECDSA' && self.size in [256, 384, 521]) || (self.algorithm == 'RSA' && self.size in [2048, 3072, 4096])"
                   secretRef:
                     description: |-
-                      A Secret in the same namespace with the certificate of the nodes in `tls.crt`, its key in `tls.key`, and, unless the CA
-                      is a public one, the CA in `ca.crt`. A changed Secret reaches all nodes without a restart.
+                      A Secret in the same namespace with the nodes' certificate in `tls.crt`, its private key in `tls.key`,
+                      and the CA in `ca.crt` (optional for a public CA). Changes to the Secret reach all nodes without a
+                      restart.
                     nullable: true
                     properties:
                       name:
@@ -1906,17 +1979,21 @@ spec:
                 x-kubernetes-validations:
                 - message: spec.tls can have only one of secretRef and issuerRef
                   rule: "!(has(self.secretRef) && has(self.issuerRef))"
-                - message: "spec.tls.privateKey needs issuerRef: the operator's CA makes ECDSA keys, and secretRef brings its own"
+                - message: "spec.tls.privateKey needs issuerRef: the operator's CA always generates ECDSA keys, and secretRef provides its own key"
                   rule: "!has(self.privateKey) || has(self.issuerRef)"
               updates:
-                description: When nodes and proxies are replaced for an update.
+                description: Controls when rolling updates of nodes and proxies may run.
                 properties:
                   windows:
-                    description: "The times in which pods are replaced for a change of the spec or an upgrade of the operator. Failovers, drains, repairs and requested restarts never wait. The condition UpToDate names the next window. Absent: at any time."
+                    description: >-
+                      Maintenance windows during which pods may be replaced after a spec change or an
+                      operator upgrade. Failovers, drains, repairs and requested restarts never wait
+                      for a window. The UpToDate condition shows the next window. If unset, updates may
+                      run at any time.
                     items:
                       properties:
                         duration:
-                          description: For how long the window stays open, from 1m to 168h.
+                          description: How long the window stays open, from 1m to 168h.
                           maxLength: 16
                           pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
                           type: string
@@ -1924,13 +2001,15 @@ spec:
                           - message: the duration of a window must be from 1m to 168h
                             rule: duration(self) >= duration('1m') && duration(self) <= duration('168h')
                         start:
-                          description: "When the window opens, in the five fields of cron: `0 3 * * 6` is Saturday at 03:00."
+                          description: >-
+                            When the window opens, as a five-field cron expression. For example, `0 3 * *
+                            6` is Saturday at 03:00.
                           maxLength: 128
                           pattern: ^\s*(@[A-Za-z]+|\S+(\s+\S+){4})\s*$
                           type: string
                         timeZone:
                           default: UTC
-                          description: The time zone of `start`, by its IANA name, such as `Europe/Berlin`.
+                          description: IANA time zone for `start`, such as `Europe/Berlin`.
                           maxLength: 64
                           type: string
                       required:
@@ -1944,15 +2023,16 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
               users:
                 description: |-
-                  Users beside `default`, or other rules for `default`. They reach all nodes within seconds, without a restart. If
-                  somebody changes them by ACL SETUSER, the operator changes them back. Users that others make are left alone.
+                  Additional ACL users, or custom rules for the `default` user. Changes reach all nodes within seconds,
+                  without a restart. The operator reverts changes made to these users with ACL SETUSER, and leaves other
+                  users alone.
                 items:
-                  description: A user that can log in to all nodes.
+                  description: An ACL user that is defined on all nodes.
                   properties:
                     name:
-                      description: >-
-                        Name of the user. For the user `default`, the rules here replace the usual
-                        ones, which allow everything.
+                      description: |-
+                        Name of the user. An entry named `default` replaces the default user's rules, which otherwise allow
+                        everything.
                       maxLength: 128
                       minLength: 1
                       pattern: ^\S+$
@@ -1960,10 +2040,10 @@ spec:
                     passwordsFrom:
                       default: []
                       description: |-
-                        Where the user's passwords are. Two of them are valid at the same time, for instance while applications move from
-                        one to the other.
+                        Secrets that hold the user's passwords. Up to two passwords can be valid at the same time, for example
+                        during a rotation.
                       items:
-                        description: Where a password is.
+                        description: The source of a password.
                         properties:
                           secretRef:
                             description: A Secret in the same namespace, and a key in it.
@@ -1992,8 +2072,8 @@ spec:
                     rules:
                       default: ""
                       description: |-
-                        What the user may do, in the words of ACL SETUSER, such as `~app:* +@all -@dangerous`. The user can log in unless
-                        `off` is among the words. Passwords are not accepted here.
+                        The user's permissions in ACL SETUSER syntax, such as `~app:* +@all -@dangerous`. The user is enabled
+                        unless the rules include `off`. Passwords are not allowed here.
                       maxLength: 4096
                       type: string
                       x-kubernetes-validations:
@@ -2004,15 +2084,15 @@ spec:
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
                   x-kubernetes-validations:
-                  - message: "spec.users[].name must not be kv-operator or kv-replica: the operator and the nodes log in with these names"
+                  - message: "spec.users[].name must not be kv-operator or kv-replica: these names are reserved for the operator and the nodes"
                     rule: "!(self.name in ['kv-operator', 'kv-replica'])"
                   - message: >-
                       spec.users[].passwordsFrom must be empty for the user default, whose password
                       is in spec.auth.secretRef
                     rule: self.name != 'default' || size(self.passwordsFrom) == 0
                   - message: >-
-                      spec.users[].passwordsFrom must name a Secret, unless the rules have nopass,
-                      off, or resetpass for a user of client certificates
+                      spec.users[].passwordsFrom must name a Secret, unless the rules include nopass,
+                      off, or resetpass (for client certificate authentication)
                     rule: >-
                       self.name == 'default' || size(self.passwordsFrom) > 0 ||
                       self.rules.matches('(^|\\s)(off|nopass|resetpass)(\\s|$)')
@@ -2030,7 +2110,7 @@ spec:
               rule: >-
                 (has(self.storage) && has(self.storage.volume)) == (has(oldSelf.storage) &&
                 has(oldSelf.storage.volume))
-            - message: "spec.state Hibernated needs spec.storage.volume: without volumes the data would end with the nodes"
+            - message: "spec.state Hibernated needs spec.storage.volume: without volumes, stopping the nodes would lose the data"
               rule: "!has(self.state) || self.state != 'Hibernated' || (has(self.storage) && has(self.storage.volume))"
             - message: spec.storage.tiering needs spec.storage.volume
               rule: "!has(self.storage) || !has(self.storage.tiering) || has(self.storage.volume)"
@@ -2040,7 +2120,9 @@ spec:
               rule: "!has(self.storage) || !has(self.storage.tiering) || (has(self.config) && 'maxmemory' in self.config ? string(self.config['maxmemory']) != '0' : has(self.resources) && has(self.resources.limits) && 'memory' in self.resources.limits)"
             - message: "spec.storage.tiering needs the append-only file: remove appendonly from spec.config"
               rule: "!has(self.storage) || !has(self.storage.tiering) || !has(self.config) || !('appendonly' in self.config) || string(self.config['appendonly']) != 'no'"
-            - message: "spec.replication.acknowledge.copies must be at most the nodes of a shard: spec.replicasPerShard + 1"
+            - message: >-
+                spec.replication.acknowledge.copies must be at most the number of nodes per
+                shard (spec.replicasPerShard + 1)
               rule: "!has(self.replication.acknowledge.copies) || self.replication.acknowledge.copies <= self.replicasPerShard + 1"
             - message: >-
                 spec.failover.onIsolation KeepWriting needs spec.replication.acknowledge.mode
@@ -2057,37 +2139,50 @@ spec:
             - message: spec.replication.acknowledge.replicas must be at most spec.replicasPerShard
               rule: "!has(self.replication.acknowledge.replicas) || self.replication.acknowledge.replicas <= self.replicasPerShard"
             - message: >-
-                spec.shards must be the number of spec.source.masters, and 1 for a spec.source
-                with a host
+                spec.shards must be the number of spec.source.masters, or 1 if spec.source.host
+                is set
               rule: "!has(self.source) || self.shards == (has(self.source.masters) ? size(self.source.masters) : 1)"
-            - message: spec.source must have one of host and masters
+            - message: spec.source must have exactly one of host and masters
               rule: "!has(self.source) || has(self.source.host) != has(self.source.masters)"
-            - message: "spec.proxy needs the name kv-proxy for its own login: rename that user of spec.users"
+            - message: "spec.proxy reserves the user name kv-proxy: rename that user in spec.users"
               rule: "!has(self.proxy) || !has(self.users) || !self.users.exists(user, user.name == 'kv-proxy')"
           status:
             default:
               observedGeneration: -1
             description: >-
-              The last known state of the cluster. An operator that takes over goes on from
+              The last observed state of the cluster. A newly elected operator resumes from
               it.
             nullable: true
             properties:
               conditions:
                 description: |-
-                  Ready: every shard and every proxy serves, every node is in sync, and nothing is left to do. Progressing: the operator changes
-                  something, or waits. Degraded: something does not work as it should. UpToDate: every node was started from the
-                  present spec. Spread: no machine has more than half of a shard's nodes, or all of several proxies. Exposed: the
-                  external addresses work. Durable: acknowledged writes are as safe as specified. UnusedVolumes: removed nodes have left
-                  claims, and the message has a command that deletes them.
-                  Adopting: the cluster follows spec.source. Rebalancing: slots move between shards. Secure: the nodes
-                  accept only TLS, and showed a valid certificate. Shardable: the keys that clients combine on one shard need no key
-                  groups; if false, the message has those that they need, as YAML. Paused: changes wait, as spec.state says.
-                  Hibernated: no node runs, as spec.state says. Restorable: the store of spec.backup is up to date, and no drill has failed since
-                  the last good one. Restored: spec.restore is finished; the message names the moment. SitesInSync: the standby of spec.sites lags by
-                  less than 5 s, or an active-active site behind each other one; the message has the role of this site, the lag, and the receipt of a forced promotion. Stalled: the
-                  newest spec is not valid, and the last valid one stays in force; or it has unknown or lost fields. Reconciling: Progressing
-                  or Degraded, and not Stalled; Flux and Helm wait for as long. Each `reason` is for programs, and each
-                  `message` for people.
+                  The cluster's conditions. Each has a machine-readable `reason` and a human-readable `message`.
+
+                  - Ready: all shards and proxies are available, all nodes are in sync, and no work is pending.
+                  - Progressing: the operator is applying a change or waiting for one.
+                  - Degraded: something is not working correctly.
+                  - UpToDate: every node was started from the current spec.
+                  - Spread: no Kubernetes node runs more than half of a shard's nodes, or all proxies if there are
+                    several.
+                  - Exposed: the external addresses work.
+                  - Durable: acknowledged writes have the configured durability.
+                  - UnusedVolumes: removed nodes have left PVCs behind. The message includes a command to delete them.
+                  - Adopting: the cluster is replicating from spec.source.
+                  - Rebalancing: slots are migrating between shards.
+                  - Secure: the nodes accept only TLS and presented a valid certificate.
+                  - Shardable: the keys that clients use together on a single shard need no key groups. If false, the
+                    message lists the required groups as YAML.
+                  - Paused: changes are deferred because of spec.state.
+                  - Hibernated: all nodes are stopped because of spec.state.
+                  - Restorable: the backup store is up to date, and no drill has failed since the last successful one.
+                  - Restored: spec.restore has finished. The message gives the recovery point.
+                  - SitesInSync: the standby site is less than 5 s behind the primary, or this active-active site is
+                    less than 5 s behind every peer. The message gives the site's role, the lag and the receipt of any
+                    forced promotion.
+                  - Stalled: the latest spec is invalid and the last valid spec remains in effect, or the spec has
+                    unknown or pruned fields.
+                  - Reconciling: the cluster is Progressing or Degraded, and not Stalled. Flux and Helm wait while this
+                    is true.
                 items:
                   description: A condition.
                   properties:
@@ -2096,20 +2191,20 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: The reason for people, with what they can do.
+                      description: Human-readable explanation, including any suggested action.
                       type: string
                     observedGeneration:
-                      description: The metadata.generation that the condition is about.
+                      description: The metadata.generation that the condition is based on.
                       format: int64
                       type: integer
                     reason:
-                      description: The reason for programs, in CamelCase.
+                      description: Machine-readable reason, in CamelCase.
                       type: string
                     status:
                       description: True, False or Unknown.
                       type: string
                     type:
-                      description: Which condition it is.
+                      description: Type of the condition.
                       type: string
                   required:
                   - lastTransitionTime
@@ -2130,21 +2225,23 @@ spec:
                 minimum: 0
                 type: integer
               external:
-                description: >-
-                  Where clients outside the pods' network start. While it is absent, the
-                  condition Exposed says what is waited for.
+                description: |-
+                  The initial endpoint for clients outside the pod network. Until it is set, the Exposed condition
+                  explains what is pending.
                 nullable: true
                 properties:
                   host:
-                    description: DNS name or IP address. For a NodePort it is one machine; all others work, too.
+                    description: |-
+                      DNS name or IP address. With NodePort, this is the address of one Kubernetes node, but any other also
+                      works.
                     type: string
                   port:
-                    description: Port for clients of Redis Cluster.
+                    description: Port for Redis Cluster clients.
                     maximum: 65535
                     minimum: 0
                     type: integer
                   sentinelPort:
-                    description: Port for clients of Sentinel.
+                    description: Port for Sentinel clients.
                     maximum: 65535
                     minimum: 0
                     type: integer
@@ -2154,16 +2251,16 @@ spec:
                 - sentinelPort
                 type: object
               failovers:
-                description: The last changes of master, at most 5, the latest first.
+                description: The last 5 failovers and switchovers, most recent first.
                 items:
                   description: |-
-                    The record of a change of master. Times are those of the operator, which asks each node up to four times a second,
-                    or those of the nodes if they held the election.
+                    The record of a failover or switchover. Timestamps come from the operator, which probes each node up to
+                    four times per second, or from the nodes if they ran the election.
                   properties:
                     accepted:
                       description: >-
-                        When the new master had accepted the config; absent if others held the election
-                        and left no record.
+                        When the new master accepted the configuration. Absent if the operator has no
+                        record of the election.
                       format: date-time
                       nullable: true
                       type: string
@@ -2176,10 +2273,10 @@ spec:
                       type: string
                     candidates:
                       description: >-
-                        The nodes that could have led; empty if others held the election and left no
-                        record.
+                        The nodes that were candidates for master. Empty if the operator has no record
+                        of the election.
                       items:
-                        description: A node that could have led.
+                        description: A node that was a candidate for master.
                         properties:
                           data:
                             description: The state of the node's data.
@@ -2193,7 +2290,7 @@ spec:
                             description: Name of the node.
                             type: string
                           offset:
-                            description: Bytes of the replication stream that the node had.
+                            description: Replication offset of the node, in bytes.
                             minimum: 0
                             type: integer
                           promised:
@@ -2201,8 +2298,8 @@ spec:
                             type: boolean
                           writeEpoch:
                             description: |-
-                              Epoch of the last master whose barrier the node had. A node with a higher epoch has newer data, whatever the
-                              offset.
+                              Epoch of the last barrier in the node's data. A node with a higher epoch has newer data, regardless of
+                              its offset.
                             minimum: 0
                             type: integer
                         required:
@@ -2215,24 +2312,24 @@ spec:
                       type: array
                     detected:
                       description: |-
-                        When the need for a new master was noticed. If others held the election and left no record: when the new master
-                        was noticed.
+                        When the need for a new master was detected. If the election left no record, this is when the operator
+                        first saw the new master.
                       format: date-time
                       type: string
                     discardedBytes:
                       description: |-
-                        Bytes of the replication stream that the old master had and the new one never got; absent if that is not known,
-                        for instance until the old master returns. Some of these bytes may not be writes, and some of the writes may not
-                        have been acknowledged.
+                        Bytes of the old master's replication stream that the new master never received. Absent if unknown,
+                        for example until the old master returns. May include unacknowledged writes and traffic other than
+                        writes.
                       minimum: 0
                       nullable: true
                       type: integer
                     epoch:
-                      description: Epoch under which the new master leads.
+                      description: Epoch in which the new master took over.
                       minimum: 0
                       type: integer
                     epochBefore:
-                      description: Epoch of the shard's config before the change.
+                      description: Epoch of the shard configuration before the change.
                       minimum: 0
                       type: integer
                     from:
@@ -2240,13 +2337,13 @@ spec:
                       type: string
                     interruption:
                       description: |-
-                        The time from `lastServed` to `served`, such as `412ms`. Writes were refused for at most this long, or had to
-                        wait, in a planned change. If another operator changed the master, this includes the time until the present
-                        operator started.
+                        Time from `lastServed` to `served`, such as `412ms`. This is an upper bound on how long writes were
+                        rejected, or paused during a switchover. If a previous operator changed the master, it includes the
+                        time until the current operator started.
                       nullable: true
                       type: string
                     kind:
-                      description: Whether this was a switchover, or the old master was lost.
+                      description: Whether this was a planned switchover or an unplanned failover.
                       enum:
                       - Planned
                       - Unplanned
@@ -2268,21 +2365,21 @@ spec:
                       - All
                       type: string
                     message:
-                      description: The reason in a sentence.
+                      description: Human-readable description of the reason.
                       type: string
                     node:
                       description: Name of the node that proposed the new master; absent if no node did.
                       nullable: true
                       type: string
                     promised:
-                      description: >-
-                        When enough nodes had promised to follow the new master; absent if others held
-                        the election and left no record.
+                      description: |-
+                        When a quorum had promised to follow the new master. Absent if the operator has no record of the
+                        election.
                       format: date-time
                       nullable: true
                       type: string
                     reason:
-                      description: The reason in one word, such as MasterExited.
+                      description: Machine-readable reason, such as MasterExited.
                       type: string
                     served:
                       description: >-
@@ -2314,22 +2411,22 @@ spec:
                   type: object
                 type: array
               image:
-                description: The image of new pods.
+                description: The image used for new pods.
                 type: string
               masters:
                 default: ""
-                description: Number of shards whose master serves, and of wanted shards, such as `3/3`.
+                description: Available masters and desired shards, such as `3/3`.
                 type: string
               moved:
-                description: "The progress of slot moves: how many of the slots have moved, such as `1024/6553`. Absent if no slot is to move."
+                description: |-
+                  Rebalancing progress as migrated and total slots, such as `1024/6553`. Omitted if no slots need to
+                  migrate.
                 nullable: true
                 type: string
               moves:
-                description: >-
-                  Present moves of slots, at most 10, and the last 5 finished ones, the latest
-                  first.
+                description: Up to 10 active slot migrations and the last 5 finished ones, most recent first.
                 items:
-                  description: Slots that move together, or have just moved.
+                  description: A slot migration that is in progress or has recently finished.
                   properties:
                     bytes:
                       default: 0
@@ -2338,20 +2435,20 @@ spec:
                       type: integer
                     bytesPerSecond:
                       description: >-
-                        Average rate since the move began, in bytes per second; absent while it is not
-                        known.
+                        Average transfer rate since the migration started, in bytes per second. Omitted
+                        if unknown.
                       minimum: 0
                       nullable: true
                       type: integer
                     from:
-                      description: Index of the shard that the slots leave.
+                      description: Index of the source shard.
                       maximum: 65535
                       minimum: 0
                       type: integer
                     pause:
-                      description: >-
-                        The longest time that writes to these slots had to wait, such as `12ms`; absent
-                        until the move is over.
+                      description: |-
+                        Longest time that writes to these slots were paused, such as `12ms`. Omitted until the migration has
+                        finished.
                       nullable: true
                       type: string
                     slots:
@@ -2360,7 +2457,7 @@ spec:
                         type: string
                       type: array
                     state:
-                      description: The present step of the move.
+                      description: Current phase of the migration.
                       enum:
                       - Copying
                       - Switching
@@ -2369,18 +2466,18 @@ spec:
                       type: string
                     timeLeft:
                       description: >-
-                        The estimated time until the move is over, such as `12s`; absent while it is
-                        not known, and after the move.
+                        Estimated time remaining, such as `12s`. Omitted if unknown or if the migration
+                        has finished.
                       nullable: true
                       type: string
                     to:
-                      description: Index of the shard that gets the slots.
+                      description: Index of the target shard.
                       maximum: 65535
                       minimum: 0
                       type: integer
                     totalBytes:
                       default: 0
-                      description: Bytes of keys and values when the move began.
+                      description: Total bytes of keys and values when the migration started.
                       minimum: 0
                       type: integer
                   required:
@@ -2399,8 +2496,8 @@ spec:
                 type: integer
               phase:
                 description: >-
-                  Paused or Hibernated, while that condition is true and nothing is wrong.
-                  `kubectl get` then shows it in the place of `state`.
+                  Paused or Hibernated, while that condition is true and the cluster has no
+                  problems. If set, `kubectl get` shows it instead of `state`.
                 type: string
               proxy:
                 description: The proxies, if the cluster has any.
@@ -2411,14 +2508,14 @@ spec:
                     description: Host and port that clients connect to.
                     type: string
                   instances:
-                    description: The proxies in order of their names.
+                    description: The proxies, sorted by name.
                     items:
                       description: One proxy.
                       properties:
                         clients:
                           description: >-
-                            Number of connected clients, up to 30 seconds ago. Absent if the proxy does not
-                            answer.
+                            Number of connected clients. May be up to 30 seconds old. Omitted if the proxy
+                            does not respond.
                           minimum: 0
                           nullable: true
                           type: integer
@@ -2431,7 +2528,7 @@ spec:
                           type: string
                         ready:
                           default: false
-                          description: Whether the proxy takes new clients, and reaches each master that serves.
+                          description: Whether the proxy accepts new connections and can reach every available master.
                           type: boolean
                       required:
                       - name
@@ -2439,38 +2536,38 @@ spec:
                     type: array
                   ready:
                     default: ""
-                    description: Number of ready proxies, and of wanted ones, such as `2/2`.
+                    description: Ready and desired proxy counts, such as `2/2`.
                     type: string
                 type: object
               ready:
                 default: ""
-                description: Number of ready nodes, and of wanted ones, such as `6/6`.
+                description: Ready and desired node counts, such as `6/6`.
                 type: string
               readyNodes:
                 default: 0
-                description: Number of nodes that serve or copy data as they should.
+                description: Number of nodes that are serving or replicating normally.
                 minimum: 0
                 type: integer
               selector:
                 description: >-
-                  Selects the pods of the masters, one for each shard. Autoscalers measure these
-                  pods.
+                  Label selector for the master pods, one per shard. Autoscalers read metrics
+                  from these pods.
                 nullable: true
                 type: string
               shards:
-                description: The shards in order of their index.
+                description: The shards, sorted by index.
                 items:
-                  description: A shard.
+                  description: Status of a shard.
                   properties:
                     epoch:
                       default: 0
-                      description: >-
-                        Epoch of the shard's config. It grows with every change of the config; 0 before
-                        the shard is founded.
+                      description: |-
+                        Epoch of the shard configuration. Increases with every configuration change; 0 until the shard is
+                        bootstrapped.
                       minimum: 0
                       type: integer
                     index:
-                      description: Index of the shard, from 0.
+                      description: Index of the shard, starting at 0.
                       maximum: 65535
                       minimum: 0
                       type: integer
@@ -2479,11 +2576,11 @@ spec:
                       nullable: true
                       type: string
                     nodes:
-                      description: >-
-                        The nodes in order of their name. A cluster of more than 1000 nodes shows only
-                        those that are not well, and 200 at most.
+                      description: |-
+                        The shard's nodes, sorted by name. In a cluster with more than 1000 nodes, only unhealthy nodes are
+                        listed, up to 200.
                       items:
-                        description: A node.
+                        description: Status of a node.
                         properties:
                           external:
                             description: >-
@@ -2492,19 +2589,17 @@ spec:
                             nullable: true
                             type: string
                           id:
-                            description: The node's random id; absent if the node never answered.
+                            description: The node's random ID; absent if the node has never responded.
                             nullable: true
                             type: string
                           lag:
                             description: >-
-                              For how long the node has been behind its parent, such as `3ms`; absent for a
+                              How long the node has been behind its upstream, such as `3ms`; absent for a
                               master.
                             nullable: true
                             type: string
                           lagBytes:
-                            description: >-
-                              Bytes of the replication stream by which the node is behind its master; absent
-                              for a master.
+                            description: Replication lag behind the master in bytes; absent for a master.
                             minimum: 0
                             nullable: true
                             type: integer
@@ -2512,30 +2607,28 @@ spec:
                             description: Name of the node and of its pod.
                             type: string
                           offset:
-                            description: Bytes of the replication stream that the node has written or applied.
+                            description: The node's replication offset in bytes.
                             minimum: 0
                             nullable: true
                             type: integer
                           parent:
-                            description: Name of the node that feeds this one; absent for a master.
+                            description: Name of the node that this one replicates from; absent for a master.
                             nullable: true
                             type: string
                           problem:
                             description: |-
-                              What is wrong with the node: which others it does not answer, why it answers nobody (ended, frozen, not reached), or that its disk takes
-                              no writes. Absent if nothing is wrong.
+                              Describes a problem with the node: which peers cannot reach it, why it is unresponsive (exited, frozen
+                              or unreachable), or a disk write error. Absent if there is none.
                             nullable: true
                             type: string
                           role:
-                            description: >-
-                              Whether the node is the shard's writer or a copy; absent if it is no member of
-                              the shard yet.
+                            description: Master or Replica; absent if the node has not joined the shard yet.
                             enum:
                             - Master
                             - Replica
                             type: string
                           state:
-                            description: What the node does at present.
+                            description: The node's current state.
                             enum:
                             - Ready
                             - Syncing
@@ -2561,7 +2654,7 @@ spec:
                         type: string
                       type: array
                     source:
-                      description: The server that the shard follows; absent if the shard has data of its own.
+                      description: The external server that the shard replicates from. Absent if there is none.
                       nullable: true
                       properties:
                         address:
@@ -2569,17 +2662,17 @@ spec:
                           type: string
                         following:
                           default: false
-                          description: Whether the shard has the server's data, and receives its changes.
+                          description: >-
+                            Whether the initial sync is complete and the shard is receiving the server's
+                            changes.
                           type: boolean
                         lagBytes:
-                          description: >-
-                            Bytes of the server's replication stream that are still to come; absent while
-                            that is not known.
+                          description: Replication lag behind the server in bytes; absent if unknown.
                           minimum: 0
                           nullable: true
                           type: integer
                         problem:
-                          description: What is wrong with the connection, or prevents the cut-over.
+                          description: Describes a connection problem, or whatever is preventing the cutover.
                           nullable: true
                           type: string
                       required:
@@ -2587,8 +2680,8 @@ spec:
                       type: object
                     usage:
                       description: |-
-                        The size of the shard's data and the load on its master, as the master reported them when the status was written; absent
-                        before the shard has a master.
+                        The shard's data size and its master's load as of the last status update. Absent until the shard has a
+                        master.
                       nullable: true
                       properties:
                         commandsPerSecond:
@@ -2598,7 +2691,7 @@ spec:
                           type: integer
                         dataBytes:
                           default: 0
-                          description: Bytes of keys and values.
+                          description: Total size of keys and values in bytes.
                           minimum: 0
                           type: integer
                         keys:
@@ -2607,14 +2700,14 @@ spec:
                           minimum: 0
                           type: integer
                         maxBytes:
-                          description: "`maxmemory` in bytes; absent for no limit. With tiering, also the room for values on the volume."
+                          description: "`maxmemory` in bytes; absent if unlimited. With tiering, includes the volume's capacity for values."
                           minimum: 0
                           nullable: true
                           type: integer
                         usedBytes:
                           default: 0
                           description: >-
-                            Bytes that count against `maxmemory`. With tiering, also those of the values on
+                            Bytes that count against `maxmemory`. With tiering, includes values stored on
                             the volume.
                           minimum: 0
                           type: integer
@@ -2637,7 +2730,7 @@ spec:
                 type: string
               targetShards:
                 description: |-
-                  Number of shards that the cluster is brought to. It is spec.shards, or more during
+                  Number of shards that the operator is scaling to. Equals spec.shards, but may be higher during
                   spec.rebalance.stabilizationWindow.
                 maximum: 65535
                 minimum: 0
@@ -2645,10 +2738,12 @@ spec:
                 type: integer
               topology:
                 default: ""
-                description: The topology of the spec in one word, such as `Tree(2)`.
+                description: Short form of the replication topology, such as `Tree(2)`.
                 type: string
               volumeSize:
-                description: Size of the smallest volume of a node. spec.storage.volume.size cannot be less.
+                description: >-
+                  Size of the smallest node volume, which is the minimum for
+                  spec.storage.volume.size.
                 maxLength: 32
                 nullable: true
                 type: string
@@ -2659,15 +2754,15 @@ spec:
         type: object
         x-kubernetes-validations:
         - message: >-
-            metadata.name must have at most 40 characters, of which the first is a
-            lower-case letter and the others are lower-case letters, digits or '-', since Services
-            and pods are named after it
+            metadata.name must have at most 40 characters, start with a lower-case letter
+            and contain only lower-case letters, digits or '-', because Services and pods are
+            named after it
           rule: >-
             self.metadata.name.size() <= 40 &&
             self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
-        - message: "spec.storage.volume.size must be at least that of the smallest volume, status.volumeSize: volumes cannot shrink"
+        - message: "spec.storage.volume.size must be at least the size of the smallest volume (status.volumeSize): volumes cannot shrink"
           rule: "!(has(self.spec.storage) && has(self.spec.storage.volume) && has(oldSelf.spec.storage) && has(oldSelf.spec.storage.volume) && has(self.status) && has(self.status.volumeSize)) || self.spec.storage.volume.size == oldSelf.spec.storage.volume.size || !isQuantity(self.spec.storage.volume.size) || quantity(self.spec.storage.volume.size).compareTo(quantity(self.status.volumeSize)) >= 0"
-        - message: "spec.restore cannot be combined with spec.source: a new cluster gets its data from one of them"
+        - message: "spec.restore cannot be combined with spec.source: a new cluster can get its data from only one of them"
           rule: "!(has(self.spec.restore) && has(self.spec.source))"
         - message: "spec.restore cannot be added to an existing KvCluster, whose data it would replace: restore into a new one"
           rule: "!has(self.spec.restore) || has(oldSelf.spec.restore) || (has(self.status) && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Restored' && (c.status == 'True')))"
@@ -2678,7 +2773,7 @@ spec:
             has(self.spec.restore) || !has(oldSelf.spec.restore) || (has(self.status) &&
             has(self.status.conditions) && self.status.conditions.exists(c, c.type ==
             'Restored' && (c.status == 'True' || c.reason == 'ClusterHasData')))
-        - message: "spec.sites.mode cannot become ActiveActive after creation, nor end to be: create another KvCluster. A site that is to be alone has `peers: []`"
+        - message: "spec.sites.mode cannot be changed to or from ActiveActive after creation: create another KvCluster. To run a site on its own, set `peers: []`"
           rule: >-
             (has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') ==
             (has(oldSelf.spec.sites) && oldSelf.spec.sites.mode == 'ActiveActive')
