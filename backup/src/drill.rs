@@ -105,7 +105,7 @@ async fn run(state: &State, settings: &BackupSettings) -> Result<u64> {
     let (moment, scratch) = (&found.moment, &state.settings.scratch);
     tracing::info!("starting a drill from the recovery point {}", shown(moment.time_ms));
     let folder = tempfile::tempdir_in(scratch).map_err(Error::file(scratch))?;
-    let bytes: u64 = moment.cuts.iter().map(|cut| cut.snapshot.bytes).sum();
+    let bytes: u64 = moment.cuts.iter().map(|cut| cut.snapshot.bytes).fold(0, u64::saturating_add);
     let count = u16::try_from(bytes.div_ceil(SHARD)).unwrap_or(MOST_SHARDS).clamp(1, MOST_SHARDS);
     let shares: Vec<_> = (0..count)
         .map(|index| (folder.path().join(format!("{index}.rdb")), even_share(index, count)))

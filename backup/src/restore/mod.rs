@@ -52,8 +52,10 @@ pub(crate) async fn write(
     tell: impl Fn(Progress),
 ) -> Result<Written> {
     let Found { archive, moment, .. } = found;
-    let mut progress =
-        Progress { done_bytes: 0, total_bytes: moment.cuts.iter().map(|cut| cut.snapshot.bytes).sum() };
+    let mut progress = Progress {
+        done_bytes: 0,
+        total_bytes: moment.cuts.iter().map(|cut| cut.snapshot.bytes).fold(0, u64::saturating_add),
+    };
     tell(progress);
     let (spools, users) = spool::fetch(found, scratch).await?;
     let mut files = Files::create(layout, moment)?;

@@ -21,6 +21,9 @@ use super::libraries::Libraries;
 use super::spool::Spool;
 use crate::error::{Error, Result};
 
+/// The maximum of the `databases` directive.
+const MAX_DATABASES: usize = 1_000_000;
+
 /// Returns the command table entry, or `None` if the command modifies no keys.
 fn row_of(args: Args<'_>, stream: &str) -> Result<Option<&'static Row<DataHandler>>> {
     match Change::of(args) {
@@ -72,7 +75,11 @@ impl Shard {
     /// recovery point.
     pub(super) fn write(mut self, snapshot: impl BufRead, files: &mut Files) -> Result<()> {
         let named = Named::of(&mut self.spool)?;
-        let mut keyspace = Keyspace::new(self.cut.snapshot.databases).grouped_by(&self.groups);
+        let databases = self.cut.snapshot.databases;
+        if databases > MAX_DATABASES {
+            return Err(Error::damaged(&self.spool.name, format!("its index lists {databases} databases")));
+        }
+        let mut keyspace = Keyspace::new(databases).grouped_by(&self.groups);
         keyspace.set_expiry_mode(ExpiryMode::Ignore);
         let (mut passed, mut failure) = (0, None);
         let is_named = |key: &[u8]| named.contains(key);
