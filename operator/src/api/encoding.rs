@@ -45,3 +45,31 @@ impl<'de> Deserialize<'de> for KvClusterSpec {
         Self::deserialize(deserializer)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use schemars::generate::SchemaSettings;
+
+    use super::*;
+
+    /// Counts the fields below `path`, except for the newer fields and their contents.
+    fn older_fields(path: &str, schema: &Value) -> usize {
+        let fields = schema["properties"].as_object().into_iter().flatten();
+        fields
+            .map(|(name, field)| (format!("{path}.{name}"), field))
+            .filter(|(path, _)| !NEWER_FIELDS.contains(&path.as_str()))
+            .map(|(path, field)| 1 + older_fields(&path, field))
+            .sum()
+    }
+
+    #[test]
+    fn every_new_field_is_listed() {
+        let settings = SchemaSettings::openapi3().with(|settings| settings.inline_subschemas = true);
+        let schema = settings.into_generator().into_root_schema_for::<KvClusterSpec>();
+        assert_eq!(
+            older_fields("spec", schema.as_value()),
+            0,
+            "add the field to NEWER_FIELDS, or a rollback will lose it"
+        );
+    }
+}

@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(written["spec"].get("config"), None);
         assert_eq!(read(&written.to_string()).unwrap(), given);
 
-        assert!(cluster("[]").unwrap().validate().unwrap().config.is_empty());
+        assert!(cluster("[]").unwrap().validate().unwrap().key_groups.is_empty());
         for wrong in ["[{prefix: ''}]", "[{prefix: a}, {prefix: a}]"] {
             let errors = cluster(wrong).unwrap().validate().unwrap_err();
             assert_eq!(errors.iter().map(|error| &error.field).collect::<Vec<_>>(), [FIELD]);

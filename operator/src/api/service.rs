@@ -44,6 +44,7 @@ pub(crate) struct Service {
 
 impl Service {
     /// The per-Service templates, with their field names.
+    #[cfg(feature = "kubernetes")]
     pub fn templates(&self) -> impl Iterator<Item = (&'static str, &ServiceTemplate)> {
         let all = [("cluster", &self.cluster), ("master", &self.master), ("readonly", &self.readonly)];
         let external = self.external.iter().flat_map(|external| {

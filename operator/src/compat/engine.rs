@@ -90,7 +90,8 @@ impl<P: Provider + 'static> Engine<P> {
         ))
     }
 
-    /// Runs until the sender of `wanted` or this future is dropped.
+    /// Runs until the sender of `wanted` or this future is dropped. A value with a malformed `config` entry is logged
+    /// and ignored, so the engine starts only once it has a valid one.
     pub async fn run(self, mut wanted: watch::Receiver<Wanted>) {
         wanted.mark_changed();
         let Some(first) = next(&mut wanted).await else { return };

@@ -74,9 +74,7 @@ pub(crate) trait StatusSink: Send + Sync + 'static {
     fn status(&self, update: &StatusReport) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// When to call [`StatusSink::status`] again, if the last call deferred the write.
-    fn due(&self) -> Option<Instant> {
-        None
-    }
+    fn due(&self) -> Option<Instant>;
 
     /// Publishes an event. An event that cannot be published is lost.
     fn event(&self, event: Event) -> impl Future<Output = ()> + Send;

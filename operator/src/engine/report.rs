@@ -280,6 +280,7 @@ impl Reporter {
         });
         let for_key_groups = self.groups.delay.as_ref().map(|_| self.groups.word(&Reason::RebalancingPaused));
         Diagnostics {
+            unattended: None,
             problems,
             busy_nodes: self.busy.clone(),
             step_errors: step_errors.collect(),

@@ -71,6 +71,8 @@ pub struct Diagnostics {
     pub lost_shards: BTreeSet<u16>,
     /// The reason and message for paused slot migration, if the cause is not `spec.rebalance.paused`.
     pub migration_pause: Option<(&'static str, String)>,
+    /// Shown instead of the planned steps if no operator is running to execute them.
+    pub unattended: Option<String>,
 }
 
 impl Diagnostics {
@@ -198,6 +200,11 @@ impl Facts<'_> {
         format!("{ready} of {total} nodes are ready, {serving} of {shards} shards are serving")
     }
 
+    /// The message for nodes that are not ready although no step is planned.
+    fn not_ready(&self) -> String {
+        self.diagnostics.unattended.clone().unwrap_or_else(|| self.summary())
+    }
+
     /// A combined reason and message for all shards that do not match the spec. Shards that reject writes
     /// come first.
     fn pending_steps(&self) -> Option<(String, String)> {
@@ -211,6 +218,9 @@ impl Facts<'_> {
         let describe = |shard| Some((shard, self.diagnostics.describe_step(shard)?));
         let steps: Vec<_> = down.into_iter().chain(up).filter_map(describe).collect();
         let &(_, (code, _)) = steps.first()?;
+        if let Some(advice) = &self.diagnostics.unattended {
+            return Some((code, vec![advice.clone()]));
+        }
         let more = (steps.len() > SHOWN).then(|| format!("and {} more shards", steps.len() - SHOWN));
         let shown = steps.into_iter().take(SHOWN).filter(|(shard, _)| filter(shard));
         Some((code, shown.map(|(_, (_, message))| message).chain(more).collect()))
@@ -230,9 +240,10 @@ impl Facts<'_> {
             }
             Some(paused) if well => (false, ("ClientsPaused".to_owned(), paused.clone())),
             None if well => (true, ("AllNodesReady".to_owned(), self.summary())),
-            _ => {
-                (false, self.pending_steps().unwrap_or_else(|| ("NodesNotReady".to_owned(), self.summary())))
-            }
+            _ => (
+                false,
+                self.pending_steps().unwrap_or_else(|| ("NodesNotReady".to_owned(), self.not_ready())),
+            ),
         };
         Condition { kind: ConditionType::Ready, status, reason, message }
     }
@@ -246,7 +257,7 @@ impl Facts<'_> {
                 self.problem()
                     .unwrap_or_else(|| ("AsSpecified".to_owned(), "nothing is left to do".to_owned())),
             ),
-            None => (true, ("NodesNotReady".to_owned(), self.summary())),
+            None => (true, ("NodesNotReady".to_owned(), self.not_ready())),
         };
         Condition { kind: ConditionType::Progressing, status, reason, message }
     }
@@ -276,9 +287,10 @@ impl Facts<'_> {
             };
             let (code, effects) = self
                 .describe_steps(|shard| !repeats_cause(shard))
-                .unwrap_or_else(|| ("NodesNotReady", vec![self.summary()]));
+                .unwrap_or_else(|| ("NodesNotReady", vec![self.not_ready()]));
             let (reason, cause) = cause.unzip();
-            let messages: Vec<_> = cause.into_iter().chain(effects).chain(troubled.clone()).collect();
+            let mut messages: Vec<_> = cause.into_iter().chain(effects).chain(troubled.clone()).collect();
+            messages.dedup();
             (reason.unwrap_or_else(|| code.to_owned()), messages.join("; "))
         };
         let (status, (reason, message)) = match (self.problem(), troubled.clone()) {

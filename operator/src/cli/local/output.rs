@@ -63,6 +63,10 @@ impl LocalPublisher {
 impl StatusSink for LocalPublisher {
     type Error = LayoutError;
 
+    fn due(&self) -> Option<tokio::time::Instant> {
+        None
+    }
+
     async fn status(&self, update: &StatusReport) -> Result<(), LayoutError> {
         let mut cluster = self.cluster.borrow().clone();
         let before = self.layout.load_status().ok().flatten();

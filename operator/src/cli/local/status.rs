@@ -97,7 +97,13 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
         if holder.is_some() && is_full(layout) {
             diagnostics.step_errors = vote_errors(layout, &plan);
         }
-        let nodes = assess(&spec, &observed, &plan, &memory, &diagnostics);
+        diagnostics.unattended =
+            problem.map(|problem| problem.message).or_else(|| holder.is_none().then(|| unattended(layout)));
+        let mut nodes = assess(&spec, &observed, &plan, &memory, &diagnostics);
+        // Only the engine knows the progress of a restore. The planner would mistake it for an adoption.
+        let restored =
+            written.iter().flat_map(|file| &file.status.conditions).find(|one| one.type_ == RESTORED);
+        nodes.adopting.take_if(|_| restored.is_some());
         let generation = cluster.metadata.generation.unwrap_or_default();
         let failovers = layout.load_failovers()?;
         let before = written.as_ref().and_then(|file| file.status.target_shards);
@@ -114,21 +120,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
         };
         let before = written.as_ref().map(|file| &file.status);
         let mut status = build_status(&cluster, before, &update, admit::now());
-        // Only the engine knows the progress of a restore. The planner would mistake it for an adoption.
-        if let Some(restored) =
-            before.into_iter().flat_map(|old| &old.conditions).find(|one| one.type_ == RESTORED)
-        {
-            status.conditions.retain(|one| one.type_ != "Adopting");
-            status.conditions.push(restored.clone());
-        }
-        if let Some(problem) = problem {
-            // This message is more helpful than reporting that no node responds.
-            let waits =
-                status.conditions.iter_mut().filter(|one| ["Ready", "Progressing"].contains(&&*one.type_));
-            waits.for_each(|condition| condition.message.clone_from(&problem.message));
-        } else if holder.is_none() {
-            unattended(layout, &mut status);
-        }
+        status.conditions.extend(restored.cloned());
         Some(status)
     };
     Ok((cluster, base_port))
@@ -166,17 +158,12 @@ fn give_up_on_silent(observed: &mut Observed, down_after_ms: u64) {
     }
 }
 
-/// Replaces the planned steps in the condition messages, because `up` is not running to execute them.
-fn unattended(layout: &Layout, status: &mut KvClusterStatus) {
-    let planned = status.conditions.iter().find(|one| one.type_ == "Progressing" && one.status == "True");
-    let Some(planned) = planned.map(|condition| condition.message.clone()) else { return };
-    let instead = format!(
+/// What to do about a cluster whose `up` is not running.
+fn unattended(layout: &Layout) -> String {
+    format!(
         "the cluster will not be repaired or updated until you run `kv-operator local up --dir {}`",
         quoted_path(layout.dir())
-    );
-    for condition in status.conditions.iter_mut().filter(|one| one.reason != "AllWell") {
-        condition.message = condition.message.replace(&planned, &instead);
-    }
+    )
 }
 
 /// Returns a problem if none of the cluster's nodes are running.
