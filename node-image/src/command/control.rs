@@ -304,7 +304,7 @@ fn config(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     super::admin::set_directives(server, dropped.chain(named))?;
     server.given = before;
     shared::end_given(server);
-    server.take_site_wish();
+    server.apply_site_directives();
     crate::persist::tiering::store(&server.config.dir(), &server.config.settings).map_err(|error| {
         CommandError::text(format!("ERR cannot store the tiering directives for the next start: {error}"))
     })?;

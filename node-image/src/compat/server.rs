@@ -1,10 +1,18 @@
 //! Accessors of [`Server`] whose logic has moved to its components.
 
+use std::time::Instant;
+
 use kv_core::control;
 
 use crate::server::Server;
 
 impl Server {
+    /// The milliseconds between `instant` and the time of this tick.
+    #[must_use]
+    pub fn millis_since(&self, instant: Instant) -> u64 {
+        self.clock.millis_since(instant)
+    }
+
     /// How many replicas have acknowledged `offset`.
     #[must_use]
     pub fn acknowledged(&self, offset: u64) -> usize {

@@ -362,12 +362,6 @@ impl Server {
         }
     }
 
-    /// The milliseconds between `instant` and the time of this tick.
-    #[must_use]
-    pub fn millis_since(&self, instant: Instant) -> u64 {
-        self.clock.millis_since(instant)
-    }
-
     /// A handle for sending events to the data thread.
     #[must_use]
     pub fn mailbox(&self) -> Mailbox {

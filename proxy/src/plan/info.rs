@@ -33,7 +33,7 @@ const JOINED: [&str; 12] = [
 ];
 
 /// Fields aggregated by maximum instead of sum: flags, durations, and counts that every master duplicates.
-const GREATEST: [&str; 19] = [
+const GREATEST: [&str; 18] = [
     "loading",
     "async_loading",
     "loading_eta_seconds",
@@ -45,7 +45,6 @@ const GREATEST: [&str; 19] = [
     "tracking_clients",
     "tracking_total_prefixes",
     "watching_clients",
-    "paused_timeout_milliseconds",
     "total_system_memory",
     "latest_fork_usec",
     "instantaneous_eventloop_duration_usec",
@@ -54,7 +53,8 @@ const GREATEST: [&str; 19] = [
     "repl_backlog_active",
     "engines_count",
 ];
-const GREATEST_PARTS: [&str; 9] = [
+const GREATEST_PARTS: [&str; 10] = [
+    "paused_",
     "_in_progress",
     "_scheduled",
     "_enabled",

@@ -125,6 +125,7 @@ fn rename_key(ctx: &mut Ctx<'_>, args: Args<'_>, replace: bool) -> Result<bool, 
     if from == to || (!replace && ctx.keyspace.find_entry(at, to).is_some()) {
         return Ok(false);
     }
+    loaded(ctx.keyspace.peek_entry(at, from))?;
     if let Some((value, expire_at)) = ctx.keyspace.take_value(at, from) {
         ctx.keyspace.import_value(at.db, to, value, expire_at);
         ctx.changed(from, Event::Generic("rename_from"), 1);
@@ -228,6 +229,7 @@ fn move_(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(SAME_OBJECT);
     }
     let free = ctx.keyspace.find_entry(target, key).is_none();
+    loaded(ctx.keyspace.peek_entry(ctx.at(), key))?;
     let moved = if free { ctx.keyspace.take_value(ctx.at(), key) } else { None };
     ctx.reply.one_or_zero(moved.is_some());
     if let Some((value, expire_at)) = moved {

@@ -154,14 +154,15 @@ fn slots_to_catch_up<'a>(keyspace: &Keyspace, routing: &'a Routing) -> Option<&'
 }
 
 impl Server {
-    /// Applies the operator's active-active directives.
-    pub(super) fn take_active_wish(&mut self) {
+    /// Applies the operator's site directives. The site record is only removed by directives that arrive after it.
+    pub(crate) fn apply_site_directives(&mut self) {
         // Data written while the site had no peers does not depend on the new peers.
         self.mark_caught_up();
         self.replication.active.take_wish(&self.config.settings);
         self.replication.reader.peers.retain(|peer, _| self.replication.active.peers.contains(peer));
         self.replication.activate_keyspace(&mut self.keyspace, &self.storage);
         self.replication.active.review_caught_up(&self.keyspace, &self.routing);
+        self.replication.site.take_wish(&self.config.settings, self.replication.active.is_wished);
     }
 
     /// If this shard has caught up with all sites, records that in the data itself, so that it survives

@@ -49,7 +49,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    fn take_wish(&mut self, settings: &Settings, is_active: bool) {
+    pub(super) fn take_wish(&mut self, settings: &Settings, is_active: bool) {
         let [site, primary, force] = DIRECTIVES;
         let (site, primary) = (settings.text(site).to_owned(), settings.text(primary).to_owned());
         let wish = Some(Wish { site, primary, force_epoch: settings.number(force) });
@@ -266,14 +266,6 @@ fn spans_slots(keyspace: &Keyspace, args: Args<'_>) -> bool {
     let keys = table::lookup(args.at(0)).into_iter().flat_map(|spec| spec.keys.indices(args));
     let mut slots = keys.map(|index| keyspace.groups().slot(args.at(index)));
     slots.next().is_some_and(|first| slots.any(|slot| slot != first))
-}
-
-impl Server {
-    /// Applies the operator's site directives. The record is only removed by directives that arrive after it.
-    pub(crate) fn take_site_wish(&mut self) {
-        self.take_active_wish();
-        self.replication.site.take_wish(&self.config.settings, self.replication.active.is_wished);
-    }
 }
 
 fn text_of(record: Option<&Record>) -> Vec<u8> {
