@@ -184,47 +184,19 @@ fn a_wait_is_ended_by_another_client() {
     }
 }
 
-/// HELP lines that Redis 7.0 does not have.
+/// HELP syntax lines that Redis 7.0 lacks or writes differently.
 const LATER: &[&str] = &[
     "CANCELSLOTMIGRATIONS",
-    "    Cancel all outgoing slot migrations that are not yet committed.",
     "FLUSHSLOT <slot> [ASYNC|SYNC]",
-    "    Delete all keys in <slot>.",
     "MIGRATESLOTS SLOTSRANGE <start slot> <end slot> [...] NODE <node-id> [SLOTSRANGE ...]",
-    "    Migrate slots and their keys to other masters.",
     "REPLICATE (<node-id>|NO ONE)",
-    "    Replicate from <node-id>, or become an empty master.",
-    "    * FLAGS <letters> | CAPA <letters>",
-    "      Kill connections that have all of these flags or capabilities.",
-    "    * NAME <name> | LIB-NAME <name> | LIB-VER <version> | DB <db> | IP <ip> | IDLE <seconds>",
-    "      Kill connections with this property. Prefix an option with NOT- to negate it.",
-    "    The same as for KILL.",
-    "    * ID <client-id>",
-    "      Close the connection with this ID.",
-    "    * MAXAGE <maxage>",
-    "      Close connections by minimum age in seconds.",
     "SETINFO <option> <value>",
-    "    Record which library the client uses:",
-    "    * LIB-NAME: its name.",
-    "    * LIB-VER: its version.",
     "IMPORT-SOURCE (ON|OFF)",
-    "    Let the connection see expired keys while import-mode is on.",
     "NO-TOUCH (ON|OFF)",
-    "    Keep this connection's commands from marking keys as used.",
     "MYSHARDID",
-    "    Print this help.",
-    "    Identify the shard that this node belongs to.",
-    "    <id> <ip:port@bus-port[,hostname]> <flags> <master> <pings> <pongs> <epoch> <link> <slot> ...",
     "GETSLOTMIGRATIONS",
-    "    List current and recent slot migrations, in both directions.",
-    // These are worded differently here.
     "CAPA <capability> [<capability> ...]",
-    "    Declare client capabilities. With REDIRECT, the client is redirected to the master instead of disconnected.",
     "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]] [OPTIN] [OPTOUT] [NOLOOP]",
-    "    Send invalidation messages for keys that the client may have cached.",
-    "    Return this connection's key tracking settings.",
-    "    Track the keys of the next command (OPTIN), or leave them out (OPTOUT).",
-    "    Return the ID of the client that receives this connection's invalidation messages.",
 ];
 
 #[test]
@@ -235,7 +207,9 @@ fn help_has_the_lines_of_redis() {
         let (mut redis, mut node) = (Wire::connect(&redis), Wire::connect(&node));
         let (theirs, ours) = (redis.run(&format!("{name} HELP")), node.run(&format!("{name} HELP")));
         assert!(ours.len() > 100, "{ours}");
-        for line in ours.trim_matches(['*', '[', ']']).split('+').map(str::trim_end) {
+        let lines = ours.trim_matches(['*', '[', ']']).split('+').map(str::trim_end);
+        // Indented lines are descriptions, which differ from those of Redis.
+        for line in lines.filter(|line| !line.starts_with(' ')) {
             let known = theirs.contains(line) || LATER.contains(&line);
             assert!(known, "{name} HELP of Redis lacks {line:?}: {theirs}");
         }

@@ -1,5 +1,5 @@
-//! HELP replies for data commands that have subcommands. A differential test compares the OBJECT text
-//! with that of Redis.
+//! HELP replies for data commands that have subcommands. A differential test compares the unindented syntax
+//! lines of OBJECT with those of Redis. The descriptions differ.
 
 use super::{Args, CommandError, CommandResult};
 use crate::resp::Reply;
@@ -10,17 +10,14 @@ const SHOWN: usize = 128;
 pub(super) const OBJECT: &[&str] = &[
     "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "ENCODING <key>",
-    "    Return the kind of internal representation used in order to store the value",
-    "    associated with a <key>.",
+    "    Name the value's encoding, such as int or listpack.",
     "FREQ <key>",
-    "    Return the access frequency index of the <key>. The returned integer is",
-    "    proportional to the logarithm of the recent access frequency of the key.",
+    "    Show the key's logarithmic LFU counter. Requires an LFU maxmemory-policy.",
     "IDLETIME <key>",
-    "    Return the idle time of the <key>, that is the approximated number of",
-    "    seconds elapsed since the last access to the key.",
+    "    Estimate how many seconds ago the key was used. This is tracked only under",
+    "    an LRU maxmemory-policy.",
     "REFCOUNT <key>",
-    "    Return the number of references of the value associated with the specified",
-    "    <key>.",
+    "    Reply with 1 for any existing key.",
 ];
 
 pub(super) const XGROUP: &[&str] = &[
