@@ -189,7 +189,7 @@ enum Bench {
     Backup {
         /// What to measure, separated by commas.
         #[arg(long, default_value = "times,latency,stream", value_delimiter = ',')]
-        parts: Vec<peer::backup::Part>,
+        parts: Vec<peer::backup::Benchmark>,
         /// Sizes of the data, separated by commas.
         #[arg(long, default_values_t = [1000, 5000], value_delimiter = ',')]
         megabytes: Vec<usize>,
@@ -212,7 +212,7 @@ enum Bench {
     Tiering {
         /// What to measure, separated by commas.
         #[arg(long, default_value = "keys,speed,life,collections", value_delimiter = ',')]
-        parts: Vec<peer::tiering::Part>,
+        parts: Vec<peer::tiering::Benchmark>,
         /// Dataset size. `maxmemory` is set to a tenth of this.
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(500..))]
         megabytes: u32,

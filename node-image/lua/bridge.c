@@ -11,14 +11,14 @@ _Static_assert(sizeof(Node) == sizeof(struct { TValue value; struct { Value valu
                "a place is a value, a key and a link");
 
 typedef struct { const char *start; size_t len; } Text;
-typedef struct { const TValue *list; size_t items; const Node *places; size_t count; } Parts;
+typedef struct { const TValue *list; size_t items; const Node *places; size_t count; } TableStorage;
 
 Text kv_text (const TString *string) {
   return (Text){getstr(string), string->tsv.len};
 }
 
-void kv_parts (const Table *t, Parts *parts) {
-  *parts = (Parts){t->array, t->sizearray, t->node, t->node == dummynode ? 0 : sizenode(t)};
+void kv_parts (const Table *t, TableStorage *parts) {
+  *parts = (TableStorage){t->array, t->sizearray, t->node, t->node == dummynode ? 0 : sizenode(t)};
 }
 
 const TValue *kv_item (Table *t, int index) {

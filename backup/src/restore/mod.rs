@@ -63,7 +63,7 @@ pub(crate) async fn write(
         let (url, groups) = (archive.snapshot_url(&cut.snapshot), moment.groups.clone());
         let shard = Shard { cut: cut.clone(), time_ms: moment.time_ms, groups, url, spool };
         let (sender, parts) = mpsc::channel(1);
-        let snapshot = Parts { parts, part: io::Cursor::default() };
+        let snapshot = SnapshotReader { parts, part: io::Cursor::default() };
         let work = spawn_blocking(move || shard.write(snapshot, &mut files).map(|()| files));
         let fetched = fetch_parts(archive, &cut.snapshot, sender, |bytes| {
             progress.done_bytes += bytes;
@@ -100,12 +100,12 @@ async fn fetch_parts(
 }
 
 /// A blocking reader over the parts of a snapshot.
-struct Parts {
+struct SnapshotReader {
     parts: mpsc::Receiver<Vec<u8>>,
     part: io::Cursor<Vec<u8>>,
 }
 
-impl BufRead for Parts {
+impl BufRead for SnapshotReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         while self.part.fill_buf()?.is_empty() {
             let Some(next) = self.parts.blocking_recv() else { break };
@@ -119,7 +119,7 @@ impl BufRead for Parts {
     }
 }
 
-impl Read for Parts {
+impl Read for SnapshotReader {
     fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
         self.fill_buf()?;
         self.part.read(room)

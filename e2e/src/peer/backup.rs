@@ -30,9 +30,9 @@ const BEFORE: Duration = Duration::from_secs(3);
 /// Polling interval for `BGSAVE`.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// A part of the benchmark, which produces one table.
+/// A backup benchmark, which produces one table.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub enum Part {
+pub enum Benchmark {
     /// Backup and restore times, compared with the peer.
     Times,
     /// Client p99 latency during a backup, with a separate core for the masters.
@@ -46,13 +46,13 @@ pub enum Part {
 ///
 /// # Errors
 /// If a binary is missing or fails, or a restore is missing keys.
-pub async fn measure(parts: &[Part], megabytes: &[usize], rounds: usize) -> Result<String> {
+pub async fn measure(parts: &[Benchmark], megabytes: &[usize], rounds: usize) -> Result<String> {
     let mut tables = Vec::new();
     for part in parts {
         tables.push(match part {
-            Part::Times => times(megabytes, rounds).await?,
-            Part::Latency => latency::table(rounds).await?,
-            Part::Stream => stream::table(&seaweedfs()?, rounds).await?,
+            Benchmark::Times => times(megabytes, rounds).await?,
+            Benchmark::Latency => latency::table(rounds).await?,
+            Benchmark::Stream => stream::table(&seaweedfs()?, rounds).await?,
         });
     }
     Ok(tables.join("\n\n"))

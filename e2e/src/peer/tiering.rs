@@ -16,9 +16,9 @@ use super::servers::{Program, Server};
 use super::{client, process};
 use crate::cluster::{Error, Programs, Result, info_number};
 
-/// A part of the benchmark, which produces one table.
+/// A tiering benchmark, which produces one table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Part {
+pub enum Benchmark {
     /// Memory per key with a cold value.
     Keys,
     /// Requests per CPU-second compared with Kvrocks, and p99 latency of hot keys.
@@ -46,24 +46,24 @@ const BESIDE_KVROCKS: &str = "| kvcluster | Kvrocks | ratio |\n|---|---|---|---|
 ///
 /// # Errors
 /// If a binary is missing or fails, or a value is wrong.
-pub async fn measure(parts: &[Part], megabytes: usize, kvrocks: &Path) -> Result<String> {
+pub async fn measure(parts: &[Benchmark], megabytes: usize, kvrocks: &Path) -> Result<String> {
     let (memory, mut tables) = (megabytes * 100_000, Vec::new());
-    if parts.contains(&Part::Keys) {
+    if parts.contains(&Benchmark::Keys) {
         tables.push(cold_keys()?);
     }
-    if parts.contains(&Part::Speed) || parts.contains(&Part::Life) {
+    if parts.contains(&Benchmark::Speed) || parts.contains(&Benchmark::Life) {
         let (data, mut ours) = (Data::Strings.of(10 * memory), Tiered::start(memory).await?);
         let loading = life::load(&ours, data).await?;
-        if parts.contains(&Part::Speed) {
+        if parts.contains(&Benchmark::Speed) {
             let target = ours.target().await?;
             tables.push(speed(target, &Kvrocks::start(kvrocks, memory)?, data)?);
             tables.push(hot_keys(target, data)?);
         }
-        if parts.contains(&Part::Life) {
+        if parts.contains(&Benchmark::Life) {
             tables.push(life::table(&mut ours, data, loading).await?);
         }
     }
-    if parts.contains(&Part::Collections) {
+    if parts.contains(&Benchmark::Collections) {
         tables.push(collections(memory, kvrocks).await?);
     }
     Ok(tables.join("\n\n"))

@@ -56,7 +56,7 @@ struct Walk {
     slot: Slot,
     page: usize,
     /// Large values from visited pages, which are serialised incrementally.
-    parts: VecDeque<InParts>,
+    parts: VecDeque<IncrementalValue>,
     /// Side buffer for the output that must follow the first value in `parts`. `None` until that value's
     /// header has been written.
     aside: Option<RdbWriter>,
@@ -77,7 +77,7 @@ struct Walk {
 
 /// A value that is serialised incrementally.
 #[derive(Debug)]
-struct InParts {
+struct IncrementalValue {
     head: RdbWriter,
     rest: Rest,
 }
@@ -242,7 +242,7 @@ impl Walk {
                 continue;
             }
             if self.db >= keyspace.stored_databases() && !self.parted.is_empty() {
-                self.step_parted(keyspace);
+                self.step_chunked(keyspace);
                 continue;
             }
             if self.db >= keyspace.stored_databases() {
@@ -322,7 +322,7 @@ impl Walk {
                 ReadMode::Module(value) => (Rest::Blocks(value.rdb_blocks().into_iter()), None),
                 ReadMode::Stream(stream) => (Rest::Stream { stream, done: None }, None),
             };
-            parts.push_back(InParts { head: writer.header_for(db, entry), rest });
+            parts.push_back(IncrementalValue { head: writer.header_for(db, entry), rest });
             tap
         });
         if is_lost {
@@ -333,7 +333,7 @@ impl Walk {
 
     /// Serialises the next part of the first queued large value.
     fn step_part(&mut self, keyspace: &mut Keyspace) {
-        let Some(InParts { head, rest }) = self.parts.front_mut() else { return };
+        let Some(IncrementalValue { head, rest }) = self.parts.front_mut() else { return };
         if self.aside.is_none() {
             self.aside = Some(self.writer.aside());
             self.writer.append(head);
@@ -349,7 +349,7 @@ impl Walk {
     }
 
     /// Serialises the next part of the first queued chunked collection.
-    fn step_parted(&mut self, keyspace: &mut Keyspace) {
+    fn step_chunked(&mut self, keyspace: &mut Keyspace) {
         match self.parted.front_mut().map(|value| value.step(&mut self.writer)) {
             Some(Ok(true)) => {
                 self.parted.pop_front().into_iter().for_each(|value| keyspace.free_lazily(value.into_copy()))

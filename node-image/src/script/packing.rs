@@ -49,14 +49,14 @@ impl Item {
 
 /// An item with its endianness and alignment.
 #[derive(Clone, Copy, Debug)]
-struct Part {
+struct FormatItem {
     item: Item,
     little: bool,
     /// Maximum alignment. Numbers are aligned to their size, up to this value.
     align: usize,
 }
 
-impl Part {
+impl FormatItem {
     /// How many bytes to skip before the item.
     fn gap(self, position: usize) -> usize {
         let align = self.item.size().min(self.align);
@@ -114,7 +114,7 @@ impl<'a> Format<'a> {
 }
 
 impl Iterator for Format<'_> {
-    type Item = Result<Part, Fault>;
+    type Item = Result<FormatItem, Fault>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while let Some((&letter, after)) = self.rest.split_first() {
@@ -124,7 +124,9 @@ impl Iterator for Format<'_> {
             self.rest = behind;
             let count = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
             match self.item(letter, count) {
-                Ok(Some(item)) => return Some(Ok(Part { item, little: self.little, align: self.align })),
+                Ok(Some(item)) => {
+                    return Some(Ok(FormatItem { item, little: self.little, align: self.align }));
+                }
                 Ok(None) => {}
                 Err(problem) => return Some(Err(problem)),
             }

@@ -55,7 +55,7 @@ struct Slice<T> {
 }
 
 #[repr(C)]
-struct Parts {
+struct TableStorage {
     list: Slice<Value>,
     places: Slice<Place>,
 }
@@ -70,7 +70,7 @@ struct Kit {
 
 unsafe extern "C" {
     fn kv_text(string: *const c_void) -> Slice<u8>;
-    fn kv_parts(table: *const c_void, parts: *mut Parts);
+    fn kv_parts(table: *const c_void, parts: *mut TableStorage);
     fn kv_item(table: *const c_void, index: c_int) -> *const Value;
     fn kv_field(state: *mut lua_State, table: *const c_void, name: Name) -> *const Value;
     fn kv_value(state: *mut lua_State, index: usize) -> *const Value;
@@ -182,7 +182,7 @@ impl<'a> Table<'a> {
         // SAFETY: the table is alive and unchanged for `'a`, and `kv_parts` sets all fields.
         unsafe {
             kv_parts(self.table, parts.as_mut_ptr());
-            let Parts { list, places } = parts.assume_init();
+            let TableStorage { list, places } = parts.assume_init();
             (list.items(), places.items())
         }
     }

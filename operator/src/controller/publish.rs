@@ -159,11 +159,11 @@ impl StatusSink for KubernetesPublisher {
         size::fit(&mut status);
         let due = published.as_ref().and_then(|published| {
             let pause = match news(&published.status, &status) {
-                News::None => return None,
-                News::Offsets => OFFSETS_AGE,
-                News::Words if is_rebalancing(&status) => CALM_MOVES,
-                News::Words => CALM,
-                News::Facts => Duration::ZERO,
+                StatusChange::None => return None,
+                StatusChange::Offsets => OFFSETS_AGE,
+                StatusChange::Words if is_rebalancing(&status) => CALM_MOVES,
+                StatusChange::Words => CALM,
+                StatusChange::Facts => Duration::ZERO,
             };
             Some(published.at + pause.max(published.pause))
         });
@@ -266,7 +266,7 @@ fn role_labels(status: &KvClusterStatus) -> BTreeMap<&str, Option<&'static str>>
 
 /// How significantly a status differs from the previous one.
 #[derive(Debug, PartialEq, Eq)]
-enum News {
+enum StatusChange {
     /// No change, apart from small offset growth.
     None,
     /// Only offsets, load or proxy client counts have changed.
@@ -277,15 +277,15 @@ enum News {
     Facts,
 }
 
-fn news(before: &KvClusterStatus, after: &KvClusterStatus) -> News {
+fn news(before: &KvClusterStatus, after: &KvClusterStatus) -> StatusChange {
     if facts(before) != facts(after) {
-        News::Facts
+        StatusChange::Facts
     } else if words(before) != words(after) {
-        News::Words
+        StatusChange::Words
     } else if moved(before, after) {
-        News::Offsets
+        StatusChange::Offsets
     } else {
-        News::None
+        StatusChange::None
     }
 }
 
@@ -364,11 +364,11 @@ mod tests {
     fn only_what_matters_is_published_at_once() {
         let before = status("6/6", "all", 100, 1);
         let cases = [
-            (status("6/6", "all", 100, 2), News::None),
-            (status("6/6", "all", 500, 1), News::None),
-            (status("6/6", "all", 2 << 20, 1), News::Offsets),
-            (status("6/6", "some", 500, 1), News::Words),
-            (status("5/6", "some", 500, 1), News::Facts),
+            (status("6/6", "all", 100, 2), StatusChange::None),
+            (status("6/6", "all", 500, 1), StatusChange::None),
+            (status("6/6", "all", 2 << 20, 1), StatusChange::Offsets),
+            (status("6/6", "some", 500, 1), StatusChange::Words),
+            (status("5/6", "some", 500, 1), StatusChange::Facts),
         ];
         for (after, expected) in cases {
             assert_eq!(news(&before, &after), expected, "{after:?}");
@@ -386,9 +386,9 @@ mod tests {
             status
         };
         let before = moving(1, "0/9", "a-0-0");
-        assert_eq!(news(&before, &moving(2, "3/9", "a-0-0")), News::Words);
-        assert_eq!(news(&before, &moving(2, "3/9", "a-0-1")), News::Facts);
-        assert_eq!(news(&before, &status("6/6", "all", 100, 1)), News::Facts);
+        assert_eq!(news(&before, &moving(2, "3/9", "a-0-0")), StatusChange::Words);
+        assert_eq!(news(&before, &moving(2, "3/9", "a-0-1")), StatusChange::Facts);
+        assert_eq!(news(&before, &status("6/6", "all", 100, 1)), StatusChange::Facts);
     }
 
     #[test]
@@ -397,8 +397,8 @@ mod tests {
             let proxy = json!({ "instances": [{ "name": "a", "ready": ready, "clients": clients }] });
             KvClusterStatus { proxy: serde_json::from_value(proxy).unwrap(), ..status("6/6", "all", 100, 1) }
         };
-        assert_eq!(news(&with(true, 1), &with(true, 2)), News::Offsets);
-        assert_eq!(news(&with(true, 1), &with(false, 1)), News::Facts);
+        assert_eq!(news(&with(true, 1), &with(true, 2)), StatusChange::Offsets);
+        assert_eq!(news(&with(true, 1), &with(false, 1)), StatusChange::Facts);
     }
 
     #[test]

@@ -93,9 +93,9 @@ use report::Reporter;
 pub(crate) use resource::{FIELDS_LOST, UNKNOWN_FIELDS, build_status};
 pub use resource::{INVALID_SPEC, STALLED};
 pub(crate) use shardable::SHARDABLE;
-use sight::Sight;
+use sight::ClusterView;
 pub(crate) use sight::{combine_reports, observe_once};
-use steady::Steady;
+use steady::ScaleInStabilizer;
 use usage::Usage;
 use users::Users;
 #[cfg(feature = "kubernetes")]
@@ -159,7 +159,7 @@ pub(crate) struct ClusterEngine<P: Platform + 'static> {
     identity: Identity,
     provider: Arc<P>,
     wake: Arc<Notify>,
-    sight: Sight,
+    sight: ClusterView,
     reporter: Reporter,
     jobs: Jobs<P::Error>,
     /// Digest of the map last sent to each node that lacks the current cluster map.
@@ -202,7 +202,7 @@ pub(crate) struct ClusterEngine<P: Platform + 'static> {
     /// The last spec generation whose directives and users have reached the nodes.
     notified: i64,
     /// The target number of shards.
-    steady: Steady,
+    steady: ScaleInStabilizer,
     /// Progress towards stopping the nodes for hibernation.
     hibernation: lifecycle::Hibernation,
     /// The orders for `kv-backup`, and restore progress.
@@ -225,7 +225,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let annotations = provider.annotations().unwrap_or_default();
         let restarts = restarts::Record::read(&annotations).filter(|record| record.uid == identity.uid.0);
         Self {
-            sight: Sight::new(prober),
+            sight: ClusterView::new(prober),
             reporter: Reporter::new(identity.name.clone(), publisher, before, restarts.unwrap_or_default()),
             proxies: Proxies::new(Arc::clone(&wake)).needed(provider.needs_proxies(), before),
             losses: Losses::of(before, &annotations),
@@ -252,7 +252,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             retry_apply: None,
             applied: generation,
             notified: generation,
-            steady: Steady::new(before.and_then(|before| before.target_shards), Instant::now()),
+            steady: ScaleInStabilizer::new(before.and_then(|before| before.target_shards), Instant::now()),
         }
     }
 

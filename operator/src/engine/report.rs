@@ -21,7 +21,7 @@ use super::moves::Moves;
 use super::prober::Prober;
 use super::proxies::Proxies;
 use super::publish::{Event, Outbox, StatusReport, StatusSink};
-use super::receipts::{News, Receipts};
+use super::receipts::{ReceiptUpdate, Receipts};
 use super::transitions::{self, Transitions};
 use super::{DesiredState, FAILED_OVER, HANDED_OVER, MASTER_RETURNED, backup, steady};
 use crate::api::{KvClusterStatus, Lost, Receipt, ReceiptKind};
@@ -172,13 +172,13 @@ impl Reporter {
         };
         for news in self.receipts.look(observed, plan, served, |config| prober.terms(config), now) {
             let (receipt, warning, reason, message) = match news {
-                News::Changed(receipt) => {
+                ReceiptUpdate::Changed(receipt) => {
                     let warning = receipt.kind != ReceiptKind::Planned;
                     let reason = if warning { FAILED_OVER } else { HANDED_OVER };
                     let message = receipt.to_string();
                     (receipt, warning, reason, message)
                 }
-                News::Returned(receipt) => {
+                ReceiptUpdate::Returned(receipt) => {
                     let bytes = receipt.discarded_bytes.unwrap_or_default();
                     let (from, to) = (&receipt.from, &receipt.to);
                     let message = match bytes {
@@ -189,7 +189,7 @@ impl Reporter {
                     };
                     (receipt, bytes > 0, MASTER_RETURNED, message)
                 }
-                News::Restarted { receipt, keys_before } => {
+                ReceiptUpdate::Restarted { receipt, keys_before } => {
                     let (reason, message) = describe_restart(&receipt, keys_before);
                     (receipt, true, reason, message)
                 }

@@ -18,7 +18,7 @@ use crate::provider::Inventory;
 pub(super) const SILENT_MS: u64 = 400;
 
 /// The engine's view of its cluster.
-pub(super) struct Sight {
+pub(super) struct ClusterView {
     /// Asks the nodes for reports.
     pub prober: Prober,
     /// When the engine was created.
@@ -28,7 +28,7 @@ pub(super) struct Sight {
     inherited: Option<BTreeSet<u16>>,
 }
 
-impl Sight {
+impl ClusterView {
     pub fn new(prober: Prober) -> Self {
         Self { prober, started: Instant::now(), inherited: None }
     }

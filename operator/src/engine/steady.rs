@@ -9,14 +9,14 @@ use tokio::time::Instant;
 
 /// Computes the target shard count, taking the stabilization window into account.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Steady {
+pub(super) struct ScaleInStabilizer {
     /// The target shard count, or `None` before the first pass.
     target: Option<u16>,
     /// The latest `spec.shards`, and when it was last lowered.
     asked: (u16, Instant),
 }
 
-impl Steady {
+impl ScaleInStabilizer {
     /// `target` is the previous engine's target, if any. The window restarts, because its original start time
     /// is unknown.
     pub(super) fn new(target: Option<u16>, now: Instant) -> Self {
@@ -60,7 +60,7 @@ mod tests {
     fn shards_stay_until_no_more_were_asked_for_during_the_window() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut steady = Steady::new(None, start);
+        let mut steady = ScaleInStabilizer::new(None, start);
         let looks = [(3, 0), (5, 1), (3, 10), (4, 20), (3, 30), (3, 89), (3, 90), (2, 91), (2, 151)];
         let told = looks.map(|(shards, seconds)| steady.look(shards, WINDOW, at(seconds)));
         assert_eq!(told, [3, 5, 5, 5, 5, 5, 3, 3, 2]);
@@ -70,8 +70,8 @@ mod tests {
     #[test]
     fn another_engine_goes_on_with_what_was_begun() {
         let start = Instant::now();
-        assert_eq!(Steady::new(Some(3), start).look(3, WINDOW, start), 3);
-        let mut steady = Steady::new(Some(5), start);
+        assert_eq!(ScaleInStabilizer::new(Some(3), start).look(3, WINDOW, start), 3);
+        let mut steady = ScaleInStabilizer::new(Some(5), start);
         assert_eq!(steady.look(3, WINDOW, start), 5);
         assert_eq!(steady.look(3, WINDOW, start + WINDOW), 3);
     }

@@ -23,4 +23,4 @@ pub use merge::Merge;
 pub use pieces::{Piece, Pieces};
 pub use pops::Pops;
 pub use report::Report;
-pub use split::{Part, split};
+pub use split::{SlotRequest, split};

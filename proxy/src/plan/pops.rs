@@ -16,7 +16,7 @@ const SHORTEST_MS: u64 = 2;
 
 /// The request for a run of adjacent keys in the same slot, without its timeout.
 #[derive(Debug)]
-struct Part {
+struct SlotPop {
     slot: Slot,
     words: Vec<Vec<u8>>,
 }
@@ -24,7 +24,7 @@ struct Part {
 /// The parts of a blocking pop, and the polling progress.
 #[derive(Debug)]
 pub struct Pops {
-    parts: Vec<Part>,
+    parts: Vec<SlotPop>,
     /// Whether the timeout is the first argument rather than the last.
     timeout_is_first: bool,
     /// How many parts were sent.
@@ -57,7 +57,7 @@ impl Pops {
             words.extend(timeout_is_first.then(|| run.len().to_string().into_bytes()));
             words.extend(run.iter().map(|(place, _)| args.at(*place).to_vec()));
             words.extend(options.iter().map(|word| word.to_vec()));
-            Some(Part { slot: run.first()?.1, words })
+            Some(SlotPop { slot: run.first()?.1, words })
         };
         // Each part repeats the options, so bound them. A valid request has at most three.
         if options.len() > 3 || options.iter().any(|word| word.len() > 32) {
@@ -71,7 +71,7 @@ impl Pops {
     /// Memory used by the parts, in bytes.
     pub fn memory(&self) -> usize {
         let words = self.parts.iter().flat_map(|part| &part.words);
-        self.parts.len() * size_of::<Part>()
+        self.parts.len() * size_of::<SlotPop>()
             + words.map(|word| size_of::<Vec<u8>>() + word.len()).sum::<usize>()
     }
 

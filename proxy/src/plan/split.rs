@@ -9,7 +9,7 @@ use super::{Combine, Merge, Split};
 
 /// A request for one slot.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Part<'a> {
+pub struct SlotRequest<'a> {
     pub slot: Slot,
     pub words: Vec<&'a [u8]>,
     pub keys: Vec<&'a [u8]>,
@@ -22,9 +22,9 @@ pub fn split<'a>(
     args: Args<'a>,
     places: &[usize],
     groups: &KeyGroups,
-) -> Option<(Vec<Part<'a>>, Merge)> {
+) -> Option<(Vec<SlotRequest<'a>>, Merge)> {
     let single =
-        |words: Vec<&'a [u8]>, key: &'a [u8]| Part { slot: groups.slot(key), words, keys: vec![key] };
+        |words: Vec<&'a [u8]>, key: &'a [u8]| SlotRequest { slot: groups.slot(key), words, keys: vec![key] };
     let keys = places.iter().map(|place| args.at(*place));
     Some(match how {
         Split::Values => {
@@ -63,13 +63,13 @@ fn by_slot<'a>(
     places: &[usize],
     width: usize,
     groups: &KeyGroups,
-) -> Option<(Vec<Part<'a>>, Vec<usize>)> {
-    let (mut parts, mut origins) = (Vec::<Part<'a>>::new(), Vec::with_capacity(places.len()));
+) -> Option<(Vec<SlotRequest<'a>>, Vec<usize>)> {
+    let (mut parts, mut origins) = (Vec::<SlotRequest<'a>>::new(), Vec::with_capacity(places.len()));
     let mut index_of = HashMap::default();
     for &place in places {
         let slot = groups.slot(args.at(place));
         let index = *index_of.entry(slot).or_insert_with(|| {
-            parts.push(Part { slot, words: vec![args.at(0)], keys: Vec::new() });
+            parts.push(SlotRequest { slot, words: vec![args.at(0)], keys: Vec::new() });
             parts.len() - 1
         });
         let part = parts.get_mut(index)?;

@@ -129,8 +129,8 @@ impl Serve<'_> {
                 }
             }
             // The reply to this part was lost, and the client only sees a disconnect.
-            Finish::Part if self.client.phase == Phase::Broken => {}
-            Finish::Part => {
+            Finish::Subtransaction if self.client.phase == Phase::Broken => {}
+            Finish::Subtransaction => {
                 self.gather(reply);
                 if let Some(reply) = self.end_part(job) {
                     self.emit(job, &reply);

@@ -11,7 +11,7 @@ use super::blocking::{Blocking, Read};
 use super::flush::Flushed;
 use super::login::{Greeting, Profile};
 use super::resending::Resend;
-use super::split_transaction::Part;
+use super::split_transaction::Subtransaction;
 use crate::freshness::Micros;
 use crate::plan::{Merge, Pops};
 use crate::scripts::Sha;
@@ -71,7 +71,7 @@ pub(super) enum Finish {
     /// The last reply of a flush round.
     Flush(Flushed),
     /// The reply to one part of a split transaction.
-    Part,
+    Subtransaction,
     /// The replies give the last IDs of this read's streams.
     Read(Box<Read>),
     /// If the reply is empty, continue with the next part of a blocking pop.
@@ -122,7 +122,7 @@ pub(super) struct More {
     /// For a transaction, the number of commands between `MULTI` and `EXEC`.
     pub queued: Option<u32>,
     /// Which part of a split transaction this job is.
-    pub part: Option<Part>,
+    pub part: Option<Subtransaction>,
     /// For a transaction after `WATCH`, the serial number of the link that holds the watch.
     pub watched_on: Option<u64>,
     /// Retry state for a blocking command.

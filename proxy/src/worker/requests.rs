@@ -289,7 +289,7 @@ impl Serve<'_> {
         let (parts, merge) = plan::split(how, args, &command.keys(args), &self.hub.view.kind.groups)
             .ok_or_else(|| plan::syntax_error(args).unwrap_or_else(|| command.arity_error()))?;
         let (writes, caching) = (!command.reads_only, self.caching());
-        let make = |part: plan::Part<'_>| {
+        let make = |part: plan::SlotRequest<'_>| {
             let job = self.job(&wire::request(&part.words), Route::Slot(part.slot));
             let traits = Traits { can_split: part.keys.len() > 1, ..traits };
             let mut job = Job { then: Then::Gather, traits, command: command.id, ..job };

@@ -37,12 +37,12 @@ type Divided = (Vec<Piece>, Option<Merge>);
 
 /// The part of a transaction that one job runs.
 #[derive(Clone, Debug)]
-pub(super) struct Part {
+pub(super) struct Subtransaction {
     run: Rc<Run>,
     pieces: Vec<usize>,
 }
 
-impl Part {
+impl Subtransaction {
     /// Splits into parts that nodes will accept. Only KV nodes accept several slots in one transaction.
     fn divide(&self, view: &View, by_slot: bool) -> Vec<Vec<usize>> {
         let shard = |slot: Slot| view.shard(slot).map(|(index, _)| index);
@@ -63,7 +63,7 @@ impl More {
 }
 
 /// Builds the job for a part, inheriting the command, start time and reply mode from `model`.
-fn job_of(part: Part, model: &Job) -> (Job, Access) {
+fn job_of(part: Subtransaction, model: &Job) -> (Job, Access) {
     let Run { pieces, on_own_link, preface, is_check, .. } = &*part.run;
     let (mut request, mut access, mut more) =
         (wire::request(&[b"MULTI"]), Access::default(), More::default());
@@ -94,7 +94,7 @@ fn job_of(part: Part, model: &Job) -> (Job, Access) {
     let job = Job {
         request: request.into(),
         route: Route::Slot(slot),
-        then: Then::Finish(Box::new(Finish::Part)),
+        then: Then::Finish(Box::new(Finish::Subtransaction)),
         traits,
         more: Some(Box::new(more)),
         ..*model
@@ -107,7 +107,7 @@ pub(super) fn smaller_jobs(job: &Job, view: &View) -> Option<Vec<(Job, Access)>>
     let more = job.more.as_deref()?;
     let run = &more.part.as_ref()?.run;
     let parts = more.smaller_parts(view)?.into_iter();
-    Some(parts.map(|pieces| job_of(Part { run: Rc::clone(run), pieces }, job)).collect())
+    Some(parts.map(|pieces| job_of(Subtransaction { run: Rc::clone(run), pieces }, job)).collect())
 }
 
 /// Whether a part's dry run shows that the node rejected one of its commands.
@@ -164,18 +164,18 @@ impl Serve<'_> {
     }
 
     fn submit_parts(&mut self, run: &Rc<Run>) {
-        let whole = Part { run: Rc::clone(run), pieces: (0..run.pieces.len()).collect() };
+        let whole = Subtransaction { run: Rc::clone(run), pieces: (0..run.pieces.len()).collect() };
         let (parts, model) = (whole.divide(&self.hub.view, false), self.job(&[], Route::Any));
         run.is_check.set(run.is_check.get() && parts.len() > 1);
         for pieces in parts {
-            let (job, access) = job_of(Part { run: Rc::clone(run), pieces }, &model);
+            let (job, access) = job_of(Subtransaction { run: Rc::clone(run), pieces }, &model);
             self.submit(job, access);
         }
     }
 
     /// Records a completed part. Returns the `EXEC` reply once the transaction has finished.
     pub fn end_part(&mut self, job: &Job) -> Option<Vec<u8>> {
-        let Part { run, pieces } = job.more.as_ref()?.part.clone()?;
+        let Subtransaction { run, pieces } = job.more.as_ref()?.part.clone()?;
         let (mut parts, count) = run.answered.take();
         let count = count + pieces.len();
         parts.push(pieces);

@@ -9,7 +9,7 @@ use crate::resp::Reply;
 
 /// One element of a command's syntax.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Part<'a> {
+pub(super) struct SyntaxElement<'a> {
     /// The keyword that introduces the part.
     token: Option<&'a str>,
     kind: Kind<'a>,
@@ -27,12 +27,12 @@ enum Kind<'a> {
     /// A value with this name.
     Value(&'a str),
     /// One of these parts.
-    OneOf(Vec<Part<'a>>),
+    OneOf(Vec<SyntaxElement<'a>>),
     /// All of these parts.
-    Block(Vec<Part<'a>>),
+    Block(Vec<SyntaxElement<'a>>),
 }
 
-impl<'a> Part<'a> {
+impl<'a> SyntaxElement<'a> {
     fn new(kind: Kind<'a>) -> Self {
         Self { token: None, kind, is_optional: false, repeats: false, repeats_token: false }
     }
@@ -62,9 +62,9 @@ impl<'a> Part<'a> {
 }
 
 /// Parses a command's usage string.
-pub(super) fn parse(text: &str) -> Vec<Part<'_>> {
+pub(super) fn parse(text: &str) -> Vec<SyntaxElement<'_>> {
     match group(&mut Words(text)) {
-        Part { kind: Kind::Block(parts), is_optional: false, repeats: false, .. } => parts,
+        SyntaxElement { kind: Kind::Block(parts), is_optional: false, repeats: false, .. } => parts,
         only => vec![only],
     }
 }
@@ -91,18 +91,18 @@ impl<'a> Words<'a> {
 }
 
 /// Parses up to the group's closing bracket or the end of the input.
-fn group<'a>(words: &mut Words<'a>) -> Part<'a> {
+fn group<'a>(words: &mut Words<'a>) -> SyntaxElement<'a> {
     let (mut choices, mut parts) = (Vec::new(), Vec::new());
     while let Some(word) = words.next().filter(|word| ![">", "]"].contains(word)) {
         let mut part = match word {
             "|" => {
-                choices.push(Part::joined(std::mem::take(&mut parts)));
+                choices.push(SyntaxElement::joined(std::mem::take(&mut parts)));
                 continue;
             }
             "[" | "<" => {
                 let inner = group(words);
                 let repeats = words.repeats();
-                Part {
+                SyntaxElement {
                     is_optional: inner.is_optional || word == "[",
                     repeats: inner.repeats || repeats,
                     repeats_token: repeats && inner.token.is_some(),
@@ -110,25 +110,30 @@ fn group<'a>(words: &mut Words<'a>) -> Part<'a> {
                 }
             }
             word => match word.strip_suffix("...") {
-                Some(name) => Part { repeats: true, ..Part::new(Kind::Value(name)) },
-                None if word.contains(|c: char| c.is_ascii_lowercase()) => Part::new(Kind::Value(word)),
-                None => Part { token: Some(word.trim_matches('"')), ..Part::new(Kind::Word) },
+                Some(name) => SyntaxElement { repeats: true, ..SyntaxElement::new(Kind::Value(name)) },
+                None if word.contains(|c: char| c.is_ascii_lowercase()) => {
+                    SyntaxElement::new(Kind::Value(word))
+                }
+                None => {
+                    SyntaxElement { token: Some(word.trim_matches('"')), ..SyntaxElement::new(Kind::Word) }
+                }
             },
         };
         // Attach a value to the keyword that precedes it.
-        let before =
-            parts.last().filter(|before: &&Part<'_>| before.kind == Kind::Word && !before.is_optional);
-        if let (Some(Part { token, .. }), None, false) = (before, part.token, part.is_optional) {
+        let before = parts
+            .last()
+            .filter(|before: &&SyntaxElement<'_>| before.kind == Kind::Word && !before.is_optional);
+        if let (Some(SyntaxElement { token, .. }), None, false) = (before, part.token, part.is_optional) {
             part.token = *token;
             parts.pop();
         }
         parts.push(part);
     }
     if choices.is_empty() {
-        return Part::joined(parts);
+        return SyntaxElement::joined(parts);
     }
-    choices.push(Part::joined(parts));
-    Part::new(Kind::OneOf(choices))
+    choices.push(SyntaxElement::joined(parts));
+    SyntaxElement::new(Kind::OneOf(choices))
 }
 
 /// Infers a value's type from its name. A name that is a number in one command and a string in another is
@@ -152,7 +157,7 @@ fn type_of(name: &str) -> &'static str {
 }
 
 /// Writes the parts as the `arguments` field of `COMMAND DOCS`.
-pub(super) fn reply_parts(reply: &mut Reply<'_>, parts: &[Part<'_>]) {
+pub(super) fn reply_parts(reply: &mut Reply<'_>, parts: &[SyntaxElement<'_>]) {
     reply.array(parts.len());
     for part in parts {
         let (kind, inner) = match &part.kind {
@@ -194,8 +199,9 @@ mod tests {
     use super::*;
 
     /// Formats the part as redis-cli would.
-    fn shown(part: &Part<'_>) -> String {
-        let all = |parts: &[Part<'_>], between| parts.iter().map(shown).collect::<Vec<_>>().join(between);
+    fn shown(part: &SyntaxElement<'_>) -> String {
+        let all =
+            |parts: &[SyntaxElement<'_>], between| parts.iter().map(shown).collect::<Vec<_>>().join(between);
         let body = match &part.kind {
             Kind::Word => String::new(),
             Kind::Value(name) => (*name).to_owned(),

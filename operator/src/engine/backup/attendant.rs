@@ -34,7 +34,7 @@ type Place = ((String, u16), String);
 
 /// The work that the engine requests from `kv-backup`.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Wish {
+pub(super) struct DesiredWork {
     pub backup: Option<Backup>,
     /// ID and order of the restore in progress.
     pub restore: Option<(String, RestoreOrder)>,
@@ -43,7 +43,7 @@ pub(super) struct Wish {
 
 /// The latest result from `kv-backup` for the current request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum PollResult {
     /// `kv-backup` has not replied yet, or is restarting.
     #[default]
     Nothing,
@@ -54,20 +54,20 @@ pub(super) enum Heard {
 }
 
 /// Handle to the task. Dropping it aborts the task.
-pub(super) struct Attendant {
-    wish: watch::Sender<Wish>,
+pub(super) struct BackupTask {
+    wish: watch::Sender<DesiredWork>,
     /// The latest result and the request that it belongs to.
-    heard: watch::Receiver<Option<(Wish, Heard)>>,
+    heard: watch::Receiver<Option<(DesiredWork, PollResult)>>,
     /// The time up to which all writes are archived, according to the last report.
     archived: watch::Receiver<Option<Instant>>,
     task: AbortHandle,
 }
 
-impl Attendant {
+impl BackupTask {
     /// Starts the task, which notifies `wake` whenever the result changes.
     pub fn start<P: Platform + 'static>(
         provider: Arc<P>,
-        wish: Wish,
+        wish: DesiredWork,
         dialer: Dialer,
         wake: Arc<Notify>,
     ) -> Self {
@@ -84,14 +84,14 @@ impl Attendant {
     }
 
     /// Sets the task's request and returns the latest result for it.
-    pub fn pursue(&self, wish: &Wish) -> Heard {
+    pub fn pursue(&self, wish: &DesiredWork) -> PollResult {
         self.wish.send_if_modified(|known| std::mem::replace(known, wish.clone()) != *wish);
         let heard = self.heard.borrow();
         heard.as_ref().filter(|(about, _)| about == wish).map(|(_, heard)| heard.clone()).unwrap_or_default()
     }
 }
 
-impl Drop for Attendant {
+impl Drop for BackupTask {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -107,8 +107,8 @@ pub(crate) fn client((ip, port): (String, u16), control_password: String, dialer
 async fn attend<P: Platform + 'static>(
     provider: Arc<P>,
     dialer: Dialer,
-    mut wishes: watch::Receiver<Wish>,
-    heard: watch::Sender<Option<(Wish, Heard)>>,
+    mut wishes: watch::Receiver<DesiredWork>,
+    heard: watch::Sender<Option<(DesiredWork, PollResult)>>,
     archived: watch::Sender<Option<Instant>>,
     wake: Arc<Notify>,
 ) {
@@ -133,7 +133,7 @@ async fn attend<P: Platform + 'static>(
             Ok(report) => {
                 provider.note_backups(Ok(&report));
                 (last, answered) = (report, Instant::now());
-                Heard::Report(Box::new(in_context(gist(&last), &wish, seen.problem)))
+                PollResult::Report(Box::new(in_context(gist(&last), &wish, seen.problem)))
             }
             Err(why) => {
                 provider.note_backups(Err(seen.problem.as_ref().unwrap_or(&why).as_str()));
@@ -141,7 +141,7 @@ async fn attend<P: Platform + 'static>(
                 last = Report::default();
                 seen.problem
                     .or((answered.elapsed() >= PATIENCE).then_some(why))
-                    .map_or(Heard::Nothing, Heard::Fault)
+                    .map_or(PollResult::Nothing, PollResult::Fault)
             }
         };
         let has_stream = wish.backup.as_ref().is_some_and(|backup| backup.stream == Stream::Continuous);
@@ -164,7 +164,7 @@ async fn attend<P: Platform + 'static>(
 
 /// Builds the orders for a request. Schedules continue from the `last` report, so missed runs result in a
 /// single catch-up run. Backups are ordered by creation rather than by timestamp, in case a clock was wrong.
-pub(super) fn orders(wish: &Wish, last: &Report, requested: Vec<String>) -> Orders {
+pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) -> Orders {
     let mut orders = Orders { restore: wish.restore.clone().map(|(_, order)| order), ..Orders::default() };
     if let Some(backup) = &wish.backup {
         let times = || last.archive.iter().flat_map(|contents| &contents.backups).map(|made| made.time_ms);
@@ -179,7 +179,7 @@ pub(super) fn orders(wish: &Wish, last: &Report, requested: Vec<String>) -> Orde
 /// Drops the last drill result if drills are disabled, because nothing would ever replace it. Attaches the
 /// provider's `problem` to a restore that has not read its data yet, to explain why an earlier process
 /// exited.
-fn in_context(mut report: Report, wish: &Wish, problem: Option<String>) -> Report {
+fn in_context(mut report: Report, wish: &DesiredWork, problem: Option<String>) -> Report {
     report.drill.take_if(|_| wish.backup.as_ref().is_none_or(|backup| backup.drill.is_none()));
     if let Some((restore, message)) =
         report.restore.as_mut().filter(|restore| restore.keys.is_none()).zip(problem)

@@ -24,7 +24,7 @@ use kv_core::plan::{Observed, Plan, Problem};
 use tokio::time::Instant;
 
 pub(crate) use self::attendant::client as backup_client;
-use self::attendant::{Attendant, Heard, Wish};
+use self::attendant::{BackupTask, DesiredWork, PollResult};
 use self::restorable::Restorable;
 pub(crate) use self::restorable::{BACKUP_NOT_RUNNING, hindrance};
 use self::restore::{Phase, Restoring};
@@ -84,7 +84,7 @@ impl Findings {
 pub(super) struct Backups {
     asked: Archiving,
     restoring: Option<Restoring>,
-    attendant: Option<Attendant>,
+    attendant: Option<BackupTask>,
     restorable: Restorable,
     in_sync: InSync,
     /// When the masters started failing to load data from `kv-backup`.
@@ -205,7 +205,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             if restoring.phase == Phase::Finishing {
                 self.sight.prober.hurry();
             }
-            let report = if let Heard::Report(report) = &heard { report.restore.as_ref() } else { None };
+            let report = if let PollResult::Report(report) = &heard { report.restore.as_ref() } else { None };
             let fails = report.is_some_and(|report| report.keys.is_some())
                 && restored::of_masters(observed).is_some();
             let since = &mut self.backups.failing_since;
@@ -232,19 +232,19 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// Passes the current request to the background task and returns the latest result for it. The task runs
     /// only while `kv-backup` is needed.
-    fn order_backups(&mut self, is_awake: bool) -> Heard {
+    fn order_backups(&mut self, is_awake: bool) -> PollResult {
         let control_password = self.identity.control_password.clone();
         let restore =
             self.backups.restoring.as_ref().and_then(|restoring| restoring.order(&control_password));
         let backup = self.backups.asked.backup.clone().filter(|_| restore.is_none());
         if !is_awake || (backup.is_none() && restore.is_none() && self.site_mode().is_none()) {
             self.backups.attendant = None;
-            return Heard::Nothing;
+            return PollResult::Nothing;
         }
-        let wish = Wish { backup, restore, control_password };
+        let wish = DesiredWork { backup, restore, control_password };
         let start = || {
             let (dialer, wake) = (self.sight.prober.dialer.clone(), Arc::clone(&self.wake));
-            Attendant::start(Arc::clone(&self.provider), wish.clone(), dialer, wake)
+            BackupTask::start(Arc::clone(&self.provider), wish.clone(), dialer, wake)
         };
         self.backups.attendant.get_or_insert_with(start).pursue(&wish)
     }

@@ -3,7 +3,7 @@
 use kv_core::backup::orders::{Problem, Report};
 use kv_core::condition::{Condition, ConditionType};
 
-use super::attendant::Heard;
+use super::attendant::PollResult;
 use super::{moment, percent};
 use crate::api::{KvClusterStatus, RESTORABLE, Stream};
 use crate::engine::transitions::Transition;
@@ -58,14 +58,14 @@ impl Restorable {
     }
 
     /// Processes the latest result from `kv-backup`. Returns the condition and any events.
-    pub fn look(&mut self, heard: &Heard, stream: Stream) -> (Condition, Vec<Transition>) {
+    pub fn look(&mut self, heard: &PollResult, stream: Stream) -> (Condition, Vec<Transition>) {
         let (found, mut events) = match heard {
-            Heard::Nothing => (None, Vec::new()),
-            Heard::Fault(why) => (
+            PollResult::Nothing => (None, Vec::new()),
+            PollResult::Fault(why) => (
                 Some(Condition::new(ConditionType::Restorable, false, BACKUP_NOT_RUNNING, why.clone())),
                 Vec::new(),
             ),
-            Heard::Report(report) => (judge(report, stream), self.news(report)),
+            PollResult::Report(report) => (judge(report, stream), self.news(report)),
         };
         let starting = || {
             Condition::new(

@@ -4,7 +4,7 @@ use kv_core::condition::{Condition, ConditionType};
 use kv_core::control::LinkState;
 use kv_core::plan::{Observed, Plan, Problem};
 
-use super::attendant::Heard;
+use super::attendant::PollResult;
 use super::restorable::BACKUP_NOT_RUNNING;
 use super::restore::{Phase, Restoring, reports, without_advice};
 use super::{PROGRAM, moment, percent};
@@ -35,14 +35,14 @@ impl Restored {
     /// had time to connect.
     pub(super) fn of(
         restoring: &Restoring,
-        heard: &Heard,
+        heard: &PollResult,
         is_overdue: bool,
         observed: &Observed,
         plan: &Plan,
     ) -> Option<Self> {
         let restore = restoring.under_way().or(restoring.asked.as_ref())?;
         let what = restoring.record.as_ref().map(describe).unwrap_or_default();
-        let report = if let Heard::Report(report) = heard { report.restore.as_ref() } else { None };
+        let report = if let PollResult::Report(report) = heard { report.restore.as_ref() } else { None };
         let (reason, mut message) =
             match (restoring.phase, report.map(|report| (report.keys, report.progress))) {
                 (Phase::Refused, _) => (HAS_DATA, REFUSAL.to_owned()),
@@ -79,7 +79,7 @@ impl Restored {
             Condition::new(ConditionType::Restored, restoring.phase == Phase::Finished, reason, message);
         let fault = match heard {
             _ if restoring.under_way().is_none() => None,
-            Heard::Fault(why) => Some((BACKUP_NOT_RUNNING.to_owned(), why.clone())),
+            PollResult::Fault(why) => Some((BACKUP_NOT_RUNNING.to_owned(), why.clone())),
             _ => report
                 .and_then(|report| report.problem.clone())
                 .map(|problem| (problem.reason, problem.message))

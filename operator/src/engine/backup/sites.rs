@@ -5,7 +5,7 @@ use kv_core::sites::{
     Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, Mode, PeerReport, SiteReport, SiteRole, Stage,
 };
 
-use super::attendant::Heard;
+use super::attendant::PollResult;
 use super::moment;
 use crate::api::{KvClusterStatus, SITES_IN_SYNC, Sites};
 use crate::engine::transitions::Transition;
@@ -66,12 +66,12 @@ impl InSync {
     }
 
     /// Processes the latest result from `kv-backup`. Returns the condition and any events.
-    pub fn look(&mut self, heard: &Heard, sites: &Sites) -> (Condition, Vec<Transition>) {
-        let report = if let Heard::Report(report) = heard { report.sites.as_ref() } else { None };
+    pub fn look(&mut self, heard: &PollResult, sites: &Sites) -> (Condition, Vec<Transition>) {
+        let report = if let PollResult::Report(report) = heard { report.sites.as_ref() } else { None };
         let now = match (report, heard) {
             (Some(report), _) if sites.mode == Mode::ActiveActive => judge_active(report, sites),
             (Some(report), _) => judge(report, sites),
-            (None, Heard::Fault(why)) => {
+            (None, PollResult::Fault(why)) => {
                 Condition::new(ConditionType::SitesInSync, false, "LinkNotRunning", why.clone())
             }
             (None, _) => self.condition.clone().unwrap_or_else(|| {
@@ -350,7 +350,7 @@ mod tests {
             ..Forced::default()
         });
         let stage = Some(Stage { epoch: 2, role: SiteRole::Primary, forced, ..Stage::default() });
-        let heard = Heard::Report(Box::new(Report {
+        let heard = PollResult::Report(Box::new(Report {
             sites: Some(SiteReport { stage, ..SiteReport::default() }),
             ..Report::default()
         }));

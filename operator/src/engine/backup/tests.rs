@@ -36,7 +36,7 @@ fn failing(mut report: Report, part: &str) -> Report {
 #[test]
 fn schedules_go_on_from_the_last_backup_and_the_last_drill() {
     let spec = cluster("backup: {store: {url: 'file:///b'}, drill: {cron: '0 4 * * *'}}").spec;
-    let wish = Wish { backup: spec.backup, restore: None, control_password: String::new() };
+    let wish = DesiredWork { backup: spec.backup, restore: None, control_password: String::new() };
     let due = |report: &Report| {
         let orders = orders(&wish, report, Vec::new());
         (orders.backup_due_ms.map(|due| due / HOUR), orders.drill_due_ms.map(|due| due / HOUR))
@@ -61,7 +61,7 @@ fn the_passing_of_time_is_no_news() {
 
 #[test]
 fn restorable_tells_of_each_fault_once() {
-    let heard = |report: Report| Heard::Report(Box::new(gist(&report)));
+    let heard = |report: Report| PollResult::Report(Box::new(gist(&report)));
     let why = Some(orders::Problem { reason: "Damaged".into(), message: "no".into() });
     let drilled = |problem, passed_ms| Report {
         drill: Some(Drill { problem, passed_ms, ..Drill::default() }),
@@ -69,11 +69,11 @@ fn restorable_tells_of_each_fault_once() {
     };
     let mut restorable = Restorable::default();
     for (heard, holds, reason, events) in [
-        (Heard::Nothing, false, "NoBackupYet", &[][..]),
+        (PollResult::Nothing, false, "NoBackupYet", &[][..]),
         (heard(with_backups(&[])), false, "NoBackupYet", &[]),
         (heard(with_backups(&[1])), true, "BackedUp", &["BackupCompleted"]),
         // `kv-backup` restarts and reads the store.
-        (Heard::Nothing, true, "BackedUp", &[]),
+        (PollResult::Nothing, true, "BackedUp", &[]),
         (heard(Report::default()), true, "BackedUp", &[]),
         (heard(failing(with_backups(&[1]), "store")), false, "StoreRefuses", &["StoreRefuses"]),
         (heard(failing(Report::default(), "store")), false, "StoreRefuses", &[]),
@@ -91,7 +91,7 @@ fn restorable_tells_of_each_fault_once() {
         ),
         (heard(drilled(why, None)), false, "DrillFailed", &["DrillFailed"]),
         (heard(drilled(None, Some(2))), true, "DrillPassed", &["DrillPassed", "Restorable"]),
-        (Heard::Fault("gone".into()), false, "BackupNotRunning", &["BackupNotRunning"]),
+        (PollResult::Fault("gone".into()), false, "BackupNotRunning", &["BackupNotRunning"]),
     ] {
         let (condition, told) = restorable.look(&heard, Stream::Continuous);
         let told: Vec<_> = told.iter().map(|turn| turn.reason.as_str()).collect();
@@ -198,7 +198,8 @@ fn a_restore_takes_each_step_only_after_it_is_recorded() {
     assert!(spec.source.is_some() && spec.shards == 1);
     assert_eq!(scene.stage(), Some(Stage::Loaded));
 
-    let heard = Heard::Report(Box::new(Report { restore: Some(scene.report.clone()), ..Report::default() }));
+    let heard =
+        PollResult::Report(Box::new(Report { restore: Some(scene.report.clone()), ..Report::default() }));
     let nodes = assess(&spec, &scene.observed, &plan, &Memory::default(), &Diagnostics::default());
     let restored = Restored::of(&restoring, &heard, false, &scene.observed, &plan);
     let conditions = Inputs { restore: restored.as_ref(), ..Inputs::of(&nodes) }.while_running();

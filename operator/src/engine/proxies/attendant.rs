@@ -28,7 +28,7 @@ const LONGEST_REASON: usize = 300;
 
 /// The routing information pushed to all proxies.
 #[derive(Debug)]
-pub(super) struct News {
+pub(super) struct RoutingUpdate {
     /// The digest of the map.
     pub digest: String,
     /// The map as JSON.
@@ -70,21 +70,21 @@ impl Info {
 }
 
 /// The result of the last request to a proxy.
-pub(super) type Heard = Result<Info, ClientError>;
+pub(super) type ProbeResult = Result<Info, ClientError>;
 
 /// Handle to one proxy's task. Dropping it aborts the task.
-pub(super) struct Attendant {
+pub(super) struct ProxyTask {
     proxy: SightedProxy,
-    heard: watch::Receiver<Option<Heard>>,
+    heard: watch::Receiver<Option<ProbeResult>>,
     task: AbortHandle,
 }
 
-impl Attendant {
+impl ProxyTask {
     /// Starts the task. It notifies `wake` when the proxy's readiness, its slots or its TLS change.
     pub fn start(
         proxy: &SightedProxy,
         client: NodeClient,
-        news: watch::Receiver<Option<Arc<News>>>,
+        news: watch::Receiver<Option<Arc<RoutingUpdate>>>,
         wake: Arc<Notify>,
     ) -> Self {
         let (tell, heard) = watch::channel(None);
@@ -99,12 +99,12 @@ impl Attendant {
     }
 
     /// The latest result, or `None` before the first request completes.
-    pub fn heard(&self) -> Option<Heard> {
+    pub fn heard(&self) -> Option<ProbeResult> {
         self.heard.borrow().clone()
     }
 }
 
-impl Drop for Attendant {
+impl Drop for ProxyTask {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -119,15 +119,15 @@ pub(super) fn client(proxy: &SightedProxy, passwords: Vec<String>, dialer: &Dial
 }
 
 /// Asks a proxy for its state.
-pub(super) async fn ask(client: &NodeClient) -> Heard {
+pub(super) async fn ask(client: &NodeClient) -> ProbeResult {
     Ok(Info::read(&String::from_utf8_lossy(&client.send(&Request::ProxyInfo).await?)))
 }
 
 async fn attend(
     client: NodeClient,
     zone: Option<String>,
-    mut news: watch::Receiver<Option<Arc<News>>>,
-    heard: watch::Sender<Option<Heard>>,
+    mut news: watch::Receiver<Option<Arc<RoutingUpdate>>>,
+    heard: watch::Sender<Option<ProbeResult>>,
     wake: Arc<Notify>,
 ) {
     let mut is_due = true;
@@ -138,8 +138,9 @@ async fn attend(
         is_due = !now.as_ref().is_ok_and(|info| info.has_map);
         let is_well = now.as_ref().is_ok_and(|info| info.not_ready.is_none() && info.slots_down == 0);
         let pause = if is_well { PERIOD } else { SOON };
-        let gist =
-            |heard: &Heard| heard.clone().map(|info| (info.not_ready, info.slots_down, info.tls_digest));
+        let gist = |heard: &ProbeResult| {
+            heard.clone().map(|info| (info.not_ready, info.slots_down, info.tls_digest))
+        };
         let is_news = heard.borrow().as_ref().map(gist) != Some(gist(&now));
         heard.send_replace(Some(now));
         if is_news {
@@ -153,7 +154,7 @@ async fn attend(
     }
 }
 
-async fn exchange(client: &NodeClient, zone: Option<&str>, news: Option<&News>) -> Heard {
+async fn exchange(client: &NodeClient, zone: Option<&str>, news: Option<&RoutingUpdate>) -> ProbeResult {
     if let Some(news) = news {
         let zones = zone.map(|zone| json!({ "zone": zone, "zones": news.zones }).to_string());
         client.send(&Request::ProxyMap { map: Arc::clone(&news.map), zones }).await?;

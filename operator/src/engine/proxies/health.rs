@@ -10,7 +10,7 @@ use std::time::Duration;
 use kv_core::plan::Presence;
 use tokio::time::Instant;
 
-use super::attendant::Heard;
+use super::attendant::ProbeResult;
 use crate::api::KvClusterStatus;
 use crate::provider::{SightedProxies, SightedProxy};
 
@@ -58,7 +58,7 @@ impl Standing {
         self.down.as_ref().filter(|why| why.starts_with(MISSES_SLOTS))
     }
 
-    fn note(&mut self, proxy: &SightedProxy, heard: Option<Heard>, masters: Masters, now: Instant) {
+    fn note(&mut self, proxy: &SightedProxy, heard: Option<ProbeResult>, masters: Masters, now: Instant) {
         let problem = match (proxy.presence, heard) {
             (Presence::Running, Some(Ok(info))) => match info.not_ready {
                 None => {
@@ -116,7 +116,7 @@ impl Health {
     pub fn note(
         &mut self,
         seen: &SightedProxies,
-        heard: impl Fn(&SightedProxy) -> Option<Heard>,
+        heard: impl Fn(&SightedProxy) -> Option<ProbeResult>,
         masters: Masters,
         now: Instant,
     ) {

@@ -19,7 +19,7 @@ use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use self::attendant::{Attendant, Heard, News};
+use self::attendant::{ProbeResult, ProxyTask, RoutingUpdate};
 use self::health::{Health, Masters};
 pub(super) use self::health::{NO_PROXY, ProxyHealth};
 use super::dialer::Dialer;
@@ -42,10 +42,10 @@ struct Map<'a> {
 pub(super) struct Proxies {
     /// The provider's latest view, or `None` for a cluster without proxies.
     seen: Option<SightedProxies>,
-    attendants: BTreeMap<String, Attendant>,
+    attendants: BTreeMap<String, ProxyTask>,
     /// The passwords that proxies may have, the newest first. A changed Secret takes a while to reach the pods.
     passwords: Vec<String>,
-    news: watch::Sender<Option<Arc<News>>>,
+    news: watch::Sender<Option<Arc<RoutingUpdate>>>,
     wake: Arc<Notify>,
     /// `None` if proxy health does not affect the conditions.
     health: Option<Health>,
@@ -77,7 +77,7 @@ impl Proxies {
             let known = before.remove(&proxy.name).filter(|attendant| attendant.is_for(proxy));
             let new = || {
                 let client = attendant::client(proxy, self.passwords.clone(), dialer)?;
-                Some(Attendant::start(proxy, client, self.news.subscribe(), Arc::clone(&self.wake)))
+                Some(ProxyTask::start(proxy, client, self.news.subscribe(), Arc::clone(&self.wake)))
             };
             self.attendants.extend(known.or_else(new).map(|attendant| (proxy.name.clone(), attendant)));
         }
@@ -91,19 +91,19 @@ impl Proxies {
         }
         let zones = nodes.iter().filter_map(|node| Some((node.name.clone(), node.zone.clone()?))).collect();
         let digest = format!("{} {}", plan.map_digest, groups.map_or(0, |state| state.version));
-        let is_told = |news: &Arc<News>| news.digest == digest && news.zones == zones;
+        let is_told = |news: &Arc<RoutingUpdate>| news.digest == digest && news.zones == zones;
         if self.news.borrow().as_ref().is_some_and(is_told) {
             return;
         }
         if let Ok(map) =
             serde_json::to_vec(&Map { map: &plan.map, key_groups: groups.map(|state| &state.groups) })
         {
-            let news = News { digest, map: map.into(), zones };
+            let news = RoutingUpdate { digest, map: map.into(), zones };
             self.news.send_replace(Some(Arc::new(news)));
         }
     }
 
-    fn heard(&self, proxy: &SightedProxy) -> Option<Heard> {
+    fn heard(&self, proxy: &SightedProxy) -> Option<ProbeResult> {
         self.attendants.get(&proxy.name)?.heard()
     }
 
@@ -186,7 +186,7 @@ fn status(seen: &SightedProxies, instances: Vec<ProxyInstance>) -> ProxyStatus {
     ProxyStatus { address: seen.address.clone(), ready: format!("{ready}/{}", seen.wanted), instances }
 }
 
-fn instance(proxy: &SightedProxy, heard: Option<Heard>) -> ProxyInstance {
+fn instance(proxy: &SightedProxy, heard: Option<ProbeResult>) -> ProxyInstance {
     let clients = heard.as_ref().and_then(|heard| heard.as_ref().ok()).map(|info| info.clients);
     let problem = match (proxy.presence, heard) {
         (Presence::Leaving, _) => Some("it is stopping".to_owned()),

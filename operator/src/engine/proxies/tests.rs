@@ -50,7 +50,11 @@ fn follow(proxies: &mut Proxies, instances: Vec<SightedProxy>) {
 
 fn tell(proxies: &Proxies, map: &str) {
     let zones = [("shop-0-0".to_owned(), "us".to_owned())].into();
-    proxies.news.send_replace(Some(Arc::new(News { digest: map.into(), map: map.as_bytes().into(), zones })));
+    proxies.news.send_replace(Some(Arc::new(RoutingUpdate {
+        digest: map.into(),
+        map: map.as_bytes().into(),
+        zones,
+    })));
 }
 
 #[tokio::test]

@@ -65,7 +65,7 @@ struct Shard {
 
 /// A receipt update to report as an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum ReceiptUpdate {
     /// The failover or switchover is complete: the new master accepts writes, or was replaced before it
     /// could.
     Changed(Receipt),
@@ -121,7 +121,7 @@ impl Receipts {
         served: impl Fn(&str) -> Option<Timestamp>,
         history: impl Fn(&ShardConfig) -> TermHistory,
         now: Timestamp,
-    ) -> Vec<News> {
+    ) -> Vec<ReceiptUpdate> {
         let (now, mut news) = (MicroTime(micros(now)), Vec::new());
         let served = |name: &str| served(name).map(|time| MicroTime(micros(time)));
         // A shard that is removed and added again starts with fresh state.
@@ -146,7 +146,7 @@ impl Receipts {
                 state.open = None;
             }
             let (made, over) = state.look(shard, config, seen, &served, &now);
-            news.extend(over.map(News::Changed));
+            news.extend(over.map(ReceiptUpdate::Changed));
             if let Some(receipt) = made {
                 // Nodes of earlier releases keep no term history, so only the election shows their loss.
                 if receipt.lost == Lost::All && history.is_empty() && master_has_accepted(config, seen) {
@@ -155,7 +155,9 @@ impl Receipts {
                 self.keep(0, receipt);
             }
             if master_has_accepted(config, seen) {
-                news.extend(self.report_missed(config, &history, &now).into_iter().map(News::Changed));
+                news.extend(
+                    self.report_missed(config, &history, &now).into_iter().map(ReceiptUpdate::Changed),
+                );
             }
             for restart in &restarts {
                 news.extend(self.report_restart(shard.index, restart, &history, &now));
@@ -163,9 +165,9 @@ impl Receipts {
             let state = self.shards.entry(shard.index).or_default();
             if let Some(receipt) = state.serve(config, seen, &now) {
                 self.replace(&receipt);
-                news.push(News::Changed(receipt));
+                news.push(ReceiptUpdate::Changed(receipt));
             }
-            news.extend(self.returned(seen, &history).into_iter().map(News::Returned));
+            news.extend(self.returned(seen, &history).into_iter().map(ReceiptUpdate::Returned));
         }
         news
     }

@@ -4,7 +4,7 @@ use kv_core::id::Epoch;
 use kv_core::terms::{DataLoss, Restart, TermHistory};
 
 use super::missed::receipt_of_term;
-use super::{News, Receipts};
+use super::{ReceiptUpdate, Receipts};
 use crate::api::{Lost, Proposer, Receipt, ReceiptKind};
 use crate::object::MicroTime;
 use crate::restarts::{Extent, Record};
@@ -25,7 +25,7 @@ impl Receipts {
         restart: &Restart,
         history: &TermHistory,
         now: &MicroTime,
-    ) -> Option<News> {
+    ) -> Option<ReceiptUpdate> {
         let (term, (lost, discarded_bytes)) = (&restart.term, receipt_fields(restart.loss));
         let state = self.shards.entry(shard).or_default();
         let is_election_of_term = |receipt: &&mut Receipt| {
@@ -59,10 +59,10 @@ impl Receipts {
         receipt: Receipt,
         keys_before: Option<u64>,
         now: &MicroTime,
-    ) -> Option<News> {
+    ) -> Option<ReceiptUpdate> {
         let losses = self.losses.entry(Extent::of(receipt.lost)?).or_default();
         (losses.count, losses.last) = (losses.count.saturating_add(1), now.0.as_second());
-        Some(News::Restarted { receipt, keys_before })
+        Some(ReceiptUpdate::Restarted { receipt, keys_before })
     }
 }
 

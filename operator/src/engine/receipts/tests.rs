@@ -62,7 +62,7 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::from_millisecond(1_700_000_000_000 + ms).unwrap()
 }
 
-fn look(receipts: &mut Receipts, nodes: &[NodeObserved], ms: i64) -> Vec<News> {
+fn look(receipts: &mut Receipts, nodes: &[NodeObserved], ms: i64) -> Vec<ReceiptUpdate> {
     look_with(receipts, nodes, ms, 10, None)
 }
 
@@ -73,7 +73,7 @@ fn look_with(
     ms: i64,
     served: i64,
     witness: Option<Vote>,
-) -> Vec<News> {
+) -> Vec<ReceiptUpdate> {
     let nodes = nodes.to_vec();
     let one = ShardObserved {
         workload_nodes: Some(3),
@@ -117,7 +117,7 @@ fn a_lost_master_leaves_a_receipt_of_each_step_and_of_what_it_discards() {
     assert_eq!(look(&mut receipts, &nodes, 250), [], "its lease is not there yet");
     report(&mut nodes[1]).bound = true;
     let told = look(&mut receipts, &nodes, 412);
-    let [News::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
     assert_eq!(receipts.list(), std::slice::from_ref(receipt));
     let candidate = |name: &str| Candidate {
         name: name.into(),
@@ -156,7 +156,7 @@ fn a_lost_master_leaves_a_receipt_of_each_step_and_of_what_it_discards() {
     report(&mut nodes[0]).discarded = Some(discarded);
     let told = look(&mut receipts, &nodes, 1000);
     let returned = Receipt { lost: Lost::Discarded, discarded_bytes: Some(41), ..expected };
-    assert_eq!(told, [News::Returned(returned.clone())]);
+    assert_eq!(told, [ReceiptUpdate::Returned(returned.clone())]);
     assert_eq!(receipts.list(), [returned]);
     assert_eq!(look(&mut receipts, &nodes, 1100), [], "it is told once");
 }
@@ -172,7 +172,7 @@ fn an_old_master_that_returns_before_the_new_one_takes_writes_is_told_once_and_a
     assert_eq!(look(&mut receipts, &nodes, 100), []);
     report(&mut nodes[1]).bound = true;
     let told = look(&mut receipts, &nodes, 200);
-    assert!(matches!(&told[..], [News::Changed(_), News::Returned(_)]), "{told:?}");
+    assert!(matches!(&told[..], [ReceiptUpdate::Changed(_), ReceiptUpdate::Returned(_)]), "{told:?}");
     assert_eq!(look(&mut receipts, &nodes, 300), []);
     assert_eq!(receipts.list()[0].discarded_bytes, Some(0));
 }
@@ -232,7 +232,7 @@ fn a_planned_change_loses_nothing_and_one_that_lapses_leaves_no_receipt() {
     let vote = Vote { epoch: Epoch(2), master: id(1) };
     look_with(&mut receipts, &nodes, 125, 10, Some(vote));
     let told = look(&mut receipts, &shard(&config(2, 1)), 130);
-    let [News::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
     assert_eq!((receipt.kind, receipt.lost), (ReceiptKind::Planned, Lost::None));
     assert_eq!((receipt.reason.as_str(), &receipt.detected), ("MasterStopping", &MicroTime(at(100))));
 }
@@ -242,7 +242,7 @@ fn what_others_decided_is_told_also_by_the_next_operator_and_few_are_kept() {
     let status = json!({"shards": [{"index": 0, "epoch": 1, "master": "a-0-0", "nodes": []}]});
     let mut receipts = Receipts::of(Some(&serde_json::from_value(status).unwrap()), Record::default());
     let told = look(&mut receipts, &shard(&config(2, 1)), 500);
-    let [News::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
     assert_eq!((receipt.by, receipt.kind), (Proposer::Others, ReceiptKind::Unknown));
     assert_eq!((receipt.lost, receipt.promised.is_none()), (Lost::Unknown, true));
     // A stale config from a lagging node is ignored.
@@ -273,7 +273,7 @@ fn an_election_among_the_nodes_is_told_as_the_one_that_proposed_it_saw_it() {
     report(&mut nodes[2]).election = Some(serde_json::from_value(election).unwrap());
     report(&mut nodes[1]).serving_since_ms = Some(at(3050).as_millisecond().try_into().unwrap());
     let told = look(&mut receipts, &nodes, 60_000);
-    let [News::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
     let expected = Receipt {
         shard: 0,
         from: "a-0-0".into(),
@@ -335,7 +335,9 @@ fn a_shard_whose_only_data_are_gone_tells_it_though_its_master_has_the_same_name
     look_with(&mut receipts, &blank, 100, 10, Some(Vote { epoch: Epoch(1), master: id(9) }));
     let epoch = Epoch(1).next_for(0).0;
     let told = look_with(&mut receipts, &shard(&config(epoch, 0)), 200, 200, None);
-    let [News::Restarted { .. }, News::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let [ReceiptUpdate::Restarted { .. }, ReceiptUpdate::Changed(receipt)] = &told[..] else {
+        panic!("{told:?}")
+    };
     assert_eq!(receipt.interruption.as_deref(), Some("190ms"), "the new process has the same name");
     assert_eq!((&*receipt.from, &*receipt.to, receipt.lost), ("a-0-0", "a-0-0", Lost::All));
     assert_eq!((receipt.kind, receipt.by), (ReceiptKind::Unplanned, Proposer::Operator));

@@ -123,13 +123,13 @@ pub(super) struct State {
 }
 
 /// The task that keeps a program running.
-pub(super) struct Keeper {
+pub(super) struct ProgramSupervisor {
     state: watch::Receiver<State>,
     order: watch::Sender<Order>,
     task: JoinHandle<()>,
 }
 
-impl Keeper {
+impl ProgramSupervisor {
     /// Starts the task. It notifies `wake` when the state of the process has changed.
     pub fn start(
         program: impl Program,

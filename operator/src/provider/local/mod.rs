@@ -47,7 +47,7 @@ use crate::wish::{annotation, wishes};
 use backup::BackupProgram;
 pub use error::LocalError;
 use files::read_json;
-use keeper::Keeper;
+use keeper::ProgramSupervisor;
 use launch::LaunchConfig;
 use layout::{Layout, LayoutError, Seat, Settings};
 use object::Object;
@@ -87,9 +87,9 @@ struct Inner {
     votes: BTreeMap<u16, Vote>,
     object: Object,
     /// Supervises the proxy. `None` until the first nodes have started.
-    proxy: Option<Keeper>,
+    proxy: Option<ProgramSupervisor>,
     /// Supervises `kv-backup`. `None` until the first nodes have started.
-    backup: Option<Keeper>,
+    backup: Option<ProgramSupervisor>,
     /// Whether the engine lets the nodes of a hibernating cluster stop.
     stops_nodes: bool,
 }
@@ -245,9 +245,11 @@ impl LocalProvider {
                 layout: layout.clone(),
                 ports: ProxyPorts::of(base_port),
             };
-            inner.proxy = Some(Keeper::start(proxy, self.launch.subscribe(), &self.wake, &self.incidents));
+            inner.proxy =
+                Some(ProgramSupervisor::start(proxy, self.launch.subscribe(), &self.wake, &self.incidents));
             let backup = BackupProgram { cluster, layout, base_port };
-            inner.backup = Some(Keeper::start(backup, self.launch.subscribe(), &self.wake, &self.incidents));
+            inner.backup =
+                Some(ProgramSupervisor::start(backup, self.launch.subscribe(), &self.wake, &self.incidents));
         }
     }
 
@@ -256,7 +258,7 @@ impl LocalProvider {
             let mut inner = self.inner();
             [inner.proxy.take(), inner.backup.take()]
         };
-        futures::future::join_all(keepers.into_iter().flatten().map(Keeper::stop)).await;
+        futures::future::join_all(keepers.into_iter().flatten().map(ProgramSupervisor::stop)).await;
     }
 
     /// Starts the supervisor of a node.
@@ -525,7 +527,7 @@ impl LifecycleControl for LocalProvider {
 impl BackupHost for LocalProvider {
     fn observe_backup(&self) -> SightedBackup {
         let inner = self.inner();
-        backup::sighted(inner.settings.base_port, inner.backup.as_ref().map(Keeper::state))
+        backup::sighted(inner.settings.base_port, inner.backup.as_ref().map(ProgramSupervisor::state))
     }
 
     fn requested_backups(&self) -> Vec<String> {

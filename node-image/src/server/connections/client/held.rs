@@ -13,14 +13,14 @@ use crate::resp::fail_replies;
 pub struct Held {
     /// How many bytes at the beginning of the unwritten output may be sent.
     free: usize,
-    parts: VecDeque<Part>,
+    parts: VecDeque<ReplyBatch>,
     /// Some of the parts were computed without a lease, so none may be sent.
     pub(in crate::server) awaits_lease: bool,
 }
 
 /// Consecutive replies produced in one tick.
 #[derive(Debug)]
-struct Part {
+struct ReplyBatch {
     bytes: usize,
     /// Whether these replies reveal data that could still be lost. Other replies are always valid.
     tells: bool,
@@ -34,7 +34,7 @@ impl Held {
         self.free + self.parts.iter().map(|part| part.bytes).sum::<usize>()
     }
 
-    fn push(&mut self, part: Part) {
+    fn push(&mut self, part: ReplyBatch) {
         if part.bytes > 0 {
             self.parts.push_back(part);
         }
@@ -101,7 +101,7 @@ impl Client {
     pub fn hold(&mut self, offset: u64, now: Instant) {
         let held = self.held.get_or_insert_default();
         let mut at = self.written + held.bytes();
-        let part = |bytes, tells| Part { bytes, tells, offset, since: now };
+        let part = |bytes, tells| ReplyBatch { bytes, tells, offset, since: now };
         for plain in self.plain.drain(..) {
             let (start, end) = (plain.start.max(at), plain.end.max(at));
             held.push(part(start - at, true));
@@ -142,7 +142,7 @@ impl Client {
     /// time or earlier are affected. Returns the number replaced, or `None` if the replies cannot be parsed.
     pub fn fail_held(&mut self, error: &str, until: Option<Instant>) -> Option<u64> {
         let Some(held) = &mut self.held else { return Some(0) };
-        let late = |part: &Part| until.is_none_or(|until| part.since <= until);
+        let late = |part: &ReplyBatch| until.is_none_or(|until| part.since <= until);
         let start = self.written + held.free;
         let (mut end, mut count, mut instead) = (start, 0, Vec::new());
         while let Some(part) = held.parts.front().filter(|part| late(part)) {

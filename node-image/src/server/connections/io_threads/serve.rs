@@ -9,7 +9,7 @@ use kv_core::directive::Settings;
 use mio::{Interest, Poll, Token};
 
 use super::IoThreads;
-use super::thread::{News, Part};
+use super::thread::{ClientReport, News};
 use crate::config::Config;
 use crate::server::connections::input::{SLICE, SLICE_CLIENTS};
 use crate::server::connections::io::Sent;
@@ -96,8 +96,8 @@ impl Server {
         self.connections.gathered = group;
     }
 
-    fn on_part(&mut self, part: Part, buffer: &[u8], group: &mut Vec<(ClientKey, Range<usize>)>) {
-        let Part { key, id, written, news } = part;
+    fn on_part(&mut self, part: ClientReport, buffer: &[u8], group: &mut Vec<(ClientKey, Range<usize>)>) {
+        let ClientReport { key, id, written, news } = part;
         let Some(client) = self.clients.get_mut(key).filter(|client| client.id == id) else { return };
         let Stream::Lent(lent) = &mut client.stream else { return };
         lent.wrote(written, matches!(news, News::Written));

@@ -56,7 +56,7 @@ pub(super) struct Haul {
     pub(super) buffer: Vec<u8>,
     /// The used part of the buffer.
     end: usize,
-    pub(super) parts: VecDeque<Part>,
+    pub(super) parts: VecDeque<ClientReport>,
 }
 
 impl Haul {
@@ -107,7 +107,7 @@ impl Haul {
 }
 
 /// The report about one client.
-pub(super) struct Part {
+pub(super) struct ClientReport {
     pub(super) key: ClientKey,
     /// The id of the client. Its key may belong to another client by now.
     pub(super) id: u64,
@@ -208,7 +208,7 @@ impl Outbox {
 
     fn tell(&mut self, key: ClientKey, connection: &mut Connection, news: News) {
         let written = std::mem::take(&mut connection.written);
-        self.haul.parts.push_back(Part { key, id: connection.id, written, news });
+        self.haul.parts.push_back(ClientReport { key, id: connection.id, written, news });
     }
 }
 
@@ -352,7 +352,12 @@ impl IoThread {
             // Wait for a writable event.
         } else if connection.leaves {
             if let Some(Connection { id, written, stream, .. }) = self.forget(key) {
-                self.outbox.haul.parts.push_back(Part { key, id, written, news: News::GivenBack(stream) });
+                self.outbox.haul.parts.push_back(ClientReport {
+                    key,
+                    id,
+                    written,
+                    news: News::GivenBack(stream),
+                });
             }
         } else if std::mem::take(&mut connection.tell) {
             self.outbox.tell(key, connection, News::Written);
