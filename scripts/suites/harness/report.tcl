@@ -173,11 +173,11 @@ proc file_table {figures} {
         }]
         if {$complete} {lappend whole $file} else {append text "| $file | [join $cells { | }] |\n"}
     }
-    append text "\nThese files pass completely: [join $whole {, }].\n"
+    append text "\nFiles with no failures: [join $whole {, }].\n"
     set tuned [lmap mode $modes {sum $figures $mode tuned}]
-    if {[tcl::mathop::+ {*}$tuned] > 0} {append text "\nOf the passed tests, [join $tuned { and }] sent a `DEBUG` that the harness answered.\n"}
+    if {[tcl::mathop::+ {*}$tuned] > 0} {append text "\nOf the passing tests, [join $tuned { and }] (by column) used a `DEBUG` subcommand that the harness stubs.\n"}
     if {[string first " ? |" $text] >= 0} {
-        append text "\nWith `?`, Valkey's own run of the file is missing or did not end, so the file may have more tests.\n"
+        append text "\nA `?` means that Valkey's baseline for the file is missing or incomplete, so the file may have more tests.\n"
     }
     return $text
 }
@@ -190,7 +190,7 @@ proc reason_table {figures} {
         dict for {mode judged} $modes {
             foreach name [dict get $judged failed] {
                 set reason [reason $file $name]
-                if {$reason eq $::no_reason && $name eq $::not_run} {set reason "They did not run: their file broke off, or was not run."}
+                if {$reason eq $::no_reason && $name eq $::not_run} {set reason "The tests were not reached, because their file aborted or was not run."}
                 if {$reason eq $::no_reason} {puts stderr "no reason: $mode\t$file\t$name"}
                 dict incr counts [list $reason $mode]
                 dict set places $reason [file tail $file] {}
@@ -213,14 +213,14 @@ proc tables {results docs} {
     set figures [figures $results]
     set cluster [dict filter $figures key unit/cluster/*]
     set sentinel [dict filter $figures key sentinel/*]
-    set text "## One server\n\n[file_table [dict remove $figures {*}[dict keys $cluster] {*}[dict keys $sentinel]]]"
+    set text "## Standalone server\n\n[file_table [dict remove $figures {*}[dict keys $cluster] {*}[dict keys $sentinel]]]"
     if {[dict size $cluster]} {
         append text "\n## Cluster without an operator\n\nThese tests run nodes \[without an operator\](../features/unmanaged.md), with `kv-cluster-strict yes`."
-        append text " They say little about a KvCluster.\n\n" [file_table $cluster]
+        append text " They are not representative of a KvCluster.\n\n" [file_table $cluster]
     }
     if {[dict size $sentinel]} {
-        append text "\n## Sentinel\n\nThe Sentinels in these tests are Valkey's, and only the servers that they watch are `kv-node`."
-        append text " They do not test the nodes' own \[Sentinel port\](../features/sentinel.md).\n\n" [file_table $sentinel]
+        append text "\n## Sentinel\n\nThese tests use Valkey's Sentinel processes to monitor `kv-node` servers."
+        append text " They do not cover the built-in \[Sentinel port\](../features/sentinel.md).\n\n" [file_table $sentinel]
     }
     append text "\n## Why tests fail\n\n" [reason_table $figures]
     puts -nonewline $text
