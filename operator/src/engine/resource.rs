@@ -1,4 +1,4 @@
-//! Transitions the engine's status into the status of a KvCluster.
+//! Converts the engine's status into the status of a KvCluster.
 
 use crate::object::{Condition, Time};
 use jiff::Timestamp;

@@ -87,7 +87,7 @@ impl Freer {
     /// Frees a removed value, if there is one.
     #[inline]
     pub(super) fn value(&mut self, value: Option<Value>, lazily: bool) {
-        // A value that is still being traversed incrementally is handed to the owner of the `Part` instead.
+        // A value that is still being traversed incrementally is handed to the owner of its `ElementCursor`.
         if let Some(value) = value.and_then(Value::removed) {
             let lazily = lazily || value.chunked().is_some();
             self.free(Garbage::Value(value), lazily);

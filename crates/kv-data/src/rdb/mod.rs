@@ -41,9 +41,9 @@ pub use writer::{Piece, RdbWriter};
 #[allow(deprecated)]
 pub use crate::compat::rdb::*;
 
-/// The RDB version written when no hash has expiring fields. It is the oldest version with all the other
-/// types and fields that we use, so Redis 5 or later and all Valkey releases can read it. (Redis 7.0 rejects
-/// version 11.)
+/// The RDB version written when no hash has expiring fields. Redis 5 or later and all Valkey releases accept
+/// this version, but may not support every type in the data: streams and functions need Redis 7.0 or Valkey,
+/// and module values need their module. In the Valkey dialect, a stream's `DUMP` payload has version 11.
 pub const WRITTEN_VERSION: u16 = 9;
 
 /// The RDB variant of a server family. Redis and Valkey agree up to version 11. After that, they number

@@ -265,7 +265,7 @@ impl Aof {
         }
     }
 
-    /// The replication offset that is durable in the files that a restart would load_plain, or `None` if unknown.
+    /// The replication offset that is durable in the files that a restart would load, or `None` if unknown.
     #[must_use]
     pub fn synced(&self) -> Option<u64> {
         self.log.as_ref().filter(|_| self.is_whole()).map(Log::synced)

@@ -1,4 +1,4 @@
-//! Derives the desired [`DesiredCluster`] from a KvCluster and its namespace.
+//! Derives the [`DesiredCluster`] from a KvCluster and its namespace.
 
 use k8s_openapi::api::core::v1::LimitRange;
 use kube::api::{Api, ListParams};
