@@ -92,6 +92,7 @@ pub(super) fn rebalancing(
     };
     let (reason, now) = match hindrance {
         Some(hindrance) if moves.is_empty() => hindrance,
+        None if moves.is_empty() => ("MovingSlots", "waiting for the next migration to start".to_owned()),
         _ => ("MovingSlots", format!("now migrating {}{more}", shown.join("; "))),
     };
     let status = plan.hindrance.is_none() || !moves.is_empty();
