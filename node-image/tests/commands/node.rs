@@ -24,7 +24,7 @@ pub struct Node {
     pub db: usize,
     pub settings: Settings,
     protocol: Protocol,
-    effects: Effects,
+    pub effects: Effects,
     random: fastrand::Rng,
 }
 

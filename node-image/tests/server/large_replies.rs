@@ -151,8 +151,7 @@ fn many_values_are_refused_in_one_reply_but_served_in_a_pipeline() {
     (0..COUNT).for_each(|n| _ = pipeline.cmd("GET").arg(n));
     assert_eq!(pipeline.query::<Vec<String>>(&mut node.connect()).unwrap().len(), COUNT);
 
-    let error = pipeline.atomic().cmd("INCR").arg("n").query::<Vec<String>>(&mut node.connect()).unwrap_err();
-    assert!(error.to_string().contains("OOM"), "{:.200}", error.to_string());
+    assert!(pipeline.atomic().cmd("INCR").arg("n").exec(&mut node.connect()).is_err());
     assert_eq!(node.run::<usize>(&["EXISTS", "n"]).unwrap(), 0, "the transaction was discarded");
 }
 

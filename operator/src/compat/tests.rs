@@ -26,7 +26,7 @@ fn wanted(released: &KvCluster) -> Wanted {
 #[test]
 fn newer_fields_survive_a_round_trip() {
     let current = cluster(&format!(
-        "{FIELDS}, restore: {{cluster: old, store: {{url: 'file:///b'}}}}, sites: {{self: eu, peers: []}}, \
+        "{FIELDS}, restore: {{cluster: old, store: {{url: 'file:///b'}}}}, sites: {{self: eu, primary: eu, peers: []}}, \
          failover: {{busyAfter: 20s}}, tls: {{privateKey: {{algorithm: RSA}}}}, storage: {{tiering: {{}}}}, \
          service: {{external: {{type: LoadBalancer, settleTime: 1m}}}}, \
          proxy: {{transactionsAcrossShards: Split}}"

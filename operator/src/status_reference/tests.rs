@@ -50,7 +50,11 @@ fn literals(path: &Path) -> BTreeSet<String> {
             .flat_map(|entry| literals(&entry.unwrap().path()))
             .collect();
     }
-    let is_camel_case = |text: &&str| matches!(text.as_bytes(), [b'A'..=b'Z', b'a'..=b'z', rest @ ..] if rest.iter().all(u8::is_ascii_alphabetic));
+    let is_camel_case = |text: &&str| {
+        text.starts_with(char::is_uppercase)
+            && text.ends_with(char::is_lowercase)
+            && text.chars().all(char::is_alphabetic)
+    };
     let source = fs::read_to_string(path).unwrap();
     let code = source.split("mod tests {").next().unwrap();
     code.split('"').filter(is_camel_case).map(str::to_owned).collect()

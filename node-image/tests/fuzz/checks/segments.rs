@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use kv_data::keyspace::tier::{Hand, Parts, Tier};
 use kv_data::keyspace::{At, ExpiryMode};
-use kv_data::resp::Protocol;
+use kv_data::resp::{Protocol, Reply};
 use kv_disk::{Locator, Store};
 
 use super::Bytes;
@@ -37,8 +37,13 @@ fn run(node: &mut Node, line: &str) -> Option<Vec<u8>> {
     node.keyspace.begin_command();
     let (command, mut reply): (Vec<_>, _) =
         (line.split_whitespace().map(str::as_bytes).collect(), Vec::new());
-    let reply = node.run(&command, 1, &mut reply).map_or_else(Vec::from, |()| reply);
-    node.keyspace.end_command(0, [&b"k"[..]].into_iter()).ok().map(|()| reply)
+    let mut reply = node.run(&command, 1, &mut reply).map_or_else(Vec::from, |()| reply);
+    let rest = node.effects.take_rest();
+    node.keyspace.end_command(0, [&b"k"[..]].into_iter()).ok()?;
+    if let Some(rest) = rest {
+        rest.finish(&mut Reply::new(&mut reply, Protocol::Resp2)).ok()?;
+    }
+    Some(reply)
 }
 
 pub fn check(data: &[u8]) {

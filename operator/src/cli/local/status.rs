@@ -13,7 +13,7 @@ use super::super::{note, print};
 use super::Failure;
 use super::output::all_processes;
 use super::processes::{node_columns, proxy_process};
-use crate::api::{KvCluster, KvClusterStatus, RESTORED};
+use crate::api::{KvCluster, RESTORED};
 use crate::engine::dialer::Dialer;
 use crate::engine::{Identity, StatusReport, build_status, look_at_proxies, observe_once};
 use crate::provider::Inventory;

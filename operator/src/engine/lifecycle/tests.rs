@@ -107,10 +107,12 @@ fn only_updates_wait_for_a_window_and_every_restart_for_the_end_of_a_pause() {
 
 #[test]
 fn slots_begin_to_move_only_while_the_cluster_runs() {
-    for (state, is_held) in [("Running", false), ("Paused", true), ("Hibernated", true)] {
-        let mut spec = spec(&format!("state: {state}"));
-        hold_moves(&mut spec, WantedState::Hibernated);
-        assert_eq!(spec.rebalance.paused, is_held, "{state}");
+    for (state, is_held) in
+        [(WantedState::Running, false), (WantedState::Paused, true), (WantedState::Hibernated, true)]
+    {
+        let mut spec = spec(&format!("state: {state:?}"));
+        hold_moves(&mut spec, state);
+        assert_eq!(spec.rebalance.paused, is_held, "{state:?}");
     }
 }
 
