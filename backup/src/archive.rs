@@ -154,7 +154,7 @@ impl Archive {
         let json = content.split_first_chunk::<8>();
         let json =
             json.and_then(|(length, rest)| rest.get(..usize::try_from(u64::from_le_bytes(*length)).ok()?));
-        let json = json.ok_or_else(|| damaged(&"it has no index"))?;
+        let json = json.ok_or_else(|| damaged(&"the index is missing"))?;
         let (index, start) = (serde_json::from_slice(json).map_err(|error| damaged(&error))?, 8 + json.len());
         Ok(Segment { index, content, start })
     }

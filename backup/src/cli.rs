@@ -198,10 +198,9 @@ async fn list(store: StoreOptions, cluster: Option<String>) -> Result<String> {
                 shown(until)
             ));
             lines.extend(
-                contents
-                    .gaps
-                    .iter()
-                    .map(|(from, to)| format!("  not between {} and {}", shown(*from), shown(*to))),
+                contents.gaps.iter().map(|(from, to)| {
+                    format!("  not restorable between {} and {}", shown(*from), shown(*to))
+                }),
             );
             for backup in contents.backups {
                 let (time, keys, bytes) = (shown(backup.time_ms), backup.keys, backup.bytes);
@@ -222,7 +221,10 @@ async fn export(options: Export) -> Result<String> {
     let Export { store, cluster, backup, time, keys, shards, dialect, dir } = options;
     let name = |index: u16| if shards == 1 { "dump.rdb".to_owned() } else { format!("shard-{index}.rdb") };
     if let Some(path) = (0..shards).map(|index| dir.join(name(index))).find(|path| path.exists()) {
-        return Err(Error::Settings(format!("{} exists; move it or choose another --dir", path.display())));
+        return Err(Error::Settings(format!(
+            "{} already exists; move it or choose another --dir",
+            path.display()
+        )));
     }
     let target = Target::new(backup, time.map(|time| u64::try_from(time.as_millisecond()).unwrap_or(0)));
     let found = find::find(&store.open()?, &cluster, &target).await?;

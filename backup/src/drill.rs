@@ -80,7 +80,7 @@ pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
         record(&state, &settings, &Drill { time_ms, problem, passed_ms, keys }).await;
         let drill = match run(&state, &settings).await {
             Ok(keys) => {
-                tracing::info!("the drill has passed with {keys} keys");
+                tracing::info!("the drill passed with {keys} keys");
                 Drill { time_ms, problem: None, passed_ms: Some(time_ms), keys }
             }
             Err(error) => {
@@ -133,7 +133,7 @@ async fn run(state: &State, settings: &BackupSettings) -> Result<u64> {
             if held != *expected {
                 let (held, expected) = (held.keys, expected.keys);
                 return Err(Error::Differs(format!(
-                    "digest mismatch: a node that was sent {expected} keys holds {held}"
+                    "digest mismatch: a node that was sent {expected} keys loaded {held}"
                 )));
             }
         }
@@ -166,8 +166,10 @@ async fn load(settings: &Settings, config: &str, password: &str) -> Result<Tally
         let ended = node.try_wait().map_err(failed)?;
         if ended.is_some() || began.elapsed() > PATIENCE {
             let log = std::fs::read_to_string(folder.path().join("log")).unwrap_or_default();
-            let how = ended
-                .map_or_else(|| "timed out loading its shard".to_owned(), |how| format!("it exited ({how})"));
+            let how = ended.map_or_else(
+                || "timed out loading its shard".to_owned(),
+                |how| format!("the process exited ({how})"),
+            );
             return Err(failed(format!("{how}: {}", log.lines().last().unwrap_or_default())));
         }
         sleep(POLL).await;

@@ -84,7 +84,7 @@ impl Keys {
             let body = object.split_at_mut(head).1;
             let tag = cipher.seal_in_place_separate_tag(nonce(), Aad::from(name), body);
             object.extend_from_slice(
-                tag.map_err(|_| std::io::Error::other("it is too large to encrypt"))?.as_ref(),
+                tag.map_err(|_| std::io::Error::other("the object is too large to encrypt"))?.as_ref(),
             );
         }
         let sum = checksum(name, &object);
@@ -94,7 +94,7 @@ impl Keys {
 
     /// Decodes the object stored under `name`. Error messages refer to it as `shown`.
     pub(crate) fn open(&self, name: &str, shown: &str, mut object: Vec<u8>) -> Result<Vec<u8>> {
-        let short = || Error::damaged(shown, "it is truncated");
+        let short = || Error::damaged(shown, "the object is truncated");
         let (rest, sum) = object.split_last_chunk_mut::<8>().ok_or_else(short)?;
         if *sum != checksum(name, rest) {
             return Err(Error::damaged(shown, "its checksum does not match"));
@@ -109,7 +109,7 @@ impl Keys {
                 let cipher = self.0.values().find(|key| id(key) == *wanted).and_then(|key| derive(key, salt));
                 let cipher = cipher.ok_or_else(|| Error::WrongKey(shown.to_owned()))?;
                 let opened = cipher.open_in_place(nonce(), Aad::from(name), body);
-                opened.map_err(|_| Error::damaged(shown, "it was changed after it was encrypted"))?
+                opened.map_err(|_| Error::damaged(shown, "the object was modified after encryption"))?
             }
             _ => return Err(Error::Later(shown.to_owned())),
         };

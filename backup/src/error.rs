@@ -16,7 +16,10 @@ pub(crate) enum Error {
     Settings(String),
     #[error("{0}")]
     Credentials(String),
-    #[error("the store refuses to {action} {object}; check the credentials and their permissions: {why}")]
+    #[error(
+        "the store denied permission to {action} {object}; check the credentials and their permissions: \
+         {why}"
+    )]
     Denied { action: &'static str, object: String, why: String },
     #[error("cannot {action} {object}: {why}")]
     Store { action: &'static str, object: String, why: String },

@@ -140,7 +140,7 @@ impl Shared {
 /// Fails if none can be bound.
 pub fn serve(addresses: &[SocketAddr], shared: Arc<Shared>) -> io::Result<()> {
     let listener = TcpListener::bind(addresses).map_err(|error| {
-        io::Error::other(format!("cannot serve health on {addresses:?} (kv-health-port): {error}"))
+        io::Error::other(format!("cannot serve health checks on {addresses:?} (kv-health-port): {error}"))
     })?;
     listener.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -130,7 +130,7 @@ fn write_lines(mut sink: Sink) {
         if let Some(count) = log.queue.take_dropped() {
             log.add(
                 Level::Warning,
-                &format!("{count} lines are missing here: the log could not be written in time"),
+                &format!("{count} log lines were dropped because the log output could not keep up"),
             );
         }
         let Some(line) = log.queue.pop() else {

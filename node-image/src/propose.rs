@@ -105,7 +105,7 @@ fn elect(proposal: &Proposal, files: bool, record: &mut Record) -> Proposed {
             Some(Step::Wait(reason)) => return Proposed::Waits(reason.to_string()),
             Some(Step::Do(_, Reason::FoundingAnew { .. })) if files && !was_empty(&config, &nodes) => {
                 return Proposed::Waits(
-                    "no node has the shard's data; starting empty requires a user's confirmation".into(),
+                    "no node has the shard's data; starting empty requires manual confirmation".into(),
                 );
             }
             Some(Step::Do(action, reason)) => {

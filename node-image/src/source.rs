@@ -144,8 +144,8 @@ impl Thread {
                 self.look()?;
                 self.hold(HELD).map_err(|error| {
                     format!(
-                        "its writes cannot be paused (CLIENT PAUSE ... WRITE, Redis 6.2 and later): \
-                         {error}; allow the user to run CLIENT, or stop the writers and restore \
+                        "writes to the source cannot be paused (CLIENT PAUSE ... WRITE, Redis 6.2 and \
+                         later): {error}; allow the user to run CLIENT, or stop the writers and restore \
                          spec.source with writers: Stopped"
                     )
                 })?;
@@ -159,7 +159,8 @@ impl Thread {
                 match seen.offset.abs_diff(before.offset) {
                     0 => Ok(seen),
                     bytes => Err(format!(
-                        "it is still receiving writes ({bytes} bytes in one second): stop its writers"
+                        "the source is still receiving writes ({bytes} bytes in one second): stop its \
+                         writers"
                     )),
                 }
             }
@@ -179,7 +180,7 @@ impl Thread {
     fn look(&mut self) -> Result<Seen, String> {
         let answer = self.ask(&["INFO", "replication"]).map_err(|error| match error {
             OutsideError::Refused(answer) => {
-                format!("it does not report its replication offset (INFO): {answer}")
+                format!("the source did not report its replication offset (INFO): {answer}")
             }
             _ => error.to_string(),
         })?;
@@ -195,15 +196,16 @@ impl Thread {
             return Ok(());
         }
         let nodes = self.ask(&["CLUSTER", "NODES"]);
-        let nodes = nodes
-            .map_err(|error| format!("it does not report which slots it serves (CLUSTER NODES): {error}"))?;
+        let nodes = nodes.map_err(|error| {
+            format!("the source did not report which slots it serves (CLUSTER NODES): {error}")
+        })?;
         let serves = slots(&String::from_utf8_lossy(&nodes))?;
         if serves == self.watched.slots {
             return Ok(());
         }
         Err(format!(
-            "it is a cluster node and serves the slots {serves}, not {}: recreate this KvCluster with all \
-             masters of that cluster, and their slots, in spec.source.masters",
+            "the source is a cluster node and serves the slots {serves}, not {}: recreate this KvCluster \
+             with all masters of that cluster, and their slots, in spec.source.masters",
             self.watched.slots
         ))
     }
@@ -228,14 +230,17 @@ fn seen(info: &str) -> Result<Seen, String> {
         let master =
             format!("{}:{}", field("master_host").unwrap_or("?"), field("master_port").unwrap_or("?"));
         return Err(format!(
-            "it is a replica of {master} and receives its writes from there: point spec.source at its \
-             master"
+            "the source is a replica of {master} and receives its writes from there: point spec.source at \
+             its master"
         ));
     }
     let offset = field("master_repl_offset").and_then(|offset| offset.parse().ok());
     match (field("master_replid"), offset) {
         (Some(replid), Some(offset)) => Ok(Seen { replid: replid.to_owned(), offset }),
-        _ => Err("its INFO replication has no master_replid and master_repl_offset".to_owned()),
+        _ => {
+            Err("the source's INFO replication reply is missing master_replid or master_repl_offset"
+                .to_owned())
+        }
     }
 }
 
@@ -244,10 +249,11 @@ fn slots(nodes: &str) -> Result<SlotSet, String> {
     let own = nodes.lines().find(|line| line.split(' ').nth(2).is_some_and(|flags| flags.contains("myself")));
     let words: Vec<_> = own.unwrap_or_default().split_ascii_whitespace().skip(8).collect();
     if let Some(moving) = words.iter().find(|word| word.starts_with('[')) {
-        return Err(format!("it is migrating slots ({moving}): wait for the migration to finish"));
+        return Err(format!("the source is migrating slots ({moving}): wait for the migration to finish"));
     }
     let ranges: Vec<_> = words.into_iter().map(str::to_owned).collect();
-    SlotSet::try_from(ranges).map_err(|error| format!("its CLUSTER NODES reply cannot be parsed: {error}"))
+    SlotSet::try_from(ranges)
+        .map_err(|error| format!("the source's CLUSTER NODES reply cannot be parsed: {error}"))
 }
 
 #[cfg(test)]

@@ -299,7 +299,11 @@ impl Config {
             "login",
             "set either password or passwordFile, not both",
         )?;
-        must(self.login.password()?.is_some() || user.is_none(), "login", "a user needs a password")?;
+        must(
+            self.login.password()?.is_some() || user.is_none(),
+            "login",
+            "a password is required when a user is set",
+        )?;
         if let Some(ClientTls { bundle_file, cert_file, key_file, client_ca_file }) = &self.tls {
             let others = [cert_file, key_file, client_ca_file];
             let is_whole = match bundle_file {

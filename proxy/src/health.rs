@@ -77,7 +77,7 @@ fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'sta
         (
             "memory_budget",
             "memory_budget_bytes",
-            "The limit for requests and replies: maxMemory, or less in a small container.",
+            "Memory limit for buffered requests and replies: maxMemory, or less in a small container.",
             shared.memory_budget.load(Relaxed) as u64,
         ),
         (
@@ -95,7 +95,7 @@ fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'sta
         (
             "evicted_clients",
             "evicted_clients_total",
-            "Clients that were closed because they held too much memory.",
+            "Clients disconnected for using too much memory.",
             stats.evicted_clients,
         ),
         (

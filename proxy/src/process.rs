@@ -89,7 +89,9 @@ fn fit_clients(wanted: usize) -> usize {
         .unwrap_or(usize::MAX);
     let possible = files / 4 * 3;
     if possible < wanted {
-        tracing::info!("The limit of {files} open files allows {possible} clients; `ulimit -n` raises it");
+        tracing::info!(
+            "The limit of {files} open files allows only {possible} clients; raise it with `ulimit -n`"
+        );
     }
     wanted.min(possible)
 }
@@ -126,7 +128,7 @@ async fn serve(shared: Arc<Shared>) -> Result<(), StartError> {
     tokio::spawn(watch::watch(Arc::clone(&shared), crew.clone(), view));
     tokio::spawn(renew_certificates(Arc::clone(&shared)));
     for listener in health {
-        tracing::info!("Health and metrics are at {}", listener.local_addr()?);
+        tracing::info!("Serving health checks and metrics on {}", listener.local_addr()?);
         tokio::spawn(health::serve(listener, Arc::clone(&shared), crew.clone()));
     }
     let (stop, stopped) = tokio::sync::watch::channel(());
@@ -171,7 +173,7 @@ async fn drain(shared: &Shared, crew: &Crew) {
         }
     }
     match shared.clients.load(Relaxed) {
-        0 => tracing::info!("All clients are closed"),
+        0 => tracing::info!("All client connections are closed"),
         count => tracing::warn!("{count} clients still had requests in flight after drainTimeout"),
     }
 }

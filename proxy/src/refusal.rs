@@ -100,7 +100,7 @@ mod tests {
             "CLUSTERDOWN The cluster is down script: ab, on @user_script:3.",
             "UNCERTAIN no replica has answered",
             "UNBLOCKED client unblocked via CLIENT UNBLOCK",
-            "READONLY This cluster follows a:1, and will accept writes once spec.source is removed",
+            "READONLY This cluster is replicating from a:1, and will accept writes once spec.source is removed",
         ] {
             assert_eq!(Refusal::of(text.as_bytes()), None, "{text}");
         }

@@ -128,7 +128,7 @@ impl Shared {
             scripts: Mutex::default(),
             tls: Mutex::new(tls),
             status: Mutex::new(Status {
-                not_ready: Some("no node has answered yet".into()),
+                not_ready: Some("no node has responded yet".into()),
                 ..Status::default()
             }),
             pushed: Mutex::default(),

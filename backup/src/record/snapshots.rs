@@ -88,7 +88,7 @@ async fn begin_at(recording: &Recording, shard: u16, connection: Connection) -> 
     let begun = recording.shared().recorder.begin_snapshot(shard, start);
     let Some(begun) = begun else {
         cancel(recording, shard, &connection, &id).await;
-        return Err(connection.failed("it lags behind its shard's replication stream").into());
+        return Err(connection.failed("the node is lagging behind its shard's replication stream").into());
     };
     recording.state.facts().snapshots.insert(shard, Progress { done_bytes: 0, total_bytes });
     Ok((connection, begun))

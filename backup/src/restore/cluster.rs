@@ -145,7 +145,7 @@ async fn write(
             .await?;
     prepare_masters(state, nodes, &written).await;
     let keys = written.keys();
-    tracing::info!("{keys} keys are ready for the masters");
+    tracing::info!("{keys} keys are ready to be loaded by the masters");
     state.source.send_replace(Some(Arc::new(Source {
         password: order.password.clone(),
         files,

@@ -100,8 +100,11 @@ pub(crate) async fn find(store: &Arc<Store>, cluster: &str, target: &Target) -> 
     }
     let Some((archive, backups)) = all.pop() else {
         let (others, _) = store.list("").await?;
-        let others =
-            if others.is_empty() { "it is empty".to_owned() } else { format!("it has {}", some(&others)) };
+        let others = if others.is_empty() {
+            "the store is empty".to_owned()
+        } else {
+            format!("the store contains {}", some(&others))
+        };
         return Err(Error::NotRestorable(format!(
             "{} has no backup of the cluster {cluster}; {others}",
             store.url("")
@@ -115,7 +118,7 @@ pub(crate) async fn find(store: &Arc<Store>, cluster: &str, target: &Target) -> 
             Err(Error::Missing(_)) => {
                 let names: Vec<_> = backups.into_iter().rev().map(|backup| backup.name).collect();
                 Err(Error::NotRestorable(format!(
-                    "{} has no backup {name}; it has {}",
+                    "{} has no backup {name}; available backups: {}",
                     archive.url(),
                     some(&names)
                 )))
@@ -157,7 +160,9 @@ async fn choose(
     });
     match spans.len() {
         1 => Ok(spans.into_iter().map(|(_, archive, backups)| (archive, backups)).collect()),
-        0 => Err(Error::NotRestorable(format!("none of these clusters has that backup or time: {listed}"))),
+        0 => Err(Error::NotRestorable(format!(
+            "none of these clusters has that backup or recovery point: {listed}"
+        ))),
         _ => Err(Error::NotRestorable(format!(
             "several clusters have this name; specify one as NAME/UID: {listed}"
         ))),
@@ -212,7 +217,7 @@ async fn at_time(archive: Archive, backups: &[Manifest], time_ms: u64) -> Result
     match times().find(|time| *time > time_ms) {
         None if found_ms < time_ms => Err(refuse(format!("its last recovery point is {}", shown(found_ms)))),
         Some(after) if time_ms - found_ms > GAP_MS => Err(refuse(format!(
-            "it has no recovery point between {} and {}; choose one of these times",
+            "there is no recovery point between {} and {}; choose one of these times",
             shown(found_ms),
             shown(after)
         ))),

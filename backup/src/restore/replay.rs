@@ -87,7 +87,7 @@ impl Shard {
             let db = usize::try_from(item.db).map_err(|_| RdbErrorKind::Database(item.db))?;
             passed += 1;
             failure = self.add(db, &item.entry(), files).err();
-            failure.as_ref().map_or(Ok(()), |_| Err(RdbErrorKind::Corrupt("it cannot be written")))
+            failure.as_ref().map_or(Ok(()), |_| Err(RdbErrorKind::Corrupt("the key cannot be written")))
         });
         failure.map_or(Ok(()), Err)?;
         let LoadedSnapshot { mut keyspace, aux } =
@@ -98,7 +98,8 @@ impl Shard {
         if found != expected {
             let name = &self.spool.name;
             return Err(Error::Differs(format!(
-                "replaying {name} yields {found} keys, but its master had {expected}; choose another backup"
+                "replaying {name} produced {found} keys, but its master had {expected}; choose another \
+                 backup"
             )));
         }
         for db in keyspace.used_databases() {

@@ -69,8 +69,9 @@ pub(super) async fn fetch(found: &Found, folder: &Path) -> Result<(Vec<Spool>, T
 fn distribute(segment: &Segment, streams: &mut [(Replay, impl Write)]) -> io::Result<()> {
     let mut rest = segment.bytes();
     for chunk in &segment.index.chunks {
-        let short =
-            || io::Error::other(format!("segment {} is shorter than its index says", segment.index.number));
+        let short = || {
+            io::Error::other(format!("segment {} is shorter than its indexed length", segment.index.number))
+        };
         let bytes = rest.split_off(..chunk.length as usize).ok_or_else(short)?;
         for (replay, spool) in streams.iter_mut() {
             if let Some(range) = replay.take(segment.index.number, chunk) {
@@ -106,7 +107,7 @@ impl Spool {
                 return if buffer.is_empty() {
                     Ok(())
                 } else {
-                    Err(Error::damaged(&self.name, "it ends in the middle of a command"))
+                    Err(Error::damaged(&self.name, "the stream ends in the middle of a command"))
                 };
             }
         }

@@ -103,7 +103,7 @@ async fn what_the_store_lacks_is_refused_with_what_it_has() {
     let folder = Folder::new(&["one", "two"]);
     for (cluster, target, expected) in [
         ("shop", Target::Latest, "specify one as NAME/UID: shop/one"),
-        ("shoe", Target::Latest, "no backup of the cluster shoe; it has shop"),
+        ("shoe", Target::Latest, "no backup of the cluster shoe; the store contains shop"),
         ("../shop", Target::Latest, "is not a valid cluster name"),
         ("shop/one", Target::Backup("other".to_owned()), BACKUP),
         (

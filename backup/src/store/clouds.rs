@@ -49,7 +49,7 @@ pub(super) fn connect(settings: &StoreSettings, secrets: &Secrets) -> Result<(Ar
         "s3" => cloud.s3()?.build().map(|store| Arc::new(store) as Arc<dyn ObjectStore>),
         "gs" => cloud.gcs()?.build().map(|store| Arc::new(store) as _),
         "az" => cloud.azure()?.build().map(|store| Arc::new(store) as _),
-        _ => return Err(invalid(&"it must begin with s3://, gs://, az:// or file://")),
+        _ => return Err(invalid(&"the URL must begin with s3://, gs://, az:// or file://")),
     };
     Ok((built.map_err(|error| invalid(&error))?, prefix))
 }

@@ -62,7 +62,7 @@ impl Connection {
     pub async fn call(&self, command: &Command, limit: Duration) -> Result<Reply> {
         self.client.call(&command.finish(), limit).await.map_err(|error| match error {
             client::Error::Refused(why) if why.starts_with("ERR unknown subcommand") => {
-                self.failed("its release is too old for this feature; update spec.image")
+                self.failed("the node's version is too old for this feature; update spec.image")
             }
             error => self.failed(error),
         })

@@ -24,10 +24,10 @@ pub enum OpenError {
         source: io::Error,
     },
     /// Another process has locked the directory.
-    #[error("another node uses {}: give each node a directory (dir) of its own", .0.display())]
+    #[error("another node is using {}: give each node its own directory (dir)", .0.display())]
     Taken(PathBuf),
     /// A segment has a newer format version.
-    #[error("{} has version {version}: start the release that wrote it", path.display())]
+    #[error("{} has format version {version}: run the release that wrote it", path.display())]
     Version {
         /// The segment.
         path: PathBuf,

@@ -3,7 +3,7 @@
 
 /// The largest block size served from slabs.
 pub(super) const LARGEST: usize = 64 * 1024;
-/// Every block is aligned to this, and its size is a multiple of it.
+/// Block alignment in bytes. Every block's address and size are multiples of this value.
 pub(super) const ALIGN: usize = 16;
 /// The number of classes.
 pub(super) const CLASSES: usize = of(LARGEST) + 1;

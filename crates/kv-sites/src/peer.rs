@@ -97,13 +97,17 @@ impl Peer {
     fn explain(&self, (host, port): &Address, error: &client::Error) -> Error {
         let refusal = if let client::Error::Refused(text) = error { text.as_str() } else { "" };
         match refusal.split(' ').next().unwrap_or_default() {
-            "WRONGPASS" | "NOAUTH" => self
-                .error("PeerRefusesLogin", "rejects the credentials; correct the Secret in spec.sites.peers"),
+            "WRONGPASS" | "NOAUTH" => self.error(
+                "PeerRefusesLogin",
+                "rejected the credentials; correct the Secret in spec.sites.peers",
+            ),
             "NOPERM" => self.error(
                 "PeerRefusesLogin",
                 "does not allow the user in spec.sites.peers to run SITESYNC; grant it +sitesync",
             ),
-            "NOSITES" => self.error("PeerHasNoSites", "has no spec.sites; add it there"),
+            "NOSITES" => {
+                self.error("PeerHasNoSites", "does not have spec.sites set; configure it at that site")
+            }
             "WRONGMODE" => {
                 self.error("ModeDiffers", "has a different spec.sites.mode; all sites must use the same mode")
             }
@@ -354,7 +358,8 @@ impl PeerMaster {
         let mut command = self.command_of("CONTEXTS", site);
         command.arg(first);
         let replies = self.call_all(&[command], TRANSFER).await?;
-        let reply = replies.first().ok_or_else(|| self.link.peer.unreachable("it does not answer"))?;
+        let reply =
+            replies.first().ok_or_else(|| self.link.peer.unreachable("the site is not responding"))?;
         self.unpack(reply, MAX_REPLY_BYTES)
     }
 

@@ -22,7 +22,7 @@ pub struct Certificate {
 
 /// Why the input is not a valid certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no certificate: {0}")]
+#[error("invalid certificate: {0}")]
 pub struct NoCertificate(String);
 
 impl Certificate {

@@ -27,18 +27,18 @@ pub enum Unusable {
 #[non_exhaustive]
 pub enum Unreadable {
     /// The file has no certificate.
-    #[error("no certificate in PEM")]
+    #[error("no certificate found in the PEM data")]
     NoCertificate,
     /// The key is missing or malformed.
-    #[error("no unencrypted private key in PEM")]
+    #[error("no unencrypted private key found in the PEM data")]
     NoKey,
     /// The key does not match the certificate.
-    #[error("the key does not belong to the certificate")]
+    #[error("the private key does not match the certificate")]
     Mismatch,
     /// A section of the file is truncated or corrupt.
     #[error(
-        "the PEM is damaged: a BEGIN or END marker is missing or not on its own line, or the data between \
-         them is corrupt"
+        "the PEM data is malformed: a BEGIN or END marker is missing or not on its own line, or the data \
+         between them is corrupt"
     )]
     Damaged,
     /// The certificate has an unknown critical extension, so every handshake would fail.

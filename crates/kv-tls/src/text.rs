@@ -32,7 +32,8 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
 pub fn text(file: &[u8]) -> io::Result<String> {
     String::from_utf8(decoded(file).into_owned()).map_err(|_| {
         let advice =
-            "it is neither UTF-8 nor UTF-16; convert it, for example with `iconv -f latin1 -t utf-8 FILE`";
+            "the file is neither UTF-8 nor UTF-16; convert it, for example with `iconv -f latin1 -t utf-8 \
+             FILE`";
         io::Error::new(ErrorKind::InvalidData, advice)
     })
 }

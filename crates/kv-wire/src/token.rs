@@ -12,10 +12,10 @@ use BadReply::{Incomplete, Malformed};
 #[non_exhaustive]
 pub enum BadReply {
     /// More bytes are needed.
-    #[error("the reply is cut off")]
+    #[error("the reply is truncated")]
     Incomplete,
     /// The bytes are not RESP.
-    #[error("the server does not answer in the Redis protocol")]
+    #[error("the server's reply is not valid Redis protocol (RESP)")]
     Malformed,
     /// The reply is longer, or more deeply nested, than the reader accepts.
     #[error("the reply is too large")]

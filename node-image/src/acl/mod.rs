@@ -32,7 +32,7 @@ pub use users::{UserError, Users};
 #[derive(Debug, thiserror::Error)]
 pub enum AclError {
     /// The file cannot be read.
-    #[error("cannot read the users from {} (aclfile): {error}", path.display())]
+    #[error("cannot load ACL users from {} (aclfile): {error}", path.display())]
     Unreadable {
         /// The file path.
         path: PathBuf,
@@ -65,7 +65,7 @@ pub enum AclError {
     )]
     NoFile,
     /// The file cannot be written.
-    #[error("cannot write the users to {} (aclfile): {error}", path.display())]
+    #[error("cannot save ACL users to {} (aclfile): {error}", path.display())]
     Unwritable {
         /// The file path.
         path: PathBuf,

@@ -332,8 +332,8 @@ fn errors_name_file_and_line() {
         ("\nuser", "users.acl:2: expected 'user NAME RULES...'"),
         ("default on", "users.acl:1: expected 'user NAME RULES...'"),
         ("user a on\nuser a off", "users.acl:2: Duplicate user 'a' found"),
-        ("user a on +nonesuch", "users.acl:1: Error in the rule '+nonesuch': Unknown command"),
-        ("user a on >two words", "users.acl:1: Error in the rule '...': Syntax error"),
+        ("user a on +nonesuch", "users.acl:1: Error in ACL rule '+nonesuch': Unknown command"),
+        ("user a on >two words", "users.acl:1: Error in ACL rule '...': Syntax error"),
         ("user kv-operator on", "users.acl:1: The name 'kv-operator' is reserved"),
     ] {
         let error = of_file(text, "").unwrap_err().to_string();
@@ -343,7 +343,7 @@ fn errors_name_file_and_line() {
     assert!(check(&line).is_ok(), "the commands are not known yet");
     assert!(check(&line[..1]).is_ok() && check(&["a".to_owned(), "x".to_owned()]).is_err());
     let error = Users::of_lines(&[line], false, "").unwrap_err().to_string();
-    assert!(error.starts_with("invalid user directive: Error in the rule '+nonesuch'"), "{error}");
+    assert!(error.starts_with("invalid user directive: Error in ACL rule '+nonesuch'"), "{error}");
 }
 
 #[test]

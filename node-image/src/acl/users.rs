@@ -24,7 +24,7 @@ pub enum UserError {
     #[error("The name '{0}' is reserved for the operator and the nodes of a cluster")]
     Reserved(String),
     /// A rule is not valid.
-    #[error("Error in the rule {0}")]
+    #[error("Error in ACL rule {0}")]
     Rule(#[from] RuleError),
     /// The name or the rules are too long.
     #[error("A username is limited to {MOST_NAME} bytes, and a user's rules to {} kB", MOST_BYTES >> 10)]

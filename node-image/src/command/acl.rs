@@ -274,7 +274,7 @@ fn load(server: &mut Server, key: ClientKey) -> CommandResult {
         ));
     }
     server.users =
-        Users::load(&server.config).map_err(|error| failed(format!("{error}. No user was changed")))?;
+        Users::load(&server.config).map_err(|error| failed(format!("{error}. No users were changed")))?;
     server.reply(key).ok();
     server.clients.refresh_permissions(&server.users, Some(key));
     Ok(())
@@ -284,7 +284,7 @@ fn save(server: &mut Server, key: ClientKey) -> CommandResult {
     if !server.routing.is_managed() {
         server.users.save(&server.config).map_err(failed)?;
     } else if !server.accounts.are_written() {
-        return Err(failed("cannot write the users: see the node's log for details"));
+        return Err(failed("cannot save ACL users: see the node's log for details"));
     }
     server.reply(key).ok();
     Ok(())

@@ -13,7 +13,7 @@ use crate::server::{ClientKey, NO_SHUTDOWN, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
     "config" -2 [ADMIN LOADING STALE PLAIN] => config::config, keys: None, acl: [], proxy: Forward,
-        summary: "Reads and changes directives.", usage: "", since: "2.0.0",
+        summary: "Reads and changes configuration directives.", usage: "", since: "2.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "config|get" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
@@ -90,7 +90,7 @@ kv_data::commands! { ServerHandler, Server;
         summary: "Reads the node's clock.", usage: "", since: "2.6.0", complexity: "O(1)",
         tips: "nondeterministic_output";
     "lolwut" -1 [READONLY FAST PLAIN] => art::lolwut, keys: None, acl: [], proxy: Forward,
-        summary: "Returns a picture and the version.", usage: "[VERSION version]", since: "5.0.0", complexity: "O(1)";
+        summary: "Returns ASCII art and the version.", usage: "[VERSION version]", since: "5.0.0", complexity: "O(1)";
 }
 
 fn shutdown(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {

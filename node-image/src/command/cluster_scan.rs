@@ -151,7 +151,7 @@ pub(super) fn clusterscan(server: &mut Server, key: ClientKey, args: Args<'_>) -
             Some(only) if only < slot => Next::End,
             _ if server.routing.is_open(slot) => {
                 return Err(CommandError::text(format!(
-                    "TRYAGAIN The keys of slot {slot} are being moved one by one (CLUSTER SETSLOT)"
+                    "TRYAGAIN The keys of slot {slot} are being migrated individually (CLUSTER SETSLOT)"
                 )));
             }
             _ => scan(

@@ -41,7 +41,7 @@ kv_data::commands! { ServerHandler, Connection;
                 summary: "Returns the connection's name.", usage: "", since: "2.6.9",
                 complexity: "O(1)";
             "client|getredir" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Returns the id of the client that gets the invalidations.", usage: "", since: "6.0.0",
+                summary: "Returns the id of the client that receives invalidation messages.", usage: "", since: "6.0.0",
                 complexity: "O(1)";
             "client|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
@@ -62,7 +62,7 @@ kv_data::commands! { ServerHandler, Connection;
                 history: ["2.8.12" "Added filters, including ID.", "3.2.0" "TYPE can be master.",
                     "5.0.0" "TYPE replica means the same as slave.", "6.2.0" "New filter: LADDR.",
                     "8.0.0" "New filter: MAXAGE.", "8.0.0" "TYPE primary means the same as master.",
-                    "8.1.0" "ID takes several ids.",
+                    "8.1.0" "ID accepts multiple client IDs.",
                     "9.0.0" "New filters: NAME, IDLE, FLAGS, LIB-NAME, LIB-VER, DB, CAPA, IP, and the NOT- \
                          variants."];
             "client|list" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Local(Client),
@@ -359,7 +359,7 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
     let sentinel = server.clients.get(key).is_some_and(|client| client.sentinel);
     match subcommand.as_slice() {
         b"pause" | b"unpause" | b"unblock" if sentinel => {
-            return Err(CommandError::text("ERR only clients of the data port can be paused or unblocked"));
+            return Err(CommandError::text("ERR only clients on the data port can be paused or unblocked"));
         }
         b"id" => {
             arity(args.len() == 2)?;

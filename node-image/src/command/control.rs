@@ -135,7 +135,7 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     server.hold_replies();
     server.shard.moves.check_transfers(&server.routing, &config)?;
     if server.routing.accept(config)? {
-        crate::notice!("Accepted config of epoch {epoch}");
+        crate::notice!("Accepted config for epoch {epoch}");
         if before != Some(master) {
             // Close the link even if the upstream is unchanged, because it may still be sending the old
             // master's stream.

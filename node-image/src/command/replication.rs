@@ -222,7 +222,7 @@ fn peer(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     }
     if epoch == present && !server.routing.feeds(id) {
         return Err(CommandError::text(
-            "NOMASTERLINK the config of this epoch assigns you a different upstream",
+            "NOMASTERLINK the config for this epoch assigns you a different upstream",
         ));
     }
     if !server.routing.may_feed() {

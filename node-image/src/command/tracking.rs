@@ -36,7 +36,7 @@ pub(super) fn tracking(server: &mut Server, key: ClientKey, args: Args<'_>) -> C
     } else if !args.is(2, "on") {
         return Err(CommandError::Syntax);
     } else if !server.clients.get(key).is_some_and(Client::takes_invalidations) {
-        return Err(CommandError::text("ERR only clients of the data port can track keys"));
+        return Err(CommandError::text("ERR only clients on the data port can track keys"));
     } else if !broadcast && !wishes.prefixes.is_empty() {
         return Err(CommandError::text("ERR PREFIX option requires BCAST mode to be enabled"));
     } else {

@@ -88,7 +88,8 @@ pub enum ConfigError {
     /// CONFIG REWRITE does not modify included files, and a duplicate user would prevent the node from
     /// starting.
     #[error(
-        "Users have changed, and an included file defines some: move them to the main file, or to an aclfile"
+        "ACL users have changed, but some are defined in an included file: move them to the main config \
+         file or to an aclfile"
     )]
     IncludedUsers,
     /// CONFIG REWRITE cannot write the file.
@@ -164,9 +165,10 @@ impl Config {
         }
         self.control_password = self.password("kv-control-password-file")?.filter(|text| !text.is_empty());
         if self.is_managed() {
-            let lacks = |what: &str| Err(ConfigError::Contradiction(format!("kv-cluster-uid needs {what}")));
+            let lacks =
+                |what: &str| Err(ConfigError::Contradiction(format!("kv-cluster-uid requires {what}")));
             if self.control_password.is_none() {
-                return lacks("kv-control-password-file with a password in it");
+                return lacks("a non-empty kv-control-password-file");
             }
             if self.settings.text("kv-node-name").is_empty() {
                 return lacks("kv-node-name");
@@ -176,14 +178,15 @@ impl Config {
             }
         } else if self.settings.number("sentinel-port") > 0 {
             let text =
-                "sentinel-port needs kv-cluster-uid: only a node in a managed cluster knows its master";
+                "sentinel-port requires kv-cluster-uid: only a node in a managed cluster knows its master";
             return Err(ConfigError::Contradiction(text.into()));
         } else if let Some(name) = ["kv-external-port", "kv-external-sentinel-port"]
             .iter()
             .find(|name| self.settings.number(name) > 0)
         {
             return Err(ConfigError::Contradiction(format!(
-                "{name} needs kv-cluster-uid: without an operator, use cluster-announce-ip and cluster-announce-port"
+                "{name} requires kv-cluster-uid: without an operator, use cluster-announce-ip and \
+                 cluster-announce-port"
             )));
         }
         if self.settings.bool("cluster-enabled") {
@@ -249,7 +252,7 @@ impl Config {
             let kept = self.password("kv-password-file").ok().flatten();
             if kept.is_some_and(|kept| kept != self.settings.text("requirepass")) {
                 crate::warning!(
-                    "CONFIG REWRITE does not keep requirepass: the password is read from kv-password-file \
+                    "CONFIG REWRITE does not save requirepass: the password is read from kv-password-file \
                      at startup"
                 );
             }

@@ -46,7 +46,9 @@ impl NewFile {
     fn with_mode(target: &Path, mode: u32) -> io::Result<Self> {
         let name = target
             .file_name()
-            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path names no file"))?
+            .ok_or_else(|| {
+                io::Error::new(io::ErrorKind::InvalidInput, "the path does not include a file name")
+            })?
             .to_string_lossy();
         let number = CREATED.fetch_add(1, Ordering::Relaxed);
         let temp = parent_dir(target).join(format!("temp-{}-{number}-{name}", std::process::id()));

@@ -28,7 +28,7 @@ pub use state::{NodeStateFile, PersistedState, StateError, random_node_id};
 pub(crate) fn warn_of_modules(aux: &rdb::AuxFields) {
     if aux.left_out > 0 {
         crate::warning!(
-            "The data of {} modules in the snapshot was left out: they are not supported",
+            "Skipped the data of {} modules in the snapshot: modules are not supported",
             aux.left_out
         );
     }

@@ -80,15 +80,16 @@ pub struct NodeStateFile {
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     /// Another process is using the directory.
-    #[error("another kv-node uses the directory {}: stop it, or give this one a directory of its own (dir)", dir.display())]
+    #[error("another kv-node is using the directory {}: stop that process, or give this node its own directory \
+         (dir)", dir.display())]
     Locked {
         /// The directory.
         dir: PathBuf,
     },
     /// Another process is writing to the same file.
     #[error(
-        "another kv-node writes {}: stop it, or give this one a directory (dir) or a name (dbfilename, appenddirname) of its \
-         own",
+        "another kv-node is writing to {}: stop that process, or give this node its own directory (dir) or \
+         file names (dbfilename, appenddirname)",
         path.display()
     )]
     Taken {
@@ -124,7 +125,7 @@ pub enum StateError {
         source: io::Error,
     },
     /// The state file could not be written.
-    #[error("cannot write {}: {source}; nothing was promised", path.display())]
+    #[error("cannot write {}: {source}; the state change was not acknowledged", path.display())]
     Write {
         /// The state file.
         path: PathBuf,

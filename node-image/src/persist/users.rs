@@ -77,7 +77,7 @@ fn read_whole(dir: &Path) -> Table {
             Ok(()) => format!("was renamed to {}", aside.display()),
             Err(error) => format!("cannot be renamed to {} and may be overwritten: {error}", aside.display()),
         };
-        crate::warning!("Cannot read the users in {}: {error}. The file {outcome}", path.display());
+        crate::warning!("Cannot load ACL users from {}: {error}. The file {outcome}", path.display());
         Table::default()
     })
 }
@@ -87,11 +87,11 @@ fn parse(bytes: &[u8]) -> io::Result<Table> {
     let text = checksum::open(bytes).ok_or_else(|| invalid("the checksum does not match the contents"))?;
     // Errors must not quote the contents, which include password hashes.
     let stored: Stored<serde_json::Value> =
-        serde_json::from_slice(text).map_err(|_| invalid("it is not a users file"))?;
+        serde_json::from_slice(text).map_err(|_| invalid("the file is not an ACL user file"))?;
     if stored.version > VERSION {
-        return Err(invalid("it was written by a later release"));
+        return Err(invalid("the file was written by a later release"));
     }
-    serde_json::from_value(stored.table).map_err(|_| invalid("it does not contain a valid user table"))
+    serde_json::from_value(stored.table).map_err(|_| invalid("the file does not contain a valid user table"))
 }
 
 /// Writes the table and removes the log. No fsync is needed, because the other nodes also have a copy.

@@ -56,10 +56,10 @@ impl Target {
     /// The upstream's view of its ancestors may be stale, so they are ignored if this node has no replicas.
     fn loops(&self, lineage: &[String]) -> Option<&'static str> {
         match lineage.iter().position(|run| *run == self.run_id)? {
-            0 => Some("it is this node itself"),
+            0 => Some("the address points to this node itself"),
             _ => self.feeds.then_some(
-                "it is a replica of this node, directly or indirectly; one of the nodes must be a master \
-                 (REPLICAOF NO ONE)",
+                "the upstream is a replica of this node, directly or indirectly; one of the nodes must be \
+                 a master (REPLICAOF NO ONE)",
             ),
         }
     }

@@ -112,5 +112,5 @@ fn run(frame: &mut Frame<'_>, limits: &Limits, purpose: Purpose) -> Result<bool,
         }
         Err(error) => push_error(frame, &error.to_string()),
     });
-    outcome.unwrap_or_else(|| push_error(frame, "ERR commands can only be called while a script runs"))
+    outcome.unwrap_or_else(|| push_error(frame, "ERR commands can only be called while a script is running"))
 }

@@ -177,9 +177,7 @@ impl Machine {
         writer.reply.status()?;
         // A client with a lower output limit is disconnected instead.
         if most == MOST_MEMORY && out.len() > most {
-            return Err(CommandError::text(format!(
-                "ERR the reply of the script has more than {most} bytes"
-            )));
+            return Err(CommandError::text(format!("ERR the script's reply exceeds {most} bytes")));
         }
         Ok(())
     }
@@ -194,7 +192,7 @@ fn raised_error(raised: Item<'_>, headroom: Option<usize>) -> CommandError {
     CommandError::text(match raised {
         Item::Table(described) => text(described.get(1)).into_owned(),
         Item::Text(b"not enough memory") if let Some(bytes) = headroom => format!(
-            "OOM this script needs more than the {bytes} bytes that the node's memory limit leaves for it. \
+            "OOM this script needs more than the {bytes} bytes available under the node's memory limit. \
              Process less data at a time, or raise the limit"
         ),
         other => format!("ERR Error running script, {}", text(other)),

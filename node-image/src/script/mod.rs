@@ -224,7 +224,9 @@ impl Scripts {
     fn add(&mut self, text: &[u8], keep: bool) -> Result<Digest, CommandError> {
         let digest = Digest::of(text);
         if self.knows(&digest) {
-            return Err(CommandError::text("ERR another script has the same SHA-1: change the text"));
+            return Err(CommandError::text(
+                "ERR another script has the same SHA-1: change the script's source",
+            ));
         }
         let (body, flags) = header::of_script(text)?;
         while !keep && self.bytes + text.len() > MOST_BYTES && self.evict() {}

@@ -77,7 +77,7 @@ kv_data::commands! { ServerHandler, Server;
 const HELP: &[&str] = &[
     "SENTINEL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CKQUORUM <master-name>",
-    "    Check if enough Sentinels answer to elect another master.",
+    "    Check whether enough Sentinels are reachable to authorize a failover.",
     "FAILOVER <master-name> [COORDINATED]",
     "    Promote a replica to master.",
     "GET-MASTER-ADDR-BY-NAME <master-name>",
@@ -105,7 +105,7 @@ const HELP: &[&str] = &[
     "RESET <pattern>",
     "    Reset the monitoring state of masters whose names match this pattern.",
     "SENTINELS <master-name>",
-    "    Describe the other Sentinels that watch the master.",
+    "    Describe the other Sentinels that are monitoring the master.",
 ];
 
 fn role(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {

@@ -34,7 +34,7 @@ pub enum TlsError {
     #[error("no CA is configured: specify the CAs that sign the peer's certificate (tls-ca-cert-file)")]
     NoAuthority,
     /// The certificate or its key is missing.
-    #[error("a certificate and its key are needed (tls-cert-file, tls-key-file)")]
+    #[error("a certificate and its key are required (tls-cert-file, tls-key-file)")]
     NoCertificate,
     /// The certificate and its key cannot be used.
     #[error("the certificate or its key cannot be used: {}", kv_tls::explain(.0))]
@@ -53,7 +53,8 @@ pub enum TlsError {
     Authorities(#[from] VerifierBuilderError),
     /// No allowed cipher suits the certificate's key, so every handshake would fail.
     #[error(
-        "tls-ciphers has no cipher for the certificate's {0:?} key; add one, or allow TLSv1.3 in tls-protocols"
+        "tls-ciphers does not include a cipher for the certificate's {0:?} key; add one, or allow TLSv1.3 \
+         in tls-protocols"
     )]
     NoCipher(rustls::SignatureAlgorithm),
     /// The private key cannot be decrypted.
@@ -329,8 +330,8 @@ impl Identity {
         let provider = self.allowed.provider()?;
         if self.allowed.ignores_ciphers() {
             crate::warning!(
-                "tls-ciphers selects no ECDHE cipher with AES-GCM or ChaCha20: the node supports only \
-                 those, and will offer all of them"
+                "tls-ciphers does not include any ECDHE cipher with AES-GCM or ChaCha20: the node supports \
+                 only those, and will offer all of them"
             );
         }
         let own = self.own()?.ok_or(TlsError::NoCertificate)?;

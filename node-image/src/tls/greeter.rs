@@ -106,7 +106,7 @@ async fn greet(Guest { stream, context, may_be_plain, welcome, .. }: Guest) -> i
     let _ = timeout(GREETING, stream.peek(&mut first)).await;
     if first != [HANDSHAKE] {
         if !may_be_plain {
-            return Err(io::Error::other("the client does not speak TLS"));
+            return Err(io::Error::other("the client is not using TLS"));
         }
         welcome(Socket::plain(TcpStream::from_std(stream.into_std()?)), Vec::new());
         return Ok(());

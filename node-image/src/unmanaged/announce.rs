@@ -14,7 +14,7 @@ fn address_in<T: FromStr>(config: &Config, directive: &str) -> Option<String> {
     let text = config.settings.text(directive);
     let address = text.parse::<T>().ok().map(|_| text.to_owned());
     if address.is_none() && !text.is_empty() {
-        warning!("{directive} is ignored: {text:?} is not a valid address of that kind");
+        warning!("{directive} is ignored: {text:?} is not a valid address for this directive");
     }
     address
 }

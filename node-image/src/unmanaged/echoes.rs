@@ -44,7 +44,8 @@ impl Echoes {
         }
     }
 
-    /// Updates a peer's echo from its message. If the message has no records, its digest identifies them.
+    /// Records which version of this node's record the sender has. If the message omits that record, the
+    /// version is taken from the recently sent message that has the same digest.
     pub(super) fn hear(&mut self, me: NodeId, letter: &Letter) {
         let same = || self.sent.iter().find(|(digest, _)| *digest == letter.digest).map(|(_, echo)| *echo);
         if let Some(echo) = Echo::of(me, letter).or_else(same) {

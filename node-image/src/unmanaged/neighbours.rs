@@ -184,7 +184,7 @@ impl Server {
         let mailbox = self.mailbox();
         let tell = move |heard| mailbox.send(Event::Heard(heard));
         if let Err(error) = self.unmanaged.neighbours.exchange.tell(addresses, &letter, urgent, tell) {
-            warning!("Cannot start a thread to talk to another node of the cluster: {error}");
+            warning!("Cannot start a thread to connect to another cluster node: {error}");
         }
         if is_new && !urgent {
             roster.replicas().for_each(|(id, _)| self.unmanaged.neighbours.exchange.hurry(*id));
@@ -308,7 +308,7 @@ impl Server {
                 if self.unmanaged.neighbours.meeting.remove(&(host.clone(), *port)).is_none() {
                     return;
                 }
-                notice!("Met node {} at {host}:{port}", letter.from);
+                notice!("Completed the handshake with node {} at {host}:{port}", letter.from);
             }
         }
         self.learn(&letter, local, matches!(whom, Whom::Address(..)));
@@ -328,12 +328,8 @@ impl Server {
     ) -> Result<Letter, CommandError> {
         let is_stranger = |roster: &&Roster| !meets && !roster.records().contains_key(&letter.from);
         if let Some(roster) = self.routing.roster().filter(is_stranger) {
-            let unknown = || {
-                CommandError::text(format!(
-                    "ERR Unknown node {}: introduce it with CLUSTER MEET",
-                    letter.from
-                ))
-            };
+            let unknown =
+                || CommandError::text(format!("ERR Unknown node {}: add it with CLUSTER MEET", letter.from));
             return roster.is_blank().then(|| Letter::new(roster)).ok_or_else(unknown);
         }
         let local = self.clients.get(key).map(|client| client.local.ip());
@@ -382,7 +378,7 @@ impl Server {
                 self.settle_moves();
                 self.heed_replicas();
             }
-            Err(error) => warning!("Cannot store what other nodes have reported: {error}"),
+            Err(error) => warning!("Cannot save the cluster state received from other nodes: {error}"),
         }
     }
 
@@ -407,7 +403,7 @@ impl Server {
         let waiting = self.unmanaged.neighbours.meeting.len();
         self.unmanaged.neighbours.meeting.retain(|_, until| now < *until);
         if self.unmanaged.neighbours.meeting.len() < waiting {
-            warning!("A node given to CLUSTER MEET did not answer in time");
+            warning!("A CLUSTER MEET handshake timed out");
             self.notify_neighbours();
         }
         if !self.unmanaged.neighbours.lost.is_empty() && self.may_originate() {

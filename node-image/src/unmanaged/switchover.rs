@@ -110,7 +110,7 @@ impl Server {
         if heard < majority(voters.len()) {
             return Err(CommandError::text(format!(
                 "ERR FORCE needs the votes of a majority of the masters with slots, but this replica can \
-                 reach only {heard} of {}. CLUSTER FAILOVER TAKEOVER needs no vote",
+                 reach only {heard} of {}. CLUSTER FAILOVER TAKEOVER does not require a vote",
                 voters.len()
             )));
         }
@@ -146,7 +146,7 @@ impl Server {
     pub(super) fn end_late_request(&mut self) {
         if self.unmanaged.switchover.asks_until.is_some_and(|until| self.clock.instant >= until) {
             if self.routing.roster().is_some_and(|roster| roster.own().bids.is_some()) {
-                warning!("CLUSTER FAILOVER FORCE timed out: too few masters have voted for this replica");
+                warning!("CLUSTER FAILOVER FORCE timed out: not enough masters voted for this replica");
             }
             match self.revise(|roster| roster.ask(false)) {
                 Ok(()) => self.unmanaged.switchover.asks_until = None,

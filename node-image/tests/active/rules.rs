@@ -136,7 +136,7 @@ fn what_does_not_merge_is_written_at_the_primary_only() {
     for line in refused.split(';') {
         assert_eq!(
             sites[1].run(line),
-            "-WRONGSITE This write does not merge: send it to the site 'first'",
+            "-WRONGSITE This write cannot be merged across sites: send it to the site 'first'",
             "{line}"
         );
     }

@@ -91,7 +91,7 @@ fn what_cannot_be_obeyed_keeps_a_node_from_starting() {
     let folder = dir.path().to_str().unwrap();
     fs::write(&users, "user default on >secret ~* &* +@all\nuser app on >secret ~app:* +nonesuch\n").unwrap();
     let error = refusal(&["--dir", folder, "--aclfile", "users.acl"]); // relative to `dir`, as in Redis
-    assert!(error.contains("users.acl:2: Error in the rule '+nonesuch'"), "{error}");
+    assert!(error.contains("users.acl:2: Error in ACL rule '+nonesuch'"), "{error}");
     assert!(!error.contains("secret"), "{error}");
     let error = refusal(&["--dir", folder, "--aclfile", "none.acl"]);
     assert!(error.contains("none.acl"), "{error}");

@@ -167,7 +167,7 @@ fn only_force_ends_a_node_whose_first_append_only_file_waits_for_a_script() {
     std::fs::create_dir_all(node.dir.path().join("appendonlydir/appendonly.aof.1.base.rdb")).unwrap();
     caller.send_bytes(format!("CONFIG SET appendonly yes\r\nEVAL \"{script}\" 0\r\n").as_bytes());
     let mut other = when_busy(&node);
-    assert!(other.run("SHUTDOWN NOSAVE").starts_with("-ERR the first append-only file"));
+    assert!(other.run("SHUTDOWN NOSAVE").starts_with("-ERR the initial AOF"));
     other.send(&["SHUTDOWN", "NOSAVE", "FORCE"]);
     node.wait_until_gone();
 }

@@ -164,7 +164,7 @@ fn a_transaction_that_has_written_continues_after_a_refused_read_and_stops_at_a_
         .for_each(|line| _ = client.run(line));
     let reply = client.run("EXEC");
     assert_eq!(reply.matches("earlier commands remain in effect: OOM").count(), 2, "{reply}");
-    assert!(reply.contains("-ERR not run") && !reply.contains("-OOM"), "{reply}");
+    assert!(reply.contains("-ERR command skipped") && !reply.contains("-OOM"), "{reply}");
     assert_eq!([client.run("INCR n"), client.run("SCARD k")], [":3", ":4000"]);
 }
 

@@ -140,7 +140,7 @@ fn a_master_whose_memory_is_short_waits_for_no_replica_that_hangs() {
     group.take(&master);
     replica.signal(Signal::STOP);
     (0..3).for_each(|_| fill(&master, "key", OLD));
-    assert!(said(&master, "is not reading: closing it"));
+    assert!(said(&master, "is not reading: closing its connection"));
     replica.signal(Signal::CONT);
     until("it has all data", || replica.info("master_repl_offset") == master.info("master_repl_offset"));
     assert_eq!(replica.run::<usize>(&["DBSIZE"]).unwrap(), OLD * 500);
@@ -157,7 +157,7 @@ fn a_master_whose_memory_is_short_waits_for_no_tool_that_stops_reading_its_snaps
     tool.send(&["SYNC"]);
     until("the snapshot has begun", || master.log().contains("Starting a snapshot"));
     (0..2).for_each(|_| fill(&master, "key", OLD));
-    assert!(said(&master, "is not reading: closing it"));
+    assert!(said(&master, "is not reading: closing its connection"));
 }
 
 #[test]

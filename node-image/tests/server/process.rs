@@ -109,8 +109,11 @@ fn two_nodes_share_a_folder_if_they_write_other_files() {
     second.restart();
     assert_eq!(second.run::<String>(&["GET", "a"]).unwrap(), "second");
     for (args, text) in [
-        (vec!["--dbfilename", "one.rdb"], "another kv-node writes"),
-        (vec!["--cluster-enabled", "yes", "--dbfilename", "three.rdb"], "another kv-node uses the directory"),
+        (vec!["--dbfilename", "one.rdb"], "another kv-node is writing to"),
+        (
+            vec!["--cluster-enabled", "yes", "--dbfilename", "three.rdb"],
+            "another kv-node is using the directory",
+        ),
     ] {
         let port = free_port().to_string();
         let output = run(&[vec!["--port", &port, "--dir", dir], args].concat());
@@ -127,8 +130,8 @@ fn a_place_where_no_client_could_come_is_refused_with_what_to_do() {
         (&["--port", "0"][..], "neither tls-port nor unixsocket is set"),
         // This address is reserved for documentation, so no host has it.
         (&["--port", "1", "--bind", "192.0.2.1"], "this host has no such address"),
-        (&["--port", &port, "--bind", "127.0.0.1"], "another process uses the port"),
-        (&["--port", &port, "--bind", "localhost"], "another process uses the port"),
+        (&["--port", &port, "--bind", "127.0.0.1"], "another process is using the port"),
+        (&["--port", &port, "--bind", "localhost"], "another process is using the port"),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let output = run(&[args, &["--dir", dir.path().to_str().unwrap()]].concat());

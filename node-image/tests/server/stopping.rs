@@ -254,7 +254,7 @@ fn without_an_operator_a_master_switches_over_before_it_ends_if_it_is_asked_to()
     });
     until("the master knows it", || a.run::<Vec<String>>(&["CLUSTER", "REPLICAS", &id]).unwrap().len() == 1);
     a.signal(Signal::TERM);
-    until("the signal is refused", || a.log().contains("SHUTDOWN SAFE is refused"));
+    until("the signal is refused", || a.log().contains("SHUTDOWN SAFE was rejected"));
     let mut client = Wire::connect(&a);
     client.send_bytes(b"SET last 1\r\nSHUTDOWN NOSAVE FAILOVER\r\n");
     assert_eq!(client.read(), "+OK");

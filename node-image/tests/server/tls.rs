@@ -327,7 +327,9 @@ fn tls_is_switched_on_and_changed_at_run_time_or_not_at_all() {
     assert_eq!(node.run::<Vec<String>>(&["CONFIG", "GET", "tls-port"]).unwrap()[1], "0");
     with(&key).unwrap();
     let locked_out = set(&["tls-protocols", "TLSv1.2", "tls-ciphers", "ECDHE-RSA-AES256-GCM-SHA384"]);
-    assert!(locked_out.unwrap_err().to_string().contains("no cipher for the certificate's ECDSA key"));
+    assert!(
+        locked_out.unwrap_err().to_string().contains("not include a cipher for the certificate's ECDSA key")
+    );
     set(&["tls-ciphers", "HIGH:!AES"]).unwrap();
     let mut old = secured(port, &authority, &TLS12);
     assert!(pings(&mut old));

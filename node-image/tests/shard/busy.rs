@@ -141,7 +141,7 @@ fn a_master_that_was_replaced_ends_its_script_and_discards_the_writes() {
     replace_master(&shard, &second);
     let reply = client.read();
     assert!(reply.starts_with("-UNCERTAIN"), "{reply}");
-    until("it says why", || shard.master().log().contains("was stopped since this master was replaced"));
+    until("it says why", || shard.master().log().contains("was stopped because this master was replaced"));
 
     accept(shard.master(), &second).unwrap();
     tell_map(&shard.nodes.iter().collect::<Vec<_>>(), &second);

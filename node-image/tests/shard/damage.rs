@@ -106,7 +106,7 @@ fn nodes_that_have_lost_their_files_elect_no_empty_master() {
     }
     shard.nodes.iter_mut().for_each(Process::restart);
     until("an election is given up", || {
-        shard.nodes.iter().any(|node| node.log().contains("a user's confirmation"))
+        shard.nodes.iter().any(|node| node.log().contains("manual confirmation"))
     });
     assert!(shard.nodes.iter().all(|node| node.report().state != NodeState::Master));
 }

@@ -132,7 +132,7 @@ fn a_proxy_learns_that_its_flush_may_miss_keys_that_have_left() {
     expect(&mut proxy, &[("MULTI", "+OK"), ("FLUSHDB", "+QUEUED"), ("EXEC", "*[+OK]")]);
     expect(&mut proxy, &[("MULTI", "+OK"), ("FLUSHDB", "+QUEUED")]);
     pair.move_slots(&[0].into_iter().collect());
-    assert!(proxy.run("EXEC").ends_with("it needs all shards"));
+    assert!(proxy.run("EXEC").ends_with("it runs on all shards"));
 
     pair.import_and_follow(&slots());
     let id = pair.arrived(&pair.hold(&slots(), "10000").unwrap());
@@ -177,7 +177,7 @@ fn slots_with_databases_are_not_taken_from_a_source_that_sends_only_database_0()
         }
         let import = pair.import(&slots()).unwrap().import.unwrap();
         assert_eq!(import.complete, None);
-        import.error.is_some_and(|error| error.contains("moves only database 0"))
+        import.error.is_some_and(|error| error.contains("migrates only database 0"))
     });
 }
 

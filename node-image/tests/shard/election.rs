@@ -121,7 +121,7 @@ fn a_master_that_is_asked_to_stop_switches_over_without_an_operator() {
     let leader = eventually("a new master", || shard.leader(&[1, 2]));
     assert_eq!(shard.nodes[leader].run::<String>(&["GET", "a"]).unwrap(), "1");
     shard.nodes[0].wait_until_gone();
-    assert!(shard.nodes[0].log().contains("Relieved of the master role"), "{}", shard.nodes[0].log());
+    assert!(shard.nodes[0].log().contains("no longer serving as master"), "{}", shard.nodes[0].log());
 }
 
 #[test]

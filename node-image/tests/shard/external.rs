@@ -194,6 +194,6 @@ fn a_node_without_an_operator_refuses_external_ports() {
     for name in ["kv-external-port", "kv-external-sentinel-port"] {
         let output =
             Command::new(env!("CARGO_BIN_EXE_kv-node")).args([&format!("--{name}"), "1"]).output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("{name} needs kv-cluster-uid")));
+        assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("{name} requires kv-cluster-uid")));
     }
 }

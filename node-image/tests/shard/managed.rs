@@ -229,7 +229,7 @@ fn a_restarted_master_serves_nothing_until_a_newer_config_says_so() {
     accept(&a, &config(1, &a, &[&b])).unwrap();
     assert_eq!(a.report().state, NodeState::Joining, "the config that it had is no news");
     let unasked = accept(&a, &config(2, &a, &[&b])).unwrap_err();
-    assert!(unasked.to_string().contains("has restarted"), "it may have been sent before: {unasked}");
+    assert!(unasked.to_string().contains("since it restarted"), "it may have been sent before: {unasked}");
     let promised = a.report().promised;
     assert!(promised > Epoch(2), "all see that it has to be asked: {promised}");
     a.control(&["PREPARE", "uid", "0", &promised.to_string(), "ENDED"]).unwrap();
@@ -479,7 +479,7 @@ fn a_replica_does_not_take_another_node_for_its_parent() {
         down: vec![],
     };
     b.control(&["MAP", &serde_json::to_string(&map).unwrap()]).unwrap();
-    until("it has tried", || b.log().contains("Attaching to the upstream failed"));
+    until("it has tried", || b.log().contains("Cannot sync with the upstream"));
     assert!(!streaming(&b));
     map.addresses.insert(a.report().id, address(&a));
     b.control(&["MAP", &serde_json::to_string(&map).unwrap()]).unwrap();

@@ -236,7 +236,7 @@ fn moves_exclude_each_other_and_can_be_cancelled() {
         (format!("MIGRATESLOTS SLOTSRANGE 1 5 NODE {}", id(&source)), "can not be this node"),
         (format!("SETSLOT 1 MIGRATING {to}"), "export in progress"),
         (format!("FLUSHSLOT {slot}"), "TRYAGAIN"),
-        (format!("KV-EXPORT {}", latest(&source, "name")), "not offered"),
+        (format!("KV-EXPORT {}", latest(&source, "name")), "no longer offered"),
     ] {
         let reply = wire.run(&format!("CLUSTER {line}"));
         assert!(reply.contains(refusal), "{line}: {reply}");

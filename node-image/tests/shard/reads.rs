@@ -164,7 +164,7 @@ fn an_isolated_master_refuses_reads_unless_they_may_be_stale() {
     shard.signal(&[1, 2], Signal::STOP);
     until("it is isolated", || shard.master().report().isolated);
     for line in ["GET token", "SCAN 0"] {
-        assert!(client.run(line).starts_with("-CLUSTERDOWN This master reaches too few"), "{line}");
+        assert!(client.run(line).starts_with("-CLUSTERDOWN This master cannot reach enough"), "{line}");
     }
     assert_eq!(client.run("PING"), "+PONG");
     assert_eq!([client.run("READONLY"), client.run("GET token")], ["+OK", "\"valid\""]);

@@ -263,7 +263,7 @@ fn nobody_is_a_replica_of_itself_neither_at_once_nor_through_others() {
     let alone = Process::node(&[]);
     let _: () = alone.run(&["SET", "k", "v"]).unwrap();
     let _: () = alone.run(&["REPLICAOF", "127.0.0.1", &alone.port_text()]).unwrap();
-    until("it is told why not", || alone.log().contains("it is this node itself"));
+    until("it is told why not", || alone.log().contains("points to this node itself"));
     assert_eq!(alone.info("master_link_status"), "down");
     assert_eq!(value(&alone, "k").as_deref(), Some("v"));
 
@@ -274,7 +274,7 @@ fn nobody_is_a_replica_of_itself_neither_at_once_nor_through_others() {
     let low = replica_of(&middle);
     until("the low one is up", || is_up(&low));
     let _: () = top.run(&["REPLICAOF", "127.0.0.1", &low.port_text()]).unwrap();
-    until("it is told why not", || top.log().contains("it is a replica of this node"));
+    until("it is told why not", || top.log().contains("is a replica of this node"));
     assert_eq!(top.info("master_link_status"), "down");
     // Once the former replica is a master, replicating from it is allowed.
     let _: () = low.run(&["REPLICAOF", "NO", "ONE"]).unwrap();

@@ -437,7 +437,7 @@ fn the_port_asks_for_the_password_and_takes_no_other_commands() {
 fn a_node_of_no_cluster_does_not_speak_for_one() {
     let output = Command::new(env!("CARGO_BIN_EXE_kv-node")).args(["--sentinel-port", "1"]).output().unwrap();
     assert!(!output.status.success());
-    assert!(String::from_utf8_lossy(&output.stderr).contains("sentinel-port needs kv-cluster-uid"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("sentinel-port requires kv-cluster-uid"));
 }
 
 #[test]

@@ -14,7 +14,8 @@ const MOST_BYTES: usize = 16 << 20;
 pub(super) fn run(words: &[Vec<u8>], keys: &[Vec<u8>], dumps: &[Vec<u8>], protocol: Protocol) -> Vec<u8> {
     if dumps.iter().map(Vec::len).sum::<usize>() > MOST_BYTES {
         return wire::error(format!(
-            "CROSSSLOT these keys are in several slots, and larger than the {} MB that the proxy combines: give them one hash tag",
+            "CROSSSLOT these keys span several slots and exceed the proxy's {} MB limit for cross-slot \
+             commands: give them the same hash tag",
             MOST_BYTES >> 20
         ));
     }

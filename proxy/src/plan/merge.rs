@@ -44,7 +44,7 @@ impl Merge {
         match (error.filter(|_| !matches!(self, Self::Report(_))), succeeded) {
             (Some(_), Some(reply)) if matches!(self, Self::Combine(Combine::AnySuccess)) => reply.clone(),
             (Some(error), Some(_)) if writes && !error.starts_with(b"UNCERTAIN ") => wire::error(
-                [b"UNCERTAIN a part of this command has run, and another part has failed: ", error].concat(),
+                [b"UNCERTAIN part of this command was executed, but another part failed: ", error].concat(),
             ),
             (Some(error), _) => wire::error(error),
             (None, _) => self
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn a_write_that_has_run_in_part_says_so() {
         let first = || Merge::Combine(Combine::First);
-        assert!(merged(first(), true, &["+OK|", "-OOM full|"]).starts_with("-UNCERTAIN a part"));
+        assert!(merged(first(), true, &["+OK|", "-OOM full|"]).starts_with("-UNCERTAIN part"));
         assert_eq!(merged(first(), true, &["-OOM full|", "-OOM full|"]), "-OOM full|");
         assert_eq!(merged(first(), false, &["+OK|", "-NOPERM no|"]), "-NOPERM no|");
     }

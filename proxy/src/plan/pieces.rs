@@ -96,7 +96,7 @@ impl Pieces {
             (None, Some(error)) if parts.iter().zip(replies).any(has_written) => {
                 let cause =
                     error.strip_prefix(b"EXECABORT Transaction discarded because of: ").unwrap_or(error);
-                let start = b"UNCERTAIN a part of this transaction has run, and another part has failed: ";
+                let start = b"UNCERTAIN part of this transaction was executed, but another part failed: ";
                 wire::error([start, cause].concat())
             }
             (None, Some(error)) => wire::error(error),
@@ -171,6 +171,6 @@ mod tests {
         let parts = [vec![0, 1, 2, 3], vec![4]];
         assert_eq!(joined(&parts, &["-EXECABORT no|", "*1|+c|"]), "-EXECABORT no|");
         assert_eq!(joined(&parts, &["-EXECABORT no|", "-UNCERTAIN late|"]), "-UNCERTAIN late|");
-        assert!(joined(&parts, &["*4|+a|:1|:2|+b|", "-CLUSTERDOWN down|"]).starts_with("-UNCERTAIN a part"));
+        assert!(joined(&parts, &["*4|+a|:1|:2|+b|", "-CLUSTERDOWN down|"]).starts_with("-UNCERTAIN part"));
     }
 }

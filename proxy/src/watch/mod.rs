@@ -288,7 +288,7 @@ impl Watcher {
         match (&status.not_ready, &fault) {
             _ if status.not_ready == earlier.not_ready && fault == self.fault => {}
             (Some(reason), _) => tracing::warn!("Not ready: {reason}"),
-            (None, Some(fault)) => tracing::warn!("Ready for the other shards, but {fault}"),
+            (None, Some(fault)) => tracing::warn!("Ready to serve the other shards, but {fault}"),
             (None, None) => tracing::info!("Ready"),
         }
         self.fault = fault;

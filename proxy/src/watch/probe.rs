@@ -223,7 +223,9 @@ impl Line {
         let reply = line.ask(&hello).await?;
         let hello = reply.value();
         if hello.get("mode").text() == "sentinel" {
-            return Err(io::Error::other("it is a Sentinel; specify the master and its replicas instead"));
+            return Err(io::Error::other(
+                "the node is a Sentinel; specify the master and its replicas instead",
+            ));
         }
         let server = line.ask(&[b"INFO", b"server"]).await?;
         let is_cluster = hello.get("mode").text() == "cluster";
@@ -333,14 +335,16 @@ fn explain(command: &[u8], error: Error) -> io::Error {
         error => return io::Error::other(error),
     };
     let why: String = match error.split(' ').next() {
-        Some("NOAUTH") => "it needs a password; start the proxy with --password".into(),
-        Some("WRONGPASS") => "it rejects the proxy's credentials".into(),
-        _ if command == b"HELLO" && error.starts_with("ERR unknown") => "it is older than Redis 6".into(),
-        _ => format!("it refuses {}: {}", wire::shown(command), wire::shown(error.as_bytes())),
+        Some("NOAUTH") => "the node requires a password; start the proxy with --password".into(),
+        Some("WRONGPASS") => "the node rejected the proxy's credentials".into(),
+        _ if command == b"HELLO" && error.starts_with("ERR unknown") => {
+            "the node is older than Redis 6".into()
+        }
+        _ => format!("the node rejected {}: {}", wire::shown(command), wire::shown(error.as_bytes())),
     };
     io::Error::new(REFUSAL, why)
 }
 
 fn silent() -> io::Error {
-    io::Error::other("it does not answer")
+    io::Error::other("the site is not responding")
 }

@@ -415,14 +415,14 @@ impl Survey {
                 Err(problem) => return Some(problem.clone()),
             };
             let silence = seeds.iter().find_map(|seed| self.silence(seed));
-            return silence.or_else(|| Some("no node has answered yet".into()));
+            return silence.or_else(|| Some("no node has responded yet".into()));
         };
         if self.layout.0.is_empty() {
             let claimants: Vec<_> =
                 self.claimants().iter().map(|address| address.socket.to_string()).collect();
             return Some(match claimants.as_slice() {
                 _ if kind.is_cluster => "no cluster node reports any slots".into(),
-                [] => "no node is a master".into(),
+                [] => "none of the nodes is a master".into(),
                 several => format!("several nodes are masters: {}", several.join(" ")),
             });
         }
@@ -442,7 +442,9 @@ impl Survey {
     fn fault_of(&self, ShardLayout { master, replicas, .. }: &ShardLayout) -> Option<String> {
         if !self.sample(master.socket).is_some_and(leads) {
             let why = self.silence(master);
-            let why = why.unwrap_or_else(|| format!("{}: it has not confirmed that role", master.socket));
+            let why = why.unwrap_or_else(|| {
+                format!("{}: the node has not confirmed that it is a master", master.socket)
+            });
             return Some(format!("a shard has no master: {why}"));
         }
         let rival = replicas.iter().find(|replica| self.is_master(replica))?;

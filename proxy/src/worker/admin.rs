@@ -144,7 +144,7 @@ impl Serve<'_> {
             (b"slowlog", 3) if args.is(2, "reset") => self.permit(args, RESET_SLOW_LOG)?,
             (b"slowlog" | b"hotkeys", 2 | 3) => self.permit(args, &[b"SLOWLOG", b"GET", b"0"])?,
             (b"map", 3 | 4) if self.client.login == Login::Own => self.take_map(args),
-            (b"map", 3 | 4) => self.refuse("NOPERM only the proxy's own user may send a map"),
+            (b"map", 3 | 4) => self.refuse("NOPERM only the proxy's own user may send a cluster map"),
             (word, _) => self.refuse(format!(
                 "ERR unknown subcommand or wrong number of arguments for '{}'. Try PROXY HELP.",
                 wire::shown(word)

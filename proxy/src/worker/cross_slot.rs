@@ -12,7 +12,8 @@ use crate::view::View;
 /// The error for these keys.
 pub(super) fn error<'a>(view: &View, keys: impl IntoIterator<Item = &'a [u8]>, way: Way) -> String {
     format!(
-        "CROSSSLOT Keys in request don't hash to the same slot, and the proxy cannot make this atomic over several slots: {}",
+        "CROSSSLOT Keys in request don't hash to the same slot, and the proxy cannot make this atomic \
+         across several slots: {}",
         remedy(view.kind.is_kv.then_some(&view.kind.groups), keys, way)
     )
 }

@@ -116,7 +116,7 @@ impl Hub {
         let node = match &next.job.route {
             Route::Slot(slot) => {
                 let Some((index, shard)) = view.shard(*slot) else {
-                    let cause = format!("no master serves slot {slot}");
+                    let cause = format!("no master is serving slot {slot}");
                     return self.unready(client, next.job, Unready::Failed(cause));
                 };
                 if next.access.writes {
@@ -284,7 +284,7 @@ impl Hub {
             }
             Unready::Soon if waited >= self.max_wait => {
                 job.failure = Failure::Unavailable;
-                Step::Ends(self.gave_up("the node does not answer"))
+                Step::Ends(self.gave_up("the node is not responding"))
             }
             Unready::Failed(_) => {
                 if let Some(more) = &mut job.more {
@@ -301,7 +301,7 @@ impl Hub {
     pub fn gave_up(&self, cause: &str) -> Vec<u8> {
         let limit = self.shared.config.max_wait;
         wire::error(format!(
-            "CLUSTERDOWN this request has changed nothing, and no node has answered it within {limit:?}: {cause}"
+            "CLUSTERDOWN this request made no changes, and no node responded within {limit:?}: {cause}"
         ))
     }
 }

@@ -19,7 +19,8 @@ const PAUSE: Micros = 300_000;
 const ROUNDS: u8 = 10;
 
 /// The error returned if slots were still migrating in the last round.
-const UNFINISHED: &str = "UNCERTAIN slots kept moving during this flush, so keys may be left. Send it again";
+const UNFINISHED: &str =
+    "UNCERTAIN slots were being migrated throughout this flush, so some keys may remain. Retry the command";
 
 /// The progress of a flush.
 #[derive(Debug)]

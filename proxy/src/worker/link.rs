@@ -328,7 +328,7 @@ impl Link {
 /// `QUEUED`, so the cause is reported here.
 fn failed_transaction((error, was_multi): (Vec<u8>, bool), reply: &[u8]) -> Option<Vec<u8>> {
     let start: &[u8] = match was_multi {
-        true => b"UNCERTAIN the node has refused MULTI, and may have run the commands one by one: ",
+        true => b"UNCERTAIN the node rejected MULTI, and may have run the commands outside a transaction: ",
         // After a `DISCARD`, the node replies as for an empty transaction.
         false if wire::error_text(reply).is_some() || reply == b"*0\r\n" => {
             b"EXECABORT Transaction discarded because of: "

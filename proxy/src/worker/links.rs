@@ -198,7 +198,7 @@ impl Hub {
         // Otherwise thousands of subscribers would each keep reconnecting.
         if key.lane == Lane::Listener && !node.answers.load(Relaxed) {
             node.hurry.notify_one();
-            return Unready::Failed(format!("{} does not answer", node.address));
+            return Unready::Failed(format!("{} is not responding", node.address));
         }
         let tracking = match key.lane {
             Lane::Own => self.tracking_setup(client, node),

@@ -313,7 +313,7 @@ impl Serve<'_> {
         for name in names {
             let nodes = listening.nodes(&view, kind, name);
             if nodes.is_empty() {
-                outcome = Err(Unready::Failed("no master serves the channel".into()));
+                outcome = Err(Unready::Failed("no master is serving the channel".into()));
             }
             for node in nodes {
                 wanted.entry(node.id).or_insert((node, Vec::new())).1.push(name);

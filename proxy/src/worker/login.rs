@@ -24,8 +24,8 @@ use crate::wire;
 /// After a node has required a password, authenticating clients skip the protected mode check for this long.
 const CLOSED: Micros = 10_000_000;
 
-const PROTECTED: &str = "DENIED the nodes need no password, so the proxy accepts only loopback connections. Set a password, \
-     or set protectedMode: false if only trusted clients can reach the proxy";
+const PROTECTED: &str = "DENIED the nodes do not require a password, so the proxy accepts only loopback connections. Set a \
+     password, or set protectedMode: false if only trusted clients can reach the proxy";
 
 const HELLO_WITHOUT_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
     HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time";

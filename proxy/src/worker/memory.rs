@@ -131,7 +131,8 @@ impl Worker {
     fn evict(&mut self, client: ClientRef, bytes: usize) {
         let peer = self.clients.get(client.key).and_then(|client| client.socket.tcp.peer_addr().ok());
         tracing::warn!(
-            "Closing client {}: it holds {bytes} bytes, and the memory budget (maxMemory or the container's limit) is used up",
+            "Closing client {}: it is using {bytes} bytes, and the memory budget (maxMemory or the \
+             container's limit) is exhausted",
             peer.map(|peer| peer.to_string()).unwrap_or_default()
         );
         self.hub.stats.evicted_clients += 1;
@@ -158,14 +159,15 @@ impl Serve<'_> {
         job.failure = Failure::Refused;
         // Clients take `OOM` to mean that a write was rejected and can be retried.
         let prefix = if access.writes {
-            "UNCERTAIN the node has run this request, but its reply was discarded: "
+            "UNCERTAIN the node executed this request, but its reply was discarded: "
         } else {
             ""
         };
         let Discarding { length, available, .. } = reply;
         let error = format!(
-            "{prefix}OOM the reply has {length} bytes, but the proxy's memory budget leaves less than {available}. \
-             Request less data at a time, or raise the proxy's memory limit and maxMemory"
+            "{prefix}OOM the reply is {length} bytes, but fewer than {available} are available in the \
+             proxy's memory budget. Request less data at a time, or raise the proxy's memory limit and \
+             maxMemory"
         );
         self.pass_on(ticket, &wire::error(error));
     }

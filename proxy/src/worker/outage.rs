@@ -60,8 +60,8 @@ impl Hub {
 
     fn outage(&self, slot: Slot) -> String {
         format!(
-            "CLUSTERDOWN this request has changed nothing: the shard of slot {slot} has had no master \
-             that accepts writes for more than {:?}",
+            "CLUSTERDOWN this request made no changes: the shard for slot {slot} has been without a \
+             writable master for more than {:?}",
             self.shared.config.max_wait
         )
     }
@@ -81,7 +81,7 @@ impl Serve<'_> {
         }
         let error = match self.hub.lost_slot() {
             Some(lost) => wire::error(self.hub.outage(lost)),
-            None => self.hub.gave_up(&format!("no master serves slot {slot}")),
+            None => self.hub.gave_up(&format!("no master is serving slot {slot}")),
         };
         self.hub.stats.count_error(Failure::Unavailable);
         self.answer(|reply| reply.raw(&error));

@@ -50,7 +50,7 @@ impl Worker {
             let count = match link.socket.read(&mut self.hub.scratch) {
                 Ok(Got::Bytes(count)) => count,
                 Ok(Got::Nothing) => continue,
-                Ok(Got::End) => return self.fail_link(index, "the node has closed the connection"),
+                Ok(Got::End) => return self.fail_link(index, "the node closed the connection"),
                 Err(error) => return self.fail_link(index, &error.to_string()),
             };
             // This is recorded as the completion time of writes, so it must be read after their replies
@@ -312,8 +312,8 @@ impl Serve<'_> {
         let Some((job, _)) = self.busy.pipeline.get(ticket) else { return };
         job.failure = Failure::Unavailable;
         let error = format!(
-            "CLUSTERDOWN this request has changed nothing. Two nodes have failed while processing it, so \
-             it was not retried on a third: {cause}"
+            "CLUSTERDOWN this request made no changes. Two nodes failed while processing it, so it was not \
+             retried on a third: {cause}"
         );
         self.pass_on(ticket, &wire::error(error));
     }

@@ -52,8 +52,8 @@ impl Resend {
 pub(super) fn refuse(job: &mut Job) -> Vec<u8> {
     job.failure = Failure::Unavailable;
     wire::error(format!(
-        "CLUSTERDOWN this read was not resent to the shard's last copy, because it may have caused a node to fail. \
-         Check how much data it reads before you retry: {}",
+        "CLUSTERDOWN this read was not resent to the shard's last remaining node, because it may have \
+         caused a node to fail. Check how much data it reads before you retry: {}",
         job.more().cause
     ))
 }

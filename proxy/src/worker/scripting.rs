@@ -56,7 +56,8 @@ impl Serve<'_> {
         };
         let name = calls.on_all_keys(keys, others)?;
         Some(format!(
-            "ERR {name} in a script would see only one of several shards. Send it outside the script. The script has changed nothing"
+            "ERR {name} in a script would see only one of several shards. Send it outside the script. The \
+             script made no changes"
         ))
     }
 

@@ -350,7 +350,7 @@ impl Serve<'_> {
             return;
         }
         if self.busy.output.len() - self.busy.sent + self.busy.open_memory() > MOST_BEFORE_PUSH {
-            tracing::warn!("Closing client {}: it does not keep up with its messages", self.client.me.id);
+            tracing::warn!("Closing client {}: it is not keeping up with its messages", self.client.me.id);
             self.hub.stats.evicted_clients += 1;
             return self.client.reach(Phase::Broken);
         }

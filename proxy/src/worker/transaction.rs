@@ -182,7 +182,7 @@ impl Serve<'_> {
             }
             Handling::Masters(_) if command.name == "config|get" => None,
             Handling::Masters(_) | Handling::Nodes | Handling::Scan if !is_one_shard => {
-                Some("needs all shards")
+                Some("runs on all shards")
             }
             _ => None,
         };

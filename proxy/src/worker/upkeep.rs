@@ -129,7 +129,7 @@ impl Worker {
             }
         }
         for (index, silence) in silent {
-            self.fail_link(index, &format!("the node has not answered for {} ms", silence / 1000));
+            self.fail_link(index, &format!("the node has not responded for {} ms", silence / 1000));
         }
     }
 

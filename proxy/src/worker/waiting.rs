@@ -74,7 +74,7 @@ impl Serve<'_> {
             Unready::Denied(error) if is_login_refused(&error) => Some(log_out(self.client)),
             Unready::Denied(error) => Some(error),
             Unready::Failed(cause) => is_over.then(|| self.hub.gave_up(&cause)),
-            Unready::Soon => is_over.then(|| self.hub.gave_up("the node does not answer")),
+            Unready::Soon => is_over.then(|| self.hub.gave_up("the node is not responding")),
         }
     }
 

@@ -136,7 +136,7 @@ fn a_request_waits_no_longer_than_the_bound() {
     server.process.signal(Signal::STOP);
     client.send("INCR a\nGET a");
     assert!(client.next().starts_with("-UNCERTAIN "));
-    assert!(client.next().starts_with("-CLUSTERDOWN this request has changed nothing"));
+    assert!(client.next().starts_with("-CLUSTERDOWN this request made no changes"));
     client.expect_part(
         "MULTI\nSET a 2\nEXEC",
         "OK, QUEUED, -EXECABORT Transaction discarded because of: CLUSTERDOWN",

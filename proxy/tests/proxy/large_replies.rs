@@ -31,11 +31,11 @@ fn an_oversized_reply_fails_only_its_own_request() {
         client.send(&format!("{request}\nINCR mine"));
         other.expect("INCR theirs", &round.to_string());
         let reply = client.next();
-        assert!(reply.starts_with("-OOM the reply has 1000000"), "{reply:.200}");
+        assert!(reply.starts_with("-OOM the reply is 1000000"), "{reply:.200}");
         assert_eq!(client.next(), round.to_string());
     }
-    client.expect_part("HELLO 3\nMULTI\nGET huge\nEXEC", "OOM the reply has");
-    client.expect_part("GETDEL huge", "-UNCERTAIN the node has run this request");
+    client.expect_part("HELLO 3\nMULTI\nGET huge\nEXEC", "OOM the reply is");
+    client.expect_part("GETDEL huge", "-UNCERTAIN the node executed this request");
     assert_eq!(client.ask("GET large").len(), 25_000_000);
     assert_eq!(proxy.metric("retries_total", &[]), Some(0.0));
 }
@@ -107,7 +107,7 @@ fn only_cheap_reads_are_resent_to_the_last_copy() {
     let replies = replies_after_failover(1, &[cheap, unbounded].concat());
     assert_eq!(replies[..4], ["v", "[nil nil]", "[a]", "[0 [f v]]"]);
     for reply in &replies[4..] {
-        assert!(reply.starts_with("-CLUSTERDOWN ") && reply.contains("last copy"), "{reply:.200}");
+        assert!(reply.starts_with("-CLUSTERDOWN ") && reply.contains("last remaining node"), "{reply:.200}");
     }
 }
 

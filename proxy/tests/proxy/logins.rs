@@ -67,8 +67,8 @@ fn a_password_that_is_set_later_keeps_new_clients_out() {
 fn a_proxy_without_a_good_login_says_so() {
     let server = Server::start("--requirepass secret");
     let proxy = Proxy::launch(&[server.port], "maxWait: 200ms");
-    proxy.until_readiness(&format!("127.0.0.1:{}: it needs a password", server.port));
-    proxy.client().expect_part("GET a", "it needs a password");
+    proxy.until_readiness(&format!("127.0.0.1:{}: the node requires a password", server.port));
+    proxy.client().expect_part("GET a", "the node requires a password");
     Proxy::launch(&[server.port], "login: {password: wrong}")
         .until_readiness(&format!("127.0.0.1:{}: it rejects", server.port));
 }

@@ -12,13 +12,13 @@ fn a_shard_without_a_master_holds_up_nothing_of_the_others() {
     let proxy = Proxy::start(&cluster[1], "maxWait: 2s");
     let [lost, kept] = [0, 1].map(|shard| key_of(shard, 2));
     cluster[0].process.signal(Signal::STOP);
-    let fails_at_once = || proxy.client().ask(&format!("GET {lost}")).contains("has had no master");
+    let fails_at_once = || proxy.client().ask(&format!("GET {lost}")).contains("without a writable master");
     until("requests for the shard no longer wait", fails_at_once);
 
     // On a loaded host, the healthy shard may also appear unresponsive briefly.
     until("the other shard is served beside it", || {
         let replies = proxy.client().ask(&format!("SET {lost} 1\nSET {kept} 1\nDBSIZE"));
-        replies.matches("has had no master").count() == 2 && replies.contains(", OK, ")
+        replies.matches("without a writable master").count() == 2 && replies.contains(", OK, ")
     });
     proxy.until_readiness("ok");
     until("the metrics count the slots", || proxy.metric("slots_down", &[]) == Some(8192.0));

@@ -67,6 +67,6 @@ fn nothing_runs_while_a_shard_has_no_master() {
     client.expect("PING", "PONG");
     cluster.pop();
     let reply = exec(&mut client, &format!("INCR {}\nINCR {}", key_of(0, 2), key_of(1, 2)));
-    assert!(reply.contains("CLUSTERDOWN this request has changed nothing"), "{reply}");
+    assert!(reply.contains("CLUSTERDOWN this request made no changes"), "{reply}");
     cluster[0].client().expect("DBSIZE", "0");
 }

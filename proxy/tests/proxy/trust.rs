@@ -108,7 +108,7 @@ fn a_read_under_which_two_masters_have_died_goes_to_no_third() {
         next.client().expect("CLIENT PAUSE 600000 WRITE\nREPLICAOF NO ONE", "OK, OK");
     }
     let reply = client.next();
-    assert!(reply.starts_with("-CLUSTERDOWN ") && reply.contains("Two nodes have failed"), "{reply}");
+    assert!(reply.starts_with("-CLUSTERDOWN ") && reply.contains("Two nodes failed"), "{reply}");
 }
 
 #[test]

@@ -150,10 +150,11 @@ impl Site {
         }
         match &self.primary {
             Some(primary) => Err(CommandError::text(format!(
-                "WRONGSITE This write does not merge: send it to the site '{primary}'"
+                "WRONGSITE This write cannot be merged across sites: send it to the site '{primary}'"
             ))),
             None if self.awaits_peers => Err(CommandError::text(
-                "TRYAGAIN This write does not merge, and this shard has started empty: it first needs the data of all sites in spec.sites.peers",
+                "TRYAGAIN This write cannot be merged across sites, and this shard started empty: the \
+                 shard must first sync with all sites in spec.sites.peers",
             )),
             None => Ok(()),
         }

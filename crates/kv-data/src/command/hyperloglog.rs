@@ -24,11 +24,11 @@ crate::commands! { DataHandler, HyperLogLog;
         usage: "key...", since: "2.8.9", complexity: "O(N) for N keys, each with 16,384 registers.";
     "pfdebug" 3 [WRITE DENYOOM ADMIN] => pfdebug, keys: SECOND [ChangeByRead(RW ACCESS)], acl: [HYPERLOGLOG], proxy: Forward,
         merge: Primary,
-        summary: "Shows the registers of a HyperLogLog, or makes it dense.", usage: "subcommand key", since: "2.8.9",
+        summary: "Shows the registers of a HyperLogLog, or converts it to the dense encoding.", usage: "subcommand key", since: "2.8.9",
         complexity: "O(N) for N keys, each with 16,384 registers.";
     "pfselftest" 1 [ADMIN] => pfselftest, keys: None, acl: [HYPERLOGLOG], proxy: Forward,
         summary: "Tests the HyperLogLog encodings and estimator.", usage: "", since: "2.8.9",
-        complexity: "O(1), but it takes seconds.";
+        complexity: "O(1), but takes several seconds.";
     "pfmerge" -2 [WRITE DENYOOM] => pfmerge, keys: ALL [Value(RW ACCESS INSERT), Value(RO ACCESS)], acl: [HYPERLOGLOG],
         proxy: Forward, merge: Primary,
         summary: "Adds the contents of HyperLogLogs to a destination HyperLogLog.", usage: "destkey [sourcekey...]",
@@ -530,7 +530,7 @@ fn pfselftest(ctx: &mut Ctx<'_>, _: Args<'_>) -> CommandResult {
         }
         if estimate(&registers).abs_diff(count) > count.div_ceil(20) {
             return Err(CommandError::text(format!(
-                "TESTFAILED the estimate of {count} elements is too far off"
+                "TESTFAILED the estimate for {count} elements exceeds the error bound"
             )));
         }
     }

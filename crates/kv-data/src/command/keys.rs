@@ -10,7 +10,7 @@ crate::commands! { DataHandler, Generic;
     "del" -2 [WRITE] => |ctx, args| delete(ctx, args, ctx.keyspace.lazily().user_del),
         keys: ALL [Overwrite(RM DELETE)], acl: [KEYSPACE], proxy: Split(Count), merge: Whole,
         summary: "Removes the given keys.", usage: "key...", since: "1.0.0",
-        complexity: "O(N) for N keys, and the time to free their elements.",
+        complexity: "O(N) for N keys, plus the time to free their elements.",
         tips: "request_policy:multi_shard response_policy:agg_sum";
     "unlink" -2 [WRITE FAST] => |ctx, args| delete(ctx, args, true),
         keys: ALL [Overwrite(RM DELETE)], acl: [KEYSPACE], proxy: Split(Count), merge: Whole,
@@ -58,7 +58,7 @@ crate::commands! { DataHandler, Generic;
     "swapdb" 3 [WRITE FAST] => swapdb, keys: None, scope: Databases(|_| vec![1, 2]), acl: [KEYSPACE DANGEROUS],
         proxy: Masters(First), merge: Never(NO_KEYS),
         summary: "Exchanges the contents of two databases.", usage: "index1 index2", since: "4.0.0",
-        complexity: "O(N) for N keys that clients watch or wait for.";
+        complexity: "O(N) for N keys that clients are watching or blocked on.";
     "object" -2 [READONLY NO_KEYMISS] => object, keys: SECOND, acl: [], proxy: AtMaster,
         summary: "Shows how the value of a key is stored.", usage: "", since: "2.2.3",
         complexity: "Depends on the subcommand.",

@@ -39,12 +39,12 @@ crate::commands! { DataHandler, SortedSet;
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
     "zrangebylex" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Lex), Some(false)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reads a sorted set between two names, in ascending byte order.",
+        summary: "Reads a lexicographical range of a sorted set, in ascending order.",
         usage: "key min max [LIMIT offset count]", since: "2.8.9",
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
     "zrevrangebylex" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Lex), Some(true)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reads a sorted set between two names, in descending byte order.",
+        summary: "Reads a lexicographical range of a sorted set, in descending order.",
         usage: "key max min [LIMIT offset count]", since: "2.8.9",
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
     "zcount" 4 [READONLY FAST] => |ctx, args| count(ctx, args, By::Score),
@@ -53,7 +53,7 @@ crate::commands! { DataHandler, SortedSet;
         since: "2.0.0", complexity: "O(log N) for a sorted set of N members.";
     "zlexcount" 4 [READONLY FAST] => |ctx, args| count(ctx, args, By::Lex),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Counts sorted set members between two names.", usage: "key min max",
+        summary: "Counts sorted set members in a lexicographical range.", usage: "key min max",
         since: "2.8.9", complexity: "O(log N) for a sorted set of N members.";
     "zremrangebyrank" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Rank, "zremrangebyrank"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
@@ -67,7 +67,7 @@ crate::commands! { DataHandler, SortedSet;
         complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zremrangebylex" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Lex, "zremrangebylex"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Deletes sorted set members between two names.",
+        summary: "Deletes sorted set members in a lexicographical range.",
         usage: "key min max", since: "2.8.9",
         complexity: "O(M log N) for M members removed from a sorted set of N.";
 }

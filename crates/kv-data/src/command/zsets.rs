@@ -45,12 +45,12 @@ crate::commands! { DataHandler, SortedSet;
         history: ["7.2.0" "New option: WITHSCORE."];
     "zpopmin" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, false),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Pops members off the low end of a sorted set.",
+        summary: "Pops the lowest-scoring members of a sorted set.",
         usage: "key [count]", since: "5.0.0",
         complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zpopmax" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, true),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Pops members off the high end of a sorted set.",
+        summary: "Pops the highest-scoring members of a sorted set.",
         usage: "key [count]", since: "5.0.0",
         complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),

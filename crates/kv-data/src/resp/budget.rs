@@ -15,8 +15,8 @@ const ELEMENT_OVERHEAD: usize = 48;
 /// A request needs more memory than is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "OOM this request needs at least {needed} bytes, but the node's memory limit leaves {available}. \
-     Request less data at a time, or raise the limit"
+    "OOM this request needs at least {needed} bytes, but only {available} are available under the node's \
+     memory limit. Request less data at a time, or raise the limit"
 )]
 pub struct Shortfall {
     /// A lower bound on the bytes that the request needs.

@@ -49,19 +49,19 @@ pub enum Error {
     #[error(transparent)]
     Connect(io::Error),
     /// Connecting timed out, for example because the host is down.
-    #[error("no connection in {0:?}")]
+    #[error("connection timed out after {0:?}")]
     ConnectTimeout(Duration),
     /// The TLS handshake failed.
     #[error("TLS: {0}")]
     Tls(io::Error),
     /// The TCP connection was accepted but the handshake timed out, for example because the process is hung.
-    #[error("no TLS handshake in {0:?}")]
+    #[error("TLS handshake timed out after {0:?}")]
     TlsTimeout(Duration),
     /// The connection was closed, with the reason. The request may have been executed.
     #[error(transparent)]
     Ended(Arc<io::Error>),
     /// The reply did not arrive in time. The request may still run.
-    #[error("no answer in {0:?}")]
+    #[error("no response within {0:?}")]
     ReplyTimeout(Duration),
     /// The server returned an error reply.
     #[error("{0}")]
@@ -235,7 +235,7 @@ impl Inbox {
 }
 
 fn closed() -> io::Error {
-    io::Error::new(ErrorKind::UnexpectedEof, "the server has closed the connection")
+    io::Error::new(ErrorKind::UnexpectedEof, "the server closed the connection")
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

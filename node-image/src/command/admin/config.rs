@@ -104,14 +104,15 @@ fn set_by_user(server: &mut Server, key: ClientKey, pairs: &[(&str, &str)]) -> C
     for (name, text) in pairs {
         let Some(directive) = directive::lookup(name) else { continue };
         if managed && directive.set_by == directive::SetBy::Operator {
-            return Err(failed(name, "it is set by the operator of this node's KvCluster"));
+            return Err(failed(name, "this directive is set by the operator of this node's KvCluster"));
         }
         let present = server.config.settings.get(directive.name);
         let differs = || values::parse(directive, text).is_ok_and(|value| present != Some(&value));
         if is_for_cluster && server.given.contains_key(directive.name) && differs() {
             return Err(failed(
                 name,
-                "the KvCluster sets it and would revert the change: change spec.config instead",
+                "this directive is managed by the KvCluster, so the change would be reverted: edit \
+                 spec.config instead",
             ));
         }
         let is_protected = PROTECTED.contains(&directive.name) && server.config.settings.text(name) != *text;

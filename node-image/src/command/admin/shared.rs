@@ -58,17 +58,17 @@ pub(crate) fn restore(server: &mut Server) {
             let names: Vec<_> = directives.iter().map(|(name, _)| name).collect();
             if !names.is_empty() {
                 notice!(
-                    "These directives are from CONFIG SET through a proxy, and apply until spec.config \
-                     sets them: {}",
+                    "These directives were set with CONFIG SET through a proxy, and apply until \
+                     spec.config overrides them: {}",
                     names.join(", ")
                 );
             }
             apply(server, &directives);
             server.shared_directives = directives;
         }
-        Err(error) => warning!(
-            "Cannot read the directives that clients have set: {error}. The operator will resend them"
-        ),
+        Err(error) => {
+            warning!("Cannot load the directives set by clients: {error}. The operator will resend them")
+        }
     }
 }
 
@@ -97,8 +97,8 @@ fn set(server: &mut Server, name: &str, text: &str) {
 fn store(server: &Server) {
     if let Err(error) = file::write(&server.config.dir(), &server.shared_directives) {
         warning!(
-            "Cannot write the directives that clients have set: {error}. The operator will resend them \
-             after a restart"
+            "Cannot save the directives set by clients: {error}. The operator will resend them after a \
+             restart"
         );
     }
 }

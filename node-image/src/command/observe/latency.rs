@@ -124,7 +124,7 @@ fn doctor(server: &Server) -> String {
         );
     }
     if text.is_empty() {
-        return format!("Nothing took {threshold} ms or longer.\n");
+        return format!("No events reached the {threshold} ms threshold.\n");
     }
     text.push_str(
         "SLOWLOG GET shows which commands were slow. If there are none, the host was busy with other \

@@ -129,7 +129,7 @@ fn doctor(memory: &Memory) -> String {
              (tot-mem).\n",
         );
     }
-    if text.is_empty() { "Nothing is unusual.\n".to_owned() } else { text }
+    if text.is_empty() { "No memory issues detected.\n".to_owned() } else { text }
 }
 
 #[cfg(test)]
@@ -148,7 +148,7 @@ mod tests {
             allocated: mb(1100),
             scripts: (0, 0),
         };
-        assert_eq!(doctor(&usual), "Nothing is unusual.\n");
+        assert_eq!(doctor(&usual), "No memory issues detected.\n");
         assert!(doctor(&Memory { peak: mb(3000), ..usual }).contains("3000 MB at its peak"));
         assert!(doctor(&Memory { resident: mb(2500), ..usual }).contains("2.5 times"));
         assert!(doctor(&Memory { data: mb(100), ..usual }).contains("CLIENT LIST"));

@@ -94,7 +94,8 @@ pub enum LoadError {
     },
     /// There are files with data, but no manifest.
     #[error(
-        "{} is missing, but {} holds data: restore the manifest, or move that file away to start without it",
+        "{} is missing, but {} contains data: restore the manifest, or move that file elsewhere to start \
+         without it",
         path.display(),
         stray.display()
     )]
@@ -105,7 +106,7 @@ pub enum LoadError {
         stray: PathBuf,
     },
     /// The base is not valid.
-    #[error("the base {} is not usable: {source}", path.display())]
+    #[error("the AOF base file {} is not usable: {source}", path.display())]
     Base {
         /// The base file.
         path: PathBuf,

@@ -82,8 +82,8 @@ impl AofLocation {
         })
     }
 
-    /// Renames the non-empty parts of an AOF without a manifest, which a new AOF would overwrite. They are
-    /// either left from an interrupted creation, or all that remains of the data.
+    /// Renames non-empty AOF files that have no manifest, so that a new AOF does not overwrite them. They may
+    /// be leftovers from an interrupted AOF creation, but they may also be the only copy of the data.
     pub(super) fn preserve_orphans(&self) -> io::Result<()> {
         for path in self.strays(&Manifest::default())? {
             if !fs::is_temporary(&path) && std::fs::metadata(&path)?.len() > 0 {
@@ -133,7 +133,7 @@ fn preserve(path: &Path) -> io::Result<()> {
     let renamed = path.with_added_extension(format!("orphaned-{:08x}", fastrand::u32(..)));
     std::fs::rename(path, &renamed)?;
     crate::warning!(
-        "No manifest lists {}; it was not loaded, and is now {}",
+        "{} is not listed in any manifest, so it was not loaded and has been renamed to {}",
         path.display(),
         renamed.display()
     );

@@ -91,10 +91,10 @@ impl Manifest {
             return Err("Invalid AOF manifest file format: file, seq (a number above 0) or type is missing");
         };
         if name.is_empty() {
-            return Err("the file has no name");
+            return Err("the file name is empty");
         }
         if name.contains('/') || name == "." || name == ".." {
-            return Err("the file's name is a path");
+            return Err("the file name must not be a path");
         }
         let file = ListedFile { name, seq, len };
         match &*kind {
@@ -203,9 +203,9 @@ mod tests {
                 "file a seq 2 type i\nfile b seq 2 type i\n",
                 "line 2: Found a non-monotonic sequence number among the incr files",
             ),
-            ("file ../a seq 2 type i\n", "line 1: the file's name is a path"),
-            ("file . seq 2 type i\n", "line 1: the file's name is a path"),
-            ("file \"\" seq 2 type i\n", "line 1: the file has no name"),
+            ("file ../a seq 2 type i\n", "line 1: the file name must not be a path"),
+            ("file . seq 2 type i\n", "line 1: the file name must not be a path"),
+            ("file \"\" seq 2 type i\n", "line 1: the file name is empty"),
             ("file a seq 2 type x\n", "line 1: Unknown AOF file type: expected b, h or i"),
             ("file a seq\n", "line 1: Invalid AOF manifest file format: a key has no value"),
             ("file a seq 1 type i len x\n", "line 1: len is not a number"),

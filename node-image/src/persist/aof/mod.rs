@@ -63,7 +63,7 @@ const DOUBLINGS: u32 = 6;
 #[derive(Debug, thiserror::Error)]
 pub enum AofError {
     /// A disk operation failed, and will be retried.
-    #[error("cannot {doing} {}: {source}; check the free space of its directory", path.display())]
+    #[error("cannot {doing} {}: {source}; check the free space in its directory", path.display())]
     Io {
         /// The operation.
         doing: &'static str,
@@ -73,7 +73,7 @@ pub enum AofError {
         source: io::Error,
     },
     /// Some data may not be on the disk. A rewrite repairs this.
-    #[error("cannot make {} durable: {source}; it is rewritten as soon as the disk allows", path.display())]
+    #[error("cannot fsync {}: {source}; the file will be rewritten once the disk is writable again", path.display())]
     Sync {
         /// The file.
         path: PathBuf,
@@ -81,7 +81,7 @@ pub enum AofError {
         source: io::Error,
     },
     /// A new base could not be written.
-    #[error("the append-only file was not rewritten: {0}")]
+    #[error("the AOF rewrite failed: {0}")]
     Base(#[from] SaveError),
     /// The manifest on the disk is not valid.
     #[error(transparent)]

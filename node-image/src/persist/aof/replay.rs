@@ -39,10 +39,10 @@ pub enum ReplayError {
     #[error("an unterminated command that cannot be the result of an interrupted write; {CORRUPT}")]
     Endless,
     /// An unexpected MULTI or EXEC.
-    #[error("{0} is out of place")]
+    #[error("unexpected {0}")]
     OutOfPlace(&'static str),
     /// The command was rejected.
-    #[error("the command was refused: {0}")]
+    #[error("the command was rejected: {0}")]
     Refused(String),
     /// The file ends in the middle of a command or transaction, and truncating it is not allowed.
     #[error(

@@ -36,9 +36,9 @@ struct Owner {
 /// Segments exist that may belong to an AOF other than the one that the node loads.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{values} contains tiered values of the AOF {owner}, which this node has not loaded; restore the latest \
-     version of that AOF and start with its appenddirname and appendfilename, or move {values} away to \
-     start without its data",
+    "{values} contains tiered values of the AOF {owner}, which this node has not loaded; restore the \
+     latest version of that AOF and start with its appenddirname and appendfilename, or move {values} \
+     elsewhere to start without its data",
     values = values.display(),
     owner = owner.display()
 )]

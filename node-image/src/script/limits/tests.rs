@@ -46,7 +46,7 @@ fn libraries_take_no_more_memory_than_scripts() {
         ("return #cmsgpack.pack(t)", "not enough memory"),
         ("return #struct.pack(string.rep('s', 1000), unpack(t))", "not enough memory"),
         ("for i = 1001, 2000 do t[i] = s end return redis.call('echo', unpack(t))", "exceeds 1 GB"),
-        ("return t", "more than 268435456 bytes"),
+        ("return t", "exceeds 268435456 bytes"),
         ("return {cmsgpack.unpack(string.rep('\\192', 1e5))}", "too many results"),
         ("return {struct.unpack(string.rep('b', 1e5), string.rep('b', 1e5))}", "too many results"),
     ] {

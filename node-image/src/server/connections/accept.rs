@@ -101,7 +101,7 @@ pub enum ListenError {
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
-            "; another process uses the port: stop that process, or choose another port"
+            "; another process is using the port: stop that process, or choose another port"
         }
         io::ErrorKind::AddrNotAvailable => {
             "; this host has no such address: correct bind, or prefix the address with - to make it \
@@ -241,7 +241,7 @@ fn listen_locally(config: &Config, registry: &Registry) -> Result<Option<Listene
     let open = || {
         let mode = u32::from_str_radix(config.settings.text("unixsocketperm"), 8).ok();
         let mode = mode.filter(|mode| *mode <= 0o777).ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidInput, "unixsocketperm takes permissions such as 770")
+            io::Error::new(io::ErrorKind::InvalidInput, "unixsocketperm must be an octal mode such as 770")
         })?;
         let mut socket = UnixSocket::open(&config.dir(), path, mode, backlog(&config.settings))?;
         registry.register(&mut socket.listener, LISTENER, Interest::READABLE)?;

@@ -116,7 +116,7 @@ impl Server {
             None => {}
             Some(Ok(context)) => {
                 let serial = context.certificate.as_ref().map_or("none", |own| &own.serial);
-                notice!("TLS materials reloaded successfully: new connections get the certificate {serial}");
+                notice!("TLS materials reloaded successfully: new connections will use certificate {serial}");
                 let before = self.tls.mode();
                 (self.tls.context, self.tls.error) = (Arc::new(context), None);
                 self.follow_tls(before);

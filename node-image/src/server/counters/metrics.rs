@@ -17,7 +17,7 @@ impl Server {
     /// The reason why this node should not receive client traffic, or `None` if it is ready.
     fn not_ready(&self) -> Option<String> {
         if self.ending.rejects_connections() {
-            return Some("asked to stop: clients should connect elsewhere".to_owned());
+            return Some("shutting down: clients should connect elsewhere".to_owned());
         }
         if self.replication.link().is_none()
             && let Some(error) = self.storage.disk_error(&self.log, &self.tunables)
@@ -37,7 +37,7 @@ impl Server {
             }
             NodeState::Replica if streaming && self.routing.data() == DataState::Live => None,
             NodeState::Replica => Some("the link to the upstream is down".to_owned()),
-            NodeState::Blank => Some("no config yet".to_owned()),
+            NodeState::Blank => Some("waiting for the initial config".to_owned()),
             NodeState::Joining => Some("restarted as a master: waiting for a newer config".to_owned()),
             NodeState::Fenced => Some("a new epoch was promised: waiting for its config".to_owned()),
         }
@@ -66,8 +66,12 @@ impl Server {
                 "Whether the node is ready to serve in its role.",
                 f64::from(u8::from(self.not_ready().is_none())),
             ),
-            gauge("kv_master", "Whether the node accepts writes.", f64::from(u8::from(master))),
-            gauge("kv_epoch", "Highest epoch that the node promised.", self.routing.promised().0 as f64),
+            gauge("kv_master", "Whether the node is accepting writes.", f64::from(u8::from(master))),
+            gauge(
+                "kv_epoch",
+                "Highest epoch that the node has promised in an election.",
+                self.routing.promised().0 as f64,
+            ),
             gauge("kv_keys", "Keys in all databases.", self.keyspace.total() as f64),
             gauge("kv_data_bytes", "Estimated bytes of keys and values.", self.keyspace.data_bytes() as f64),
             gauge(

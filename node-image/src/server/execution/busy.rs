@@ -208,9 +208,11 @@ pub(super) fn overdue_script(
     // this tick.
     let longest = if is_alone { busy_after } else { busy_after + election };
     let why = if heartbeats.is_replaced() {
-        "the script ran for longer than spec.failover.busyAfter, and was stopped since this master was replaced"
+        "the script ran for longer than spec.failover.busyAfter, and was stopped because this master was \
+         replaced"
     } else if ran >= longest {
-        "the script ran for longer than spec.failover.busyAfter, and was stopped since no other node took over"
+        "the script ran for longer than spec.failover.busyAfter, and was stopped because no other node \
+         took over"
     } else {
         return None;
     };
@@ -352,11 +354,11 @@ impl Server {
         }
         if !force && self.log.file().is_first() {
             return Verdict::Refuse(CommandError::text(
-                "ERR the first append-only file cannot be completed while this script runs: use SHUTDOWN \
-                 NOSAVE FORCE to stop the node anyway and lose the data",
+                "ERR the initial AOF cannot be completed while this script is running: use SHUTDOWN NOSAVE \
+                 FORCE to stop the node anyway and lose the data",
             ));
         }
-        notice!("User requested shutdown: the writes of the running script are dropped");
+        notice!("User requested shutdown: discarding the running script's writes");
         self.connections.stop_listening();
         service::end(&self.config.settings);
         notice!("kv-node is now ready to exit, bye bye...");

@@ -68,7 +68,7 @@ impl Confinement {
         let changes = if wrote {
             "The script's earlier writes were not rolled back"
         } else {
-            "The script has changed nothing"
+            "The script made no changes"
         };
         let stop = match slot {
             Some(slot) if self.may_move && self.uses == 1 && !wrote => Stop::Move(slot),
@@ -168,7 +168,7 @@ impl Confinement {
             "dbsize" | "randomkey" | "flushdb" | "flushall" | "swapdb" => (None, ""),
             "cluster|keyslot" | "cluster|help" => return Ok(()),
             "memory|stats" | "memory|doctor" | "memory|malloc-stats" => (None, ""),
-            name if name.starts_with("cluster|") => (None, ", to a node"),
+            name if name.starts_with("cluster|") => (None, ", directly to a node"),
             _ => return Ok(()),
         };
         self.uses += 1;

@@ -398,7 +398,7 @@ pub(in crate::server) fn send(
     // A message from another node cannot be refused. Its subscriber must notice the loss.
     if frame.len() > LARGE_MESSAGE && budget::check(frame.len(), 0).is_err() {
         crate::warning!(
-            "Closing client {}: the node's memory limit leaves no space for its messages",
+            "Closing client {}: its pending messages would exceed the node's memory limit",
             client.peer
         );
         return clients.doom(key);

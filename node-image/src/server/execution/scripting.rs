@@ -255,7 +255,7 @@ impl Server {
             Verdict::Run => Ok(()),
             Verdict::Refuse(error) | Verdict::Redirect(error) => Err(error),
             Verdict::Hold | Verdict::Queue => {
-                Err(CommandError::text("CLUSTERDOWN writes are held at this moment"))
+                Err(CommandError::text("CLUSTERDOWN writes are held back temporarily"))
             }
         }
     }

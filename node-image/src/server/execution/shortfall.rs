@@ -44,7 +44,7 @@ impl Progress {
     pub(super) fn check(&self) -> CommandResult {
         if self.has_missed_write {
             return Err(CommandError::text(
-                "ERR not run, because an earlier write in the transaction ran out of memory",
+                "ERR command skipped because an earlier write in the transaction ran out of memory",
             ));
         }
         Ok(())

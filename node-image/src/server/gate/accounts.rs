@@ -171,7 +171,7 @@ impl Accounts {
         self.unwritten &= written.is_err();
         if let Err(error) = written {
             crate::warning!(
-                "Cannot write the users: {error}. The latest changes may be missing after a restart"
+                "Cannot save ACL users: {error}. The latest changes may be missing after a restart"
             );
         }
     }

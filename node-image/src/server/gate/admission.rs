@@ -254,7 +254,9 @@ impl Server {
                     .is_some_and(is_restore)
                 {
                     true => "LOADING This cluster is being restored",
-                    false => "LOADING This node has no data from its source server (spec.source) yet",
+                    false => {
+                        "LOADING This node has not received data from its source server (spec.source) yet"
+                    }
                 };
                 Verdict::Redirect(CommandError::text(text))
             }
@@ -347,7 +349,8 @@ impl Server {
                 );
             }
             return Verdict::Refuse(CommandError::text(format!(
-                "READONLY This cluster follows {source}, and will accept writes once spec.source is removed"
+                "READONLY This cluster is replicating from {source}, and will accept writes once \
+                 spec.source is removed"
             )));
         }
         if self.replication.link().is_some()
@@ -440,19 +443,19 @@ impl Server {
 }
 
 fn between_shards() -> CommandError {
-    CommandError::text("CLUSTERDOWN The slot is on its way from one shard to another")
+    CommandError::text("CLUSTERDOWN The slot is being migrated to another shard")
 }
 
 fn needs_all_shards(spec: &CommandSpec) -> CommandError {
     CommandError::text(format!(
-        "ERR Command '{}' not allowed inside a transaction: it needs all shards",
+        "ERR Command '{}' not allowed inside a transaction: it runs on all shards",
         spec.name
     ))
 }
 
 fn isolated() -> CommandError {
     CommandError::text(
-        "CLUSTERDOWN This master reaches too few nodes of its shard, and another one may be elected",
+        "CLUSTERDOWN This master cannot reach enough nodes in its shard, and a new master may be elected",
     )
 }
 

@@ -123,7 +123,7 @@ impl Durability {
             self.degraded = false;
         }
         if routing.acknowledge_mode().is_none() {
-            let why = "this node is not the master any more";
+            let why = "this node is no longer the master";
             if routing.state() == NodeState::Master {
                 self.release_held(clients, lease, self.led_until);
             } else {
@@ -174,7 +174,8 @@ impl Durability {
     /// Replaces a client's held replies with errors: those held before `until`, or all of them if it is
     /// `None`.
     fn fail_client(&mut self, clients: &mut Clients, key: ClientKey, why: &str, until: Option<Instant>) {
-        let error = format!("UNCERTAIN {why}: what this command wrote or read may be kept or lost");
+        let error =
+            format!("UNCERTAIN {why}: the data that this command wrote or read may or may not be retained");
         let Some(client) = clients.get_mut(key) else { return };
         match client.fail_held(&error, until) {
             Some(count) => self.uncertain += count,
@@ -327,7 +328,7 @@ impl Server {
         }
         match mode {
             _ if self.shard.lease.lapsed_ms().is_some() => {
-                let why = "this master reaches too few nodes of its shard";
+                let why = "this master cannot reach enough nodes in its shard";
                 late.into_iter().for_each(|key| {
                     self.gate.durability.fail_client(&mut self.clients, key, why, Some(now - timeout))
                 });
@@ -343,7 +344,7 @@ impl Server {
                 self.gate.durability.release_held(&mut self.clients, &self.shard.lease, u64::MAX);
             }
             Acknowledge::Quorum { copies, .. } => {
-                let why = format!("not on {copies} nodes within {} ms", timeout.as_millis());
+                let why = format!("not replicated to {copies} nodes within {} ms", timeout.as_millis());
                 late.into_iter().for_each(|key| {
                     self.gate.durability.fail_client(&mut self.clients, key, &why, Some(now - timeout))
                 });

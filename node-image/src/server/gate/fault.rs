@@ -14,7 +14,7 @@ pub const LONGEST: Duration = Duration::from_secs(60);
 
 /// Terminates the process like `kill -9`.
 pub(crate) fn crash() -> ! {
-    warning!("A game day is killing this process");
+    warning!("Game day fault injection: killing this process");
     crate::log::flush();
     let _ = kill_process(getpid(), Signal::KILL);
     // In a container, PID 1 ignores signals that it sends to itself.
@@ -23,7 +23,7 @@ pub(crate) fn crash() -> ! {
 
 /// Stops the data thread for some time, as if it were stuck.
 pub(crate) fn freeze(time: Duration) {
-    warning!("A game day is freezing the data thread for {} ms", time.as_millis());
+    warning!("Game day fault injection: freezing the data thread for {} ms", time.as_millis());
     thread::sleep(time.min(LONGEST));
     notice!("The data thread has resumed");
 }
@@ -32,7 +32,7 @@ impl Server {
     /// Partitions this node from the operator and the other nodes, in both directions. Clients can still
     /// reach it.
     pub(crate) fn isolate(&mut self, time: Duration) {
-        warning!("A game day is isolating this node from its shard for {} ms", time.as_millis());
+        warning!("Game day fault injection: isolating this node from its shard for {} ms", time.as_millis());
         self.gate.cut_off_until = Some(Instant::now() + time.min(LONGEST));
         self.share_membership();
         self.ask_peers();

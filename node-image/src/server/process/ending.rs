@@ -137,7 +137,8 @@ impl Server {
             && own.is_some_and(|config| !routing.shown(config.shard).is_empty());
         if leads {
             warning!(
-                "SHUTDOWN SAFE is refused, since this node is a master with slots: let a replica take over first."
+                "SHUTDOWN SAFE was rejected because this node is a master with assigned slots: fail over \
+                 to a replica first."
             );
         }
         leads
@@ -268,7 +269,7 @@ impl Server {
             duty(&self.clients, &self.routing, &self.shard.lease)
         };
         if duty == Duty::None && leave.duty() != duty {
-            notice!("Relieved of the master role");
+            notice!("This node is no longer serving as master");
         }
         let over = leave.is_over(self.clock.instant, duty);
         if !over {

@@ -28,7 +28,7 @@ pub(in crate::server) fn begin(settings: &Settings) {
     if let Some(socket) = supervisor(settings)
         && let Err(error) = tell(socket.as_bytes())
     {
-        warning!("Cannot tell systemd that the node is ready: {error}");
+        warning!("Cannot notify systemd that the node is ready: {error}");
     }
 }
 

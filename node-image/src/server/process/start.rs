@@ -320,7 +320,7 @@ fn serve_health(config: &Config, shared: &Arc<Shared>) -> io::Result<()> {
 /// Describes a managed node's initial state, as the end of the startup log line.
 fn at_start(state: NodeState) -> &'static str {
     match state {
-        NodeState::Blank => "is waiting for its first role",
+        NodeState::Blank => "is waiting for its initial role",
         NodeState::Joining => "was the master, and is waiting for its new role",
         NodeState::Master => "is the master",
         NodeState::Fenced => "is waiting for the result of an election",

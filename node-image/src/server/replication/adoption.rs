@@ -198,13 +198,14 @@ impl Replication {
         if adoption.watched != watched {
             if adoption.cut_over.is_some() {
                 // Reconnecting would lift the source's write pause.
-                adoption.give_up("its connection settings changed during the cutover".to_owned(), now);
+                adoption
+                    .give_up("the source's connection settings changed during the cutover".to_owned(), now);
             }
             adoption.watched.clone_from(&watched);
             adoption.watch.go(watched);
         }
         if adoption.cut_over.as_ref().is_some_and(|cut_over| now >= cut_over.until) {
-            adoption.give_up("the last of its data did not arrive in time".to_owned(), now);
+            adoption.give_up("timed out waiting for the source's remaining data".to_owned(), now);
         }
         let stale = |since: Instant| now.saturating_duration_since(since) > 2 * HELD;
         adoption.failed.take_if(|(_, since)| stale(*since));

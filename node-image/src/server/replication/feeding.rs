@@ -148,7 +148,7 @@ impl Feeder<'_> {
         let stuck: Vec<_> = self.clients.replicas().iter().copied().filter(is_stuck).collect();
         for key in stuck {
             if let Some(client) = self.clients.get(key) {
-                warning!("Memory is low and replica {} is not reading: closing it.", client.peer);
+                warning!("Memory is low and replica {} is not reading: closing its connection.", client.peer);
             }
             self.clients.doom(key);
         }
@@ -455,7 +455,8 @@ impl Server {
         let behind = self.log.history().backlog.end().saturating_sub(feed.position) + unread;
         if feed.needs_backlog() && client.slowness.exceeds(&limit, behind, self.clock.instant) {
             warning!(
-                "Replica {} is {behind} bytes behind, more than its output limit: closing it.",
+                "Replica {} is {behind} bytes behind, which exceeds its output buffer limit: closing its \
+                 connection.",
                 client.peer
             );
             self.stats.output_limit_disconnections += 1;
@@ -471,7 +472,7 @@ impl Server {
         while feed.position < self.log.history().backlog.end() {
             let Some(bytes) = self.log.history().backlog.read(feed.position) else {
                 warning!(
-                    "Replica {} needs bytes that are no longer in the backlog: closing it.",
+                    "Replica {} needs data that is no longer in the backlog: closing its connection.",
                     client.peer
                 );
                 return self.clients.doom(key);

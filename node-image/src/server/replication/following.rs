@@ -89,7 +89,7 @@ impl Server {
         {
             return;
         }
-        notice!("Following {}:{}", address.0, address.1);
+        notice!("Replicating from {}:{}", address.0, address.1);
         self.drop_link();
         self.replication.link_generation += 1;
         self.replication.link =
@@ -192,7 +192,7 @@ impl Server {
         link.stage = match started {
             Ok(attach) => Stage::Attaching(attach),
             Err(error) => {
-                warning!("Cannot start a thread to attach to the upstream: {error}");
+                warning!("Cannot start a thread to connect to the upstream: {error}");
                 Stage::Idle { retry_at: self.clock.instant + RETRY }
             }
         };
@@ -292,9 +292,9 @@ impl Server {
                 if let Some(rejection) = rejection {
                     self.failover_refused(rejection);
                 }
-                verbose!("Attaching to the upstream failed: {text}");
+                verbose!("Cannot sync with the upstream: {text}");
                 if self.stats.last_link_error != text {
-                    warning!("Attaching to the upstream failed: {text}");
+                    warning!("Cannot sync with the upstream: {text}");
                     self.stats.last_link_error = text;
                 }
             }

@@ -132,7 +132,7 @@ impl Server {
 }
 
 fn moved() -> CommandError {
-    CommandError::text("TRYAGAIN these slots are moving")
+    CommandError::text("TRYAGAIN these slots are being migrated")
 }
 
 /// Requests from this site's own replicator.
@@ -151,7 +151,7 @@ impl Server {
             ));
         }
         if !self.may_originate() || self.unmanaged.neighbours.may_be_replaced() {
-            return Err(CommandError::text("TRYAGAIN writes are held"));
+            return Err(CommandError::text("TRYAGAIN writes are temporarily paused"));
         }
         self.storage
             .disk_error(&self.log, &self.tunables)

@@ -113,7 +113,7 @@ impl ReaderSnapshots {
     pub(crate) fn next_piece(&mut self, id: &str, now: Instant) -> Result<(bool, Vec<u8>), CommandError> {
         let snapshot = self.current.as_mut().filter(|snapshot| snapshot.id == id);
         let snapshot =
-            snapshot.ok_or(CommandError::text("ERR this node does not have the snapshot any more"))?;
+            snapshot.ok_or(CommandError::text("ERR the snapshot is no longer available on this node"))?;
         let (is_last, bytes) = snapshot.next_piece(now)?;
         if is_last {
             self.current = None;
@@ -162,7 +162,7 @@ impl Server {
     ) -> Result<SnapshotStart, CommandError> {
         self.replication.reader_snapshots.preempt(&mut self.keyspace, purpose)?;
         if !self.routing.may_feed() || self.log.history().replid.is_empty() {
-            return Err(CommandError::text("TRYAGAIN this node does not have the data of its shard"));
+            return Err(CommandError::text("TRYAGAIN this node does not have its shard's data"));
         }
         if self.is_walking() {
             return Err(CommandError::text("TRYAGAIN this node is taking another snapshot"));

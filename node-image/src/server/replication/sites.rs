@@ -180,7 +180,9 @@ impl Site {
         {
             let bytes =
                 discarded.bytes.map_or("an unknown number of".to_owned(), |bytes| format!("up to {bytes}"));
-            warning!("The other site was promoted by force: {bytes} bytes of this stream are discarded");
+            warning!(
+                "The other site was force-promoted: discarding {bytes} bytes of this replication stream"
+            );
         }
         match role {
             SiteRole::Primary => reader.keep(Purpose::Site, log.offset(), now),
@@ -240,7 +242,7 @@ fn commands(bytes: &[u8]) -> Result<Vec<Command<'_>>, CommandError> {
     while start < bytes.len() {
         let parsed = parser.parse(bytes, start, &limits, &mut request).map_err(error)?;
         if parsed != Parsed::Complete || request.args.is_empty() {
-            return Err(error("the batch does not consist of whole commands"));
+            return Err(error("the batch contains an incomplete command"));
         }
         let words = request.args.iter().filter_map(|word| bytes.get(word.clone())).collect();
         all.push((words, bytes.get(start..request.end).unwrap_or_default()));
@@ -332,7 +334,7 @@ impl Server {
     /// `SITESYNC SNAPSHOT`.
     pub(crate) fn snapshot_for_site(&mut self, slots: SlotSet) -> Result<SnapshotStart, CommandError> {
         if !self.site_status()?.slots.is_superset(&slots) {
-            return Err(CommandError::text("TRYAGAIN these slots have moved"));
+            return Err(CommandError::text("TRYAGAIN these slots have been migrated"));
         }
         let start = self.begin_snapshot_for(Purpose::Site, Some(slots))?;
         self.replication.reader.keep(Purpose::Site, self.log.offset(), self.clock.instant);
@@ -344,7 +346,7 @@ impl Server {
     fn site_local(&mut self) -> Result<Local, CommandError> {
         let status = self.site_status()?;
         if !self.may_originate() || self.unmanaged.neighbours.may_be_replaced() {
-            return Err(CommandError::text("TRYAGAIN writes are held"));
+            return Err(CommandError::text("TRYAGAIN writes are temporarily paused"));
         }
         if let Some(why) = self.storage.disk_error(&self.log, &self.tunables) {
             return Err(CommandError::text(format!("MISCONF {why}")));
@@ -403,7 +405,10 @@ impl Server {
         let mut record = self.replication.site.standby_record(epoch)?;
         record.note_loss(loss);
         if self.replication.site.record() != Some(&record) {
-            warning!("Shard {} of the primary has lost data: its slots are no longer copied", loss.shard);
+            warning!(
+                "Shard {} of the primary has lost data: its slots are no longer being replicated",
+                loss.shard
+            );
             // A migration target has already received the old record.
             self.drop_exports("the primary has lost data");
             self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
@@ -436,7 +441,7 @@ impl Server {
         if self.pauses.has(PauseReason::SlotMigration)
             && batch.slots.iter().any(|slot| self.pauses.blocks_slot(slot))
         {
-            return Err(CommandError::text("TRYAGAIN these slots are moving"));
+            return Err(CommandError::text("TRYAGAIN these slots are being migrated"));
         }
         let commands = commands(bytes)?;
         if self.is_full_for_sites() && commands.iter().any(may_grow) {

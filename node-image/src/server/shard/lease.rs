@@ -156,7 +156,7 @@ impl Lease {
                 "ERR Master is down or failed, please use CLUSTER FAILOVER FORCE",
             ));
         }
-        notice!("Asked to take over as master.");
+        notice!("Received a request to take over as master.");
         self.asked = Some((Role::Replica, clock_ms()));
         Ok(())
     }
@@ -182,7 +182,7 @@ impl Lease {
         if clients.feeds().all(|(_, feed)| !feed.online()) {
             return Err(CommandError::text("NOGOODSLAVE No suitable replica to promote"));
         }
-        notice!("Asked to switch over to a replica.");
+        notice!("Received a request to switch over to a replica.");
         self.asked = Some((Role::Master, clock_ms()));
         Ok(())
     }
@@ -615,8 +615,8 @@ impl Server {
         match (before, self.shard.isolated) {
             (false, true) => {
                 warning!(
-                    "This master reaches too few nodes of its shard: rejecting writes until enough are \
-                     reachable"
+                    "This master cannot reach enough nodes in its shard: rejecting writes until \
+                     connectivity is restored"
                 );
                 self.retry_held();
             }

@@ -34,13 +34,13 @@ pub enum Refusal {
         promised: Epoch,
     },
     /// The node has accepted a different configuration for the same epoch.
-    #[error("STALEEPOCH this node accepted another config under epoch {0}")]
+    #[error("STALEEPOCH this node already accepted a different config for epoch {0}")]
     Conflict(Epoch),
     /// The designated master has restarted and may have lost data that the election relied on.
-    #[error("STALEEPOCH this node has restarted and has not been asked since to become master in epoch {0}")]
+    #[error("STALEEPOCH this node has not been asked to become master in epoch {0} since it restarted")]
     Unasked(Epoch),
     /// The node has heard from its master recently, so it will not vote against it.
-    #[error("STICKY this node heard from its master {silent_ms} ms ago and does not vote against it")]
+    #[error("STICKY this node heard from its master {silent_ms} ms ago and will not vote to replace it")]
     Sticky {
         /// Time since the node last heard from its master.
         silent_ms: u64,
@@ -66,7 +66,7 @@ pub enum Refusal {
     #[error("ERR this node is not replicating from a source (spec.source)")]
     NoSource,
     /// The configuration removes the source, but the node is still missing some of its data.
-    #[error("ERR this node does not have all of the data from {0} yet, and continues to replicate from it")]
+    #[error("ERR this node does not have all of the data from {0} yet, and is still replicating from it")]
     Incomplete(String),
     /// The configuration hands over slots whose data has not been fully sent.
     #[error(
@@ -75,7 +75,7 @@ pub enum Refusal {
     )]
     NotSent(SlotSet),
     /// The config adds slots, but not all of their data has arrived.
-    #[error("ERR the slots {0} cannot be taken: not all of their keys have arrived")]
+    #[error("ERR the slots {0} cannot be taken over: not all of their keys have arrived")]
     NotArrived(SlotSet),
     /// The node is not the serving master of its shard.
     #[error("ERR this node is not the serving master of its shard")]

@@ -121,14 +121,15 @@ impl Server {
         let mut paths =
             vec![self.storage.persistence.dump.clone(), location.single(), location.dir().to_owned()];
         paths.extend(values.iter().flat_map(aof::ValuesDir::segments));
-        let kept = aside::set_aside(&self.config.dir(), &paths)
-            .map_err(|error| io::Error::other(format!("{what}, and cannot be set aside: {error}")))?;
+        let kept = aside::set_aside(&self.config.dir(), &paths).map_err(|error| {
+            io::Error::other(format!("{what}, and the damaged files cannot be moved aside: {error}"))
+        })?;
         values.iter().for_each(aof::ValuesDir::release);
         let fate = kept.map_or_else(
             || "were deleted because there is not enough disk space to keep them".to_owned(),
-            |folder| format!("are now in {}", folder.display()),
+            |folder| format!("were moved to {}", folder.display()),
         );
-        let text = format!("{what}; the node resyncs from {}, and its old files {fate}", master.name);
+        let text = format!("{what}; the node will resync from {}, and its old files {fate}", master.name);
         warning!("{text}");
         self.storage.damage = Some(text);
         Ok(self.load()?)

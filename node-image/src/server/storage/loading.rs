@@ -37,7 +37,7 @@ pub enum LoadError {
         error: std::io::Error,
     },
     /// A snapshot is damaged.
-    #[error("cannot load {}: {error}; restore it from a backup, or move it away to start without its data", path.display())]
+    #[error("cannot load {}: {error}; restore it from a backup, or move it elsewhere to start without its data", path.display())]
     Snapshot {
         /// The file.
         path: PathBuf,
@@ -78,7 +78,10 @@ fn put_away(single: &Path) {
     match std::fs::rename(single, &name) {
         Ok(()) => notice!("{} was converted, and renamed to {}", single.display(), name.display()),
         Err(error) => {
-            warning!("{} was converted; remove it, as it cannot be renamed: {error}", single.display())
+            warning!(
+                "{} was converted but cannot be renamed, so remove it manually: {error}",
+                single.display()
+            )
         }
     }
 }
@@ -237,7 +240,11 @@ impl Server {
             ownership.confirm().map_err(aof::LoadError::from)?;
         }
         if let Some(cut) = &loaded.cut {
-            warning!("{}: a torn tail of {} bytes was truncated", cut.path.display(), cut.bytes);
+            warning!(
+                "{}: truncated {} bytes of an incomplete write at the end of the file",
+                cut.path.display(),
+                cut.bytes
+            );
         }
         notice!(
             "DB loaded from append only file: {} keys, {} commands",
@@ -258,7 +265,11 @@ impl Server {
         let loaded = aof::load_single_file(&path, options, |step| self.load_step(step, &mut db))?;
         let Some((commands, cut)) = loaded else { return Ok(None) };
         if let Some(cut) = cut {
-            warning!("{}: a torn tail of {} bytes was truncated", cut.path.display(), cut.bytes);
+            warning!(
+                "{}: truncated {} bytes of an incomplete write at the end of the file",
+                cut.path.display(),
+                cut.bytes
+            );
         }
         notice!("DB loaded from {}: {} keys, {commands} commands", path.display(), self.keyspace.total());
         Ok(Some(path))
@@ -326,7 +337,10 @@ impl Server {
         let taken =
             entries().find(|(at, entry)| !replaces && self.keyspace.peek_entry(*at, entry.key).is_some());
         if let Some((_, entry)) = taken {
-            return Err(LoadError::Conflict(format!("the key \"{}\" exists", entry.key.escape_ascii())));
+            return Err(LoadError::Conflict(format!(
+                "the key \"{}\" already exists",
+                entry.key.escape_ascii()
+            )));
         }
         let policy = if replaces { Policy::Replace } else { Policy::Append };
         self.functions

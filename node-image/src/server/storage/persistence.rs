@@ -299,7 +299,8 @@ impl Storage {
     pub(crate) fn disk_error(&self, log: &Log, tunables: &Tunables) -> Option<String> {
         if let Some(error) = log.file().error() {
             return Some(format!(
-                "Errors writing to the AOF file: {error}. Writes are refused until the disk can be written again."
+                "Errors writing to the AOF file: {error}. Writes are refused until the disk is writable \
+                 again."
             ));
         }
         if let Some(error) = self.tiering_write_error() {
@@ -311,7 +312,8 @@ impl Storage {
         let stops = tunables.stop_writes_on_bgsave_error && !tunables.save_points.is_empty();
         let error = self.persistence.save_error.as_ref().filter(|_| stops)?;
         Some(format!(
-            "Errors saving a snapshot: {error}. Writes are refused until one is saved (stop-writes-on-bgsave-error)."
+            "Errors saving a snapshot: {error}. Writes are refused until a snapshot succeeds \
+             (stop-writes-on-bgsave-error)."
         ))
     }
 }

@@ -167,8 +167,8 @@ impl Server {
         } else if self.unmanaged.orders.waiting.is_empty() {
             return Err(CommandError::text(match self.routing.is_between() {
                 true => {
-                    "ERR The outcome now depends on the target: if it is lost, use CLUSTER FORGET or \
-                     promote one of its replicas"
+                    "ERR The outcome now depends on the target: if the target has failed permanently, use \
+                     CLUSTER FORGET or promote one of its replicas"
                 }
                 false => "ERR No migrations ongoing",
             }));
@@ -184,7 +184,7 @@ impl Server {
     pub(in crate::unmanaged) fn export_offer(&mut self, key: ClientKey, name: &[u8]) -> CommandResult {
         let running = self.unmanaged.orders.running_mut(&String::from_utf8_lossy(name));
         let offer = running.and_then(|running| running.unasked.take().map(|_| running.offer.clone()));
-        let offer = offer.ok_or(CommandError::text("ERR these slots are not offered any more"))?;
+        let offer = offer.ok_or(CommandError::text("ERR these slots are no longer offered for migration"))?;
         self.send_slots(key, offer.name, Partner::Node(offer.to), offer.slots, None);
         Ok(())
     }
@@ -287,9 +287,10 @@ impl Server {
         let may_hold = stays && !is_stuck && !stalled && roster.has_caught_up(offer);
         match export.held_until() {
             Some(_) if answer == Some(&Taking::Complete) && stays && !keeps => Step::Give,
-            Some(until) if now >= until => {
-                fail("Unpaused before migration completed: the target did not get the last writes in time")
-            }
+            Some(until) if now >= until => fail(
+                "Unpaused before migration completed: the target did not receive the final writes in \
+                     time",
+            ),
             None if may_hold && export.is_nearly_sent(&self.clients, &self.config) => Step::Hold,
             _ => Step::Wait,
         }

@@ -59,7 +59,7 @@ impl Server {
         let stage = if roster.has_open() {
             Taking::Failed("Slots are being manually imported or migrated at the target".to_owned())
         } else if !roster.kept().is_disjoint(&slots) {
-            Taking::Failed("the target already has some of the slots".to_owned())
+            Taking::Failed("the target already owns some of the slots".to_owned())
         } else {
             Taking::Copying
         };

@@ -285,11 +285,13 @@ impl Roster {
         let failed = |why: &str| Some(Taking::Failed(why.to_owned()));
         match self.offer_named(&answer.name).map(|offer| offer.stage) {
             _ if !self.leads(self.me) => failed(FAILOVER),
-            None | Some(Giving::Gone) => failed("Connection lost to source: it has aborted the migration"),
+            None | Some(Giving::Gone) => {
+                failed("Connection lost to source: the source aborted the migration")
+            }
             Some(Giving::Offered) => None,
             Some(Giving::Given) if answer.stage != Taking::Complete => failed("not all keys have arrived"),
             Some(Giving::Given) if !self.claimed().is_disjoint(&answer.slots) => {
-                failed("another node has taken the slots")
+                failed("another node has taken over the slots")
             }
             Some(Giving::Given) => Some(Taking::Taken),
         }

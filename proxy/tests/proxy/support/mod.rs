@@ -177,7 +177,8 @@ impl Proxy {
             let line = log.by_ref().inspect(|line| eprintln!("{line}")).find(|line| line.contains(words));
             line.expect("the proxy starts").rsplit(':').next().unwrap().parse().unwrap()
         };
-        let (health_port, port) = (port_after("Health and metrics are at"), port_after("Clients connect to"));
+        let (health_port, port) =
+            (port_after("Serving health checks and metrics on"), port_after("Clients connect to"));
         std::thread::spawn(move || log.for_each(|line| eprintln!("{line}")));
         Self { process, port, health_port, _folder: folder }
     }

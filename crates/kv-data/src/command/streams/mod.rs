@@ -19,7 +19,7 @@ crate::commands! { DataHandler, Stream;
         merge: Primary,
         summary: "Writes an entry at the end of a stream, and returns its ID.",
         usage: "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> <field value>...",
-        since: "5.0.0", complexity: "O(log N) for a stream of N entries, and the time to trim it.",
+        since: "5.0.0", complexity: "O(log N) for a stream of N entries, plus the time to trim it.",
         tips: "nondeterministic_output",
         history: ["6.2.0" "New options: NOMKSTREAM, MINID and LIMIT.",
             "7.0.0" "The server can generate the sequence number of an ID: ms-*."];
@@ -105,7 +105,8 @@ crate::commands! { DataHandler, Stream;
             "xinfo|consumers" 4 [READONLY], keys: SECOND [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
                 summary: "Describes the consumers of a group.", usage: "key group", since: "5.0.0",
                 complexity: "O(N) for N groups, consumers and entries in the reply.", tips: "nondeterministic_output",
-                history: ["7.2.0" "idle counts from the last attempt to read, and the new field inactive from the last success."];
+                history: ["7.2.0" "idle is now the time since the last read attempt. The new inactive field is the time \
+                     since the last successful read."];
             "xinfo|groups" 3 [READONLY], keys: SECOND [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
                 summary: "Describes the groups of a stream.", usage: "key", since: "5.0.0",
                 complexity: "O(N) for N groups, consumers and entries in the reply.",
@@ -117,7 +118,8 @@ crate::commands! { DataHandler, Stream;
                 complexity: "O(N) for N groups, consumers and entries in the reply.",
                 history: ["6.0.0" "New option: FULL.",
                     "7.0.0" "New fields: max-deleted-entry-id, entries-added, recorded-first-entry-id, entries-read and lag.",
-                    "7.2.0" "seen-time is the last attempt to read, and the new field active-time the last success."];
+                    "7.2.0" "seen-time is now the time of the last read attempt. The new active-time field is \
+                         the time of the last successful read."];
         };
     "xack" -4 [WRITE FAST LOOKUP] => claims::xack, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,

@@ -292,7 +292,7 @@ impl Moves {
         let pause = clock.millis_since(since).max(moved.progress.pause_ms);
         moved.progress.pause_ms = pause;
         notice!(
-            "Slots {} now belong to shard {}: writes to them waited for {pause} ms",
+            "Slots {} now belong to shard {}: writes to them were paused for {pause} ms",
             moved.slots,
             moved.to
         );

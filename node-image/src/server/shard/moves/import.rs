@@ -207,7 +207,10 @@ impl Importer<'_> {
         let offset = self.log.offset();
         let Some(import) = self.moves.import_mut(id) else { return };
         if has_databases(&mark) && import.selected.is_none() {
-            return self.fail(id, "the source runs a release that moves only database 0: upgrade that node");
+            return self.fail(
+                id,
+                "the source is running a release that migrates only database 0: upgrade that node",
+            );
         }
         import.complete = Some(Completion { id: mark, offset });
     }
@@ -297,7 +300,7 @@ impl Server {
             return Err(CommandError::text("ERR cannot import slots that this shard already owns"));
         }
         let source = self.routing.shards().find(|config| config.shard == from).map(|config| config.master);
-        let source = source.ok_or(CommandError::text("ERR the shard to import from is not known here"))?;
+        let source = source.ok_or(CommandError::text("ERR the source shard is unknown to this node"))?;
         if let Some(import) = self.shard.moves.imports.first()
             && (import.from, &import.slots) == (Partner::Shard(from), &slots)
         {

@@ -131,8 +131,8 @@ impl SlotCopy {
             if let Some(command) = blamed {
                 let key = key.get(..LOGGED_KEY).unwrap_or(key).escape_ascii();
                 warning!(
-                    "The transfer of key \"{key}\" keeps restarting because of {command}: the rest of \
-                     slot {slot} is sent in one step"
+                    "The transfer of key \"{key}\" keeps restarting because of {command}: sending the rest \
+                     of slot {slot} in one step"
                 );
                 let rest = self.unsent.extract_if(.., |name| !needs_steps(keyspace, name));
                 rest.for_each(|name| send_whole(keyspace, &name, batch, out));

@@ -38,8 +38,8 @@ impl Tiering {
             // Do not spill for a command that would not fit even with every value spilled.
             if data >= std::mem::replace(&mut before, data) || lacks(bytes.saturating_sub(data as u64)) {
                 return Err(CommandError::text(format!(
-                    "OOM The values of this command need {bytes} bytes at once, more than the memory \
-                     limit leaves: request fewer keys"
+                    "OOM The values for this command need {bytes} bytes in total, more than is available \
+                     under the memory limit: request fewer keys"
                 )));
             }
             self.spill_for(node, bytes + limit / HARMLESS_PART, false);

@@ -144,7 +144,7 @@ impl Tiering {
     pub(super) fn begin_period(&mut self, now: Instant, changes: u64) -> Option<bool> {
         let error = self.store.write_error();
         match (&self.room.write_error, &error) {
-            (None, Some(error)) => warning!("{error}: no more values are spilled to disk"),
+            (None, Some(error)) => warning!("{error}: values are no longer being spilled to disk"),
             (Some(_), None) => notice!("Values can be spilled to disk again"),
             _ => {}
         }
