@@ -26,7 +26,7 @@ const REMEDIES = [
 
 /** Remedies for individual node failures, matched by message text. @type {[RegExp, string][]} */
 const NODE_REMEDIES = [
-  [/cannot write to its disk/, "Free space on that disk, or expand the volume."],
+  [/cannot write to its disk/, "Free up space on that disk, or expand the volume."],
   [/frozen|hangs/, "If the node does not recover, kill its process or delete its pod."],
   [/has ended|has exited/, "The node restarts automatically. If it keeps exiting, read its log with `logs`."],
 ];
@@ -89,7 +89,7 @@ export function findings(cluster) {
     found.push({
       level: "warn",
       title: cluster.hasTiering ? "Memory and volume are nearly full" : "Memory is nearly full",
-      cause: `a shard uses ${Math.round((cluster.fullest ?? 0) * 100)}% of its capacity; at the limit it evicts keys or rejects writes`,
+      cause: `a shard is using ${Math.round((cluster.fullest ?? 0) * 100)}% of its capacity; at the limit it evicts keys or rejects writes`,
       remedy: "Increase the capacity or add shards, unless this is a cache that is meant to evict keys.",
     });
   }

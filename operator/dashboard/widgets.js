@@ -133,7 +133,7 @@ export function gaps(topic) {
       banner({
         level: "idle",
         title: `Showing data from ${nodes.length} of ${count(of, "node")}`,
-        cause: "their shards were the busiest when this view was opened. Enter a shard to see another one.",
+        cause: "their shards were the busiest when this view was opened. Enter a shard number to view a different shard.",
       }),
   ];
 }

@@ -25,7 +25,8 @@ pub(crate) enum Refusal {
     #[error("it has the only copy of its shard's data; raise spec.replicasPerShard first")]
     OnlyCopy,
     #[error(
-        "no master serves its shard, so it may have the only copy of some writes; bring the master back first"
+        "its shard has no serving master, so this node may have the only copy of some writes; bring the \
+         master back first"
     )]
     NoMaster,
     #[error("it is the master, and no replica is in sync to take over")]

@@ -53,7 +53,7 @@ impl fmt::Display for Busy {
         match (&self.command, &self.client) {
             (Some(command), Some((id, address))) => write!(f, "{command} from client {id} at {address}"),
             (Some(command), None) => write!(f, "{command} from the replication stream"),
-            (None, _) => f.write_str("many requests or internal work"),
+            (None, _) => f.write_str("a backlog of requests or internal tasks"),
         }
     }
 }

@@ -57,13 +57,14 @@ impl Trouble {
 impl fmt::Display for Trouble {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Ended => "refuses connections: its process has exited",
-            Self::Rejected => "is running, but a firewall rejects connections to it",
+            Self::Ended => "is refusing connections: its process has exited",
+            Self::Rejected => "is running, but a firewall is rejecting connections to it",
             Self::Stuck => {
-                "accepts connections but does not reply: its process is frozen, or its data thread is stuck"
+                "accepts connections but is not responding: its process is frozen, or its data thread is \
+                 stuck"
             }
             Self::Unreachable => "cannot be reached",
-            Self::Refuses => "replies with errors: check its log",
+            Self::Refuses => "is returning errors: check its log",
         })
     }
 }

@@ -241,7 +241,7 @@ pub enum InvalidConfig {
     #[error("two members share an id or a name")]
     DuplicateMember,
     /// A slot is served though it was given away, or was taken and is not served.
-    #[error("slots that are served were given away, or slots that were taken are not served")]
+    #[error("the shard still serves slots that it handed over, or does not serve slots that it took over")]
     Transfers,
     /// An upstream is not a member.
     #[error("member {0} has an upstream {1} that is not a member")]

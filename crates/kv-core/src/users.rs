@@ -105,7 +105,7 @@ pub enum Full {
     #[error("the cluster has reached its limit of {MOST_USERS} users: delete some with ACL DELUSER")]
     Users,
     /// The rules are too long.
-    #[error("the rules of all users together would be longer than {} MB: shorten some", MOST_BYTES >> 20)]
+    #[error("the combined ACL rules of all users would exceed {} MB: shorten some", MOST_BYTES >> 20)]
     Rules,
     /// There are too many tombstones. Only the operator purges them.
     #[error(

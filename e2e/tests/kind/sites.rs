@@ -314,7 +314,7 @@ async fn active_active_sites_both_take_writes_and_become_equal() -> Result<()> {
         sites[own].change(|spec| spec["sites"]["peers"] = json!([peer])).await?;
     }
     for own in 0..2 {
-        sites[own].is_in_sync(&format!("it lags behind {}", SITES[1 - own])).await?;
+        sites[own].is_in_sync(&format!("it is lagging behind {}", SITES[1 - own])).await?;
     }
 
     let mut clients = [sites[0].client().await?, sites[1].client().await?];

@@ -70,7 +70,7 @@ async fn a_hibernated_cluster_wakes_with_its_data_password_and_ca_and_without_a_
     let mut kind = Kind::new("hibernation").await?;
     let mut in_memory = in_state("Hibernated");
     in_memory["spec"].as_object_mut().unwrap().remove("storage");
-    assert!(kind.apply(&in_memory).await.unwrap_err().to_string().contains("needs spec.storage.volume"));
+    assert!(kind.apply(&in_memory).await.unwrap_err().to_string().contains("requires spec.storage.volume"));
     kind.apply(&in_state("Hibernated")).await?;
     reason(&kind, "Hibernated", "NodesStopped").await?;
     kind.apply(&in_state("Running")).await?;

@@ -23,7 +23,7 @@ function hot(cluster) {
   }
   const rows = [...rates].sort(([, a], [, b]) => b - a).map(([key, rate]) => [name(key), compact(rate)]);
   const none = cluster.proxy
-    ? nothing("proxies", "The proxies have seen no hot keys.")
+    ? nothing("proxies", "The proxies have not detected any hot keys.")
     : empty("Hot key tracking requires a proxy. The busiest slots show where the load is.");
   const content = rows.length > 0 ? table(["Key", ">Requests/s"], rows.slice(0, ROWS / 2)) : none;
   return panel("Hot keys", note("sampled by the proxies across all shards"), gaps("proxies"), content);
@@ -45,7 +45,7 @@ function busy() {
   const content =
     rows.length > 0
       ? table(["Slot", ">Commands/s", "Keys"], rows)
-      : nothing("busySlots", "No slot gets more than a few commands a minute.");
+      : nothing("busySlots", "No slot is receiving more than a few commands a minute.");
   return panel("Busiest slots", note("five-minute average"), content);
 }
 

@@ -14,7 +14,7 @@ use super::KvCluster;
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The text is neither YAML nor JSON.
-    #[error("neither YAML nor JSON: {0}")]
+    #[error("not valid YAML or JSON: {0}")]
     Syntax(#[from] serde_saphyr::Error),
     /// The manifest contains no objects.
     #[error("the manifest is empty; expected a KvCluster")]

@@ -177,7 +177,7 @@ impl Findings {
             for (name, value) in external.service(of(node)).metadata.annotations {
                 let path = field(&format!("{service}.metadata.annotations.{name}"));
                 self.require(!value.contains("{host}"), &path, || {
-                    format!("has {{host}}, so {host} must be set")
+                    format!("contains {{host}}, so {host} must be set")
                 });
                 let names_node = ["{node}", "{shard}", "{ordinal}"].iter().any(|word| value.contains(word));
                 self.require(!names_node, &path, || {

@@ -21,7 +21,7 @@ use super::{AcknowledgeMode, KvClusterSpec};
     },
     {
         "rule": "self.failback == 'Never' || has(self.preferred)",
-        "message": "spec.failover.failback needs spec.failover.preferred",
+        "message": "spec.failover.failback requires spec.failover.preferred",
     },
 ]))]
 #[serde(expecting = "an object")]
@@ -214,7 +214,7 @@ impl Findings {
         self.require(
             wanted.on_isolation == OnIsolation::RefuseWrites || is_async,
             "spec.failover.onIsolation",
-            || "KeepWriting needs spec.replication.acknowledge.mode Async".to_owned(),
+            || "KeepWriting requires spec.replication.acknowledge.mode Async".to_owned(),
         );
         let ping_interval_ms = match &wanted.ping_interval {
             None => lease::Failover::default().ping_interval_ms,
@@ -245,7 +245,7 @@ impl Findings {
         let after = self.duration("spec.failover.failbackAfter", &wanted.failback_after, bounds, told);
         let fails_back = wanted.failback == Failback::WhenCaughtUp;
         self.require(!fails_back || wanted.preferred.is_some(), "spec.failover.failback", || {
-            format!("WhenCaughtUp needs {FIELD}")
+            format!("WhenCaughtUp requires {FIELD}")
         });
         let home = wanted.preferred.as_ref().and_then(|preferred| {
             match (preferred.zone.clone(), preferred.ordinal) {

@@ -65,8 +65,9 @@ pub(crate) fn refusal(
         return None;
     }
     let message = format!(
-        "spec.resources.limits.memory {} is not applied: it leaves {}Mi for data, and the largest shard has {}Mi. The nodes keep \
-         their resources until the data fit: delete or evict keys, add shards, or set a limit of at least {}Mi",
+        "spec.resources.limits.memory {} cannot be applied: it leaves {}Mi for data, and the largest shard \
+         has {}Mi. The nodes keep their current resources until the data fits: delete or evict keys, add \
+         shards, or set a limit of at least {}Mi",
         wanted?.limits.get("memory")?.0,
         kilobytes(wanted, SHARE)? / 1024,
         used.div_ceil(MI),

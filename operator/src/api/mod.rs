@@ -167,23 +167,23 @@ pub type MoveStep = MoveState;
     },
     {
         "rule": "!has(self.state) || self.state != 'Hibernated' || (has(self.storage) && has(self.storage.volume))",
-        "message": "spec.state Hibernated needs spec.storage.volume: without volumes, stopping the nodes would \
+        "message": "spec.state Hibernated requires spec.storage.volume: without volumes, stopping the nodes would \
              lose the data",
     },
     {
         "rule": "!has(self.storage) || !has(self.storage.tiering) || has(self.storage.volume)",
-        "message": "spec.storage.tiering needs spec.storage.volume",
+        "message": "spec.storage.tiering requires spec.storage.volume",
     },
     {
         "rule": "!has(self.storage) || !has(self.storage.tiering) || (has(self.config) && 'maxmemory' in self.config \
                  ? string(self.config['maxmemory']) != '0' \
                  : has(self.resources) && has(self.resources.limits) && 'memory' in self.resources.limits)",
-        "message": "spec.storage.tiering needs spec.resources.limits.memory, or a maxmemory above 0 in spec.config",
+        "message": "spec.storage.tiering requires spec.resources.limits.memory, or a maxmemory above 0 in spec.config",
     },
     {
         "rule": "!has(self.storage) || !has(self.storage.tiering) || !has(self.config) || !('appendonly' in self.config) \
                  || string(self.config['appendonly']) != 'no'",
-        "message": "spec.storage.tiering needs the append-only file: remove appendonly from spec.config",
+        "message": "spec.storage.tiering requires AOF persistence: remove appendonly from spec.config",
     },
     {
         "rule": "!has(self.replication.acknowledge.copies) \
@@ -193,7 +193,7 @@ pub type MoveStep = MoveState;
     },
     {
         "rule": "self.failover.onIsolation != 'KeepWriting' || self.replication.acknowledge.mode == 'Async'",
-        "message": "spec.failover.onIsolation KeepWriting needs spec.replication.acknowledge.mode Async",
+        "message": "spec.failover.onIsolation KeepWriting requires spec.replication.acknowledge.mode Async",
     },
     {
         "rule": "!has(self.failover.preferred) || !has(self.failover.preferred.ordinal) \

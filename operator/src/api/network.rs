@@ -34,7 +34,7 @@ impl KvClusterSpec {
     /// Returns a warning if the external ports let pods bypass the `clients` list.
     pub(crate) fn network_advice(&self) -> Option<String> {
         let policy = self.network_policy.as_ref().filter(|_| self.external().is_some())?;
-        let text = "every pod can reach the data at port 6380, regardless of spec.networkPolicy.clients; list \
+        let text = "every pod can reach the data on port 6380, regardless of spec.networkPolicy.clients; list \
              the clients of spec.service.external in spec.networkPolicy.external";
         (policy.clients.is_some() && policy.external.is_none()).then(|| text.to_owned())
     }

@@ -79,7 +79,7 @@ impl PrivateKey {
 impl Findings {
     pub(super) fn private_key(&mut self, key: PrivateKey, tls: &Tls) {
         self.require(tls.issuer_ref.is_some(), PrivateKey::FIELD, || {
-            "needs issuerRef: the operator's CA always generates ECDSA keys, and secretRef provides its \
+            "requires issuerRef: the operator's CA always generates ECDSA keys, and secretRef provides its \
              own key"
                 .to_owned()
         });

@@ -148,7 +148,7 @@ impl Findings {
         for (shard, weight) in &wanted.weights {
             let index = shard.parse().ok().filter(|index: &u16| *index < 1024 && index.to_string() == *shard);
             self.require(index.is_some(), "spec.rebalance.weights", || {
-                format!("must name shards by their index, 0 to 1023, not {shard:?}")
+                format!("must identify shards by index, 0 to 1023, not {shard:?}")
             });
             let most = Weights::MOST;
             self.require((1..=most).contains(weight), &format!("spec.rebalance.weights.{shard}"), || {

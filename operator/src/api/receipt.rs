@@ -53,7 +53,7 @@ pub struct Receipt {
     #[schemars(schema_with = "schema::time")]
     pub detected: MicroTime,
 
-    /// When a quorum had promised to follow the new master. Absent if the operator has no record of the
+    /// When a quorum promised to follow the new master. Absent if the operator has no record of the
     /// election.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::optional_time")]
@@ -211,7 +211,7 @@ impl std::fmt::Display for Receipt {
         let of = self.succession();
         write!(f, "{to} is the master {of} in epoch {epoch} ({reason})")?;
         if let Some(ms) = self.interruption_ms() {
-            write!(f, ", after at most {ms} ms without writes")?;
+            write!(f, ", after a write interruption of at most {ms} ms")?;
         }
         write!(f, "; {}", self.told_loss())
     }

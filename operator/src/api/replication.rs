@@ -75,12 +75,12 @@ impl Default for Acknowledge {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum AcknowledgeMode {
-    /// When the master has it.
+    /// When the master has the write.
     #[default]
     Async,
-    /// When some replicas also have it, unless they fall behind.
+    /// When some replicas also have the write, unless they fall behind.
     SemiSync,
-    /// When enough nodes have it.
+    /// When enough nodes have the write.
     Quorum,
 }
 

@@ -82,6 +82,8 @@ impl Findings {
         self.metadata("spec.service.metadata", &service.metadata);
         let families = &service.ip_families;
         let is_sound = families.len() <= 1 || (families.len() == 2 && families.first() != families.last());
-        self.require(is_sound, "spec.service.ipFamilies", || "must name each family at most once".to_owned());
+        self.require(is_sound, "spec.service.ipFamilies", || {
+            "must list each IP family at most once".to_owned()
+        });
     }
 }

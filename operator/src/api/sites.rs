@@ -219,7 +219,7 @@ impl Findings {
             && name.trim_matches('-') == name
             && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
         self.require(is_valid, field, || {
-            format!("must have 1 to {LONGEST_NAME} lower-case letters, digits or inner '-', not {name:?}")
+            format!("must have 1 to {LONGEST_NAME} lower-case letters, digits or '-' (except at the start or end), not {name:?}")
         });
     }
 }

@@ -53,7 +53,7 @@ impl KvClusterSpec {
 impl Findings {
     pub(super) fn state(&mut self, spec: &KvClusterSpec, has_volumes: bool) {
         self.require(has_volumes || spec.state != WantedState::Hibernated, WantedState::FIELD, || {
-            "Hibernated needs spec.storage.volume: without volumes, stopping the nodes would lose the data"
+            "Hibernated requires spec.storage.volume: without volumes, stopping the nodes would lose the data"
                 .to_owned()
         });
     }

@@ -151,7 +151,7 @@ impl Store {
 const ONE_LOGIN: &str = "must have exactly one of secretRef and workloadIdentity";
 const NO_LOGIN: &str = "is required, because credentials are not discovered automatically: set secretRef, or \
      workloadIdentity: {}";
-const ONLY_A_FOLDER: &str = "must have no credentials, endpoint, region or caSecretRef with a file:// URL";
+const ONLY_A_FOLDER: &str = "must not set credentials, endpoint, region or caSecretRef with a file:// URL";
 const NO_PARENT: &str = "must not have '..' in its path";
 
 impl Encryption {

@@ -43,16 +43,16 @@ impl KvClusterSpec {
 impl Findings {
     /// `config` holds the nodes' directives, including any `maxmemory` derived from the memory limit.
     pub(super) fn tiering(&mut self, config: &BTreeMap<String, String>, has_volumes: bool) {
-        self.require(has_volumes, Tiering::FIELD, || "needs spec.storage.volume".to_owned());
+        self.require(has_volumes, Tiering::FIELD, || "requires spec.storage.volume".to_owned());
         let most = config.get("maxmemory").and_then(|most| parse_memory(most));
         self.require(most.is_some_and(|most| most > 0), Tiering::FIELD, || {
-            "needs spec.resources.limits.memory, or a maxmemory above 0 in spec.config".to_owned()
+            "requires spec.resources.limits.memory, or a maxmemory above 0 in spec.config".to_owned()
         });
         let is_off = |(name, value): (&String, &String)| {
             name.eq_ignore_ascii_case("appendonly") && value.trim().eq_ignore_ascii_case("no")
         };
         self.require(!config.iter().any(is_off), Tiering::FIELD, || {
-            "needs the append-only file: remove appendonly from spec.config".to_owned()
+            "requires AOF persistence: remove appendonly from spec.config".to_owned()
         });
     }
 }
@@ -71,10 +71,10 @@ mod tests {
         for (fields, wrong) in [
             (format!("{STORAGE}, {limit}"), ""),
             (format!("{STORAGE}, config: {{maxmemory: 1gb, appendonly: 'yes'}}"), ""),
-            (format!("storage: {{tiering: {{}}}}, {limit}"), "tiering: needs spec.storage.volume"),
-            (STORAGE.to_owned(), "tiering: needs spec.resources.limits.memory"),
+            (format!("storage: {{tiering: {{}}}}, {limit}"), "tiering: requires spec.storage.volume"),
+            (STORAGE.to_owned(), "tiering: requires spec.resources.limits.memory"),
             (format!("{STORAGE}, {limit}, config: {{maxmemory: 0}}"), "a maxmemory above 0"),
-            (format!("{STORAGE}, {limit}, config: {{appendonly: 'no'}}"), "needs the append-only file"),
+            (format!("{STORAGE}, {limit}, config: {{appendonly: 'no'}}"), "requires AOF persistence"),
             ("config: {kv-tiering: 'yes'}".to_owned(), "spec.config.kv-tiering: "),
             ("config: {kv-tiering-volume-size: 1gb}".to_owned(), "spec.config.kv-tiering-volume-size: "),
         ] {

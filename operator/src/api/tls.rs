@@ -21,7 +21,7 @@ use super::{SecretRef, schema};
     },
     {
         "rule": "!has(self.privateKey) || has(self.issuerRef)",
-        "message": "spec.tls.privateKey needs issuerRef: the operator's CA always generates ECDSA keys, and \
+        "message": "spec.tls.privateKey requires issuerRef: the operator's CA always generates ECDSA keys, and \
              secretRef provides its own key",
     },
 ]))]

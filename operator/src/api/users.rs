@@ -62,7 +62,7 @@ impl Default for Auth {
     },
     {
         "rule": "self.name != 'default' || size(self.passwordsFrom) == 0",
-        "message": "spec.users[].passwordsFrom must be empty for the user default, whose password is in spec.auth.secretRef",
+        "message": "spec.users[].passwordsFrom must be empty for the default user, whose password is in spec.auth.secretRef",
     },
     {
         "rule": "self.name == 'default' || size(self.passwordsFrom) > 0 || self.rules.matches('(^|\\\\s)(off|nopass|resetpass)(\\\\s|$)')",
@@ -83,7 +83,7 @@ pub struct User {
         length(max = 4096),
         extend("x-kubernetes-validations" = [{
             "rule": "!self.matches('(^|\\\\s)[<>#!]')",
-            "message": "spec.users[].rules must not contain passwords: put them into a Secret, and name it in passwordsFrom",
+            "message": "spec.users[].rules must not contain passwords: put them in a Secret and reference it in passwordsFrom",
         }])
     )]
     pub rules: String,
@@ -228,7 +228,7 @@ impl Findings {
             let User { name, rules, passwords_from } = user;
             let is_name = (1..=128).contains(&name.len()) && !name.contains(char::is_whitespace);
             self.require(is_name, &field("name"), || {
-                format!("must have 1 to 128 characters, and no space, not {name:?}")
+                format!("must have 1 to 128 characters without spaces, not {name:?}")
             });
             self.require(![USER, REPLICATION_USER].contains(&name.as_str()), &field("name"), || {
                 format!("must not be {name}: this name is reserved for the operator and the nodes")
@@ -237,7 +237,8 @@ impl Findings {
             // The message must not quote the rule, which contains the password.
             let has_password = rules.split_whitespace().any(|rule| rule.starts_with(PASSWORD_RULES));
             self.require(rules.len() <= 4096 && !has_password, &field("rules"), || {
-                "must have at most 4096 characters, and no passwords: put them into a Secret, and name it in passwordsFrom"
+                "must have at most 4096 characters, and no passwords: put them in a Secret and reference it \
+                 in passwordsFrom"
                     .to_owned()
             });
             self.require(passwords_from.len() <= 2, &field("passwordsFrom"), || {
@@ -251,7 +252,7 @@ impl Findings {
                     .to_owned()
             });
             self.require(name != DEFAULT || passwords_from.is_empty(), &field("passwordsFrom"), || {
-                "must be empty for the user default, whose password is in spec.auth.secretRef".to_owned()
+                "must be empty for the default user, whose password is in spec.auth.secretRef".to_owned()
             });
         }
     }

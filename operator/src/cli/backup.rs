@@ -136,7 +136,7 @@ async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Fail
                     return Err(problem.message.clone().into());
                 }
                 let progress = report.running.as_ref().map(|(running, progress)| match running == name {
-                    true => format!("backup {name}: {} %", percent(*progress)),
+                    true => format!("backup {name}: {}%", percent(*progress)),
                     false => format!("backup {name} is waiting for backup {running}"),
                 });
                 if let Some(progress) = progress.as_ref().filter(|progress| **progress != told) {
@@ -235,7 +235,7 @@ fn table(contents: &Contents, report: &Report) -> Vec<String> {
     let running = report
         .running
         .iter()
-        .map(|(name, done)| format!("Backup {name} is in progress: {} %", percent(*done)));
+        .map(|(name, done)| format!("Backup {name} is in progress: {}%", percent(*done)));
     let drill = report.drill.iter().map(|drill| match &drill.problem {
         None => format!("The drill at {} passed with {} keys", time(drill.time_ms), drill.keys),
         Some(problem) => format!("The drill at {} failed: {}", time(drill.time_ms), problem.message),

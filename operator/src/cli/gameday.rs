@@ -74,8 +74,8 @@ fn text(outcome: &Outcome) -> String {
         |ms| format!("fully recovered after {}.{} s", ms / 1000, ms % 1000 / 100),
     );
     let mut lines = vec![format!(
-        "{verdict}  shard {shard}  {fault:7}  {node} -> {successor}: no writes for {interrupted_ms} ms, {settled}; {lost} of \
-         {acknowledged} acknowledged writes lost"
+        "{verdict}  shard {shard}  {fault:7}  {node} -> {successor}: writes unavailable for \
+         {interrupted_ms} ms, {settled}; {lost} of {acknowledged} acknowledged writes lost"
     )];
     lines.extend(outcome.problems.iter().map(|problem| format!("      {problem}")));
     lines.join("\n")
@@ -101,7 +101,7 @@ mod tests {
             problems: vec!["2 writes acknowledged under Quorum were lost".into()],
         };
         let expected = "\
-FAIL  shard 1  kill     a-1-0 -> a-1-1: no writes for 412 ms, fully recovered after 2.1 s; 2 of 90 acknowledged writes lost
+FAIL  shard 1  kill     a-1-0 -> a-1-1: writes unavailable for 412 ms, fully recovered after 2.1 s; 2 of 90 acknowledged writes lost
       2 writes acknowledged under Quorum were lost";
         assert_eq!(text(&outcome), expected);
     }

@@ -178,7 +178,7 @@ pub(super) fn shardable(cluster: &KvCluster) -> Option<&Condition> {
 
 /// Formats the Shardable condition: an explanation followed by YAML to paste.
 pub(super) fn before_growth(condition: &Condition) -> Vec<String> {
-    format!("Before a second shard: {}", condition.message).lines().map(str::to_owned).collect()
+    format!("Before adding a second shard: {}", condition.message).lines().map(str::to_owned).collect()
 }
 
 fn change_of_master(receipt: &Receipt, now: Timestamp) -> String {

@@ -108,14 +108,16 @@ impl Rebuild {
                 .find(&cluster)
                 .is_some_and(|(_, now)| now.id != old_id && now.state == NodeHealth::Ready)
             {
-                print(&format!("{node} is rebuilt and in sync"))?;
+                print(&format!("{node} has been rebuilt and is in sync"))?;
                 return Ok(ExitCode::SUCCESS);
             } else if began.elapsed() > timeout {
                 return Err(
                     format!("{node} is not in sync after {} s: {}", self.timeout, why(&cluster)).into()
                 );
             } else if !std::mem::replace(&mut is_taken, true) {
-                print(&format!("{node} is getting an empty volume and will resync from its master"))?;
+                print(&format!(
+                    "{node} is being rebuilt with an empty volume and will resync from its master"
+                ))?;
             }
             sleep(PERIOD).await;
         }

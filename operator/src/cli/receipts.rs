@@ -55,7 +55,7 @@ fn text(receipt: &Receipt) -> Vec<String> {
         ("detected", Some(&receipt.detected)),
         ("promised", receipt.promised.as_ref()),
         ("accepted", receipt.accepted.as_ref()),
-        ("new master accepts writes", receipt.served.as_ref()),
+        ("new master accepting writes", receipt.served.as_ref()),
     ];
     let known: Vec<_> = steps.into_iter().filter_map(|(what, time)| Some((what, time?))).collect();
     let first = known.iter().map(|(_, time)| (*time).clone()).min();
@@ -111,7 +111,7 @@ shard 0: a-0-0 -> a-0-1, epoch 1 -> 18
   2026-01-01T00:00:00.210Z    +210 ms  detected
   2026-01-01T00:00:00.230Z    +230 ms  promised
   2026-01-01T00:00:00.250Z    +250 ms  accepted
-  2026-01-01T00:00:00.412Z    +412 ms  new master accepts writes
+  2026-01-01T00:00:00.412Z    +412 ms  new master accepting writes
   writes were paused or rejected for at most 412ms
   at least 37 bytes of the replication stream lost
   CANDIDATE   OFFSET   WRITTEN UNDER   DATA   PROMISED

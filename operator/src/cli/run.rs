@@ -245,7 +245,7 @@ async fn act(
     let mut stop = Box::pin(stop);
     tokio::select! {
         ready = stores.ready() => if let Err(error) = ready {
-            tracing::error!(%error, "a watch has ended");
+            tracing::error!(%error, "a Kubernetes watch ended unexpectedly");
             return;
         },
         () = &mut stop => return,

@@ -141,7 +141,7 @@ impl ShardAfter {
         vec![
             self.index.to_string(),
             self.slots.to_string(),
-            size(self.used_bytes) + if is_over { " (too much)" } else { "" },
+            size(self.used_bytes) + if is_over { " (over limit)" } else { "" },
             self.max_bytes.map_or_else(|| "-".to_owned(), size),
         ]
     }
@@ -184,7 +184,7 @@ fn notes(cluster: &KvCluster, shards: usize) -> Vec<String> {
     match cluster.spec.state {
         WantedState::Running if !cluster.spec.rebalance.paused => {}
         WantedState::Running => notes.push(Reason::RebalancingPaused.to_string()),
-        state => notes.push(format!("slots do not move while spec.state is {state:?}")),
+        state => notes.push(format!("slots are not migrated while spec.state is {state:?}")),
     }
     if shards == 1 {
         notes.push(SECOND_SHARD.to_owned());
@@ -300,7 +300,7 @@ mod tests {
     fn a_plan_tells_what_moves_and_what_would_not_fit() {
         let text = plan(&cluster(), 1).unwrap().join("\n");
         assert!(text.contains("1      0    8192    8.00M   8192-16383"), "{text}");
-        assert!(text.contains("0       16384         17.00M (too much)   12.00M"), "{text}");
+        assert!(text.contains("0       16384         17.00M (over limit)   12.00M"), "{text}");
         assert!(
             text.ends_with(
                 "8192 slots with 8.00M of data would move: about 8 s at 1.00M/s, one migration at a time"
@@ -312,7 +312,10 @@ mod tests {
         assert!(!text.contains("Redis Cluster"), "its clients know it: {text}");
         let mut paused = cluster();
         paused.spec.state = crate::api::WantedState::Paused;
-        assert_eq!(plan(&paused, 1).unwrap().last().unwrap(), "slots do not move while spec.state is Paused");
+        assert_eq!(
+            plan(&paused, 1).unwrap().last().unwrap(),
+            "slots are not migrated while spec.state is Paused"
+        );
         let mut one = cluster();
         let shards = &mut one.status.as_mut().unwrap().shards;
         shards.truncate(1);

@@ -94,7 +94,7 @@ impl Switchover {
 /// Explains from the status why the switchover has not completed.
 fn why(status: &KvClusterStatus) -> String {
     let ready = status.conditions.iter().find(|condition| condition.type_ == "Ready");
-    ready.map_or_else(|| "there is no status".to_owned(), |ready| ready.message.clone())
+    ready.map_or_else(|| "the cluster has no status".to_owned(), |ready| ready.message.clone())
 }
 
 #[cfg(test)]

@@ -258,7 +258,7 @@ impl Operator {
             let stays = !goes(key, running);
             if !stays {
                 self.wakers.remove(key);
-                tracing::info!(namespace = %key.0, cluster = %key.1, "the cluster was deleted; Kubernetes deletes its objects");
+                tracing::info!(namespace = %key.0, cluster = %key.1, "the cluster was deleted; Kubernetes will garbage-collect its objects");
             }
             stays
         });
@@ -312,7 +312,7 @@ impl Operator {
 
     async fn apply(&self, object: Arc<KvCluster>) -> Result<Action, ReconcileError> {
         let key = key(&object)?;
-        if self.charges.take(&object).await.map_err(failed("take charge of the KvCluster"))?.is_some() {
+        if self.charges.take(&object).await.map_err(failed("start managing the KvCluster"))?.is_some() {
             lock(&self.engines).remove(&key);
             return Ok(Action::requeue(LOOK_AGAIN));
         }

@@ -306,11 +306,16 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         if let Some(shards) = decision.filter(|_| wanted.force == Force::Granted) {
             let named: Vec<_> = shards.keys().map(ToString::to_string).collect();
             let what = match named.is_empty() {
-                true => "no shard has been without a quorum for long enough to need it".to_owned(),
-                false => format!("shards {} continue without their unresponsive nodes", named.join(", ")),
+                true => {
+                    "no shard has been without a quorum for long enough to need a forced failover".to_owned()
+                }
+                false => {
+                    format!("shards {} are continuing without their unresponsive nodes", named.join(", "))
+                }
             };
             let text = format!(
-                "spec.failover.onQuorumLoss ForceWithPossibleDataLoss is used up: {what}; set it to Abort"
+                "spec.failover.onQuorumLoss ForceWithPossibleDataLoss applies only once and is no longer \
+                 active: {what}; set it to Abort"
             );
             self.reporter.event(None, true, "ForceUsed", text);
         }

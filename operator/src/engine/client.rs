@@ -48,7 +48,7 @@ const MOST_BYTES: usize = 16 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
     /// The address is unreachable.
-    #[error("{node} does not answer at {address}: {why}")]
+    #[error("{node} is not responding at {address}: {why}")]
     Unreachable {
         /// The node's name.
         node: String,
@@ -58,7 +58,7 @@ pub enum ClientError {
         why: String,
     },
     /// A process accepts connections at the address but does not reply.
-    #[error("{node} accepts connections at {address} but does not answer: {why}")]
+    #[error("{node} accepts connections at {address} but is not responding: {why}")]
     Stuck {
         /// The node's name.
         node: String,
@@ -501,7 +501,7 @@ impl NodeClient {
             },
             Err(Error::Refused(text)) => return Err(self.explain(name, &text)),
             Err(Error::ReplyTimeout(limit)) => {
-                let why = format!("no answer to {name} in {limit:?}");
+                let why = format!("no response to {name} within {limit:?}");
                 // A node that has just replied to AUTH is reachable.
                 if fresh { self.stuck(why) } else { self.unreachable(why) }
             }
@@ -539,7 +539,8 @@ impl NodeClient {
                 Err(error) => return Err(self.no_connection(&error)),
             }
         }
-        Err(refusal.unwrap_or_else(|| self.protocol(Request::REPORT.name(), "no password is known".into())))
+        Err(refusal
+            .unwrap_or_else(|| self.protocol(Request::REPORT.name(), "no password is available".into())))
     }
 
     /// Connects and authenticates.
@@ -580,7 +581,7 @@ impl NodeClient {
                 ClientError::Refused { node: self.name.clone(), address: self.place() }
             }
             Error::TlsTimeout(_) => self.stuck(error.to_string()),
-            Error::ReplyTimeout(limit) => self.stuck(format!("no answer to AUTH in {limit:?}")),
+            Error::ReplyTimeout(limit) => self.stuck(format!("no response to AUTH within {limit:?}")),
             _ => self.unreachable(error.to_string()),
         }
     }

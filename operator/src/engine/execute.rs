@@ -23,7 +23,7 @@ pub enum ExecuteError<E: std::error::Error> {
     #[error(transparent)]
     Node(#[from] ClientError),
     /// A node involved in the action is no longer reachable. The next pass plans without it.
-    #[error("node {0} is gone")]
+    #[error("node {0} no longer exists")]
     Gone(NodeId),
     /// The provider returned an error.
     #[error("{0}")]

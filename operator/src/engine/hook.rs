@@ -123,10 +123,10 @@ async fn post(client: &Client, path: &str, body: &[u8]) -> Result<(), String> {
         .body(Body::from(body.to_vec()))
         .map_err(|error| error.to_string())?;
     match timeout(PATIENCE, client.send(request)).await {
-        Err(_) => Err(format!("no answer in {PATIENCE:?}")),
+        Err(_) => Err(format!("no response within {PATIENCE:?}")),
         Ok(Err(error)) => Err(error.to_string()),
         Ok(Ok(response)) if response.status().is_success() => Ok(()),
-        Ok(Ok(response)) => Err(format!("the receiver answered {}", response.status())),
+        Ok(Ok(response)) => Err(format!("the webhook responded with {}", response.status())),
     }
 }
 

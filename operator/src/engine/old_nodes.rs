@@ -26,7 +26,7 @@ impl WithoutTls {
                 .min();
         }
         let name = self.0.as_ref()?;
-        Some(format!("spec.tls is not applied: the image of {name} is too old for TLS; update spec.image"))
+        Some(format!("spec.tls cannot be applied: the image of {name} is too old for TLS; update spec.image"))
     }
 }
 
@@ -43,8 +43,8 @@ pub(super) async fn refused_password<P: Platform>(
     for (name, node) in nodes {
         if node.refuses_password(&password).await {
             return Some(format!(
-                "the new password in Secret {} is not applied: the image of {name} is too old to change it while it runs; update \
-                 spec.image, or restart the nodes",
+                "the new password in Secret {} cannot be applied: the image of {name} is too old to change \
+                 passwords at runtime; update spec.image, or restart the nodes",
                 place.secret
             ));
         }

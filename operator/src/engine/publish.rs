@@ -156,7 +156,7 @@ async fn publish_statuses(
         let update = statuses.borrow_and_update().clone();
         let Some(update) = update else { continue };
         if let Err(error) = Box::pin(publisher.status(&update)).await {
-            tracing::warn!(%error, "the status could not be published, trying again");
+            tracing::warn!(%error, "the status could not be published; retrying");
             statuses.mark_changed();
             sleep(RETRY).await;
         } else if publisher.due().is_none() {

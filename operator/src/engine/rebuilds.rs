@@ -90,6 +90,6 @@ async fn carry_out<P: Platform>(
         return Err(JobError::Provider(error));
     }
     let message =
-        format!("rebuilding {node} as requested: it gets an empty volume and resyncs from its master");
+        format!("rebuilding {node} as requested: it will get an empty volume and resync from its master");
     Ok(Done::Told { warning: false, reason: "Rebuilding", message })
 }

@@ -312,7 +312,7 @@ fn describe_restart(receipt: &Receipt, keys_before: Option<u64>) -> (&'static st
         Lost::Unknown => (
             "DataPossiblyLost",
             "from disk",
-            "the last writes may be missing, because there is no proof that they had been saved".to_owned(),
+            "the last writes may be missing, because they are not known to have reached the disk".to_owned(),
         ),
         _ => ("DataLost", "from disk", receipt.told_loss()),
     };

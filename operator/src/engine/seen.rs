@@ -281,13 +281,13 @@ impl Seen {
         });
         let overdue = match (heartbeat.alive, is_script) {
             (true, _) => "",
-            (false, false) => ", for longer than spec.failover.busyAfter, so it counts as down",
+            (false, false) => ", for longer than spec.failover.busyAfter, so it is considered down",
             (false, true) => {
-                ", for longer than spec.failover.busyAfter, so it counts as down; the script is stopped within seconds, and the \
-                 client should not send it again"
+                ", for longer than spec.failover.busyAfter, so it is considered down; the script will be \
+                 killed within seconds, and the client should not send it again"
             }
         };
-        Some(format!("is busy with {busy} since {since}{overdue}"))
+        Some(format!("has been busy with {busy} since {since}{overdue}"))
     }
 
     fn down_after(&self) -> Option<Duration> {
@@ -493,7 +493,9 @@ pub(super) mod tests {
 
         assert!(seen.record_heartbeat(beat(true, sort())));
         assert!(!seen.is_down());
-        assert!(seen.busy().unwrap().starts_with("is busy with SORT from client 7 at 10.0.0.1:5 since "));
+        assert!(
+            seen.busy().unwrap().starts_with("has been busy with SORT from client 7 at 10.0.0.1:5 since ")
+        );
         assert!(!seen.record_heartbeat(beat(true, sort())), "nothing is new");
         for (state, silent_ms) in [(NodeState::Replica, 3000), (NodeState::Master, 1500)] {
             seen.report.as_mut().unwrap().state = state;

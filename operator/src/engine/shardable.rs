@@ -18,12 +18,13 @@ pub(super) fn condition(groups: &KeyGroups, combinations: &[Combination]) -> Opt
     let (reason, summary) = match status {
         true => (
             PROXY_SPLITS,
-            "clients combine keys from several slots, in ways that the proxy also supports across shards",
+            "clients are combining keys from several slots, in ways that the proxy also supports across \
+             shards",
         ),
         false => (
             KEYS_COMBINED,
-            "clients combine keys from several slots; with several shards they need the proxy and these \
-             settings:",
+            "clients are combining keys from several slots; with several shards they need the proxy and \
+             these settings:",
         ),
     };
     let lines = yaml(groups, combinations);

@@ -91,7 +91,8 @@ impl Tiering {
         if spec.config.contains_key(TIERING) {
             self.is_on = true;
             let message = format!(
-                "spec.storage.tiering is not applied: the image of {} is too old for tiering; update spec.image",
+                "spec.storage.tiering cannot be applied: the image of {} is too old for tiering; update \
+                 spec.image",
                 self.old.as_ref()?
             );
             return Some(Problem { reason: "TieringNotApplied".to_owned(), message });
@@ -103,7 +104,7 @@ impl Tiering {
         self.is_on = exceeded.is_some();
         let message = format!(
             "spec.storage.tiering was removed, but the largest shard has {}Mi, and maxmemory is {}Mi. \
-             Tiering stays enabled until the data fits in {SHARE} % of maxmemory: raise \
+             Tiering stays enabled until the data fits in {SHARE}% of maxmemory: raise \
              spec.config.maxmemory (if it is not set, spec.resources.limits.memory), delete keys, or add \
              shards",
             bytes.div_ceil(MI),

@@ -273,7 +273,8 @@ impl Exchange {
         let of_spec = self.access.users.iter().filter(|user| !user.is_of_proxies());
         (of_spec.count() > 1).then(|| {
             format!(
-                "spec.users is not applied: the image of {} is too old for users; update spec.image",
+                "spec.users cannot be applied: the image of {} is too old to support ACL users; update \
+                 spec.image",
                 old.name
             )
         })

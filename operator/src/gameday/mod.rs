@@ -122,7 +122,7 @@ pub enum GameDayError {
     #[error("there is no shard {0}")]
     NoShard(u16),
     /// The cluster is not ready, so injecting another fault would be unsafe.
-    #[error("{name} is not ready, so no further faults are injected: {why}")]
+    #[error("{name} is not ready, so no further faults will be injected: {why}")]
     NotReady {
         /// Name of the cluster.
         name: String,
@@ -131,7 +131,7 @@ pub enum GameDayError {
     },
     /// No canary write was acknowledged.
     #[error(
-        "shard {0} acknowledged no canary writes although the cluster is ready, so the fault was not \
+        "shard {0} did not acknowledge any canary writes although the cluster is ready, so the fault was not \
          injected"
     )]
     NoCanary(u16),

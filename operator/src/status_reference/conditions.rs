@@ -34,7 +34,7 @@ pub(super) const SECTIONS: &[Section] = &[
                 [Secure](#secure) or [Restored](#restored).",
         reasons: &[
             ("AsSpecified", "The cluster matches its spec."),
-            ("OutdatedNodes", "A rolling update is between two restarts."),
+            ("OutdatedNodes", "A rolling update is in progress and is waiting to restart the next node."),
             ("UpdatingProxies", "A rolling update of the proxies is in progress."),
             ("ChangingKeyGroups", "A change to `spec.keyGroups` is being checked or applied."),
             ("PullingImage", "A pod is pulling its image."),
@@ -50,9 +50,10 @@ pub(super) const SECTIONS: &[Section] = &[
             ("AllWell", "Nothing has failed."),
             (
                 "NodesApart",
-                "All nodes work, but some cannot reach each other, which could affect the next election.",
+                "All nodes are running, but some cannot reach each other, which could affect the next \
+                 election.",
             ),
-            ("NoProxyReady", "The proxies were available before, but now none is."),
+            ("NoProxyReady", "All proxies have become unavailable."),
         ],
     },
     Section {
@@ -68,8 +69,7 @@ pub(super) const SECTIONS: &[Section] = &[
     },
     Section {
         heading: "### Spread",
-        text: "True when no Kubernetes node hosts more than half of a shard's pods, or all of several \
-                proxies.",
+        text: "True when no Kubernetes node hosts more than half of a shard's pods, or all proxies if there is more than one.",
         reasons: &[
             ("OnSeveralMachines", "The pods are spread across Kubernetes nodes."),
             ("SharedMachine", "Losing one Kubernetes node would stop a shard or all proxies."),
@@ -122,7 +122,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("AwaitingOtherSources", "The cutover is waiting until all shards are ready."),
             ("CuttingOver", "A master is receiving the last writes from its source."),
             ("CutOverFails", "A cutover attempt failed and will be retried."),
-            ("CutOver", "A shard stops replicating and starts accepting writes."),
+            ("CutOver", "A shard is stopping replication and starting to accept writes."),
         ],
     },
     Section {
@@ -152,7 +152,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("NoCertificate", "The first certificate has not been issued yet."),
             ("EnablingTls", "The nodes are switching to the specified TLS mode."),
             ("DisablingTls", "The nodes are switching to plaintext."),
-            ("NotSeen", "No node has answered a TLS handshake yet."),
+            ("NotSeen", "No node has responded to a TLS handshake yet."),
             ("HandshakeFailed", "The TLS handshake with a node failed."),
             ("CertificateExpired", "A node presented an expired certificate."),
             ("ClientsNotChecked", "`spec.tls.clientCertificates` is not in effect yet."),
@@ -162,7 +162,7 @@ pub(super) const SECTIONS: &[Section] = &[
     Section {
         heading: "### Shardable",
         text: "Present once clients of a single-shard cluster have used keys from several slots together. \
-                True if they would need no key groups with several shards.",
+                True if they would not need key groups with several shards.",
         reasons: &[
             ("ProxySplitsCommands", "The proxy supports these requests across shards."),
             ("KeysCombined", "The clients would need the proxy and the settings in the message."),
@@ -220,15 +220,15 @@ pub(super) const SECTIONS: &[Section] = &[
             ("Connecting", "The cross-site replicator is starting or connecting to a peer."),
             ("Copying", "A full resync is in progress."),
             ("SwitchingOver", "The primary and standby are exchanging roles."),
-            ("StandbyBehind", "The standby lags behind the primary."),
-            ("SiteBehind", "This active-active site lags behind a peer."),
+            ("StandbyBehind", "The standby is lagging behind the primary."),
+            ("SiteBehind", "This active-active site is lagging behind a peer."),
             (
                 "ForceWaits",
                 "`spec.sites.forceEpoch` is set, but takes effect only once the primary is unreachable.",
             ),
             ("LinkNotRunning", "The cross-site replicator is not running or not responding."),
             ("PeerUnreachable", "A peer cannot be reached."),
-            ("PeerRefusesLogin", "A peer rejects the credentials."),
+            ("PeerRefusesLogin", "A peer is rejecting the credentials."),
             ("InvalidSecret", "A Secret in `spec.sites.peers` is unreadable or invalid."),
             ("PeerHasNoSites", "A peer has no `spec.sites`."),
             ("PeerTooOld", "A peer's image does not support this replication mode."),
@@ -241,7 +241,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("KeyGroupsDiffer", "The sites disagree on `spec.keyGroups`."),
             ("DatabasesDiffer", "The sites have different numbers of databases."),
             ("NotEmpty", "A joining site has keys that would be deleted or cannot be merged."),
-            ("TwoPrimaries", "Both sites accept writes and have different data (split-brain)."),
+            ("TwoPrimaries", "Both sites are accepting writes and have different data (split-brain)."),
             ("TooFewReplicas", "A site switchover is waiting for a master's replicas to connect."),
             ("Unrelated", "The other site has unrelated data or has lost its data."),
             ("PrimaryLostData", "A shard of the primary has lost keys that this site still has."),
@@ -266,7 +266,7 @@ pub(super) const SECTIONS: &[Section] = &[
                 "InvalidSpec",
                 "The latest spec is invalid, and the last valid spec, if any, remains in effect.",
             ),
-            ("UnknownFields", "The spec has fields that this operator does not know and ignores."),
+            ("UnknownFields", "The spec has fields that this operator does not recognize and ignores."),
             (
                 "FieldsLost",
                 "An older CRD pruned fields from the spec, and their saved values remain in effect.",

@@ -23,7 +23,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("NotReady", "The cluster is no longer ready."),
             ("Recovered", "The cluster is no longer degraded."),
             ("OutdatedNodes", "Some nodes need a restart."),
-            ("UpToDate", "All nodes now run with the current spec."),
+            ("UpToDate", "All nodes are now running with the current spec."),
             ("OnSeveralMachines", "The pods are now spread across Kubernetes nodes."),
             ("Exposed", "The external addresses are ready."),
             ("Durable", "Writes have the configured number of copies again."),
@@ -46,9 +46,9 @@ pub(super) const SECTIONS: &[Section] = &[
             ("Waking", "The nodes are starting after hibernation."),
             ("BackupCompleted", "A backup has completed."),
             ("DrillPassed", "A drill restored and verified the data."),
-            ("Restorable", "Backups work again after a failure."),
+            ("Restorable", "Backups are working again after a failure."),
             ("Restoring", "A recovery point was chosen and is being restored."),
-            ("RestoreFinished", "The restore is complete, and the cluster accepts writes."),
+            ("RestoreFinished", "The restore is complete, and the cluster is accepting writes."),
             ("SitesInSync", "Cross-site replication has caught up."),
             ("SiteRoleChanged", "This site's role or site epoch has changed."),
         ],
@@ -65,8 +65,8 @@ pub(super) const SECTIONS: &[Section] = &[
             ("ConsentIgnored", "A confirmation to start empty did not match any data loss, and was removed."),
             (
                 "ForceUsed",
-                "The permission to force a failover is used up; set `spec.failover.onQuorumLoss` back to \
-                `Abort`.",
+                "The one-time permission to force a failover is no longer active; set \
+                 `spec.failover.onQuorumLoss` back to `Abort`.",
             ),
             ("StepFailed", "A shard operation failed."),
             (
@@ -76,7 +76,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("SwitchoverRefused", "A switchover request was rejected."),
             ("RebuildRefused", "A request to rebuild a node was rejected."),
             ("NodeBusy", "A node is blocked by a long-running command or script."),
-            ("DamagedFiles", "A node has set corrupt files aside."),
+            ("DamagedFiles", "A node has quarantined corrupt files."),
             ("NotDurable", "Writes no longer have the configured number of copies."),
             ("SharedMachine", "A shard or all proxies depend on a single Kubernetes node."),
             ("UsersRemoved", "ACL users were removed from the nodes."),
@@ -129,7 +129,7 @@ pub(super) const SECTIONS: &[Section] = &[
         text: "A KvBackup has the conditions `Complete` and `Failed`, with one of these reasons or a \
                 [backup error](#backup-errors).",
         reasons: &[
-            ("Queued", "The backup is waiting for its turn."),
+            ("Queued", "The backup is queued."),
             ("Copying", "The snapshots are being copied to the store."),
             ("Completed", "The backup can be restored."),
             ("Expired", "The backup is no longer in the store."),

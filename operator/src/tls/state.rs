@@ -84,7 +84,7 @@ pub enum Uptake {
 
 /// The stored state cannot be read.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("the key {STATE} is damaged; restore the Secret, or delete it to get a new one")]
+#[error("the key {STATE} is corrupt; restore the Secret, or delete it to get a new one")]
 pub struct DamagedState;
 
 impl State {

@@ -19,7 +19,7 @@ fn status_names_an_endless_script_and_the_shard_goes_on_without_its_writes() {
     let script = ["redis.call('incr', KEYS[1]) while true do end", "1", "n"];
     client.send_packed_command(&redis::cmd("EVAL").arg(&script).get_packed_command()).unwrap();
 
-    let named = format!("{old} is busy with EVAL from client {id} at 127.0.0.1:");
+    let named = format!("{old} has been busy with EVAL from client {id} at 127.0.0.1:");
     let told =
         eventually("the script in the status", || Some(table(&cluster)).filter(|told| told.contains(&named)));
     assert!(!told.contains("network") && !told.contains("cannot be reached"), "{told}");
@@ -41,7 +41,7 @@ fn without_an_operator_status_has_the_last_known_slots_of_a_silent_shard() {
         "Master",
         "Down",
         "Degraded: ",
-        "shop-0-1 accepts connections but does not reply",
+        "shop-0-1 accepts connections but is not responding",
     ] {
         assert!(told.contains(said), "{said}: {told}");
     }

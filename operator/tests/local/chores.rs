@@ -247,7 +247,7 @@ fn a_report_has_no_secrets_and_no_data_and_names_what_it_lacks() {
     eventually("the node ends", || (!crate::harness::runs(node)).then_some(()));
     std::fs::write(cluster.dir().join("cluster.yaml"), "spec: {PLANTED").unwrap();
     let all = report(&cluster, "broken.tar.gz");
-    for kept in ["cluster.yaml is damaged", "- node diagnostics: ", "Ready to accept connections"] {
+    for kept in ["cluster.yaml is corrupt", "- node diagnostics: ", "Ready to accept connections"] {
         assert!(all.contains(kept), "{kept}: {all}");
     }
 }

@@ -85,7 +85,7 @@ fn a_killed_master_is_replaced_and_returns_as_a_replica() {
     }
     let text = String::from_utf8(cluster.run(&["receipts"]).stdout).unwrap();
     assert!(
-        text.contains("shard 0: shop-0-1 -> shop-0-0") && text.contains("new master accepts writes"),
+        text.contains("shard 0: shop-0-1 -> shop-0-0") && text.contains("new master accepting writes"),
         "{text}"
     );
 }

@@ -118,10 +118,10 @@ fn several_shards_refuse_a_change_while_keys_are_in_the_way() {
     };
 
     cluster.apply(&spec(GROUPS));
-    await_refusal(&format!(": {} keys are in the way", in_the_way.len()));
+    await_refusal(&format!(": {} keys are blocking the change", in_the_way.len()));
     assert_eq!(cmd("EXISTS").arg(&staying).arg(&in_the_way).query(&mut client), Ok(40));
     let plan = cluster.run(&["plan", "--shards", "3"]).stdout;
-    assert!(String::from_utf8(plan).unwrap().contains("keys are in the way"));
+    assert!(String::from_utf8(plan).unwrap().contains("keys are blocking the change"));
     assert!(cluster.said().contains("KeysInTheWay"));
     assert_eq!(enqueue(&mut client, 0).map_err(drop), Err(()));
 
@@ -134,7 +134,7 @@ fn several_shards_refuse_a_change_while_keys_are_in_the_way() {
 
     // The same rule applies when groups are removed.
     cluster.apply(&spec("keyGroups: []"));
-    await_refusal(": 1 key is in the way");
+    await_refusal(": 1 key is blocking the change");
     let mut watcher = connect(cluster.base_port + 4500);
     cmd("WATCH").arg(&staying[1]).exec(&mut watcher).unwrap();
     cmd("DEL").arg(&in_the_way[0]).exec(&mut client).unwrap();

@@ -86,7 +86,7 @@ fn a_stopped_cluster_remembers_no_port_or_address_that_was_refused() {
     let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 0}");
     assert!(cluster.stop_up());
     for (option, told) in
-        [("--base-port=65000", "leaves no port"), ("--bind=192.0.2.1", "cannot listen on 192.0.2.1")]
+        [("--base-port=65000", "does not leave a port"), ("--bind=192.0.2.1", "cannot listen on 192.0.2.1")]
     {
         let error = text(&cluster.run(&["up", "--detach", "--password=secret", option]).stderr);
         assert!(error.contains(told), "{error}");

@@ -176,5 +176,5 @@ fn is_stopped_after_deletion(comes_back: bool) {
     let down = cluster.run(&["down", "--purge"]);
     assert!(down.status.success() && text(&down).contains("whose directory was deleted"), "{}", text(&down));
     assert!(!runs(pid));
-    assert!(text(&cluster.run(&["down"])).contains("holds no cluster"));
+    assert!(text(&cluster.run(&["down"])).contains("does not contain a cluster"));
 }

@@ -140,7 +140,7 @@ fn a_memory_limit_below_the_data_waits_until_they_fit() {
     });
     assert!(cluster.apply(&spec("16Mi")).status.success());
     assert!(
-        degraded(&cluster, "MemoryLimitRefused").contains("16Mi is not applied: it leaves 12Mi for data")
+        degraded(&cluster, "MemoryLimitRefused").contains("16Mi cannot be applied: it leaves 12Mi for data")
     );
     let _: () = connection.set("key", "value").unwrap();
     let _: () = connection.del("large").unwrap();

@@ -90,10 +90,10 @@ pub enum Problem {
     #[error("{0}")]
     Rule(String),
     /// The text is not UTF-8.
-    #[error("the text is not UTF-8; save the file as UTF-8")]
+    #[error("the text is not valid UTF-8; save the file as UTF-8")]
     NotUtf8,
     /// The directive is followed by a `#` comment on the same line.
-    #[error("a comment needs a line of its own, as in Redis")]
+    #[error("a comment must be on its own line, as in Redis")]
     CommentBehind,
     /// The command line has a plain argument where a flag was expected.
     #[error("expected a flag that starts with --, such as --port 6379")]

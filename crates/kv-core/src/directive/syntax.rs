@@ -281,7 +281,7 @@ mod tests {
         assert_eq!(shown, ["port=7", "logfile=a\u{fc} b"]);
         assert_eq!(parse_file("# old\rport 7\rtimeout 1", "kv.conf").unwrap().len(), 2);
         let expected =
-            "*** FATAL CONFIG FILE ERROR *** kv.conf:2: the text is not UTF-8; save the file as UTF-8";
+            "*** FATAL CONFIG FILE ERROR *** kv.conf:2: the text is not valid UTF-8; save the file as UTF-8";
         assert_eq!(parse_file(b"port 7\nlogfile \xfc", "kv.conf").unwrap_err().to_string(), expected);
     }
 
@@ -303,7 +303,7 @@ mod tests {
                 "kv.conf:1 'rename-command': takes a command and its new name; got 1 arguments",
             ),
             ("logfile \"x", "kv.conf:1: unbalanced quotes"),
-            ("save 60 1 # often", "kv.conf:1 'save': a comment needs a line of its own, as in Redis"),
+            ("save 60 1 # often", "kv.conf:1 'save': a comment must be on its own line, as in Redis"),
             ("port", "kv.conf:1 'port': takes at least one argument; got 0 arguments"),
             ("port 1\n\u{feff}port 2", "kv.conf:2 '\u{feff}port': is no directive; did you mean 'port'?"),
         ] {

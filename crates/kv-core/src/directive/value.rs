@@ -246,7 +246,7 @@ fn event_flags(arg: &str) -> Result<Value, Problem> {
         let rest: String = "nKEm".chars().filter(|c| arg.contains(*c)).collect();
         Ok(Value::Text(classes + &rest))
     } else {
-        Err(Problem::bad_value(format!("letters out of {FLAGS}, or empty"), arg))
+        Err(Problem::bad_value(format!("any of the letters in {FLAGS}, or empty"), arg))
     }
 }
 

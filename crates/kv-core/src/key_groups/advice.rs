@@ -286,7 +286,8 @@ pub fn yaml(groups: &KeyGroups, combinations: &[Combination]) -> Vec<String> {
     }
     if !pipelines.is_empty() {
         lines.push(format!(
-            "# If the transactions on {} are only pipelines, proxy.transactionsAcrossShards: Split keeps these keys spread.",
+            "# If the transactions on {} are only pipelines, proxy.transactionsAcrossShards: Split keeps \
+             these keys spread across shards.",
             listed(pipelines)
         ));
     }
@@ -406,7 +407,7 @@ mod tests {
     - {prefix: "rq:"}
   proxy:
     transactionsAcrossShards: Split  # for the cache with the prefix ":1:"
-# If the transactions on "keyv:" are only pipelines, proxy.transactionsAcrossShards: Split keeps these keys spread.
+# If the transactions on "keyv:" are only pipelines, proxy.transactionsAcrossShards: Split keeps these keys spread across shards.
 # No group is needed for "page:": the proxy splits these commands.
 # Some keys begin with an id or are very short, so no group fits them. They need a hash tag.
 # Some keys ("cart:") have different hash tags, or only some have one. Give them the same tag, since a group would override their tags."#;

@@ -23,7 +23,7 @@ pub(super) fn problem(view: &View<'_>, seen: &Seen<'_>) -> Option<String> {
     let others = names(view, seen, |_, opinion| !opinion.down && opinion.trouble.is_none());
     let others = others.map_or_else(String::new, |others| format!(" and {others}"));
     Some(format!(
-        "does not answer {deaf}, but does answer the operator{others}: check the network between them"
+        "is unreachable from {deaf}, but reachable from the operator{others}: check the network between them"
     ))
 }
 
@@ -37,7 +37,7 @@ fn silence(view: &View<'_>, seen: &Seen<'_>) -> Option<String> {
     }
     if let Some(hearing) = names(view, seen, |_, opinion| !opinion.down && opinion.trouble.is_none()) {
         return Some(format!(
-            "does not answer the operator, but does answer {hearing}: check the network between them"
+            "is unreachable from the operator, but reachable from {hearing}: check the network between them"
         ));
     }
     // Heartbeats reach only peers that were already connected. Allow time for peers to mark a frozen node as
@@ -45,7 +45,9 @@ fn silence(view: &View<'_>, seen: &Seen<'_>) -> Option<String> {
     let has_lasted = seen.node.silent_ms >= 2 * view.spec.failover.down_after_ms;
     let is_busy = |_: &Seen<'_>, opinion: &Opinion| !opinion.down && opinion.trouble == Some(Trouble::Stuck);
     if let Some(hearing) = names(view, seen, is_busy).filter(|_| has_lasted) {
-        return Some(format!("is busy with a long command, and sends only heartbeats to {hearing}"));
+        return Some(format!(
+            "is busy with a long-running command and is only sending heartbeats to {hearing}"
+        ));
     }
     let told = opinions(view, seen).find_map(|(_, opinion)| opinion.trouble);
     let machine = if seen.node.site.machine_silent { "; its Kubernetes node is not Ready" } else { "" };

@@ -255,7 +255,7 @@ impl Facts<'_> {
                 false,
                 // If there is a problem, report it as the reason for making no progress.
                 self.problem()
-                    .unwrap_or_else(|| ("AsSpecified".to_owned(), "nothing is left to do".to_owned())),
+                    .unwrap_or_else(|| ("AsSpecified".to_owned(), "no changes are pending".to_owned())),
             ),
             None => (true, ("NodesNotReady".to_owned(), self.not_ready())),
         };
@@ -352,9 +352,9 @@ impl Facts<'_> {
                     if short.len() > 1 { format!(" and {} more", short.len() - 1) } else { String::new() };
                 let text = match self.spec.acknowledge {
                     Acknowledge::SemiSync { .. } => {
-                        "writes are acknowledged without waiting for replicas, which are not keeping up"
+                        "writes are being acknowledged without waiting for replicas, which are not keeping up"
                     }
-                    _ => "no master acknowledges writes as specified yet",
+                    _ => "writes are not yet being acknowledged with the configured durability",
                 };
                 ("NotDurable", format!("shard {first}{more}: {text}"))
             }
@@ -374,7 +374,7 @@ fn clients_paused(observed: &Observed, plan: &Plan) -> Option<String> {
         nodes().find(leads).filter(|node| node.report.as_ref().is_some_and(|report| report.clients_paused))
     });
     let names: Vec<_> = paused.map(|node| node.name.as_str()).collect();
-    let text = "send CLIENT UNPAUSE there to resume";
+    let text = "send CLIENT UNPAUSE there to resume writes";
     (!names.is_empty()).then(|| format!("CLIENT PAUSE is blocking writes on {}; {text}", names.join(", ")))
 }
 
@@ -397,7 +397,7 @@ fn unserved_slots(plan: &Plan, views: &[View<'_>]) -> Option<Problem> {
     let settled = plan.shards.iter().all(|shard| shard.serving);
     let message = || {
         format!(
-            "no shard has the slots {slots}; if you deleted their shard's StatefulSet, raise spec.shards \
+            "no shard owns slots {slots}; if you deleted their shard's StatefulSet, raise spec.shards \
              to its previous value to recreate the shard from its volumes"
         )
     };
@@ -421,14 +421,14 @@ fn up_to_date(spec: &PlannerSpec, observed: &Observed) -> Condition {
     };
     let shown: Vec<_> = outdated.iter().take(SHOWN).copied().collect();
     let (reason, message) = if outdated.is_empty() {
-        ("AsSpecified", "all nodes run with the current spec".to_owned())
+        ("AsSpecified", "all nodes are running with the current spec".to_owned())
     } else {
         let how = if spec.nodes_per_shard() == 1 && !spec.durable {
             "a node without replicas or a volume first hands its data over to a temporary second node"
         } else {
             "nodes restart one at a time in each shard, replicas first, while all others are in sync"
         };
-        let text = format!("a spec change needs a restart of {}{more}; {how}", shown.join(", "));
+        let text = format!("a spec change requires a restart of {}{more}; {how}", shown.join(", "));
         ("OutdatedNodes", text)
     };
     let status = outdated.is_empty();

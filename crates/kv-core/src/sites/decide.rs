@@ -57,8 +57,9 @@ pub enum Hindrance {
     NotEmpty(String, u64),
     /// A site that has never paired with the primary has keys and names itself as primary.
     #[error(
-        "both sites accept writes and have different data. At the site whose data you want to discard, \
-         remove spec.sites, run FLUSHALL, and add spec.sites again with the other site as the primary"
+        "both sites are accepting writes and have different data. At the site whose data you want to \
+         discard, remove spec.sites, run FLUSHALL, and add spec.sites again with the other site as the \
+         primary"
     )]
     TwoPrimaries,
     /// A switchover waits for the replicas of a shard, at the named site.

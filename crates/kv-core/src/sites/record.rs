@@ -301,10 +301,10 @@ pub enum Refused {
     #[error("slots {0} have been only partially copied")]
     Partial(SlotSet),
     /// The batch does not follow on from the shard's current positions.
-    #[error("the slots are at other positions, or belong to another shard")]
+    #[error("the slots are at different replication offsets, or belong to another shard")]
     OtherPositions,
     /// The batch would replace keys that only the standby has.
-    #[error("shard {0} of the primary has lost the data of these slots")]
+    #[error("shard {0} of the primary has lost the data for these slots")]
     Lost(u16),
 }
 

@@ -194,7 +194,7 @@ async fn password(
     }
     if otherwise == Otherwise::Fail {
         return Err(format!(
-            "no password for the user {user}: {why}; set KV_PASSWORD and start again with --user NAME"
+            "no password for the user {user}: {why}; set KV_PASSWORD and rerun the command with --user NAME"
         )
         .into());
     }

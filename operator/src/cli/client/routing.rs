@@ -149,7 +149,7 @@ impl<R: Reach> Pool<'_, R> {
         let outcome = self.patiently(attempt).await;
         match outcome {
             Err(error) if is_sent && join == Join::Flush => {
-                Err(Error::Unknown(format!("possibly only some shards were flushed: {error}")))
+                Err(Error::Unknown(format!("some shards may not have been flushed: {error}")))
             }
             Err(error) if error.may_pass() => Err(Error::Down(format!(
                 "{error}; this command needs all masters (use --node to send it to a single node)"

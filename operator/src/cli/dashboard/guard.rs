@@ -86,7 +86,7 @@ pub(super) fn foreign(headers: &HeaderMap) -> Option<&'static str> {
     let is_other_origin = header("origin").is_some_and(|origin| origin.strip_prefix("http://") != Some(host));
     let is_other_site = header("sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site));
     (is_other_origin || is_other_site)
-        .then_some("the request comes from another page; paste the URL into the address bar")
+        .then_some("the request came from another origin; paste the URL into the address bar")
 }
 
 #[cfg(test)]

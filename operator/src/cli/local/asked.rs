@@ -101,7 +101,7 @@ fn keep_login(layout: &Layout, asked: Asked) -> Result<Asked, Failure> {
 pub(crate) fn check_open(bind: Option<IpAddr>, cluster: &KvCluster) -> Result<(), Failure> {
     match bind {
         Some(address) if !address.is_loopback() && cluster.spec.password_secret().is_none() => {
-            Err("--bind would expose the cluster to anyone who can reach this host: give it a --password"
+            Err("--bind would expose the cluster to anyone who can reach this host: set a password with --password"
                 .into())
         }
         _ => Ok(()),

@@ -105,7 +105,7 @@ impl Reach for Folder {
         // Discard the parser's error, because it would quote the file's contents.
         let path = self.layout.cluster();
         let manifest = serde_saphyr::from_str(&std::fs::read_to_string(&path)?).ok().filter(Value::is_object);
-        Ok(manifest.ok_or_else(|| format!("{} is damaged", path.display()))?)
+        Ok(manifest.ok_or_else(|| format!("{} is corrupt", path.display()))?)
     }
 
     async fn objects(&self) -> Vec<(&'static str, Result<Value, Failure>)> {

@@ -123,7 +123,7 @@ fn unfinished(backup: &KvBackup, target: &Target, status: &mut KvBackupStatus) -
     }
 }
 
-const QUEUED: &str = "the backup starts once the cluster is available and no other backup is in progress";
+const QUEUED: &str = "the backup will start once the cluster is available and no other backup is in progress";
 
 /// Returns `None` while the contents of the store are unknown.
 fn finished(name: &str, target: &Target, status: &KvBackupStatus) -> Option<Verdict> {

@@ -53,7 +53,7 @@ impl Restorable {
             ConditionType::Restorable,
             false,
             NO_BACKUP,
-            "the first backup starts when the restore has finished".to_owned(),
+            "the first backup will start when the restore has finished".to_owned(),
         )
     }
 
@@ -145,7 +145,7 @@ fn judge(report: &Report, stream: Stream) -> Option<Condition> {
         report
             .running
             .as_ref()
-            .map(|(name, progress)| format!("backup {name} is in progress: {} %", percent(*progress))),
+            .map(|(name, progress)| format!("backup {name} is in progress: {}%", percent(*progress))),
         report
             .problems
             .get(RETENTION)

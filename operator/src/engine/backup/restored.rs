@@ -55,7 +55,7 @@ impl Restored {
                     ("FindingBackup", format!("looking for {} in {}", restore.cluster, restore.store.url))
                 }
                 (Phase::Loading, Some((None, progress))) => {
-                    ("ReadingBackup", format!("read {} % of {what}", percent(progress)))
+                    ("ReadingBackup", format!("read {}% of {what}", percent(progress)))
                 }
                 (Phase::Loading, Some((Some(keys), _))) => {
                     let (loaded, all) = (restoring.loaded(observed, plan), restoring.shards);

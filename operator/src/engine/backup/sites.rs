@@ -189,7 +189,8 @@ fn judge(report: &SiteReport, sites: &Sites) -> Condition {
         None if sites.primary != leader || theirs.is_some_and(|theirs| theirs != leader) => {
             let (here, there) = (&sites.primary, theirs.unwrap_or(leader));
             let text = format!(
-                "spec.sites.primary is {here} here, and {there} at the other site: the sites switch over once both name the standby"
+                "spec.sites.primary is {here} here, and {there} at the other site: the sites will switch \
+                 over once both set it to the standby"
             );
             (true, "PrimaryDiffers", Some(text))
         }
@@ -213,7 +214,7 @@ fn judge(report: &SiteReport, sites: &Sites) -> Condition {
             stage.next_own_epoch()
         )
     });
-    let lag = report.lag_ms.map(|lag_ms| format!("the standby lags {}", lag(lag_ms)));
+    let lag = report.lag_ms.map(|lag_ms| format!("the standby is lagging {}", lag(lag_ms)));
     let parts = [cause, stage.map(|stage| role(stage, sites)), lag, force];
     let parts: Vec<_> = parts.into_iter().flatten().chain(receipts(report).map(|(_, text)| text)).collect();
     Condition::new(ConditionType::SitesInSync, holds, reason, parts.join("; "))
@@ -242,10 +243,10 @@ fn judge_active(report: &SiteReport, sites: &Sites) -> Condition {
         (None, 0) => format!("it is waiting for {name}"),
         (None, slots) => format!("it has up to {slots} slots of {name} left to merge"),
         (Some(lag_ms), slots) if slots == 0 || lag_ms < MOST_LAG_MS => {
-            format!("it lags behind {name} {}", lag(lag_ms))
+            format!("it is lagging behind {name} {}", lag(lag_ms))
         }
         (Some(lag_ms), slots) => {
-            format!("it lags behind {name} {}, with up to {slots} slots left to merge", lag(lag_ms))
+            format!("it is lagging behind {name} {}, with up to {slots} slots left to merge", lag(lag_ms))
         }
     }));
     parts.extend(sites.peers.is_empty().then(|| "it has no peers".to_owned()));
@@ -282,7 +283,7 @@ mod tests {
         let condition = judge(&standby(300), &sites("eu"));
         assert_eq!(
             condition.message,
-            "this site (us) is the standby in site epoch 1; the standby lags by less than 2 s"
+            "this site (us) is the standby in site epoch 1; the standby is lagging by less than 2 s"
         );
         let reasons =
             [(standby(4999), "eu"), (standby(5000), "eu"), (standby(0), "us")].map(|(report, primary)| {
@@ -314,7 +315,13 @@ mod tests {
         };
         let problem = Some(Problem { reason: "PeerUnreachable".into(), message: "gone".into() });
         for (lag_ms, slots_to_copy, problem, reason, end) in [
-            (Some(4999), 5, None, "InSync", "behind eu by less than 2 s; it lags behind ap by less than 5 s"),
+            (
+                Some(4999),
+                5,
+                None,
+                "InSync",
+                "behind eu by less than 2 s; it is lagging behind ap by less than 5 s",
+            ),
             (Some(5000), 0, None, "SiteBehind", "behind ap by more than 5 s"),
             (None, 0, None, "Connecting", "it is waiting for ap"),
             (None, 5, None, "Copying", "up to 1024 slots of ap left to merge"),

@@ -145,7 +145,7 @@ impl LifecycleStatus {
         match (std::mem::replace(&mut self.was_paused, paused.is_some()), &paused) {
             (false, Some(paused)) => tell(PAUSED, &paused.message()),
             (true, None) => {
-                tell("Resumed", "the cluster is no longer paused, and spec changes are applied again")
+                tell("Resumed", "the cluster is no longer paused, and spec changes are being applied again")
             }
             _ => {}
         }

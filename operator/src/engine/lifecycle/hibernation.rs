@@ -217,7 +217,7 @@ impl Check<'_> {
         let master = reports.find(|report| report.state == NodeState::Master);
         running(shard).find_map(|node| {
             let what = match report(node, self.uid) {
-                None => "answer",
+                None => "respond",
                 Some(own) if own.state == NodeState::Master && !own.paused => "pause writes",
                 Some(own) if master.is_some_and(|master| master.offset != own.offset) => "catch up",
                 Some(own) if !self.is_saved(own) => "save its data",
@@ -235,7 +235,7 @@ impl Check<'_> {
         let silent = running(shard).find(|node| report(node, self.uid).is_none());
         if let Some(NodeObserved { name, .. }) = silent.filter(|_| !self.has_aof && !has_master) {
             return Some(Progress::Blocked(format!(
-                "{name} does not answer, and may have the newest data in memory only; bring it back, or \
+                "{name} is not responding, and may have the newest data in memory only; bring it back, or \
                  stop it to discard that data"
             )));
         }
@@ -248,7 +248,8 @@ impl Check<'_> {
         let waits = holders.iter().map(|NodeReport { name, run_id, .. }| match self.saves.get(run_id) {
             Some(Save::Failed(why)) => Progress::Blocked(format!("{name} cannot save its data: {why}")),
             Some(Save::Unsupported) => Progress::Blocked(format!(
-                "{name} has no append-only file, and its release cannot be asked to save; update it, or turn appendonly on"
+                "{name} has AOF disabled, and its release is too old to save on request; upgrade it, or \
+                 enable appendonly"
             )),
             _ => Progress::Saving(format!("waiting for {name} to save its data")),
         });

@@ -147,10 +147,10 @@ fn nodes_stop_when_all_have_saved_the_same_and_never_before_the_newest_data_is_s
             [full(), At(90)],
             ["shop-0-0 to save", "Blocked(\"shop-0-0 cannot save its data: disk full"],
         ),
-        ("", silent, [Pending, At(100)], ["shop-0-0 to answer", "Stopping"]),
+        ("", silent, [Pending, At(100)], ["shop-0-0 to respond", "Stopping"]),
         (NO_AOF, held, [At(90), Pending], ["shop-0-0 to save", "Saving"]),
         (NO_AOF, held, [Unsupported, Unsupported], ["shop-0-0 to save", "Blocked"]),
-        (NO_AOF, silent, [Pending, At(100)], ["shop-0-0 to answer", "Blocked"]),
+        (NO_AOF, silent, [Pending, At(100)], ["shop-0-0 to respond", "Blocked"]),
     ];
     for (fields, change, saves, expected) in cases {
         let mut observed = shard();

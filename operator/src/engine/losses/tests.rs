@@ -146,7 +146,8 @@ fn a_lost_shard_waits_and_says_what_is_gone_until_its_volume_is_back() {
     let (founds, status) = scene.pass();
     assert_eq!(founds, []);
     let told = "shard 1 has lost its data (slots 100-16383, 7 keys when last seen): none of it is on the volumes of a-1-0. \
-                It is unavailable until its volumes are back, or you let it start empty: `consent 1`";
+                The shard is unavailable until its volumes are restored, or you let it start empty: \
+                `consent 1`";
     for (condition, holds) in status.conditions.iter().zip([false, true, true]) {
         assert_eq!((condition.status, &*condition.reason, &*condition.message), (holds, "VolumesLost", told));
     }

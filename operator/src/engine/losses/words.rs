@@ -22,11 +22,11 @@ impl Losses {
             let slots = self.founded.get(&index).and_then(|known| known.slots.as_ref());
             let next = match lost.state {
                 State::AwaitsConsent => format!(
-                    "It is unavailable until its volumes are back, or you let it start empty: `{}`",
+                    "The shard is unavailable until its volumes are restored, or you let it start empty: \
+                     `{}`",
                     command(index, &lost.nodes.consent())
                 ),
-                _ => "Its slots are unknown, so it starts empty only once the other lost shards have \
-                     recovered or start empty too"
+                _ => "Its slots are unknown, so it cannot start empty until the other lost shards recover or also start empty"
                     .to_owned(),
             };
             let (gone, names) = (self.gone(index, slots), lost.names.join(", "));
@@ -34,7 +34,7 @@ impl Losses {
         };
         let mut messages: Vec<_> = lost.iter().take(SHOWN).map(told).collect();
         if lost.len() > SHOWN {
-            messages.push(format!("further shards that have lost their data: {}", lost.len() - SHOWN));
+            messages.push(format!("other shards that have lost their data: {}", lost.len() - SHOWN));
         }
         messages.into_iter().map(|message| Problem { reason: VOLUMES_LOST.to_owned(), message }).collect()
     }

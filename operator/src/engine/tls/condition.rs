@@ -61,7 +61,7 @@ impl Seen<'_> {
                 Some(_) => (ENABLING, "to TLS with plaintext allowed"),
             };
             let behind: Vec<_> = self.nodes.iter().filter(|node| !node.has(&digest)).collect();
-            return (false, reason, format!("the nodes are moving {way}{}", waiting(&behind)));
+            return (false, reason, format!("the nodes are switching {way}{}", waiting(&behind)));
         }
         let mut groups: BTreeMap<Option<&Shown>, Vec<&Node>> = BTreeMap::new();
         for node in self.nodes {
@@ -71,7 +71,7 @@ impl Seen<'_> {
         let lines: Vec<_> = groups.iter().rev().map(|(shown, nodes)| self.line(*shown, nodes)).collect();
         let seen = lines.join("; ");
         if shown().next().is_none() {
-            (false, "NotSeen", "no node has answered a handshake yet".to_owned())
+            (false, "NotSeen", "no node has responded to a TLS handshake yet".to_owned())
         } else if shown().any(|shown| shown.is_err()) {
             (false, "HandshakeFailed", seen)
         } else if shown().any(|shown| matches!(shown, Ok((_, ends)) if *ends < self.now)) {
@@ -109,7 +109,7 @@ impl Seen<'_> {
                 format!("{who} presented certificate {serial}, valid until {}", date(*ends))
             }
             Some(Err(why)) => format!("the handshake with {who} failed: {why}"),
-            None => format!("{who} did not answer the handshake"),
+            None => format!("{who} did not respond to the handshake"),
         }
     }
 }

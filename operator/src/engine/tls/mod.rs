@@ -112,7 +112,7 @@ impl Tls {
             reason: "TlsRemoved".to_owned(),
             message:
                 "spec.tls was removed, so the nodes will restart without TLS and TLS clients will not be \
-                 able to connect; set spec.tls to keep it"
+                 able to connect; set spec.tls to keep TLS enabled"
                     .to_owned(),
         })
     }

@@ -67,7 +67,11 @@ impl<P: Platform> Round<P> {
             handshakes = handshakes.renewed(&self.facts.nodes, &state).await;
         }
         let refusals = self.facts.nodes.iter().filter_map(|node| {
-            Some(format!("{} keeps its old certificates: {}", node.name, node.tls.as_ref()?.error.as_ref()?))
+            Some(format!(
+                "{} is still using its old certificates: {}",
+                node.name,
+                node.tls.as_ref()?.error.as_ref()?
+            ))
         });
         self.problems.extend(refusals);
         Outcome {

@@ -76,7 +76,7 @@ pub enum ApplyError {
         field: String,
     },
     /// A volume cannot be expanded to the desired size.
-    #[error("PersistentVolumeClaim {name} cannot grow to {size}: {why}")]
+    #[error("PersistentVolumeClaim {name} cannot be expanded to {size}: {why}")]
     Growth {
         /// Name of the PVC.
         name: String,

@@ -204,7 +204,7 @@ impl<'a> Certificate<'a> {
         let why = match (status.condition("Ready"), status.condition("Approved")) {
             (Some(ready), _) => ready.message.as_str(),
             (None, Some(_)) => "no issuer has picked it up",
-            (None, None) => "it is not approved",
+            (None, None) => "it has not been approved",
         };
         Some(format!("CertificateRequest {name}: {why}"))
     }

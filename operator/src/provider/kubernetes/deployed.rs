@@ -65,7 +65,9 @@ impl Program {
         let message = message.or(waiting.and_then(|waiting| waiting.message.as_deref())).unwrap_or_default();
         let how = ended.and_then(|ended| ended.reason.as_deref()).unwrap_or(reason);
         if message.contains(*path) && message.to_lowercase().contains("no such file") {
-            Some(format!("its image {image} has no {path}; specify a newer release in {image_fields}"))
+            Some(format!(
+                "its image {image} does not contain {path}; specify a newer release in {image_fields}"
+            ))
         } else if reason.contains("Image") {
             Some(format!(
                 "its image {image} cannot be pulled ({reason}); check {image_field} and spec.imagePullSecrets"

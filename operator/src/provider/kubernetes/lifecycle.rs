@@ -176,7 +176,7 @@ pub(crate) fn applied_spec(cluster: &DesiredCluster, stores: &Stores) -> Option<
 /// Describes the changes that pausing the cluster makes.
 pub(crate) fn pause_changes(cluster: &DesiredCluster, stores: &Stores) -> Vec<String> {
     let patches = pause_patches(cluster, stores).into_iter();
-    patches.map(|((kind, name), _)| format!("update {kind} {name} for the pause")).collect()
+    patches.map(|((kind, name), _)| format!("update {kind} {name} to pause the cluster")).collect()
 }
 
 /// Returns the patches for a pause. They store the spec, so that the next operator knows about the pause even

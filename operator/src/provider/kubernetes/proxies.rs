@@ -92,7 +92,7 @@ fn spread(pods: &[Arc<Pod>]) -> Option<Condition> {
     let has_twins = placed.iter().collect::<BTreeSet<_>>().len() < placed.len();
     let is_shared = has_twins && placed.iter().all(|(machine, _)| *machine == first);
     let (reason, message) = if is_shared {
-        let remedy = "if it fails, their clients lose access; free up capacity on other Kubernetes nodes and \
+        let remedy = "if it fails, their clients will lose access; free up capacity on other Kubernetes nodes and \
              delete one of these pods";
         ("SharedMachine", format!("all proxies are on Kubernetes node {first}: {remedy}"))
     } else {

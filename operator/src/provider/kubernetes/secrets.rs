@@ -45,7 +45,7 @@ pub enum SecretError {
     },
     /// The Secret was deleted while nodes still use its password, so a new password would not be accepted.
     #[error(
-        "Secret {name} is gone, and so is its copy in Secret {cluster}-recovery; restore one of them, or \
+        "Secret {name} is missing, and so is its copy in Secret {cluster}-recovery; restore one of them, or \
          create {name} with the label {label}={cluster} and the old password under the key {key} (if it is \
          unknown, use a new one{pods})",
         label = names::CLUSTER,

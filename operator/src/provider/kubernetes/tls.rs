@@ -50,7 +50,8 @@ pub enum TlsError {
     NoCertManager,
     /// cert-manager has not issued the certificate.
     #[error(
-        "Certificate {0} is not issued: {1}; check the issuer and run `kubectl describe certificate {0}`"
+        "Certificate {0} has not been issued: {1}; check the issuer and run `kubectl describe certificate \
+         {0}`"
     )]
     NotIssued(String, String),
 }

@@ -166,7 +166,7 @@ fn trouble(claim: &PersistentVolumeClaim, size: &str, now: Timestamp) -> Option<
     if let Some(failure) = failure(claim) {
         let why: String = failure.message.iter().flat_map(|text| text.chars()).take(LONGEST).collect();
         return Some(format!(
-            "PersistentVolumeClaim {name} cannot grow from {has} to {size}: {why}; set \
+            "PersistentVolumeClaim {name} cannot be expanded from {has} to {size}: {why}; set \
              spec.storage.volume.size to a size that is available"
         ));
     }
@@ -174,7 +174,7 @@ fn trouble(claim: &PersistentVolumeClaim, size: &str, now: Timestamp) -> Option<
     let since = pending.last_transition_time.as_ref()?.0;
     (now.as_second() - since.as_second() >= PENDING_SECONDS).then(|| {
         format!(
-            "PersistentVolumeClaim {name} will grow from {has} to {size} when its pod is recreated: \
+            "PersistentVolumeClaim {name} will be expanded from {has} to {size} when its pod is recreated: \
              delete the shard's pods one by one, replicas first"
         )
     })
@@ -294,7 +294,10 @@ mod tests {
         };
         let claim = |asked, has, condition| claim("data-shop-0-1", asked, has, condition);
         let text = told(claim("20Gi", Some("10Gi"), Some("ControllerResizeError")), 0).unwrap();
-        assert!(text.contains("data-shop-0-1 cannot grow from 10Gi to 20Gi: no room; set spec."), "{text}");
+        assert!(
+            text.contains("data-shop-0-1 cannot be expanded from 10Gi to 20Gi: no room; set spec."),
+            "{text}"
+        );
         let pending = Some("FileSystemResizePending");
         assert_eq!(told(claim("20Gi", Some("10Gi"), pending), 119), None, "it may be growing");
         let text = told(claim("20Gi", Some("10Gi"), pending), 120).unwrap();

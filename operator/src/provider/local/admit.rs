@@ -250,7 +250,7 @@ fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
         },
     );
     let size = |cluster: &KvCluster| cluster.volume().and_then(|volume| api::quantity(&volume.size));
-    require(size(new) >= size(old), "spec.storage.volume.size", "may only grow".into());
+    require(size(new) >= size(old), "spec.storage.volume.size", "can only be increased".into());
     fields.extend(
         restore_refusal(old, new)
             .map(|why| InvalidField { field: "spec.restore".into(), reason: why.into() }),
@@ -400,6 +400,6 @@ mod tests {
         assert!(admit("1Gi").is_ok());
         assert!(admit("1500Mi").is_ok());
         let error = admit("1Gi").unwrap_err().to_string();
-        assert!(error.contains("spec.storage.volume.size: may only grow"), "{error}");
+        assert!(error.contains("spec.storage.volume.size: can only be increased"), "{error}");
     }
 }

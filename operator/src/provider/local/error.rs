@@ -30,7 +30,7 @@ pub enum LocalError {
     NoCertificates(PathBuf),
     /// The spec references a cert-manager issuer.
     #[error(
-        "cert-manager needs Kubernetes; use spec.tls.secretRef, or omit both fields to use an \
+        "cert-manager requires Kubernetes; use spec.tls.secretRef, or omit both fields to use an \
          operator-managed CA"
     )]
     NoIssuer,

@@ -187,7 +187,11 @@ impl<P: Program> Work<P> {
             let wait = backoff.after(began.elapsed());
             // Report a persistent failure only once.
             if let Some((reason, why)) = fault.as_ref().filter(|_| fault != told || !backoff.is_growing()) {
-                self.tell(true, reason, format!("is not running, and the nodes continue without it: {why}"));
+                self.tell(
+                    true,
+                    reason,
+                    format!("is not running, and the nodes are continuing without it: {why}"),
+                );
             }
             told = fault;
             tokio::select! {

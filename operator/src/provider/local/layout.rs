@@ -56,7 +56,7 @@ pub enum LayoutError {
         source: io::Error,
     },
     /// The file's contents are invalid.
-    #[error("{path} is damaged: {why}")]
+    #[error("{path} is corrupt: {why}")]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -72,7 +72,7 @@ pub enum LayoutError {
         pid: String,
     },
     /// The directory contains no cluster.
-    #[error("{} holds no cluster; start one with `kv-operator local up --dir {}`", .0.display(), quoted_path(.0))]
+    #[error("{} does not contain a cluster; start one with `kv-operator local up --dir {}`", .0.display(), quoted_path(.0))]
     NoCluster(PathBuf),
 }
 

@@ -40,7 +40,7 @@ pub struct Ports {
 pub enum PortError {
     /// The ports would exceed 65535.
     #[error(
-        "base port {base} leaves no port for node number {index}: each node also needs the ports \
+        "base port {base} does not leave a port for node number {index}: each node also needs the ports \
          {HEALTH_OFFSET}, {SENTINEL_OFFSET} and {BUS_OFFSET} above its own, and there can be at most \
          {HEALTH_OFFSET} nodes; choose a lower --base-port"
     )]

@@ -134,7 +134,7 @@ fn check_replace(facts: &Facts<'_>, node: &str, template: Template, rules: &mut 
             rules.must(facts.whole(), "a responsive node may be replaced only while all nodes are in sync");
             let leads = facts.newest.is_some_and(|config| config.master == report.id);
             let alone = facts.spec.replicas_per_shard == 0 && facts.spec.durable;
-            rules.must(!leads || alone, "a master may be replaced only if it can have no successor");
+            rules.must(!leads || alone, "a master may be replaced only if no other node could take over");
         }
     }
 }
@@ -242,7 +242,10 @@ fn check_source(
             let written = facts.heard().any(|(_, other)| same(other));
             let complete = master.source.as_ref().is_some_and(|source| source.complete);
             let asked = facts.spec.source.is_none() && facts.serving().is_some() && complete;
-            rules.must(asked || written, "a source must be followed until all its data has arrived");
+            rules.must(
+                asked || written,
+                "replication from a source must continue until all its data has arrived",
+            );
             let alone = !written && !(0..facts.spec.shards).all(|shard| has_all(facts, shard));
             rules.must(!alone, "all shards must cut over together");
         }
@@ -397,7 +400,7 @@ fn check_voters(
         );
         return rules.must(
             known || only_copies,
-            "an overlap may end only when a majority of each electorate knows of it",
+            "an overlap may end only when a majority of each voter set has seen it",
         );
     }
     let same = same || !holds && left(&ids(old)) == next;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 pub enum GroupsDelay {
     /// Some keys would belong to another shard. Holds their count per group prefix.
     #[error(
-        "spec.keyGroups is not applied: {}; delete them or let them expire, undo the change, or set \
+        "spec.keyGroups cannot be applied: {}; delete them or let them expire, undo the change, or set \
          spec.shards to 1 until it takes effect",
         in_the_way(.0)
     )]
@@ -58,10 +58,7 @@ fn in_the_way(keys: &BTreeMap<String, u64>) -> String {
     let total: u64 = keys.values().sum();
     let each: Vec<_> = keys.iter().map(|(prefix, count)| format!("{count} with prefix {prefix:?}")).collect();
     let are = if total == 1 { "key is" } else { "keys are" };
-    format!(
-        "{total} {are} in the way, because the change would require a move to another shard ({})",
-        some(&each)
-    )
+    format!("{total} {are} blocking the change and would have to move to another shard ({})", some(&each))
 }
 
 /// Formats the first few items of a list.

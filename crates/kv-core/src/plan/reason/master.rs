@@ -13,7 +13,7 @@ pub enum Loss {
     },
     /// It has been unresponsive for too long. The message omits the duration, because every new message would
     /// cause another event and status update.
-    #[error("the master {master} does not answer")]
+    #[error("the master {master} is not responding")]
     Silent {
         /// The master.
         master: String,
@@ -45,7 +45,7 @@ pub enum Loss {
         master: String,
     },
     /// The witness voted for another master, which does not answer.
-    #[error("{master} is no longer the master, and its elected successor does not answer")]
+    #[error("{master} is no longer the master, and its elected successor is not responding")]
     Superseded {
         /// The master in the newest observed configuration.
         master: String,

@@ -24,7 +24,7 @@ pub enum Reason {
     },
     /// The shard had a configuration, but all nodes that held its data are permanently lost.
     #[error(
-        "starting again without data, with {master} as its master: all nodes answer, but none has the data"
+        "restarting without data, with {master} as its master: all nodes are reachable, but none has the data"
     )]
     FoundingAnew {
         /// The first master.
@@ -39,7 +39,7 @@ pub enum Reason {
         candidate: String,
     },
     /// A new master has been elected.
-    #[error("{loss}; {master} becomes the master")]
+    #[error("{loss}; promoting {master} to master")]
     Promoting {
         /// Why the old master is replaced.
         loss: Loss,
@@ -69,7 +69,7 @@ pub enum Reason {
     #[error("the nodes are voting on a change: {}", join(.0, "; "))]
     Agreeing(Vec<Change>),
     /// The config should change, but too few nodes answer to agree.
-    #[error("too few nodes answer to vote on a change ({}): bring back {}", join(.changes, "; "), .missing.join(", "))]
+    #[error("too few nodes are reachable to vote on a change ({}): bring back {}", join(.changes, "; "), .missing.join(", "))]
     NoAgreement {
         /// What should change.
         changes: Vec<Change>,
@@ -83,7 +83,7 @@ pub enum Reason {
         nodes: Vec<String>,
     },
     /// The shard cannot be bootstrapped until all its nodes respond.
-    #[error("waiting for {} to answer", .nodes.join(", "))]
+    #[error("waiting for {} to respond", .nodes.join(", "))]
     WaitingForNodes {
         /// Names of the missing nodes.
         nodes: Vec<String>,
@@ -93,7 +93,7 @@ pub enum Reason {
     #[error("waiting until the first shard has a master")]
     WaitingForFirstShard,
     /// The master has not responded since it started, but has not timed out yet.
-    #[error("waiting for the master {master} to answer")]
+    #[error("waiting for the master {master} to respond")]
     WaitingForMaster {
         /// The master.
         master: String,
@@ -128,8 +128,8 @@ pub enum Reason {
     },
     /// Too few nodes respond for a safe election, and a user has forced a failover without the others.
     #[error(
-        "{loss}; as requested by spec.failover.onQuorumLoss, {master} is promoted without {}: \
-         acknowledged writes that only those nodes hold are lost",
+        "{loss}; as requested by spec.failover.onQuorumLoss, {master} is being promoted without {}: \
+         acknowledged writes that exist only on those nodes will be lost",
         .given_up.join(", ")
     )]
     Forcing {
@@ -147,7 +147,9 @@ pub enum Reason {
         departure: Departure,
     },
     /// A master should step down, but its successor lags too far behind to justify pausing writes.
-    #[error("{departure}, but {successor} is far behind; the switchover waits until it has nearly caught up")]
+    #[error(
+        "{departure}, but {successor} is far behind; the switchover is waiting until it has nearly caught up"
+    )]
     SuccessorLags {
         /// Why the master should step down.
         departure: Departure,
@@ -180,8 +182,8 @@ pub enum Reason {
     Settling,
     /// Writes are acknowledged without waiting for replicas, because too few replicas are keeping up.
     #[error(
-        "the replicas are not keeping up: writes are acknowledged without them (SemiSync is degraded) and \
-         may be lost if the master fails"
+        "the replicas are not keeping up: writes are being acknowledged without them (SemiSync is degraded) \
+         and may be lost if the master fails"
     )]
     NotDurable,
     /// Nodes cannot write to their disks.
@@ -291,8 +293,8 @@ pub enum Reason {
     },
     /// The master has lost its lease, and no other node can take over.
     #[error(
-        "the master {master} refuses writes: it can reach too few nodes in its shard; check its host's \
-         network"
+        "the master {master} is rejecting writes: it cannot reach enough nodes in its shard; check its \
+         host's network"
     )]
     MasterIsolated {
         /// The master.
@@ -301,7 +303,7 @@ pub enum Reason {
     /// A shard's only node must restart or leave its host, but its data exists only in memory.
     #[error(
         "{node} must restart or move to another Kubernetes node, but its data exists only in memory: \
-         {spare} takes over the data first"
+         {spare} will take over the data first"
     )]
     Sparing {
         /// The first node.
@@ -364,7 +366,7 @@ pub enum Reason {
     },
     /// There should be a second shard, but clients need all keys on one server.
     #[error(
-        "slots stay on one shard: non-cluster-aware clients are sending cross-slot requests (most \
+        "scale-out is blocked: non-cluster-aware clients are sending cross-slot requests (most \
          recently {} s ago), which would fail with a second shard (CROSSSLOT); switch them to a \
          cluster-aware client, or set spec.rebalance.singleServerClients to Refuse",
         .ago_ms / 1000
@@ -376,7 +378,7 @@ pub enum Reason {
     /// There should be a second shard, but the master's release can migrate only database 0, and another
     /// database has keys.
     #[error(
-        "slots stay on one shard: database {database} has keys, and the master's image is too old to \
+        "scale-out is blocked: database {database} has keys, and the master's image is too old to \
          migrate databases other than 0; update spec.image"
     )]
     OtherDatabase {
@@ -405,8 +407,8 @@ pub enum Reason {
     Retiring,
     /// A node of another cluster or shard answers at the address of a node.
     #[error(
-        "ignoring a foreign node that answers at the address of {node}: {found}; if this persists, stop \
-         it (on Kubernetes, delete the pod {node}); any data that it holds only in memory will be lost"
+        "ignoring a foreign node that is responding at the address of {node}: {found}; if this persists, \
+         stop it (on Kubernetes, delete the pod {node}); any data that it holds only in memory will be lost"
     )]
     StrayNode {
         /// The expected node.
@@ -590,10 +592,10 @@ impl Reason {
 /// missing acknowledged writes.
 fn no_quorum(needed: usize, answering: usize) -> String {
     let answer = match answering {
-        0 => "none answers".to_owned(),
-        1 => "only 1 answers".to_owned(),
-        _ if answering < needed => format!("only {answering} answer"),
-        _ => format!("{answering} nodes answer"),
+        0 => "none is reachable".to_owned(),
+        1 => "only 1 is reachable".to_owned(),
+        _ if answering < needed => format!("only {answering} are reachable"),
+        _ => format!("{answering} nodes are reachable"),
     };
     if answering < needed {
         format!("electing a new master requires {needed} of the shard's nodes, but {answer}")

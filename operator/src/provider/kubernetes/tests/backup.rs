@@ -64,7 +64,7 @@ async fn the_newest_pod_counts_and_an_old_image_is_named() {
     let seen = sight(std::slice::from_ref(&running));
     assert_eq!((seen.address, seen.problem), (Some(("10.0.0.9".into(), 6379)), None));
     let seen = sight(&[running, old]);
-    let expected = "pod a: its image kv:0 has no /kv-backup; specify a newer release in spec.image";
+    let expected = "pod a: its image kv:0 does not contain /kv-backup; specify a newer release in spec.image";
     assert_eq!((seen.address, seen.problem.as_deref()), (None, Some(expected)));
     assert_eq!(seen.source, Some(("shop-backup.market.svc".into(), 6379)));
 }

@@ -77,7 +77,7 @@ async fn pods_are_seen_as_proxies_and_an_old_image_is_named() {
     assert_eq!((inventory.nodes.len(), proxies.instances.len()), (0, 2));
     assert_eq!(proxies.instances[0].address, Some(("10.0.0.8".into(), 6379)));
     assert!(proxies.rollout.is_some() && proxies.outage.is_none());
-    let expected = "proxy shop-proxy-b: its image kv:0 has no /kv-proxy; specify a newer release in spec.proxy.image or spec.image";
+    let expected = "proxy shop-proxy-b: its image kv:0 does not contain /kv-proxy; specify a newer release in spec.proxy.image or spec.image";
     assert_eq!(inventory.problems.iter().map(|problem| &problem.message).collect::<Vec<_>>(), [expected]);
 
     provider.stores.proxies = store_by(names::PROXY_OF, &[old]);

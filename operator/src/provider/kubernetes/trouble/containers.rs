@@ -98,7 +98,7 @@ fn keeps_ending(container: &ContainerStatus, ended: &ContainerStateTerminated) -
 /// Explains an OOM kill: the container's memory limit and the fields to change.
 fn memory(cluster: &DesiredCluster, pod: &Pod, container: &str) -> String {
     if container != NODE {
-        return format!("its container {container} needs more memory; raise it in spec.podTemplate");
+        return format!("its container {container} needs more memory; raise its limit in spec.podTemplate");
     }
     let mut containers = containers(pod).into_iter().filter(|one| one.name == container);
     let limit = containers.find_map(|one| one.resources?.limits?.remove("memory"));
@@ -113,8 +113,8 @@ fn memory(cluster: &DesiredCluster, pod: &Pod, container: &str) -> String {
             limit.0
         ),
         (None, _) => {
-            "its Kubernetes node has too little memory; set spec.resources.requests.memory to what a KV \
-             node needs, and spec.config.maxmemory below that"
+            "its Kubernetes node does not have enough memory; set spec.resources.requests.memory to what a \
+             KV node needs, and spec.config.maxmemory below that"
                 .to_owned()
         }
     }

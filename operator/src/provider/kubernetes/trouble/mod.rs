@@ -341,8 +341,8 @@ fn tell(groups: &[(Trouble, Vec<String>)], unknown: usize) -> Vec<Problem> {
 /// Suggested fixes, keyed by substrings of messages from Kubernetes 1.30 to 1.36.
 const ADVICE: [(&str, &str); 10] = [
     ("requested: pods=", "raise the ResourceQuota, or request fewer nodes"),
-    ("exceeded quota", "request less in spec.resources, or raise the ResourceQuota"),
-    ("failed quota: ", "the ResourceQuota needs these values: set them in spec.resources"),
+    ("exceeded quota", "lower the requests in spec.resources, or raise the ResourceQuota"),
+    ("failed quota: ", "the ResourceQuota requires these values: set them in spec.resources"),
     ("no PriorityClass with name", "correct spec.scheduling.priorityClassName, or create the class"),
     (
         "uses hostPort",
@@ -362,7 +362,7 @@ const ADVICE: [(&str, &str); 10] = [
     ),
     (
         "Multi-Attach error",
-        "the volume is detached a few minutes after its previous Kubernetes node is known to be down",
+        "the volume will be detached a few minutes after its previous Kubernetes node is known to be down",
     ),
 ];
 
