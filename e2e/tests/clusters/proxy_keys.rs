@@ -74,7 +74,7 @@ async fn a_script_reaches_the_shard_of_its_keys_and_never_takes_it_for_all() -> 
         let reply =
             ask(client, &format!("EVAL \"redis.pcall({call}) redis.pcall('del', KEYS[1]) return 1\" 1 a"));
         assert!(
-            reply.contains("only one of several shards") && reply.ends_with("has changed nothing"),
+            reply.contains("only one of several shards") && reply.ends_with("made no changes"),
             "{reply}"
         );
     }

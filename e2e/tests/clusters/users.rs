@@ -213,7 +213,7 @@ async fn a_user_of_the_spec_keeps_its_rules_against_clients_and_wrong_specs() ->
     for (spec, problem) in [
         (
             with_app("~* +@all +nonsense", "app"),
-            "spec.users[0].rules of the user app: Error in the rule '+nonsense'",
+            "spec.users[0].rules of the user app: Error in ACL rule '+nonsense'",
         ),
         (
             with_app(rules, "none"),

@@ -72,7 +72,7 @@ async fn new_clients_of_the_proxies_are_served_while_another_shard_is_cut_off() 
     }
     assert!(proxy_pods(&kind).await?.iter().all(is_ready));
     let refusal = ask_anew(&kind, &["SET", KEYS[1], "1"]).await?;
-    assert!(refusal.contains("has had no master"), "{refusal}");
+    assert!(refusal.contains("without a writable master"), "{refusal}");
     let view = kind.view().await?;
     assert!(view.holds("Degraded") && view.proxy(2).is_some(), "{}", view.summary());
     drop(fault);

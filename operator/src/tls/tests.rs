@@ -133,7 +133,7 @@ fn a_bad_secret_is_refused_with_its_key_and_without_its_values() {
     assert_eq!(Issued::of_secret(&with(CA, ""), NOW).unwrap().authorities, "");
     for (secret, now, expected) in [
         (with("tls.key", ""), NOW, "has no key tls.key"),
-        (with("tls.key", &other.key), NOW, "tls.key: the key does not belong to the certificate"),
+        (with("tls.key", &other.key), NOW, "tls.key: the private key does not match the certificate"),
         (with("tls.key", &good.key.replace('\n', "")), NOW, "tls.key: no unencrypted private key"),
         (with("tls.crt", &good.key), NOW, "tls.crt: no certificate"),
         (with("tls.crt", &good.certificate.repeat(200)), NOW, "bytes in tls.crt"),

@@ -169,7 +169,7 @@ fn a_session_goes_on_after_a_switchover_whose_inner_steps_are_no_events() {
         logs.1
             .by_ref()
             .map(Result::unwrap)
-            .any(|line| line.starts_with(&old) && line.contains("Following 127"))
+            .any(|line| line.starts_with(&old) && line.contains("Replicating from 127"))
     );
 
     eventually("the old master answers as a replica", || {

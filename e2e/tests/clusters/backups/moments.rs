@@ -100,7 +100,9 @@ impl Trial {
     async fn restore(&mut self, number: usize, time_ms: u64) -> Result<Option<Restored>> {
         let time = shown(time_ms);
         let exported = match restored::export(&self.store, &["--time", &time]) {
-            Err(error) if error.to_string().contains("it has no recovery point between") => return Ok(None),
+            Err(error) if error.to_string().contains("there is no recovery point between") => {
+                return Ok(None);
+            }
             exported => exported?,
         };
         if number % NEW_CLUSTER_EVERY != NEW_CLUSTER_EVERY - 1 {

@@ -161,9 +161,7 @@ impl Comparison {
             }
             is_aborted |= last > 0 && !results.contains_key(&index);
             let has_counted = request.sent.get(1).is_some_and(|text| text == COUNT_AND_CALL.as_bytes())
-                && !["CROSSSLOT", "has changed nothing"]
-                    .iter()
-                    .any(|text| format!("{reply:?}").contains(text));
+                && !["CROSSSLOT", "made no changes"].iter().any(|text| format!("{reply:?}").contains(text));
             exchange.instead = Some(if has_counted {
                 vec![b"INCR".into(), request.sent[3].clone()]
             } else {

@@ -121,7 +121,7 @@ async fn flushes_commands_across_slots_and_large_values_arrive_and_only_the_prim
     for part in 0..12 {
         eu.run(&["SET", &format!("{{kept}}{part}"), &large]).await;
     }
-    us.says("NoRoomForData", "does not evict keys").await?;
+    us.says("NoRoomForData", "cannot evict keys").await?;
     us.change(|spec| spec["config"] = json!({})).await?;
     until("all keys", async || us.ask(0, &["DBSIZE"]).await == Ok(13)).await;
     Ok(())
