@@ -64,9 +64,9 @@ impl Gauge {
         gauge
     }
 
-    fn check(self, bytes: usize, held: usize) -> Result<(), Shortfall> {
+    fn check(self, bytes: usize, held: usize, is_incoming: bool) -> Result<(), Shortfall> {
         let needed = held.saturating_add(bytes);
-        match self.container.map(|memory| available(memory, needed)) {
+        match self.container.map(|memory| available(memory, if is_incoming { 0 } else { needed })) {
             Some(available) if available < bytes => Err(Shortfall { needed, available: held + available }),
             _ => Ok(()),
         }
@@ -83,17 +83,29 @@ fn available(memory: Memory, total: usize) -> usize {
     usize::try_from(memory.free.saturating_sub(margin)).unwrap_or(usize::MAX)
 }
 
-/// The node's [`kv_data::resp::Budget`]. Before it refuses, it returns freed pages to the kernel.
+/// The node's [`kv_data::resp::Budget`].
 pub(crate) fn check(bytes: usize, held: usize) -> Result<(), Shortfall> {
+    measure_and_check(bytes, held, false)
+}
+
+/// Like [`check`], but allows half of the reserve to be used regardless of the size. This is for incoming data,
+/// which a full cache must accept and then make up for by evicting keys.
+#[cold]
+pub(crate) fn check_incoming(bytes: usize, held: usize) -> Result<(), Shortfall> {
+    measure_and_check(bytes, held, true)
+}
+
+/// Returns freed pages to the kernel before it refuses.
+fn measure_and_check(bytes: usize, held: usize, is_incoming: bool) -> Result<(), Shortfall> {
     let mut gauge = Gauge::current(Instant::now(), bytes as u64);
-    if gauge.check(bytes, held).is_err()
+    if gauge.check(bytes, held, is_incoming).is_err()
         && gauge.purged.is_none_or(|then| HEAP.grown() > then + MEASURE_EVERY)
     {
         super::give_back();
         gauge = Gauge { purged: Some(HEAP.grown()), ..Gauge::read() };
         GAUGE.set(Some(gauge));
     }
-    gauge.check(bytes, held)
+    gauge.check(bytes, held, is_incoming)
 }
 
 /// The budget inside a transaction or script. Replies that cannot be refused may follow and enlarge the output buffer,
@@ -102,27 +114,16 @@ pub(crate) fn check_in_transaction(bytes: usize, held: usize) -> Result<(), Shor
     check(bytes.saturating_add(held.saturating_add(bytes).min(LARGEST_COPY)), held)
 }
 
-/// Checks that a write of `bytes` can be copied into the keyspace, the replication backlog and the AOF buffer.
-#[cold]
-pub(crate) fn check_write(bytes: usize) -> Result<(), Shortfall> {
-    check(bytes.saturating_mul(3), bytes)
-}
-
-/// Like [`check_write`], for a transaction or script whose size grows from `before` to `after` bytes. Memory is
-/// measured only at multiples of [`LARGE_REQUEST`].
+/// Whether to check a transaction or script whose commands grow from `before` to `after` bytes.
 #[inline]
-pub(crate) fn check_batch(before: usize, after: usize) -> Result<(), Shortfall> {
-    if before / LARGE_REQUEST == after / LARGE_REQUEST {
-        Ok(())
-    } else {
-        check(after.saturating_mul(2), after)
-    }
+pub(crate) fn is_check_due(before: usize, after: usize) -> bool {
+    before / LARGE_REQUEST != after / LARGE_REQUEST
 }
 
 /// Checks that an input buffer can receive `bytes` more.
 pub(crate) fn check_input(buffer: &Vec<u8>, bytes: usize) -> Result<(), Shortfall> {
     let copied = if buffer.capacity() - buffer.len() < bytes { buffer.len().min(LARGEST_COPY) } else { 0 };
-    check(bytes + copied, buffer.len())
+    check_incoming(bytes + copied, buffer.len())
 }
 
 /// Whether adding even an error to an output buffer could get the process killed.

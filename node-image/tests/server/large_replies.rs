@@ -166,6 +166,10 @@ fn a_transaction_that_has_written_continues_after_a_refused_read_and_stops_at_a_
     assert_eq!(reply.matches("earlier commands remain in effect: OOM").count(), 2, "{reply}");
     assert!(reply.contains("-ERR command skipped") && !reply.contains("-OOM"), "{reply}");
     assert_eq!([client.run("INCR n"), client.run("SCARD k")], [":3", ":4000"]);
+
+    ["MULTI", "INCR n", "SMEMBERS k", "DEL k"].iter().for_each(|line| _ = client.run(line));
+    assert!(client.run("EXEC").contains("-ERR not run"));
+    assert_eq!(client.run("SCARD k"), ":4000", "what was not delivered is not deleted");
 }
 
 #[test]
@@ -173,7 +177,7 @@ fn large_writes_are_refused() {
     let Some(Container { node, .. }) = &Container::start(&["--appendonly", "yes"]) else { return };
     fill(node, "HSET k # @");
     let mut client = Wire::connect(node);
-    assert_oom(&client.run(&format!("SET l {}", "x".repeat(6_000_000))), "SET");
+    assert_oom(&client.run(&format!("SET l {}", "x".repeat(8_000_000))), "SET");
     assert_eq!(client.run(&format!("SET l {}", "x".repeat(1_000_000))), "+OK");
 
     let mut transaction = redis::pipe();
@@ -182,6 +186,13 @@ fn large_writes_are_refused() {
     // This request does not even fit into an input buffer.
     assert!(node.run::<()>(&["SET", "m", &"x".repeat(80_000_000)]).is_err());
     assert_eq!(client.run("DBSIZE"), ":2");
+
+    client.send(&[
+        "EVAL",
+        "local v = ('x'):rep(2e4) for i = 1, 5000 do redis.call('SETNX', 'l', v) end return 1",
+        "0",
+    ]);
+    assert_eq!(client.read(), ":1", "commands that change nothing need no memory");
 
     client.send(&[
         "EVAL",

@@ -64,9 +64,9 @@ impl Serve<'_> {
         if self.client.phase < Phase::Leaving {
             loop {
                 self.advance();
-                let was_backlogged = self.is_backlogged();
+                let was_backlogged = self.is_backlogged(&self.busy.input);
                 self.write();
-                if !was_backlogged || self.is_backlogged() {
+                if !was_backlogged || self.is_backlogged(&self.busy.input) {
                     break;
                 }
             }
@@ -98,11 +98,11 @@ impl Serve<'_> {
             self.resume();
             let wants_input = self.take_requests();
             self.dispatch();
-            if self.deliver() || (!wants_input && self.has_room()) {
+            if self.deliver() || (!wants_input && self.has_room(&self.busy.input)) {
                 continue;
             }
             // Many libraries send a whole pipeline before they read a reply, so not reading would deadlock.
-            let wants_input = wants_input || self.is_backlogged();
+            let wants_input = wants_input || self.is_backlogged(&self.busy.input);
             if !wants_input || !self.client.socket.is_readable() || self.client.phase != Phase::Open {
                 return;
             }
@@ -153,18 +153,20 @@ impl Serve<'_> {
         (self.hub.most_memory / 8).max(2 * MOST_BEFORE_LOGIN)
     }
 
-    /// Whether the client must read some replies before more of its requests are forwarded.
+    /// Whether the client must read some replies before more of its requests are forwarded. Requests are
+    /// forwarded anyway once they take more memory than the window.
     #[inline]
-    fn is_backlogged(&self) -> bool {
-        self.busy.output.len() > self.reply_window()
+    fn is_backlogged(&self, input: &[u8]) -> bool {
+        let Busy { output, taken, .. } = &*self.busy;
+        output.len() > self.reply_window() && input.len().saturating_sub(*taken) <= self.reply_window()
     }
 
     /// Whether the next request may be processed.
     #[inline]
-    fn has_room(&self) -> bool {
+    fn has_room(&self, input: &[u8]) -> bool {
         let Busy { pipeline, awaits_empty, wait, request_bytes, .. } = &*self.busy;
         let is_ending = self.hub.ending == Some(Ending::Firm) && !self.client.is_in_transaction();
-        if self.client.phase > Phase::Spent || wait.is_some() || is_ending || self.is_backlogged() {
+        if self.client.phase > Phase::Spent || wait.is_some() || is_ending || self.is_backlogged(input) {
             return false;
         }
         let is_few = pipeline.len() < FEW_OPEN && *request_bytes < FEW_BYTES;
@@ -177,7 +179,7 @@ impl Serve<'_> {
     fn take_requests(&mut self) -> bool {
         if self.busy.input.is_empty() {
             self.busy.awaits_empty &= !self.busy.pipeline.is_empty();
-            return self.has_room();
+            return self.has_room(&self.busy.input);
         }
         if self.busy.pipeline.is_empty() {
             self.busy.published_at = None;
@@ -186,7 +188,7 @@ impl Serve<'_> {
         let (mut input, mut request) =
             (std::mem::take(&mut self.busy.input), std::mem::take(&mut self.busy.request));
         let mut wants_input = false;
-        while !wants_input && self.has_room() {
+        while !wants_input && self.has_room(&input) {
             self.busy.awaits_empty = false;
             let limits = match self.client.login {
                 Login::Done | Login::Own => Limits::trusted(LONGEST_ARGUMENT),
@@ -213,7 +215,7 @@ impl Serve<'_> {
                 Err(error) => self.malformed(&error),
             }
         }
-        if wants_input || self.busy.taken == input.len() {
+        if wants_input || self.busy.taken == input.len() || self.busy.taken > self.reply_window() / 2 {
             let taken = std::mem::take(&mut self.busy.taken);
             consume(&mut input, taken);
             self.busy.parser.dropped(taken, &mut request);

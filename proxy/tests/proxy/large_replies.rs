@@ -79,6 +79,10 @@ fn a_pipeline_whose_replies_exceed_the_budget_is_served_as_its_client_reads() {
     // This request shares the pipeline's connection to the node, so earlier replies have reached the proxy.
     proxy.client().expect("STRLEN k", "50000");
     (0..2000).for_each(|_| assert_eq!(client.next().len(), 50_000));
+
+    let set = format!("SET k {}", "x".repeat(50_000));
+    client.send(&[vec!["GET k"; 300], vec![set.as_str(); 800]].concat().join("\n"));
+    assert_eq!((0..1100).filter(|_| client.next() == "OK").count(), 800);
 }
 
 /// The replies to reads that were in flight when their master was killed.

@@ -7,6 +7,7 @@ use super::run::Origin;
 use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, as_asked};
 use crate::config::Tunables;
 use crate::keyspace::ExpiryMode;
+use crate::memory::budget::check_incoming;
 use crate::resp::Reply;
 use crate::server::gate::verdict::{Verdict, not_logged_in};
 use crate::server::write_log::Log;
@@ -67,6 +68,12 @@ impl Execution {
         }
         log.trim_buffer(KEPT);
     }
+}
+
+/// How many copies of a write can exist besides the request: the value, its encoding for the stream, the replication
+/// backlog and the AOF buffer.
+pub(super) fn write_copies(clients: &Clients, log: &Log) -> usize {
+    2 + usize::from(!clients.replicas().is_empty()) + usize::from(log.file().is_open())
 }
 
 /// Converts the `BF.INFO` reply at `start` to the format that the client library expects.
@@ -139,7 +146,12 @@ impl Server {
         let is_budgeted = self.clients.get(key).is_some_and(crate::server::Client::is_budgeted);
         if let Some(spec) = spec.filter(|spec| spec.flags.intersects(Flags::DENYOOM | Flags::MAY_REPLICATE))
             && is_budgeted
-            && let Err(shortfall) = crate::memory::budget::check_write(bytes)
+            && let Err(shortfall) =
+                check_incoming(bytes.saturating_mul(write_copies(&self.clients, &self.log)), bytes)
+            && matches!(
+                self.check(key, as_asked(spec, Args::new(args)), Args::new(args)),
+                Verdict::Run | Verdict::Queue
+            )
         {
             return self.carry_out(key, spec, Args::new(args), Verdict::Refuse(shortfall.into()));
         }

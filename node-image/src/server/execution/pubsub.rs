@@ -76,7 +76,8 @@ impl PubSub {
             Scope::Shard => self.of(scope).get(channel).map_or(0, BTreeSet::len),
             _ => self.receivers(channel),
         };
-        budget::check(message.len().saturating_mul(receivers), 0)
+        // The extra quarter covers framing and allocator overhead, so that `send` disconnects nobody.
+        budget::check_incoming((message.len() / 4 * 5).saturating_mul(receivers), 0)
     }
 
     /// How many subscribers get a message to this channel.

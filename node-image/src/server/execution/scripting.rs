@@ -135,6 +135,8 @@ struct Run<'a> {
     changed: bool,
     /// The total size of the commands that may have added data.
     written_bytes: usize,
+    /// The replication offset when the script started.
+    start_offset: u64,
     /// The slot that the script is restricted to, once known.
     slot: Option<Slot>,
     /// The error from a command that was rejected because of the node's state.
@@ -290,6 +292,7 @@ impl Server {
         self.atomically(|server| {
             let is_function = script.is_function;
             let mut run = Run {
+                start_offset: server.log.offset(),
                 server,
                 key,
                 request,
@@ -483,7 +486,11 @@ impl Run<'_> {
         // The alternative to stopping here is being OOM-killed, and a retry would then kill the replica too.
         if spec.flags.contains(Flags::DENYOOM) {
             let total = self.written_bytes + super::transactions::command_bytes(args);
-            budget::check_batch(self.written_bytes, total)?;
+            if budget::is_check_due(self.written_bytes, total) {
+                // A replica buffers all of the script's writes before it applies them.
+                let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
+                budget::check_incoming(replicated + total - self.written_bytes, 0)?;
+            }
             self.written_bytes = total;
         }
         self.wrote |= writes;

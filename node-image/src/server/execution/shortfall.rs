@@ -3,7 +3,9 @@
 //! Writes cannot be rolled back. Clients take `OOM` and `EXECABORT` to mean that nothing has run and that they can
 //! retry, so a refusal after the first write gets the code `ERR`.
 
-use crate::command::{CommandError, CommandResult, CommandSpec, Flags, Handler};
+use std::collections::BTreeSet;
+
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, Handler};
 
 /// The start of the budget's errors. `CommandError` is a released enum, so they have no variant of their own.
 const REFUSED: &str = "OOM this ";
@@ -12,6 +14,10 @@ const SCRIPT_HAS_WRITTEN: &str = "ERR the script failed after writing, and its w
 
 fn starts_with(error: &CommandError, prefix: &str) -> bool {
     matches!(error, CommandError::Text(text) if text.starts_with(prefix))
+}
+
+fn may_write(spec: &CommandSpec) -> bool {
+    spec.flags.contains(Flags::WRITE) || spec.runs_script() && !spec.name.ends_with("_ro")
 }
 
 /// The error of a script that has written.
@@ -36,15 +42,21 @@ pub(super) enum Refusal {
 #[derive(Default)]
 pub(super) struct Progress {
     has_effects: bool,
-    has_missed_write: bool,
+    is_stopped: bool,
+    /// The keys of the refused reads.
+    unread: BTreeSet<Box<[u8]>>,
 }
 
 impl Progress {
-    /// Fails once a write was refused. Later commands may depend on it, as `DEL` does on a preceding `COPY`.
-    pub(super) fn check(&self) -> CommandResult {
-        if self.has_missed_write {
+    /// Fails from the first command that may depend on a refused one, as `DEL` does on a preceding `COPY` or `LRANGE`.
+    pub(super) fn check(&mut self, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
+        if !self.unread.is_empty() && may_write(spec) {
+            let mut keys = spec.keys.indices(args).map(|index| args.at(index)).peekable();
+            self.is_stopped |= keys.peek().is_none() || keys.any(|key| self.unread.contains(key));
+        }
+        if self.is_stopped {
             return Err(CommandError::text(
-                "ERR command skipped because an earlier write in the transaction ran out of memory",
+                "ERR command skipped because an earlier command in the transaction ran out of memory",
             ));
         }
         Ok(())
@@ -53,14 +65,16 @@ impl Progress {
     /// Records the result of a command. Returns `None` unless the budget has refused it.
     pub(super) fn record(
         &mut self,
-        spec: &CommandSpec,
+        (spec, args): (&CommandSpec, Args<'_>),
         has_written: bool,
         result: CommandResult,
     ) -> Option<Refusal> {
-        self.has_effects |= has_written || result.is_ok() && matches!(spec.handler, Handler::Server(_));
+        let changes_state =
+            matches!(spec.handler, Handler::Server(_)) && !matches!(spec.name, "ping" | "echo");
+        self.has_effects |= has_written || result.is_ok() && changes_state;
         let error = result.err()?;
         if starts_with(&error, SCRIPT_HAS_WRITTEN) {
-            self.has_missed_write = true;
+            self.is_stopped = true;
         }
         if !starts_with(&error, REFUSED) {
             return None;
@@ -69,8 +83,9 @@ impl Progress {
             let text = format!("EXECABORT Transaction discarded because of: {error}");
             return Some(Refusal::Transaction(CommandError::text(text)));
         }
-        // After a refused read the transaction continues, so that its writes stay atomic.
-        self.has_missed_write = spec.flags.contains(Flags::WRITE) || spec.runs_script();
+        // After a refused read the transaction continues if it can, so that its writes stay atomic.
+        self.is_stopped = may_write(spec);
+        self.unread.extend(spec.keys.indices(args).map(|index| args.at(index).into()));
         let text = format!(
             "ERR this command failed, and the transaction's earlier commands remain in effect: {error}"
         );

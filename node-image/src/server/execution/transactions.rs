@@ -5,6 +5,7 @@ use std::collections::btree_map::Entry;
 
 use kv_core::key_groups::advice::Way;
 
+use super::dispatch::write_copies;
 use super::incoming::Incoming;
 use super::run::discard_reply;
 use super::shortfall::{Progress, Refusal};
@@ -404,15 +405,18 @@ impl Server {
     pub(in crate::server) fn queue(&mut self, key: ClientKey, spec: &'static CommandSpec, args: Args<'_>) {
         let (limit, databases) = (self.tunables.query_buffer, self.settings.databases);
         let flags = self.execution.flags_of(&self.functions, spec, args);
+        let copies = write_copies(&self.clients, &self.log); // the queue is one of them
         let is_budgeted = self.clients.get(key).is_some_and(Client::is_budgeted);
         let Some(open) = self.clients.open_transaction(key) else { return };
         if spec.name == "select" {
             let db = args.integer(1).ok().and_then(|db| usize::try_from(db).ok());
             open.selected = db.filter(|db| *db < databases).or(open.selected);
         }
+        let total = open.bytes + command_bytes(args);
         if is_budgeted
             && !open.aborted
-            && let Err(shortfall) = budget::check_batch(open.bytes, open.bytes + command_bytes(args))
+            && budget::is_check_due(open.bytes, total)
+            && let Err(shortfall) = budget::check_incoming(total.saturating_mul(copies - 1), total)
         {
             open.abort();
             return self.refuse(key, &shortfall.into());
@@ -456,7 +460,7 @@ impl Server {
                 server.execution.confinement.begin_command(std::mem::take(&mut may_move));
                 let (dirty, reply_start) = (server.stats.dirty, written(server));
                 let result = progress
-                    .check()
+                    .check(queued.spec, args)
                     .and_then(|()| server.authorizer().permit(key, (queued.spec, args), Moment::Exec))
                     .inspect_err(|error| server.refuse(key, error))
                     .and_then(|()| server.run_command(key, queued.spec, args));
@@ -469,7 +473,7 @@ impl Server {
                     }
                     break;
                 }
-                match progress.record(queued.spec, server.stats.dirty != dirty, result) {
+                match progress.record((queued.spec, args), server.stats.dirty != dirty, result) {
                     None => {}
                     Some(Refusal::Command(error)) => {
                         server
