@@ -276,7 +276,7 @@ spec:
                         other URLs
                       rule: self.url.startsWith('file:') == has(self.claimName)
                     - message: >-
-                        spec.backup.store must have no credentials, endpoint, region or caSecretRef
+                        spec.backup.store must not set credentials, endpoint, region or caSecretRef
                         with a file:// URL
                       rule: "!self.url.startsWith('file:') || !(has(self.credentials) || has(self.endpoint) || has(self.region) || has(self.caSecretRef))"
                     - message: spec.backup.store.url must not have '..' in its path
@@ -439,7 +439,7 @@ spec:
                 x-kubernetes-validations:
                 - message: spec.failover.lease must be less than spec.failover.downAfter
                   rule: "!has(self.lease) || duration(self.lease) < duration(self.downAfter)"
-                - message: spec.failover.failback needs spec.failover.preferred
+                - message: spec.failover.failback requires spec.failover.preferred
                   rule: self.failback == 'Never' || has(self.preferred)
               image:
                 description: |-
@@ -1110,7 +1110,7 @@ spec:
                         other URLs
                       rule: self.url.startsWith('file:') == has(self.claimName)
                     - message: >-
-                        spec.restore.store must have no credentials, endpoint, region or caSecretRef
+                        spec.restore.store must not set credentials, endpoint, region or caSecretRef
                         with a file:// URL
                       rule: "!self.url.startsWith('file:') || !(has(self.credentials) || has(self.endpoint) || has(self.region) || has(self.caSecretRef))"
                     - message: spec.restore.store.url must not have '..' in its path
@@ -1979,7 +1979,7 @@ spec:
                 x-kubernetes-validations:
                 - message: spec.tls can have only one of secretRef and issuerRef
                   rule: "!(has(self.secretRef) && has(self.issuerRef))"
-                - message: "spec.tls.privateKey needs issuerRef: the operator's CA always generates ECDSA keys, and secretRef provides its own key"
+                - message: "spec.tls.privateKey requires issuerRef: the operator's CA always generates ECDSA keys, and secretRef provides its own key"
                   rule: "!has(self.privateKey) || has(self.issuerRef)"
               updates:
                 description: Controls when rolling updates of nodes and proxies may run.
@@ -2077,7 +2077,7 @@ spec:
                       maxLength: 4096
                       type: string
                       x-kubernetes-validations:
-                      - message: "spec.users[].rules must not contain passwords: put them into a Secret, and name it in passwordsFrom"
+                      - message: "spec.users[].rules must not contain passwords: put them in a Secret and reference it in passwordsFrom"
                         rule: "!self.matches('(^|\\\\s)[<>#!]')"
                   required:
                   - name
@@ -2087,7 +2087,7 @@ spec:
                   - message: "spec.users[].name must not be kv-operator or kv-replica: these names are reserved for the operator and the nodes"
                     rule: "!(self.name in ['kv-operator', 'kv-replica'])"
                   - message: >-
-                      spec.users[].passwordsFrom must be empty for the user default, whose password
+                      spec.users[].passwordsFrom must be empty for the default user, whose password
                       is in spec.auth.secretRef
                     rule: self.name != 'default' || size(self.passwordsFrom) == 0
                   - message: >-
@@ -2110,23 +2110,23 @@ spec:
               rule: >-
                 (has(self.storage) && has(self.storage.volume)) == (has(oldSelf.storage) &&
                 has(oldSelf.storage.volume))
-            - message: "spec.state Hibernated needs spec.storage.volume: without volumes, stopping the nodes would lose the data"
+            - message: "spec.state Hibernated requires spec.storage.volume: without volumes, stopping the nodes would lose the data"
               rule: "!has(self.state) || self.state != 'Hibernated' || (has(self.storage) && has(self.storage.volume))"
-            - message: spec.storage.tiering needs spec.storage.volume
+            - message: spec.storage.tiering requires spec.storage.volume
               rule: "!has(self.storage) || !has(self.storage.tiering) || has(self.storage.volume)"
             - message: >-
-                spec.storage.tiering needs spec.resources.limits.memory, or a maxmemory above 0
-                in spec.config
+                spec.storage.tiering requires spec.resources.limits.memory, or a maxmemory
+                above 0 in spec.config
               rule: "!has(self.storage) || !has(self.storage.tiering) || (has(self.config) && 'maxmemory' in self.config ? string(self.config['maxmemory']) != '0' : has(self.resources) && has(self.resources.limits) && 'memory' in self.resources.limits)"
-            - message: "spec.storage.tiering needs the append-only file: remove appendonly from spec.config"
+            - message: "spec.storage.tiering requires AOF persistence: remove appendonly from spec.config"
               rule: "!has(self.storage) || !has(self.storage.tiering) || !has(self.config) || !('appendonly' in self.config) || string(self.config['appendonly']) != 'no'"
             - message: >-
                 spec.replication.acknowledge.copies must be at most the number of nodes per
                 shard (spec.replicasPerShard + 1)
               rule: "!has(self.replication.acknowledge.copies) || self.replication.acknowledge.copies <= self.replicasPerShard + 1"
             - message: >-
-                spec.failover.onIsolation KeepWriting needs spec.replication.acknowledge.mode
-                Async
+                spec.failover.onIsolation KeepWriting requires
+                spec.replication.acknowledge.mode Async
               rule: >-
                 self.failover.onIsolation != 'KeepWriting' || self.replication.acknowledge.mode
                 == 'Async'
@@ -2373,7 +2373,7 @@ spec:
                       type: string
                     promised:
                       description: |-
-                        When a quorum had promised to follow the new master. Absent if the operator has no record of the
+                        When a quorum promised to follow the new master. Absent if the operator has no record of the
                         election.
                       format: date-time
                       nullable: true
