@@ -133,7 +133,8 @@ export function gaps(topic) {
       banner({
         level: "idle",
         title: `Showing data from ${nodes.length} of ${count(of, "node")}`,
-        cause: "their shards were the busiest when this view was opened. Enter a shard number to view a different shard.",
+        cause:
+          "their shards were the busiest when this view was opened. Enter a shard number to view a different shard.",
       }),
   ];
 }

@@ -144,7 +144,7 @@ async fn without_an_operator_deleted_secrets_heal_or_the_status_says_unknown() -
     assert_eq!(pods(&copied).await?, uids);
 
     let view = lost.wait("Degraded", SETTLE_WITHIN, |view| view.holds("Degraded")).await?;
-    assert!(view.condition("Degraded").unwrap().message.contains("Secret shop-control is gone"));
+    assert!(view.condition("Degraded").unwrap().message.contains("Secret shop-control is missing"));
     assert!(
         view.status.ready == "0/1" && view.nodes().all(|node| node.state == "Down"),
         "{}",

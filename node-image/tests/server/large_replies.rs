@@ -159,7 +159,8 @@ fn many_values_are_refused_in_one_reply_but_served_in_a_pipeline() {
 fn a_transaction_that_has_written_continues_after_a_refused_read_and_stops_at_a_refused_write() {
     let Some(Container { node, .. }) = &Container::filled("SADD k @") else { return };
     let mut client = Wire::connect(node);
-    ["MULTI", "INCR n", "SMEMBERS k", "INCR n", "COPY k l", "DEL k"]
+    client.run(&format!("SADD s {}", "x".repeat(VALUE_BYTES)));
+    ["MULTI", "INCR n", "SRANDMEMBER s -9999", "INCR n", "COPY k l", "DEL k"]
         .iter()
         .for_each(|line| _ = client.run(line));
     let reply = client.run("EXEC");
@@ -168,7 +169,7 @@ fn a_transaction_that_has_written_continues_after_a_refused_read_and_stops_at_a_
     assert_eq!([client.run("INCR n"), client.run("SCARD k")], [":3", ":4000"]);
 
     ["MULTI", "INCR n", "SMEMBERS k", "DEL k"].iter().for_each(|line| _ = client.run(line));
-    assert!(client.run("EXEC").contains("-ERR not run"));
+    assert!(client.run("EXEC").contains("-ERR command skipped"));
     assert_eq!(client.run("SCARD k"), ":4000", "what was not delivered is not deleted");
 }
 

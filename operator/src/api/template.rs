@@ -304,7 +304,7 @@ mod tests {
                 "service: {external: {type: LoadBalancer, nodes: {metadata: {annotations: {a: '{host}'}}, spec: {\
                  loadBalancerIP: 192.0.2.1}}, bootstrap: {metadata: {annotations: {a: '{node}'}}, spec: {type: ClusterIP}}}}",
                 &[
-                    "spec.service.external.nodes.metadata.annotations.a: has {host}, so hostTemplate must be set",
+                    "spec.service.external.nodes.metadata.annotations.a: contains {host}, so hostTemplate must be set",
                     "spec.service.external.bootstrap.metadata.annotations.a: must not use node placeholders",
                     "spec.service.external.nodes.spec.loadBalancerIP: cannot be the same",
                     "spec.service.external.bootstrap.spec.type: must be NodePort or LoadBalancer",

@@ -100,6 +100,8 @@ fn replies_after_failover(replicas: usize, reads: &[&str]) -> Vec<String> {
     client.send(&reads.join("\n"));
     until("the reads were sent", || sent_to(&master) == Some(before + reads.len() as f64));
     master.process.signal(Signal::KILL);
+    let label = format!(":{}\"", master.port);
+    until("the proxy has noticed", || proxy.metric("node_up", &[&label]) == Some(0.0));
     replicas[0].client().expect("REPLICAOF NO ONE", "OK");
     reads.iter().map(|_| client.next()).collect()
 }

@@ -22,7 +22,7 @@ pub struct EntryRef<'a> {
     original: Entry<'a>,
 }
 
-impl<'a> EntryRef<'a> {
+impl EntryRef<'_> {
     /// Whether the value is only on disk.
     #[must_use]
     pub fn is_cold(&self) -> bool {
@@ -52,7 +52,9 @@ impl<'a> EntryRef<'a> {
     pub fn is_expired(&self, now: u64) -> bool {
         self.current().is_expired(now)
     }
+}
 
+impl<'a> EntryRef<'a> {
     fn of(original: Entry<'a>) -> Self {
         let value = original.value.resident().and_then(ValueRef::of).unwrap_or(ValueRef::Bloom(&PLACEHOLDER));
         Self { key: original.key, value, expire_at: original.expire_at, original }

@@ -138,7 +138,7 @@ async fn a_lost_password_is_replaced_only_if_nobody_can_have_it() {
     let mut node = pod(0, &labels("new"), "True");
     let error =
         started(&server, &object, &sets, &[node.clone()]).prepared(&object, None).await.err().unwrap();
-    assert!(error.to_string().starts_with("Secret shop-control is gone"), "{error}");
+    assert!(error.to_string().starts_with("Secret shop-control is missing"), "{error}");
     assert!(secrets.data().is_empty());
 
     node["status"]["containerStatuses"][0]["state"] = json!({ "waiting": { "reason": "ContainerCreating" } });
@@ -146,7 +146,7 @@ async fn a_lost_password_is_replaced_only_if_nobody_can_have_it() {
         started(&server, &object, &sets, &[node]).prepared(&object, None).await.unwrap().unwrap();
     let failures = provider.apply(&WORKLOADS).await.failures;
     assert!(
-        failures[0].to_string().starts_with("Secret shop-auth is gone"),
+        failures[0].to_string().starts_with("Secret shop-auth is missing"),
         "applications have it: {failures:?}"
     );
     assert_eq!(Vec::from_iter(secrets.data().into_keys()), ["shop-control", "shop-recovery"]);
