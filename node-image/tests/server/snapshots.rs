@@ -202,7 +202,7 @@ fn a_snapshot_is_added_to_the_present_data_whole_or_not_at_all() {
         SAVE -> +OK
         FLUSHDB -> +OK
         MSET both present only-present 2 -> +OK
-        DEBUG RELOAD NOSAVE NOFLUSH -> -ERR Error trying to load the RDB dump: the snapshot conflicts with existing data: the key "both" exists; MERGE replaces keys and libraries of the same name
+        DEBUG RELOAD NOSAVE NOFLUSH -> -ERR Error trying to load the RDB dump: the snapshot conflicts with existing data: the key "both" already exists; MERGE replaces keys and libraries of the same name
         MGET both only-saved only-present -> *["present" $-1 "2"]
         DEBUG RELOAD NOSAVE NOFLUSH MERGE -> +OK
         MGET both only-saved only-present -> *["saved" "1" "2"]

@@ -70,5 +70,5 @@ fn a_proxy_without_a_good_login_says_so() {
     proxy.until_readiness(&format!("127.0.0.1:{}: the node requires a password", server.port));
     proxy.client().expect_part("GET a", "the node requires a password");
     Proxy::launch(&[server.port], "login: {password: wrong}")
-        .until_readiness(&format!("127.0.0.1:{}: it rejects", server.port));
+        .until_readiness(&format!("127.0.0.1:{}: the node rejected the proxy's credentials", server.port));
 }
