@@ -71,9 +71,9 @@ pub(crate) fn manifest_checksum(fields: &BTreeMap<String, Value>) -> Value {
     format!("{:016x}", crc_fast::checksum(CRC, &serde_json::to_vec(fields).unwrap_or_default())).into()
 }
 
-/// Runs `work` on a low-priority thread, so that it does not slow down marks (which pause client writes) or
-/// nodes on the same cores. Uses a dedicated thread instead of the pool because a thread cannot raise its
-/// priority again.
+/// Runs `work` on a low-priority thread, so that it does not slow down the recording of recovery points (which pauses
+/// client writes) or nodes on the same cores. Uses a dedicated thread instead of the pool because a thread cannot raise
+/// its priority again.
 fn with_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, || {
@@ -251,7 +251,7 @@ impl Archive {
         self.store.delete(&self.name("backups"), &[format!("{backup}.json")]).await
     }
 
-    /// The last drill; `None` if there was none, or its record cannot be read.
+    /// The result of the last drill (restore test); `None` if there was none, or its record cannot be read.
     pub(crate) async fn drill(&self) -> Result<Option<Drill>> {
         match self.read("drill".to_owned()).await {
             Ok(json) => Ok(serde_json::from_slice(&json).ok()),

@@ -149,7 +149,7 @@ fn failed(why: impl ToString) -> Error {
     Error::Node { node: "the drill's temporary node".to_owned(), why: why.to_string() }
 }
 
-/// Starts a node, waits until it has loaded its shard, and returns a tally of its data. The node is a
+/// Starts a node, waits until it has loaded its shard, and returns the count and digest of its keys. The node is a
 /// replica, so it keeps expired keys.
 async fn load(settings: &Settings, config: &str, password: &str) -> Result<Tally> {
     let folder = tempfile::tempdir_in(&settings.scratch).map_err(Error::file(&settings.scratch))?;

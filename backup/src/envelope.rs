@@ -25,7 +25,7 @@ const VERSION: u8 = b'1';
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;
 
-/// The fastest regular level. Higher levels save little and would take CPU time from nodes.
+/// The fastest regular zstd compression level. Higher levels save little and would take CPU time from nodes.
 pub(crate) const LEVEL: i32 = 1;
 
 /// Name of the key used to encrypt new objects.

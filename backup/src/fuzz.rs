@@ -1,4 +1,4 @@
-//! The check of the `archive` fuzzer. Whatever an object contains, a restore either fails with an error or
+//! The property checked by the `archive` fuzzer. Whatever an object contains, a restore either fails with an error or
 //! writes a valid RDB file.
 //!
 //! The first byte of an input selects an object of `testdata/version-1` and the recovery target. The rest
@@ -89,7 +89,7 @@ pub fn check(data: &[u8]) {
     }
 }
 
-/// Each object unchanged, with and without its envelope.
+/// Seed inputs for the fuzzer: each object of the test archive, with and without its envelope.
 pub fn seeds() -> Vec<Vec<u8>> {
     let keys = Keys::new([("key".to_owned(), KEY.to_vec())].into()).unwrap();
     let mut seeds = Vec::new();
@@ -122,7 +122,7 @@ mod tests {
         crate::mutate::check_seeds(check, &seeds, 100);
     }
 
-    /// Byte mutations rarely get this far, because the index has a length prefix.
+    /// The fuzzer's byte mutations rarely reach these fields, because the index has a length prefix.
     #[test]
     fn the_largest_number_in_any_field_of_an_index_does_not_panic() {
         for flags in [6, 5 | POINT_IN_TIME, 4 | POINT_IN_TIME] {

@@ -1,5 +1,5 @@
-//! The listener of `kv-backup`. It receives the operator's orders, and acts as the replication source for
-//! nodes during a restore.
+//! The listener of `kv-backup`. It receives the operator's backup and restore requests, and acts as the replication
+//! source for nodes during a restore.
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ const LOG_IN: Duration = Duration::from_secs(5);
 /// Idle timeout for authenticated connections.
 const IDLE: Duration = Duration::from_secs(300);
 
-/// Maximum size of the operator's orders.
+/// Maximum size of a request from the operator, in bytes.
 const MOST_BYTES: usize = 4 << 20;
 
 /// The first byte of a TLS handshake.

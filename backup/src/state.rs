@@ -1,4 +1,4 @@
-//! State shared by the components of `kv-backup run`: the operator's orders and the inputs to the report.
+//! State shared by the components of `kv-backup run`: the operator's requests and the data for the status report.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,7 +30,7 @@ pub(crate) struct State {
 /// The data from which reports are built.
 #[derive(Default)]
 pub(crate) struct Facts {
-    /// The fields that are reported as they are.
+    /// The fields that are copied into the status report unchanged.
     pub report: Report,
     /// The time up to which the store has all writes.
     pub safe_ms: Option<u64>,

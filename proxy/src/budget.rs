@@ -8,8 +8,8 @@ const BASELINE: usize = 16 << 20;
 /// The minimum budget, however small the container.
 const MINIMUM: usize = 2 << 20;
 
-/// `maxMemory`, or less if the container's limit requires it. A reply is in memory twice while it moves from the
-/// node's connection to the client's, so the budget is 40 % of what the container leaves.
+/// The memory budget: `maxMemory`, capped at 40 % of the container's limit after [`BASELINE`] is subtracted. The cap
+/// allows for a reply being in memory twice while it is copied from the node's connection to the client's.
 pub fn current(max_memory: usize) -> usize {
     let limit = kv_cgroup::memory(Path::new("/")).and_then(|memory| usize::try_from(memory.limit).ok());
     limit.map_or(max_memory, |limit| (limit.saturating_sub(BASELINE) / 5 * 2).max(MINIMUM).min(max_memory))

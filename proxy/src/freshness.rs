@@ -38,8 +38,8 @@ impl History {
         self.offsets.pop_back_if(|last| last.1 == offset);
         self.offsets.push_back((asked, offset));
         if self.offsets.len() > MOST_OFFSETS {
-            // Thin out the older half instead of dropping it, so that a replica that is far behind still has
-            // a known age.
+            // Downsample the older half of the offsets instead of dropping it, so that the staleness of a replica that
+            // is far behind can still be estimated.
             let mut index = 0;
             self.offsets.retain(|_| {
                 index += 1;

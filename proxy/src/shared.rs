@@ -96,7 +96,7 @@ pub struct Shared {
     pub status: Mutex<Status>,
     /// The latest map pushed by the operator, until the watcher consumes it.
     pub pushed: Mutex<Option<(Pushed, Zones)>>,
-    /// A node that a redirect showed to have newer topology. The watcher queries it first.
+    /// A node whose redirect showed that it has a newer topology than the proxy. The watcher queries this node first.
     pub hint: Mutex<Option<SocketAddr>>,
     pub members: Mutex<Members>,
     /// Wakes the watcher when a map is pushed, or when requests are waiting for a newer one.

@@ -117,8 +117,8 @@ impl Tls {
         })
     }
 
-    /// The digest of the bundle in use, in the format that nodes report, or empty without a bundle. The
-    /// operator waits for it during certificate renewal.
+    /// The digest of the bundle in use, in the format that nodes report, or empty without a bundle. The operator waits
+    /// for this digest during certificate renewal.
     pub fn digest(&self) -> String {
         let [bundle, ..] = &self.texts.0;
         bundle.as_deref().map(kv_core::control::digest).unwrap_or_default()

@@ -36,9 +36,9 @@ pub struct Node {
     pub timeout: AtomicU64,
     /// Whether this server may soon evict by LRU or LFU without knowing about reads on its replicas.
     pub evicts_unused: AtomicBool,
-    /// Requests that workers have sent here.
+    /// Number of requests that workers have sent to this node.
     pub requests: AtomicU64,
-    /// How many of those requests were key reads.
+    /// Number of key reads among `requests`.
     pub reads: AtomicU64,
     /// Makes the watcher probe the node immediately.
     pub hurry: Notify,

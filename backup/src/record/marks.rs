@@ -130,8 +130,8 @@ impl Marker<'_> {
         failure.map_or(Ok(None), Err)
     }
 
-    /// Marks the given shards at a single instant. Returns the time and the marks, or `None` if a shard
-    /// changed in the meantime.
+    /// Records the stream positions (marks) of the given shards at a single instant. Returns the time and the marks, or
+    /// `None` if a shard changed in the meantime.
     async fn hold(&mut self, seen: &Marks) -> Option<(u64, Marks)> {
         let (nodes, id, hold_ms) = (&*self.recording.nodes, fastrand::u32(1..), self.hold_ms);
         let mut masters: Vec<_> = self
@@ -148,8 +148,8 @@ impl Marker<'_> {
             });
         }
         let marks: Option<Marks> = join_all(asks).await.into_iter().collect();
-        // Every shard is in its marked state at this instant, provided that it is still unchanged when
-        // released.
+        // Every shard is at its recorded stream position at this instant, provided that its data is still unchanged
+        // when writes resume.
         let time_ms = now_ms();
         let mut releases = Vec::new();
         for master in masters {
@@ -188,7 +188,7 @@ impl Marker<'_> {
         Ok(())
     }
 
-    /// Fetches the users if they have changed, and returns whether they have.
+    /// Fetches the ACL users if they have changed. Returns whether they changed.
     async fn follow_users(&mut self, time_ms: u64, marks: &Marks) -> Result<bool> {
         let first = marks.first().filter(|(_, mark)| self.users_digest.as_ref() != Some(&mark.users_digest));
         let Some((master, mark)) = first.and_then(|(shard, mark)| Some((self.masters.get_mut(shard)?, mark)))

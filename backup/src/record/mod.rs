@@ -53,7 +53,7 @@ struct Shared {
     changed_ms: u64,
     /// The backup in progress.
     running: Option<Running>,
-    /// Whether a backup is needed even if the operator has not ordered one.
+    /// Whether a backup is needed even if the operator has not requested a backup.
     needs_backup: bool,
 }
 

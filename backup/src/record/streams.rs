@@ -20,8 +20,8 @@ const POLL: Duration = Duration::from_millis(100);
 /// their own limit.
 const MOST_WAITING: usize = 48 << 20;
 
-/// How often to poll a master while reading is paused. Otherwise it would forget the reader after a few
-/// minutes and discard the retained stream.
+/// How often to poll a master while reading is paused. Otherwise the master would forget the reader after a few minutes
+/// and discard the retained stream.
 const REMINDER: Duration = Duration::from_secs(10);
 
 /// Maximum number of concurrent snapshots.

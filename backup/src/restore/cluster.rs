@@ -1,4 +1,4 @@
-//! Restores a backup into a new cluster, in steps ordered by the operator.
+//! Restores a backup into a new cluster, in steps requested by the operator.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_sec
 /// Poll interval while waiting for all shards to be bootstrapped.
 const POLL: Duration = Duration::from_millis(50);
 
-/// The restore step that the operator has ordered.
+/// The restore step that the operator has requested.
 #[derive(Clone, PartialEq, Eq)]
 enum Step {
     Nothing,
@@ -36,8 +36,8 @@ enum Step {
 }
 
 impl Step {
-    /// Returns the step for `order`. An order that does not cover all slots is ignored, since the operator
-    /// may have just started and not know all shards yet.
+    /// Returns the step for `order`. A restore request that does not cover all slots is ignored, since the operator may
+    /// have just started and not know all shards yet.
     fn after(&self, order: Option<&RestoreOrder>) -> Self {
         let Some(order) = order else { return Self::Nothing };
         let Some(origin) = &order.origin else { return Self::Find };
@@ -50,7 +50,7 @@ impl Step {
     }
 }
 
-/// Executes the operator's restore orders. Never returns.
+/// Executes the operator's restore requests. Never returns.
 pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: RestoreSettings) {
     let (mut orders, mut step) = (state.orders.subscribe(), Step::Nothing);
     loop {

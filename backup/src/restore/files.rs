@@ -34,7 +34,7 @@ pub(crate) struct Layout {
     pub patterns: Vec<String>,
     /// The RDB dialect to use if hash fields have TTLs.
     pub dialect: Dialect,
-    /// Whether to compute a digest for each tally, which is slower.
+    /// Whether to compute a digest of each file's keys, which is slower.
     pub has_digests: bool,
 }
 

@@ -65,7 +65,7 @@ pub(super) struct Shard {
     pub cut: Cut,
     pub time_ms: u64,
     pub groups: KeyGroups,
-    /// The URL of its snapshot, for messages.
+    /// The URL of the shard's snapshot, for messages.
     pub url: String,
     pub spool: Spool,
 }

@@ -28,7 +28,7 @@ pub(super) struct Spool {
     pub name: String,
 }
 
-/// Returns one spool per cut of the recovery point, in order, and the cluster's ACL users at that time.
+/// Returns one spooled stream per shard of the recovery point, in order, and the cluster's ACL users at that time.
 pub(super) async fn fetch(found: &Found, folder: &Path) -> Result<(Vec<Spool>, Table)> {
     let Found { archive, moment, .. } = found;
     let mut streams = Vec::new();

@@ -24,7 +24,7 @@ pub struct Settings {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub enum TransactionsAcrossShards {
-    /// Reject it with `CROSSSLOT` without running anything.
+    /// Reject the transaction with `CROSSSLOT` without running anything.
     #[default]
     Refuse,
     /// Each shard runs its part as one transaction.

@@ -142,7 +142,7 @@ impl<J> Pipeline<J> {
         self.entries.push_back(Entry { job, access, state: State::Waiting, is_ordered: true });
     }
 
-    /// Lets later requests overtake the last one.
+    /// Lets later requests overtake the most recently added request.
     pub(crate) fn free_last(&mut self) {
         self.entries.back_mut().into_iter().for_each(|entry| entry.is_ordered = false);
     }
@@ -218,8 +218,8 @@ impl<J> Pipeline<J> {
         self.finish(self.next, State::Ended(Outcome::Reply(reply)));
     }
 
-    /// Replaces the next request with `parts`, and returns it. No later request is in flight, so no ticket is
-    /// invalidated.
+    /// Replaces the next request with `parts`, and returns the replaced request. No later request is in flight, so no
+    /// ticket is invalidated.
     pub fn replace_next(&mut self, parts: impl IntoIterator<Item = (J, Access)>) -> Option<J> {
         let mut later = self.entries.split_off(usize::try_from(self.next - self.first).ok()?);
         let replaced = later.pop_front();

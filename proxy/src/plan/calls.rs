@@ -16,7 +16,7 @@ pub struct Calls {
     on_all_keys: Option<&'static str>,
     /// Whether any command name is computed at run time.
     is_computed: bool,
-    /// Whether the script may publish a message.
+    /// Whether the script may publish a Pub/Sub message.
     pub publishes: bool,
 }
 

@@ -31,9 +31,9 @@ pub enum Report {
         port: u16,
     },
     LastSave,
-    /// At most this many entries of `SLOWLOG` or `COMMANDLOG`.
+    /// `SLOWLOG` or `COMMANDLOG`, with the maximum number of entries to return.
     Commands(usize),
-    /// At most this many entries of `ACL LOG`.
+    /// `ACL LOG`, with the maximum number of entries to return.
     Refusals(usize),
     LatestLatencies,
     LatencyHistory,

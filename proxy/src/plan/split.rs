@@ -47,8 +47,7 @@ pub fn split<'a>(
             let keys: Vec<_> = keys.filter(|key| seen.insert(*key)).collect();
             let owned = |words: &[&[u8]]| words.iter().map(|word| word.to_vec()).collect();
             let merge = Merge::Compute { words: owned(args.all()), keys: owned(&keys) };
-            // Send the original command as an ACL check: a node checks permissions before it rejects
-            // cross-slot keys.
+            // Send the original command as an ACL check: a node checks permissions before it rejects cross-slot keys.
             let whole = single(args.all().to_vec(), keys.first()?);
             let dumps = keys.into_iter().map(|key| single(vec![b"DUMP", key], key));
             (std::iter::once(whole).chain(dumps).collect(), merge)

@@ -293,7 +293,8 @@ impl Watcher {
         }
         self.fault = fault;
 
-        // If no shard is serving, a waiting request cannot delay any request that would succeed.
+        // If no shard is serving, failing fast gains nothing: a waiting request only delays requests that would fail
+        // too.
         let holds_up_others = any_serves && down != SlotSet::all();
         let lasting = self.outages.lasting(down, now, micros(self.shared.config.max_wait));
         let given_up = if holds_up_others { lasting } else { SlotSet::default() };

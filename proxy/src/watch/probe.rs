@@ -33,7 +33,7 @@ const CALM: Duration = Duration::from_millis(500);
 /// Minimum interval between probes.
 const LEAST: Duration = Duration::from_millis(1);
 
-/// How often a node is asked for its `timeout`.
+/// How often to poll a node's `timeout` directive.
 const TIMEOUT_PERIOD: Duration = Duration::from_secs(1);
 
 /// How long a DNS result is cached.

@@ -296,8 +296,8 @@ impl Survey {
         let present =
             self.layout.0.first().map(|shard| &shard.master).filter(|master| masters.contains(master));
         if let Some(present) = present {
-            // While the current master responds, it can only be challenged by a seed node, or by a promoted
-            // replica that has replicas of its own.
+            // While the current master responds, the only other candidates are seed nodes and promoted replicas that
+            // have replicas of their own.
             let succeeds = |address: &Address| {
                 replication(address).map(|it| &it.replid2) == replication(present).map(|it| &it.replid)
             };
@@ -305,7 +305,7 @@ impl Survey {
                 address == present || self.is_seed(address) || (succeeds(address) && has_replicas(address))
             });
         }
-        // A replaced master that has come back has no replicas.
+        // Prefer masters with replicas, because a former master that returns after a failover has none.
         if masters.iter().any(has_replicas) {
             masters.retain(has_replicas);
         }

@@ -250,7 +250,7 @@ pub(super) fn consume(buffer: &mut Vec<u8>, count: usize) {
     if buffer.capacity() > 8 * KEPT_BYTES && count > 0 && buffer.len() < buffer.capacity() / 8 {
         buffer.shrink_to(KEPT_BYTES);
     } else if count > 32 * KEPT_BYTES {
-        // The memory budget counts only the length, but the dropped bytes would stay resident.
+        // Free the dropped bytes. They would otherwise stay resident without counting against the memory budget.
         buffer.shrink_to_fit();
     }
 }

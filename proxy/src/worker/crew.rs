@@ -9,7 +9,7 @@ use super::Worker;
 use crate::shared::lock;
 use crate::stats::Stats;
 
-/// The poll token that signals new mail.
+/// The poll token that wakes a worker when another thread has sent it a closure.
 pub(super) const WAKER: Token = Token(usize::MAX);
 
 /// A closure that a worker runs between event loop iterations.

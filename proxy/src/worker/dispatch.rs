@@ -90,8 +90,7 @@ impl Serve<'_> {
     }
 }
 
-/// Passes the replaced job's continuation on to `parts`, since that job may itself be part of a split
-/// request.
+/// Transfers the reply handling of the replaced `job` to `parts`, because `job` may itself be part of a split request.
 fn hand_over(job: &mut Job, parts: &mut [(Job, Access)]) {
     let count = parts.len();
     if let Some((last, _)) = parts.last_mut().filter(|_| !matches!(job.then, Then::Reply))
@@ -172,7 +171,7 @@ impl Hub {
         }
     }
 
-    /// Decides what to do with a returned job. `None` means retry it now.
+    /// Decides what to do with a job that came back without running. `None` means that the job is retried immediately.
     #[cold]
     fn hold_back(&mut self, client: &Client, view: &View, job: &mut Job) -> Option<Step> {
         let is_over = self.now.saturating_sub(job.since) >= self.max_wait;

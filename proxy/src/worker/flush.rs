@@ -29,10 +29,10 @@ pub(super) struct Flushed {
     /// The map of the last round, and the slots of each of its shards.
     map: u64,
     slots: Vec<Vec<(Slot, Slot)>>,
-    /// The pipeline's count of returned requests at the start of the round.
+    /// The pipeline's count of requests that came back without running, as of the start of this flush round.
     returns: u32,
     round: u8,
-    /// The associated job is only a delay.
+    /// Whether the current job only delays the next flush round.
     is_pause: bool,
 }
 

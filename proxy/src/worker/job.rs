@@ -34,11 +34,11 @@ pub(super) enum Route {
 /// What to do with a job's reply.
 #[derive(Debug)]
 pub(super) enum Then {
-    /// Send it to the client.
+    /// Send the reply to the client.
     Reply,
-    /// Send it to the client as an unsolicited message or invalidation.
+    /// Send the reply to the client as an unsolicited message or invalidation.
     Push,
-    /// Store it for a later job.
+    /// Store the reply until the last job of the request completes.
     Gather,
     /// Finish the request using this reply and the stored ones.
     Finish(Box<Finish>),
@@ -145,13 +145,13 @@ pub(super) struct More {
     pub returns: u32,
     /// When the job was last retried.
     pub resent: Micros,
-    /// Retry at this time, or as soon as the slot map differs from this one.
+    /// The retry time and a slot map ID. The job is retried earlier if the current slot map has a different ID.
     pub paused: (Micros, u64),
     /// The redirect target, and whether it requires `ASKING`.
     pub redirect: Option<(Arc<Node>, bool)>,
     /// Whether the node rejected the job as cross-slot.
     pub must_split: bool,
-    /// Why the job was last returned.
+    /// Why the last attempt to run the job failed.
     pub cause: String,
 }
 

@@ -126,7 +126,7 @@ pub(super) struct Link {
     pub kept_open: Micros,
     /// Whether the link is queued for flushing.
     pub is_dirty: bool,
-    /// Requests and reads since the last write to the socket.
+    /// Number of requests, and of key reads, queued since the last write to the socket.
     pub counts: (u64, u64),
     /// The in-flight requests, each with its end offset in the output stream.
     open: VecDeque<(Expect, u64)>,

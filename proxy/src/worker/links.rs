@@ -195,7 +195,7 @@ impl Hub {
         if let Some((why, _)) = last.clone().filter(|(_, until)| *until > self.now) {
             return why;
         }
-        // Otherwise thousands of subscribers would each keep reconnecting.
+        // Do not connect to an unresponsive node, or thousands of subscribers would each keep reconnecting.
         if key.lane == Lane::Listener && !node.answers.load(Relaxed) {
             node.hurry.notify_one();
             return Unready::Failed(format!("{} is not responding", node.address));

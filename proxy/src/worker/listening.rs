@@ -164,7 +164,7 @@ impl Listening {
         self.home.as_ref().is_some_and(|home| home.id == node.id)
     }
 
-    /// Whether a node may deliver messages for a subscription, rather than only count it.
+    /// Whether a node may deliver messages for a subscription, rather than only count the subscriber.
     fn is_source(&self, node: &Node, kind: Kind, name: &[u8]) -> bool {
         let literal =
             name.split(|byte| kind == Kind::Pattern && b"*?[\\".contains(byte)).next().unwrap_or_default();
@@ -255,8 +255,8 @@ impl Serve<'_> {
         Ok(())
     }
 
-    /// Replies to a subscribe request once all nodes have confirmed it or one has rejected it. Returns
-    /// whether it replied.
+    /// Replies to a subscribe request once all nodes have confirmed the subscription or any node has rejected it.
+    /// Returns whether a reply was sent.
     pub fn join(&mut self, kind: Kind, names: &[Vec<u8>], since: Micros) -> bool {
         let error = match self
             .listening()
@@ -301,8 +301,8 @@ impl Serve<'_> {
         }));
     }
 
-    /// Sends each node the subscriptions that it is missing. Succeeds once all are confirmed, ignoring
-    /// unreachable masters that would only count them.
+    /// Sends each node the subscriptions that it is missing. Succeeds once all are confirmed, ignoring unreachable
+    /// masters that are needed only for subscriber counts.
     fn ask_nodes(&mut self, kind: Kind, names: &[Vec<u8>]) -> Result<(), Unready> {
         let view = Rc::clone(&self.hub.view);
         let listening = self.listening();

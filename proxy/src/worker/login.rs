@@ -221,8 +221,8 @@ impl Serve<'_> {
         self.hub.shared.config.protected_mode && !is_local
     }
 
-    /// Checks whether a node accepts clients without a password. An existing link does not prove that it
-    /// still does.
+    /// Checks whether a node accepts clients without a password. An existing link does not prove that the node still
+    /// allows this.
     pub fn check_openness(&mut self) {
         let mut job = self.job(&wire::request(&[b"HELLO", b"2"]), Route::Login);
         job.more().preface = Some(wire::request(&[b"RESET"]));

@@ -48,7 +48,8 @@ impl Worker {
         let cost = job
             .and_then(|(client, ticket)| self.with_client(client, |serve| serve.reply_cost(ticket, length)));
         let cost = cost.unwrap_or(length);
-        // The last eighth is left to other traffic, which would otherwise get the reply's client disconnected.
+        // Reserve an eighth of the budget for other traffic. Otherwise that traffic would exceed the budget, and the
+        // client that receives this reply would be disconnected.
         let fits = self.hub.memory + self.hub.links.arriving + cost <= self.hub.most_memory / 8 * 7;
         let Some(link) = self.hub.links.all.get_mut(index) else { return };
         match (job, owner) {
@@ -58,7 +59,7 @@ impl Worker {
                 self.hub.discarded_at = Some(self.hub.now);
                 self.discard_reply(index);
             }
-            // No request can fail in place of a Pub/Sub message, and its subscriber must notice the loss.
+            // A Pub/Sub message has no request to report an error on, so disconnect the subscriber to signal the loss.
             (None, Some(client)) if !fits => self.evict(client, length),
             _ => {
                 link.charged = cost;

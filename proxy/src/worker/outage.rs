@@ -53,7 +53,7 @@ impl Hub {
         self.given_up.clone().intersection(&self.view.unowned).iter().next()
     }
 
-    /// Whether the map lacks a shard that is worth waiting for.
+    /// Whether a shard is missing from the slot map, and requests should wait for that shard instead of failing fast.
     pub fn awaits_shard(&self) -> bool {
         self.lacking_slot().is_some() && self.lost_slot().is_none() && self.ending.is_none()
     }
@@ -68,8 +68,8 @@ impl Hub {
 }
 
 impl Serve<'_> {
-    /// Delays an all-shard request while the map is incomplete, and rejects it if that persists. Returns
-    /// whether it was rejected.
+    /// Delays an all-shard request while the slot map is incomplete, and rejects the request if the map stays
+    /// incomplete. Returns whether the request was rejected.
     pub fn refuses_partial_answer(&mut self) -> Result<bool, Later> {
         let has_waited = std::mem::take(&mut self.busy.has_awaited_shards);
         let Some(slot) = self.hub.lacking_slot() else { return Ok(false) };

@@ -14,7 +14,7 @@ use crate::wire::Value;
 impl Serve<'_> {
     /// Whether a cross-slot blocking command should be split.
     pub fn splits_pop(&self, view: &View, command: &Command) -> bool {
-        // A single shard runs it unsplit, unless that would block slot migration.
+        // A single shard runs the command unsplit, unless that would block slot migration.
         let is_whole = view.is_one_server() && !view.kind.is_spread;
         self.hub.shared.splits_transactions && !is_whole && Pops::suit(&command.name)
     }
@@ -34,7 +34,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Handles the reply to one part. Returns true if it should go to the client; otherwise the next part is
+    /// Handles the reply to one part. Returns true if the reply should go to the client; otherwise the next part is
     /// submitted.
     pub fn ends_pops(&mut self, pops: Box<Pops>, reply: &[u8]) -> bool {
         self.busy.request_bytes -= pops.memory();

@@ -34,7 +34,7 @@ impl Publishing {
     }
 }
 
-/// Whether a master may hold the replies on a link that has published.
+/// Whether a master may delay the replies on a link after a message was published on that link.
 fn holds_publishers(view: &View) -> bool {
     view.kind.is_kv && view.shards.len() > 1
 }

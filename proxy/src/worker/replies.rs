@@ -53,8 +53,7 @@ impl Worker {
                 Ok(Got::End) => return self.fail_link(index, "the node closed the connection"),
                 Err(error) => return self.fail_link(index, &error.to_string()),
             };
-            // This is recorded as the completion time of writes, so it must be read after their replies
-            // arrive.
+            // Read the clock after the replies arrive, because this time is recorded as the completion time of writes.
             self.hub.now = self.hub.shared.now();
             link.heard = self.hub.now;
             link.input.extend_from_slice(self.hub.scratch.get(..count).unwrap_or_default());

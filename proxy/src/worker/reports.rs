@@ -27,7 +27,7 @@ impl Serve<'_> {
         }
         let mut routes: Vec<_> = view.shards.iter().map(|shard| Route::Slot(shard.slot())).collect();
         match report {
-            // Applications send these at startup, so they must work while a shard has no master.
+            // Applications send these commands at startup, so they must work while a shard has no master.
             Report::Role => routes = vec![Route::Any],
             Report::Info(_) => {
                 routes

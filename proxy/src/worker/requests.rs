@@ -61,7 +61,8 @@ impl Serve<'_> {
 
     #[cold]
     fn unknown(&mut self, args: Args<'_>) {
-        // A web page can make a browser send this, with commands in the body.
+        // Guard against cross-protocol scripting: a web page can make a browser send an HTTP request with commands in
+        // its body.
         if args.is(0, "post") || args.is(0, "host:") {
             return self.client.reach(Phase::Broken);
         }
@@ -234,7 +235,7 @@ impl Serve<'_> {
             on_own_link,
             blocks,
             runs_script: command.handling == Handling::Script,
-            // Keys that share a slot now may not after the key groups change.
+            // Keys that share a slot now may be in different slots after the key groups change.
             can_split: keys.access.keys.len() > 1
                 && !blocks
                 && matches!(command.handling, Handling::Split(_)),

@@ -1,4 +1,4 @@
-//! Keeps a read that may have crashed a node away from the last copy of the shard's data.
+//! Prevents a read that may have crashed a node from being retried on the node with the last copy of the shard's data.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -12,7 +12,8 @@ use crate::{cost, wire};
 pub(super) enum Resend {
     #[default]
     Anywhere,
-    /// Only to the node with this id, which may just have dropped the connection. The other node holds the last copy.
+    /// Retry only on the node with this ID, which may merely have dropped the connection. The shard's other node may
+    /// hold the last copy of the data.
     OnlyTo(u64),
     Nowhere,
 }

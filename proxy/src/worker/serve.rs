@@ -147,7 +147,7 @@ impl Serve<'_> {
         }
     }
 
-    /// The limit for a client's unread replies, and separately for those that it still awaits.
+    /// The size limit for a client's unread replies. The same limit applies separately to its outstanding replies.
     #[inline]
     fn reply_window(&self) -> usize {
         (self.hub.most_memory / 8).max(2 * MOST_BEFORE_LOGIN)

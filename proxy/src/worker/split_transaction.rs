@@ -54,7 +54,8 @@ impl Subtransaction {
 }
 
 impl More {
-    /// The smaller parts that replace a returned part, or `None` if it needs no further splitting.
+    /// The smaller parts that replace a part that came back without running, or `None` if it needs no further
+    /// splitting.
     pub fn smaller_parts(&self, view: &View) -> Option<Vec<Vec<usize>>> {
         let part = self.part.as_ref()?;
         let by_slot = self.must_split || matches!(self.redirect, Some((_, true)));
@@ -119,8 +120,8 @@ fn is_objection(reply: &[u8]) -> bool {
 }
 
 impl Serve<'_> {
-    /// Splits a queued command into pieces. Returns `None` for a cross-slot command that cannot be split.
-    /// Fails if it is malformed.
+    /// Splits a queued command into pieces. Returns `None` for a cross-slot command that cannot be split. Fails if the
+    /// command is malformed.
     pub fn pieces_of(
         &self,
         command: &Command,

@@ -142,8 +142,8 @@ impl Serve<'_> {
         self.wait(Wait::Tracking { earlier, since: self.hub.now });
     }
 
-    /// Replies to `CLIENT TRACKING ON` once the nodes have accepted or rejected it. Returns whether it
-    /// replied.
+    /// Replies to `CLIENT TRACKING ON` once the nodes have accepted or rejected the command. Returns whether a reply
+    /// was sent.
     pub fn start_tracking(&mut self, earlier: &mut Option<Tracking>, since: Micros) -> bool {
         let view = Rc::clone(&self.hub.view);
         let first = view

@@ -244,7 +244,7 @@ impl Serve<'_> {
         let extras = self.client.extras();
         let is_unshared = |it: &Transaction| it.needs_own_link || it.requests.len() > LARGE;
         let on_own_link = extras.transaction.as_ref().is_some_and(is_unshared) || extras.watch.is_some();
-        // A single shard runs it unsplit, unless that would block slot migration.
+        // A single shard runs the transaction unsplit, unless that would block slot migration.
         let is_whole = self.hub.view.is_one_server() && !self.hub.view.kind.is_spread;
         let splits = !is_whole
             && extras.transaction.as_ref().is_some_and(|it| it.is_across_slots && it.pieces.is_some());

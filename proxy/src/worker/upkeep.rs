@@ -37,7 +37,7 @@ pub(super) const KEYS_REMEMBERED_SECONDS: u64 = 10;
 /// Number of spare buffers kept by the once-per-second sweep.
 const SPARE: usize = 64;
 
-/// When each kind of work is due.
+/// When each periodic task is next due.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     retry: Micros,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::support::{Proxy, Server, key_of};
 
-/// Replies with an unspecified order are compared as sets of words.
+/// Replies with an unspecified order are compared as sets of tokens.
 const COMMANDS: &str = r##"SET a 1
 MSET a 1 b 2 c 3 {a}x 4 a 5
 MGET a nothing b {a}x c a

@@ -19,7 +19,7 @@ const IMAGE: &str = concat!("kvcluster/e2e:", env!("CARGO_PKG_VERSION"));
 const PASSWORD_FILE: &str = "/auth/password";
 const START_WITHIN: Duration = Duration::from_secs(60);
 
-/// Starts a ledger in the client pod.
+/// Starts the ledger (the workload that verifies acknowledged writes) in the client pod.
 pub async fn ledger(kind: &Kind, cluster: &str, patient: bool) -> Result<Remote> {
     let client = ensure(kind, cluster).await?;
     let seed = format!("{cluster}:6379");
