@@ -43,7 +43,7 @@ struct Line {
     address: Address,
     thread: Option<Sender<Item>>,
     progress: Arc<Progress>,
-    /// Publishers do not wait for this node until it has returned this receipt.
+    /// Publishers do not wait for this node until the node has confirmed delivery up to this receipt number.
     overdue: u64,
 }
 
@@ -52,7 +52,7 @@ struct Line {
 struct Progress {
     /// Number of queued bytes.
     waiting: AtomicUsize,
-    /// The latest receipt returned by the node.
+    /// The number of the latest receipt (delivery confirmation) returned by the node.
     receipt: AtomicU64,
     /// Whether the latest receipt request failed.
     has_failed: AtomicBool,

@@ -200,7 +200,7 @@ mod tests {
     use super::*;
     use crate::outside::Login;
 
-    /// Replies to one request with this text, and returns the request's arguments.
+    /// Replies to one request with the given text, and returns the request's arguments.
     fn answer(connection: &mut BufReader<TcpStream>, text: &str) -> Vec<String> {
         let mut line = String::new();
         connection.read_line(&mut line).unwrap();

@@ -94,7 +94,8 @@ fn elect(proposal: &Proposal, files: bool, record: &mut Record) -> Proposed {
     let mut config = proposal.config.clone();
     let mut last = Proposed::Nothing;
     let (begin, mut rounds, mut acted) = (Instant::now(), 0, false);
-    // Always run another round after acting, because nodes that have promised are waiting for the outcome.
+    // Always run another round after executing a step, because nodes that promised the new epoch are waiting for the
+    // outcome.
     while rounds < ROUNDS && (begin.elapsed() < LONGEST || std::mem::take(&mut acted)) {
         report_all(&mut nodes);
         config = newest(config, &nodes);

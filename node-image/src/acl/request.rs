@@ -21,8 +21,7 @@ pub struct Request<'a> {
     pub databases: usize,
 }
 
-/// The reason for a denial. If several selectors deny a request, the one that sorts last is the most
-/// informative.
+/// The reason for a denial. If several selectors deny a request, the reason that sorts last is the most informative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
     /// No permission for a database.

@@ -89,7 +89,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Returns the slot if all keys that match the pattern must hash to the same one.
+/// Returns the slot if all keys that match the pattern must hash to the same slot.
 fn slot_of_pattern(pattern: &[u8], groups: &KeyGroups) -> Option<Slot> {
     match pattern.iter().position(|byte| b"*?[\\".contains(byte)) {
         Some(special) => groups.slot_of_all(pattern.get(..special)?),

@@ -31,9 +31,9 @@ pub(super) struct Node<'a> {
     address: Option<Cow<'a, NodeAddress>>,
     /// Whether the operator or a quorum of the node's shard has declared it down.
     down: bool,
-    /// Whether this node alone suspects that it is down.
+    /// Whether the local node suspects that the member is down, without confirmation from other nodes.
     suspected: bool,
-    /// When this node last heard from it, in Unix milliseconds.
+    /// When this node last heard from the member, in Unix milliseconds.
     heard_ms: u64,
     /// Whether the node has reported that it is loading data. Unmanaged clusters only.
     loading: bool,

@@ -1,6 +1,6 @@
 //! CLUSTER GETSLOTMIGRATIONS: lists this node's active and recently finished slot migrations.
 //!
-//! Modeled on the same command in Valkey 9.
+//! Modeled on `CLUSTER GETSLOTMIGRATIONS` in Valkey 9.
 
 use kv_core::id::NodeId;
 

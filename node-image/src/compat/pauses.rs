@@ -16,6 +16,6 @@ pub struct ClientPause {
     pub since: Instant,
     /// When the pause ends.
     pub until: Instant,
-    /// Whether all commands are held, not only writes.
+    /// Whether all commands are paused, not only writes.
     pub all: bool,
 }

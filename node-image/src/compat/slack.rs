@@ -14,10 +14,10 @@ impl Default for Slack {
 }
 
 impl Slack {
-    /// The smallest amount that is worth returning.
+    /// The minimum number of bytes worth returning to the OS.
     const MUCH: u64 = 32 << 20;
 
-    /// Whether memory should be returned. The process holds `resident` bytes, and uses `used` of them.
+    /// Whether memory should be returned to the OS, given the process's `resident` and `used` bytes.
     pub fn is_due(&mut self, resident: u64, used: u64) -> bool {
         let present = resident.saturating_sub(used);
         self.least = self.least.min(present);

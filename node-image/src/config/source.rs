@@ -19,7 +19,7 @@ const MAX_INCLUDES: usize = 16;
 /// The default for `io-threads`: one thread per whole CPU in the CPU limit at startup. Without a limit, the
 /// cores are shared with other workloads, so the default is 1.
 static IO_THREADS: LazyLock<usize> = LazyLock::new(|| {
-    /// Beyond this, the data thread is the bottleneck.
+    /// With more I/O threads than this, the data thread is the bottleneck.
     const MOST: usize = 8;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     kv_cgroup::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MOST))

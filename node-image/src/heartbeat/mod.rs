@@ -26,9 +26,9 @@ pub(crate) struct Membership {
     pub id: NodeId,
     /// The epoch and master in this node's shard configuration.
     pub config: Option<(Epoch, NodeId)>,
-    /// Whether this node's promises allow it to grant that master a lease.
+    /// Whether this node's election promises allow it to grant a lease to the master in `config`.
     pub grants: bool,
-    /// Whether a game day has partitioned this node from the network.
+    /// Whether fault injection (a game day) has partitioned this node from the network.
     pub is_cut_off: bool,
 }
 

@@ -32,7 +32,7 @@ struct Gauge {
     container: Option<Memory>,
     /// Free plus resident memory at `read_at`.
     capacity: u64,
-    /// The value of `HEAP.grown()` at which the next measurement is due. Each request lowers it.
+    /// The value of `HEAP.grown()` at which the next measurement is due. Each memory request lowers this threshold.
     due: u64,
     /// The value of `HEAP.grown()` when freed pages were returned to the kernel, if that preceded this reading.
     purged: Option<u64>,
@@ -49,7 +49,7 @@ impl Gauge {
         Self { read_at: Instant::now(), container, capacity, due: 0, purged: None }
     }
 
-    /// The current figures, for a caller that is about to use `bytes`.
+    /// Returns the current memory measurement for a caller that is about to allocate `bytes`.
     fn current(now: Instant, bytes: u64) -> Self {
         let mut gauge =
             GAUGE.get().filter(|gauge| now < gauge.read_at + READING_TTL).unwrap_or_else(Self::read);
@@ -75,8 +75,8 @@ impl Gauge {
 
 /// The free bytes that a request may use if it needs `total` bytes in all.
 ///
-/// A large request stays clear of the reserve, where clients and keys are evicted. A moderate one may use half of
-/// the reserve, so that a full cache can still be read.
+/// A large request may not use the memory reserve, because that triggers eviction of clients and keys. A medium-sized
+/// request may use half of the reserve, so that a full cache can still be read.
 fn available(memory: Memory, total: usize) -> usize {
     let reserve = reserve(memory.limit);
     let margin = if total as u64 <= reserve / 3 { reserve / 2 } else { reserve * 2 };
@@ -95,7 +95,7 @@ pub(crate) fn check_incoming(bytes: usize, held: usize) -> Result<(), Shortfall>
     measure_and_check(bytes, held, true)
 }
 
-/// Returns freed pages to the kernel before it refuses.
+/// Checks a request against the available memory. Returns freed pages to the kernel before rejecting the request.
 fn measure_and_check(bytes: usize, held: usize, is_incoming: bool) -> Result<(), Shortfall> {
     let mut gauge = Gauge::current(Instant::now(), bytes as u64);
     if gauge.check(bytes, held, is_incoming).is_err()
@@ -126,7 +126,7 @@ pub(crate) fn check_input(buffer: &Vec<u8>, bytes: usize) -> Result<(), Shortfal
     check_incoming(bytes + copied, buffer.len())
 }
 
-/// Whether adding even an error to an output buffer could get the process killed.
+/// Whether appending even an error reply to an output buffer could get the process OOM-killed.
 pub(crate) fn is_critical(length: usize, capacity: usize) -> bool {
     const ERROR: usize = 1024;
     let bytes = if capacity - length < ERROR { length.min(LARGEST_COPY) } else { ERROR } as u64;

@@ -22,7 +22,7 @@ pub(crate) struct Reading {
     pub(crate) maxmemory: u64,
     /// Free memory in the container, or `None` if it has no limit.
     pub(crate) free: Option<u64>,
-    /// There have been no recent writes, so there is time to pursue small savings, and they will last.
+    /// Whether there have been no recent writes, which makes even small memory savings worthwhile.
     pub(crate) is_calm: bool,
     /// Memory is temporarily held by a snapshot, a slot migration or values awaiting lazy freeing.
     pub(crate) has_transients: bool,

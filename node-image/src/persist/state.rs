@@ -1,4 +1,4 @@
-//! The node's persistent state: its ID and promises. Changes are made durable before any other node or
+//! The node's persistent state: its ID and election promises. Changes are made durable before any other node or
 //! operator learns of them.
 
 use std::fs::{File, OpenOptions};
@@ -187,7 +187,7 @@ impl NodeStateFile {
         Ok(Self { path, file, state, groups, error: None, tend_at: None, _locks: locks })
     }
 
-    /// Why promises cannot be stored, or `None` if the last write succeeded.
+    /// Why the state file cannot be written, or `None` if the last write succeeded.
     #[must_use]
     pub fn error(&self) -> Option<&str> {
         self.error.as_deref()

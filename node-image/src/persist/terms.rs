@@ -24,7 +24,7 @@ struct Stored {
 pub(crate) struct TermLog {
     path: PathBuf,
     stored: Stored,
-    /// The term in which this process is the master.
+    /// The leadership term in which this process is the master.
     current: Option<Epoch>,
 }
 

@@ -165,7 +165,7 @@ struct Shared {
 /// Why the upstream did not accept `PSYNC`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PsyncRejection {
-    /// It was asked to take over, but is already a master.
+    /// The upstream was asked to take over as master, but is already a master.
     AlreadyMaster,
     Other,
 }
@@ -240,7 +240,7 @@ impl Attach {
         Ok(Self { shared: attempt, thread: Some(thread) })
     }
 
-    /// The site record of the snapshot that was loaded, if it has one.
+    /// The active-active site metadata from the loaded snapshot, if present.
     pub(crate) fn site_record(&self) -> Option<Text> {
         self.shared.site_record.get().cloned()
     }

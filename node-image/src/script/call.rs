@@ -22,7 +22,7 @@ const STEPS: usize = 200;
 /// How many arguments a command can have without an allocation.
 const USUAL: usize = 16;
 
-/// A reply above this size noticeably reduces the memory that is left for Lua.
+/// A reply above this size, in bytes, noticeably reduces the memory available to Lua.
 const LARGE_REPLY: usize = 2 << 20;
 
 /// Registers these functions in the `redis` library.

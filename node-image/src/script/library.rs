@@ -11,7 +11,7 @@ use super::raw::add;
 use super::{Digest, bits, json, msgpack, packing};
 use crate::log::Level;
 
-/// Everything that Rust provides to the prelude.
+/// Builds the table of Rust functions and libraries that is passed to the Lua prelude.
 pub(super) fn host(lua: &Lua, limits: &Rc<Limits>, json: &json::Chosen) -> mlua::Result<Table> {
     let host = lua.create_table()?;
     host.raw_set("null", Value::NULL)?;

@@ -55,7 +55,7 @@ fn pack(value: Item<'_>, out: &mut Vec<u8>, depth: usize, limits: &Limits) -> Ou
         Item::Number(number) if number == (number as i64) as f64 => {
             _ = encode::write_sint(out, number as i64)
         }
-        // If the number fits into a 32-bit float without loss, it is written as one.
+        // Encode the number as a 32-bit float if that loses no precision.
         Item::Number(number) if f64::from(number as f32) == number => {
             _ = encode::write_f32(out, number as f32)
         }
@@ -90,7 +90,7 @@ fn shape(table: Table<'_>) -> (usize, bool) {
     (pairs, last == Some(pairs))
 }
 
-/// Pushes up to `limit` values. Returns the offset of the next one, if there is one.
+/// Pushes up to `limit` values. Returns the offset of the next value, if any.
 fn unpack(frame: &mut Frame<'_>, limit: usize, from: usize, limits: &Limits) -> Result<Option<usize>, Fault> {
     let bytes = text(frame, 0)?;
     let Some(rest) = bytes.get(from..) else {

@@ -30,7 +30,7 @@ fn cut_off() -> Fault {
     )
 }
 
-/// Takes the first value off `rest`, and pushes it.
+/// Parses the first value in `rest`, advances past it, and pushes it onto the Lua stack.
 fn push_value(frame: &mut Frame<'_>, rest: &mut &[u8]) -> Outcome {
     let mut marked = |text, name| frame.push_text(text).and_then(|()| frame.wrap(name));
     match Token::take(rest).map_err(|_| cut_off())? {

@@ -18,7 +18,7 @@ pub struct Sentinel {
     channels: BTreeMap<Side, PubSub>,
     pub(super) members: BTreeMap<NodeId, Known>,
     pub(super) odown_since: Option<u64>,
-    /// When the current master took on that role, as far as this node knows.
+    /// When the current master was promoted, as far as this node knows.
     pub(super) since: u64,
     /// When the members were last checked.
     pub(super) looked: u64,

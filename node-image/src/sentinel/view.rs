@@ -29,7 +29,7 @@ pub(super) struct View<'a> {
     pub now: u64,
     /// When a quorum first agreed that the master is down.
     pub odown_since: Option<u64>,
-    /// When the master took on that role, as far as this node knows.
+    /// When the master was promoted, as far as this node knows.
     pub since: u64,
 }
 

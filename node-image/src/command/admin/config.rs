@@ -201,9 +201,9 @@ pub(super) fn is_live(server: &Server, directive: &Directive) -> bool {
         // The operator restarts a managed node to change these. After a restart, the node would look for the
         // AOF according to its startup directives.
         "appendonly" | "io-threads" => !server.routing.is_managed(),
-        // The other nodes of a cluster know this one by its address.
+        // The other cluster nodes depend on this node's address.
         "bind" | "port" | "tls-port" | "tls-cluster" => !server.tunables.cluster_enabled,
-        // A cluster node stores its promises and its view of the cluster in this directory.
+        // A cluster node stores its election promises and its view of the cluster in this directory.
         "dir" => !server.tunables.cluster_enabled,
         _ => directive.change == Change::Live,
     }

@@ -24,7 +24,7 @@ enum Find {
         step: usize,
         limit: usize,
     },
-    /// The first argument is the number of keys. Every `step`-th argument after it is a key.
+    /// The first argument is the number of keys. Every `step`-th argument after that count is a key.
     Counted {
         step: usize,
     },

@@ -115,7 +115,7 @@ impl Aof {
         self.rewrite_in_background(keyspace, &aux.into())
     }
 
-    /// Starts over with a new base, after the data has been replaced.
+    /// Restarts the AOF with a new base file, after the dataset has been replaced.
     pub fn reset(&mut self, keyspace: &mut Keyspace, aux: &Aux) {
         self.reset_history(keyspace, &aux.into());
     }

@@ -36,7 +36,7 @@ impl SyncJob {
 }
 
 impl Attach {
-    /// Starts an attempt. `report` is called with each outcome, on the attempt's thread.
+    /// Starts an attempt to connect to the upstream. `report` is called with each outcome, on the attempt's thread.
     pub fn start(target: Target, report: impl Fn(Outcome) + Send + 'static) -> io::Result<Self> {
         let site_record = Arc::new(OnceLock::new());
         Self::start_into(target, Blank::default(), Arc::clone(&site_record), move |mut outcome| {

@@ -122,9 +122,9 @@ pub enum LoadError {
     Length {
         /// The incr file.
         path: PathBuf,
-        /// Its length.
+        /// The actual file length in bytes.
         found: u64,
-        /// Its length when the next file was started.
+        /// The file length that the manifest recorded when the next incr file was started.
         listed: u64,
     },
     /// A file contains invalid commands, or a command failed.

@@ -119,7 +119,7 @@ pub struct Aof {
     log: Option<Log>,
     /// The manifest entry of the file that `log` is writing, or wrote last.
     log_file: ListedFile,
-    /// The error that only a new base repairs.
+    /// An error that persists until a rewrite creates a new base file.
     fault: Option<AofError>,
     /// When a rewrite last failed.
     failed_at: Option<Instant>,
@@ -288,7 +288,7 @@ impl Aof {
         self.append(format!("#TS:{seconds}\r\n").as_bytes());
     }
 
-    /// Records the history at the beginning of a new file.
+    /// Records the replication ID and offset at the beginning of a new incr file.
     fn begin_history(&mut self, aux: &AuxFields) {
         if let (Some(replid), Some(offset)) = (&aux.repl_id, aux.repl_offset) {
             self.append_history(replid, offset);

@@ -45,7 +45,7 @@ struct Owner {
 pub(crate) struct ForeignValues {
     values: PathBuf,
     owner: PathBuf,
-    /// If false, the configured AOF can still prove its ownership by referencing one of the segments.
+    /// If false, the configured AOF can still prove that it owns the segments by referencing any of them.
     pub(crate) is_certain: bool,
 }
 

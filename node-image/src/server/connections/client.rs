@@ -161,7 +161,7 @@ pub struct Client {
     pub no_touch: bool,
     /// The cold values that the client's next requests are waiting for.
     pub(crate) fetching: crate::server::storage::tiering::Fetching,
-    /// The unwritten rest of the last reply.
+    /// The part of the last reply that has not been written yet.
     pub(crate) rest: Option<Box<kv_data::command::LongReply>>,
     /// The client is a replica that asked to be told which keys are read.
     pub(crate) keeps_warm: bool,
@@ -350,7 +350,7 @@ impl Client {
         matches!(self.kind, Kind::Parent | Kind::Import)
     }
 
-    /// The state of the replica, if the client is one.
+    /// The client's replication state, or `None` if the client is not a replica.
     #[must_use]
     pub fn feed(&self) -> Option<&Feed> {
         match &self.kind {
@@ -359,7 +359,7 @@ impl Client {
         }
     }
 
-    /// The state of the replica, if the client is one.
+    /// The client's replication state, or `None` if the client is not a replica.
     pub fn feed_mut(&mut self) -> Option<&mut Feed> {
         match &mut self.kind {
             Kind::Replica(feed) => Some(feed),

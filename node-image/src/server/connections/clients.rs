@@ -29,7 +29,7 @@ pub struct Clients {
     /// Receives the replies to clients that are muted or gone.
     discarded: Vec<u8>,
     next_id: u64,
-    /// Where the next sweep begins.
+    /// The index at which the next periodic scan of the clients begins.
     swept: usize,
 }
 

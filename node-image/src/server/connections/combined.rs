@@ -36,7 +36,7 @@ struct Use {
     /// leave the node.
     keys: [Head; 2],
     last: Instant,
-    /// The last use that a multi-shard cluster would have rejected.
+    /// The time of the last cross-slot use that a multi-shard cluster would have rejected.
     needed: Option<Instant>,
 }
 
@@ -44,7 +44,8 @@ struct Use {
 #[derive(Clone, Copy)]
 struct Occasion {
     now: Instant,
-    /// Whether it would be rejected. If not, it only loses atomicity, and does not block slot migration.
+    /// Whether a multi-shard cluster would reject the request. If not, the request only loses atomicity, and does not
+    /// block slot migration.
     is_refused: bool,
 }
 
@@ -66,7 +67,7 @@ impl Head {
         self.bytes.truncate(self.bytes.iter().zip(key).take_while(|(one, other)| one == other).count());
     }
 
-    /// The slot of these keys, if they are guaranteed to share one.
+    /// The slot of these keys, if they are guaranteed to share a slot.
     fn slot(&self, groups: &KeyGroups) -> Option<Slot> {
         if self.is_whole { Some(groups.slot(&self.bytes)) } else { groups.slot_of_all(&self.bytes) }
     }
@@ -83,12 +84,12 @@ impl Combined {
         !self.uses.borrow().is_empty()
     }
 
-    /// Records a use whose keys are not known.
+    /// Records a cross-slot request whose keys are not known.
     pub fn note_unlisted(&self, at: Option<Instant>) {
         self.unlisted.set(self.unlisted.get().max(at));
     }
 
-    /// Records the keys that are not in the slot of the first one. Returns whether there are any.
+    /// Records the keys that are in a different slot from the first key. Returns whether there are any such keys.
     fn note<'a>(
         &self,
         mut keys: impl Iterator<Item = &'a [u8]>,
@@ -140,7 +141,8 @@ impl Combined {
             return Some(index);
         }
         if uses.len() == MOST {
-            // Commands that the proxy can split need no key group, so their entries yield to those that do.
+            // Commands that the proxy can split need no key group, so commands that do need a group may replace their
+            // entries.
             let gives_way = |one: &Use| {
                 now.saturating_duration_since(one.last) > REPLACED
                     || (one.combination.way == Way::Split && way != Way::Split)
@@ -208,7 +210,7 @@ impl Server {
 
     fn note_combination<'a>(&self, keys: impl Iterator<Item = &'a [u8]>, way: Way, is_refused: bool) -> bool {
         let occasion = Occasion { now: self.clock.instant, is_refused };
-        // Replicas record nothing, because their readers are unaffected by a change of master.
+        // Replicas record nothing, because their readers are unaffected by a failover or switchover.
         self.replication.link().is_none()
             && self.connections.combined.note(keys, way, self.keyspace.groups(), occasion)
     }

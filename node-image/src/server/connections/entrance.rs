@@ -17,7 +17,7 @@ pub enum Side {
 }
 
 impl Side {
-    /// Both sides.
+    /// The internal and external networks.
     pub const ALL: [Self; 2] = [Self::Internal, Self::External];
 }
 

@@ -42,7 +42,7 @@ impl UnixSocket {
         Ok(Self { name: name.into(), listener, path, inode })
     }
 
-    /// Accepts a waiting connection. The rest of the node treats it like any other.
+    /// Accepts a pending connection, which the rest of the node treats like a TCP connection.
     pub(super) fn accept(&self) -> io::Result<TcpStream> {
         let (stream, _) = self.listener.accept()?;
         Ok(TcpStream::from_std(OwnedFd::from(stream).into()))

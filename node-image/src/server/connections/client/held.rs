@@ -14,7 +14,7 @@ pub struct Held {
     /// How many bytes at the beginning of the unwritten output may be sent.
     free: usize,
     parts: VecDeque<ReplyBatch>,
-    /// Some of the parts were computed without a lease, so none may be sent.
+    /// Whether any withheld replies were computed without a lease, in which case none may be sent.
     pub(in crate::server) awaits_lease: bool,
 }
 
@@ -79,7 +79,7 @@ impl Client {
         )
     }
 
-    /// Holds all output that has not been sent, and all that follows.
+    /// Withholds all unsent output, including output that is added later.
     pub(in crate::server) fn hold_output(&mut self) {
         let start = if self.awaits_bus.is_empty() { self.output_bytes } else { self.awaits_bus.start };
         self.awaits_bus = start..u64::MAX;

@@ -66,7 +66,7 @@ pub enum Account {
     /// The upstream and slot migration sources. A large value in transit must not cause other clients to be
     /// evicted.
     Source,
-    /// Replicas. They have limits of their own, and do not count towards `maxmemory`.
+    /// Replicas, which have separate output limits and do not count towards `maxmemory`.
     Replica,
 }
 
@@ -114,7 +114,7 @@ pub enum Blocked {
 /// Which replies a client gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replies {
-    /// All.
+    /// Send all replies.
     Sent,
     /// Skip the reply to the next command only.
     SkipNext,
