@@ -32,7 +32,7 @@ const LOG_IN: Duration = Duration::from_secs(5);
 /// Idle timeout for authenticated connections.
 const IDLE: Duration = Duration::from_secs(300);
 
-/// Maximum size of a request from the operator, in bytes.
+/// Maximum size in bytes of an argument in a request from the operator.
 const MOST_BYTES: usize = 4 << 20;
 
 /// The first byte of a TLS handshake.

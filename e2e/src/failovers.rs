@@ -46,11 +46,11 @@ pub struct Run {
     pub mode: &'static str,
     /// Each lost master, and how it was lost.
     pub losses: Vec<(Fault, Loss)>,
-    /// The ledger.
+    /// The ledger's consistency report.
     pub report: Report,
 }
 
-/// How many failovers there are in a round.
+/// Number of failovers per round.
 #[must_use]
 pub const fn a_round() -> usize {
     SIZE.shards

@@ -21,7 +21,7 @@ const CLIENTS: usize = 4;
 /// Counters per client: enough to cover all shards.
 const KEYS: usize = 48;
 
-/// The pause between two batches of a client, which leaves the cores to the cluster.
+/// The pause between a client's batches, which leaves CPU time for the cluster.
 const PACE: Duration = Duration::from_millis(3);
 
 /// How many more batches of each client [`Load::more`] waits for.
@@ -41,7 +41,7 @@ pub struct Report {
     pub closed: u64,
     /// Number of other errors, wrong replies and failed connection attempts.
     pub failed: u64,
-    /// The first of these failures.
+    /// The messages of the first few failures counted in `failed`.
     pub failures: Vec<String>,
 }
 
@@ -175,7 +175,7 @@ struct Client {
 
 impl Client {
     fn run(mut self) -> Report {
-        // Only a master answers these, so they show lost writes, and writes that ran without a reply.
+        // Increments always go to a master, so they reveal lost writes and writes that ran without a reply.
         let audit: Vec<_> = (0..KEYS).map(Request::Increment).collect();
         let mut connection = None;
         for turn in 0.. {
@@ -267,7 +267,7 @@ impl Client {
                 *self.report.uncertain.entry(counter.key.clone()).or_default() += 1;
                 return;
             }
-            // Other proxies do not say whether a failed write has run. Later reads must not count as failures for that.
+            // Third-party proxies do not report whether a failed write ran, so later reads must accept either outcome.
             (Request::Set(_) | Request::Increment(_), Value::ServerError(_)) => {
                 counter.most += 1;
                 false

@@ -28,14 +28,14 @@ const INTERVAL: Duration = Duration::from_millis(10);
 pub struct Target {
     /// Where to connect, `HOST:PORT`.
     pub address: String,
-    /// The name that its certificate must have.
+    /// The host name that the node's certificate must match.
     pub name: String,
 }
 
 /// An application's credentials.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// The CAs that it trusts, in PEM.
+    /// The CAs that the application trusts, in PEM.
     pub ca: String,
     /// The password of the user `default`.
     pub password: String,
@@ -172,8 +172,8 @@ async fn work(
     }
 }
 
-/// Waits until all nodes accept these credentials and present a certificate other than `old`. Returns its
-/// serial number.
+/// Waits until all nodes accept these credentials and present a certificate other than `old`. Returns the new
+/// certificate's serial number.
 async fn everywhere(targets: &[Target], known: &Credentials, old: &str) -> Result<String> {
     eventually("the change at all nodes", SETTLE_WITHIN, async || {
         let mut serial = String::new();

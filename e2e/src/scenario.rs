@@ -43,9 +43,9 @@ pub async fn settled<C: Cluster>(cluster: &C, size: Size) -> Result<View> {
 pub struct Loss {
     /// The master that was lost.
     pub old: String,
-    /// Its successor.
+    /// The new master.
     pub new: String,
-    /// When it was lost, in microseconds of Unix time.
+    /// When the old master failed, in Unix microseconds.
     pub at_us: u64,
     /// When fault injection had completed.
     pub struck_us: u64,
@@ -90,8 +90,8 @@ pub async fn lose_master<C: Cluster, H>(
     Ok(Loss { old, new, at_us, struck_us, fixed_us, refused_ms, settled_ms })
 }
 
-/// Returns the lost writes that Async mode does not excuse. A write may be lost only if it was acknowledged
-/// just before a fault, or by a resumed old master that did not yet know it had been replaced.
+/// Returns the lost writes that Async mode does not permit. A write may be lost only if it was acknowledged just before
+/// a fault, or by a resumed old master that did not yet know it had been replaced.
 #[must_use]
 pub fn lost_beyond_tails(losses: &[Loss], report: &Report) -> Vec<Suspect> {
     let of_tail = |suspect: &Suspect| {

@@ -9,7 +9,7 @@ use redis::{RedisResult, Value};
 use crate::ledger::connect_cluster;
 use crate::ledger::route::Access;
 
-/// How many keys there are.
+/// Number of sample keys.
 const KEYS: usize = 3000;
 
 /// Number of concurrent requests.

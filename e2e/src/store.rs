@@ -59,10 +59,9 @@ impl Store {
         })
     }
 
-    /// SeaweedFS, which speaks S3; `None` if it cannot be installed here.
+    /// Starts SeaweedFS, an S3-compatible server. Returns `None` if it cannot be installed.
     ///
-    /// # Errors
-    /// If it does not start.
+    /// # Errors If the server does not start.
     pub fn seaweedfs() -> Result<Option<Self>> {
         let Some(mut command) = install("seaweedfs")? else { return Ok(None) };
         let ports @ [.., port, _] = free_ports::<8>()?;
@@ -87,8 +86,7 @@ impl Store {
     /// Starts `rclone serve s3`, which ignores conditional request headers. Returns `None` if it cannot be
     /// installed.
     ///
-    /// # Errors
-    /// If it does not start.
+    /// # Errors If the server does not start.
     pub fn rclone() -> Result<Option<Self>> {
         let Some(mut command) = install("rclone")? else { return Ok(None) };
         let [port] = free_ports()?;
@@ -102,8 +100,7 @@ impl Store {
 
     /// Starts Azurite, an Azure Blob Storage emulator. Returns `None` if it cannot be installed.
     ///
-    /// # Errors
-    /// If it does not start.
+    /// # Errors If the server does not start.
     pub fn azurite() -> Result<Option<Self>> {
         let Some(mut command) = install("azurite")? else { return Ok(None) };
         let [port] = free_ports()?;
@@ -128,7 +125,7 @@ impl Store {
         Ok(Some(store))
     }
 
-    /// Starts the server, and repeats a request until that succeeds.
+    /// Starts the server, and retries `request` until the request succeeds.
     fn serve(&mut self, command: &mut Command, request: &mut Command) -> Result<()> {
         let (path, began) = (self.folder.path().join("log"), Instant::now());
         let log = File::create(&path)?;
@@ -193,7 +190,7 @@ impl Store {
         fields
     }
 
-    /// A list of a KvCluster and the Secrets that [`Store::spec`] names.
+    /// Builds a manifest list that contains `cluster` and the Secrets that [`Store::spec`] refers to.
     #[must_use]
     pub fn with_secrets(&self, cluster: Value) -> Value {
         let secrets = self.secrets().map(|(_, name, entries)| {

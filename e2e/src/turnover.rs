@@ -152,8 +152,7 @@ impl Writer {
 
     /// Waits for the cutover to complete, then stops writing.
     ///
-    /// # Errors
-    /// If that takes longer than `within`.
+    /// # Errors If the cutover takes longer than `within`.
     pub fn finish(self, within: Duration) -> Result<Outcome> {
         let began = Instant::now();
         while !self.has_turned_over() && began.elapsed() < within && !self.thread.is_finished() {
@@ -194,7 +193,7 @@ struct Lane {
     /// Index of the target node to try.
     turn: usize,
     taken: Arc<AtomicU64>,
-    /// Time of the source's last accepted write. `arrived` is that of the KvCluster's first.
+    /// When the source last accepted a write. `arrived` is when the KvCluster accepted its first write.
     left: Option<Instant>,
     arrived: Option<Instant>,
 }

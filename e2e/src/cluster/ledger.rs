@@ -8,9 +8,9 @@ use crate::ledger::{Error, Report, Session, Tally};
 
 /// A running ledger session.
 pub enum Ledger {
-    /// In this process.
+    /// A session that runs in this process.
     Here(Box<Session>),
-    /// In another process, controlled through its standard input and output.
+    /// A session in another process, controlled through its standard input and output.
     There(Remote),
 }
 
@@ -70,8 +70,7 @@ impl Ledger {
 
     /// Waits until every writer has an acknowledged write that started after this call.
     ///
-    /// # Errors
-    /// If that takes longer than `within`.
+    /// # Errors If the wait takes longer than `within`.
     pub async fn acknowledged(&mut self, within: Duration) -> Result<(), Error> {
         let since_us = self.now_us().await?;
         match self {

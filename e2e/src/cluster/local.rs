@@ -66,14 +66,14 @@ struct LocalStatus {
 pub struct Process {
     /// The node's name.
     pub node: String,
-    /// Its process id.
+    /// The node's PID.
     pub pid: i32,
-    /// Its data port.
+    /// The node's data port.
     pub port: u16,
-    /// Its Sentinel port.
+    /// The node's Sentinel port.
     #[serde(rename = "sentinelPort")]
     pub sentinel_port: u16,
-    /// Its data directory.
+    /// The node's data directory.
     pub dir: String,
 }
 
@@ -169,8 +169,7 @@ impl Local {
 
     /// Stops the operator gracefully. Returns whether it exited successfully.
     ///
-    /// # Errors
-    /// If it does not stop in time.
+    /// # Errors If the operator does not stop in time.
     pub async fn stop_operator(&mut self) -> Result<bool> {
         let Some(mut operator) = self.operator.take() else { return Ok(true) };
         if let Some(pid) = operator.id() {
@@ -187,8 +186,7 @@ impl Local {
 
     /// The nodes' processes.
     ///
-    /// # Errors
-    /// If there is no status.
+    /// # Errors If the cluster status cannot be read.
     pub async fn processes(&self) -> Result<Vec<Process>> {
         Ok(status(&self.programs, &self.dir()).await?.processes)
     }
@@ -205,8 +203,7 @@ impl Local {
 
     /// How to reach the cluster.
     ///
-    /// # Errors
-    /// If there is no status.
+    /// # Errors If the cluster status cannot be read.
     pub async fn access(&self) -> Result<Access> {
         let processes = self.processes().await?;
         Ok(Access {

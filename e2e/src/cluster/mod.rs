@@ -29,7 +29,7 @@ pub enum Error {
     /// A required binary has not been built.
     #[error("{program} is not in {folder}: build it first (cargo build --workspace), or set KV_BIN_DIR")]
     NoProgram {
-        /// Its name.
+        /// The binary's name.
         program: String,
         /// The directory that was searched.
         folder: String,
@@ -117,8 +117,7 @@ pub trait Cluster {
 
     /// Waits until the cluster's view satisfies `wanted`, and returns that view.
     ///
-    /// # Errors
-    /// If that takes longer than `within`.
+    /// # Errors If the wait takes longer than `within`.
     async fn wait(&self, what: &str, within: Duration, wanted: impl Fn(&View) -> bool) -> Result<View> {
         let started = Instant::now();
         loop {

@@ -12,7 +12,7 @@ const RESOLUTION_US: u64 = 1_000_000;
 /// An observation of the Ready condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Said {
-    /// When it was read, in microseconds of Unix time.
+    /// When the condition was read, in Unix microseconds.
     pub at_us: u64,
     /// Whether the Ready condition was true.
     pub ready: bool,

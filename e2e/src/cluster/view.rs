@@ -19,11 +19,11 @@ pub struct View {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Metadata {
-    /// Its name.
+    /// The KvCluster's name.
     pub name: String,
     /// Incremented on each spec change.
     pub generation: i64,
-    /// Set once it is being deleted.
+    /// Set once deletion of the KvCluster has been requested.
     pub deletion_timestamp: Option<String>,
     /// The annotations, which include user requests to the operator.
     pub annotations: BTreeMap<String, String>,
@@ -35,7 +35,7 @@ pub struct Metadata {
 pub struct Status {
     /// The generation that the status describes.
     pub observed_generation: i64,
-    /// Ready, Progressing, Degraded.
+    /// The status conditions, such as Ready, Progressing and Degraded.
     pub conditions: Vec<Condition>,
     /// A one-word summary of the conditions.
     pub state: String,
@@ -61,7 +61,7 @@ pub struct Proxies {
     pub address: String,
     /// Ready proxies, such as `2/2`.
     pub ready: String,
-    /// Each proxy.
+    /// The status of each proxy.
     pub instances: Vec<Proxy>,
 }
 
@@ -71,7 +71,7 @@ pub struct Proxies {
 pub struct Proxy {
     /// The proxy's name, which is also its pod name.
     pub name: String,
-    /// Why it is not ready.
+    /// Why the proxy is not ready.
     pub problem: Option<String>,
 }
 
@@ -93,7 +93,7 @@ pub struct Move {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Condition {
-    /// Its type.
+    /// The condition type, such as `Ready`.
     #[serde(rename = "type")]
     pub kind: String,
     /// True, False or Unknown.
@@ -114,7 +114,7 @@ pub struct Shard {
     pub epoch: u64,
     /// Name of the master.
     pub master: Option<String>,
-    /// The slots that it serves, as ranges.
+    /// The slots that the shard serves, as ranges.
     pub slots: Vec<String>,
     /// The nodes.
     pub nodes: Vec<Node>,
@@ -140,7 +140,7 @@ pub struct Source {
 pub struct Node {
     /// The node's name, which is also its pod name.
     pub name: String,
-    /// Its random id.
+    /// The node's random ID.
     pub id: Option<String>,
     /// Master or Replica.
     pub role: Option<String>,

@@ -69,7 +69,7 @@ pub(super) async fn with_slow_commands(Trial { size, minutes, spinners, .. }: Tr
         sets.iter().enumerate().cycle().take_while(|_| began.elapsed().as_secs() < minutes * 60)
     {
         let sent = Instant::now();
-        // A command fails if its master is replaced, which is counted.
+        // A command may fail because its master was replaced. That failover is counted separately.
         if cluster.run(shard, &["EVAL", SLOW, "1", key]).await.is_ok() {
             (sorted, longest) = (sorted + 1, longest.max(sent.elapsed()));
         }

@@ -27,7 +27,7 @@ pub struct Trial {
     /// Number of busy-loop threads that compete with the healthy masters for CPU. The nodes are also
     /// throttled.
     pub spinners: usize,
-    /// Number of times to freeze a master, and to partition one.
+    /// Number of times to freeze a master, and to partition a master.
     pub rounds: usize,
 }
 

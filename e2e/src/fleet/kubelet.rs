@@ -35,7 +35,7 @@ pub struct Kubelet {
 }
 
 impl Kubelet {
-    /// Kubelets that start the nodes of a fleet.
+    /// Creates simulated kubelets that start their nodes in `fleet`.
     #[must_use]
     pub const fn new(client: Client, fleet: Fleet) -> Self {
         Self { client, fleet, pods: AtomicU32::new(0) }

@@ -1,5 +1,5 @@
-//! A simulated node without data. It promises, accepts and reports like a real node that is in sync with its
-//! shard.
+//! A simulated node without data. It takes part in elections and reports its state like a real node that is in sync
+//! with its shard.
 
 use std::time::{Duration, Instant};
 
@@ -15,11 +15,11 @@ use kv_core::standing::{Standing, Unaccepted};
 /// A node's identity.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// Its name, `NAME-SHARD-ORDINAL`.
+    /// The node's name, `NAME-SHARD-ORDINAL`.
     pub name: String,
-    /// Its cluster.
+    /// The UID of the node's cluster.
     pub uid: ClusterUid,
-    /// Its shard.
+    /// The index of the node's shard.
     pub shard: u16,
 }
 
@@ -72,7 +72,7 @@ impl Node {
         }
     }
 
-    /// Its id.
+    /// The node's ID.
     #[must_use]
     pub const fn id(&self) -> NodeId {
         self.id

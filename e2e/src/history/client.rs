@@ -17,7 +17,7 @@ use crate::ledger::route::{Access, Routes};
 use crate::scenario::SETTLE_WITHIN;
 
 /// How many keys are in use at a time. After [`OPERATIONS_PER_KEY`] operations a new key replaces the oldest, since the
-/// checker's work for a key grows faster than its operations do.
+/// checker's work for a key grows superlinearly with the number of operations.
 const KEYS: u64 = 32;
 const OPERATIONS_PER_KEY: u64 = 400;
 
@@ -191,7 +191,7 @@ impl Client {
         }
     }
 
-    /// The address at which the client expects a key, and a connection to it.
+    /// The address of the server to which the client routes `key`, and a connection to that server.
     async fn connection(&mut self, key: &str) -> Option<(String, MultiplexedConnection)> {
         let Shared { access, proxy, .. } = &*self.shared;
         let address = if self.kind == Kind::Proxied {

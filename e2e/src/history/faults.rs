@@ -52,7 +52,7 @@ pub(super) struct Faults {
     next: Vec<Fault>,
     size: Size,
     rounds: usize,
-    /// How often the number of shards has changed.
+    /// Number of times that the shard count has changed.
     pub(super) reshards: usize,
     /// Number of injected faults of each kind.
     pub(super) counts: BTreeMap<Fault, usize>,

@@ -68,7 +68,7 @@ pub(super) struct Operation {
     pub(super) client: usize,
     pub(super) request: Request,
     pub(super) called: u128,
-    /// The result, and when it came; `None` if the outcome is unknown.
+    /// The result, and the time of the reply; `None` if the outcome is unknown.
     pub(super) returned: Option<(u64, u128)>,
 }
 

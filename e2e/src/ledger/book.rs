@@ -56,7 +56,7 @@ impl Outcome {
 pub struct Attempt {
     /// When the write started.
     pub began_us: u64,
-    /// When its outcome was known.
+    /// When the write's outcome became known.
     pub ended_us: u64,
     /// The outcome of the write.
     pub outcome: Outcome,
@@ -83,14 +83,14 @@ pub struct Book {
     pub shard: Option<usize>,
     /// The access pattern.
     pub kind: Kind,
-    /// Its writes in order.
+    /// The write attempts, in order.
     pub attempts: Vec<Attempt>,
     /// Error counts by error code.
     pub errors: BTreeMap<String, u64>,
 }
 
 impl Book {
-    /// An empty book.
+    /// Creates an empty write log.
     #[must_use]
     pub fn new(lane: impl Into<String>, shard: Option<usize>, kind: Kind) -> Self {
         Self { lane: lane.into(), shard, kind, attempts: Vec::new(), errors: BTreeMap::new() }

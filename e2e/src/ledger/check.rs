@@ -18,9 +18,9 @@ const EXAMPLES: usize = 20;
 pub struct Suspect {
     /// The key.
     pub key: String,
-    /// The value, or element, in question.
+    /// The affected value or list element.
     pub value: String,
-    /// When its outcome was known, in microseconds of Unix time; 0 if nobody wrote it.
+    /// When the write's outcome became known, in Unix microseconds, or 0 if no writer sent this value.
     pub ended_us: u64,
 }
 
@@ -28,11 +28,11 @@ pub struct Suspect {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Suspects {
-    /// How many there are.
+    /// Number of occurrences.
     pub count: u64,
     /// The first few occurrences.
     pub examples: Vec<Suspect>,
-    /// Time of the oldest, in microseconds of Unix time.
+    /// Time of the oldest occurrence, in Unix microseconds.
     pub oldest_us: u64,
 }
 
@@ -51,13 +51,13 @@ impl Suspects {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Verdict {
-    /// Acknowledged but absent.
+    /// Writes that were acknowledged but are absent.
     pub missing: Suspects,
-    /// Present more than once.
+    /// Writes that are present more than once.
     pub double: Suspects,
-    /// An older acknowledged value where a newer one must be, or elements out of order.
+    /// Values that a later acknowledged write should have replaced, and list elements that are out of order.
     pub stale: Suspects,
-    /// Present despite being rejected, not sent or never written.
+    /// Values that are present although their write was rejected, not sent or never attempted.
     pub phantom: Suspects,
 }
 
@@ -75,7 +75,7 @@ impl Verdict {
     }
 }
 
-/// Verifies the data against the books. `strays` are keys found on a node that does not own their slot, or on
+/// Verifies the data against the writers' logs. `strays` are keys found on a node that does not own their slot, or on
 /// two nodes.
 #[must_use]
 pub fn judge(books: &[Book], found: &Found, strays: &[String]) -> Verdict {
@@ -161,7 +161,7 @@ fn judge_values(book: &Book, found: &Found, verdict: &mut Verdict) {
     }
 }
 
-/// The sequence number of the write that produced `value`, or `None` if it is not from this book.
+/// The sequence number of the write that produced `value`, or `None` if it is not from this writer.
 fn number(book: &Book, value: &str) -> Option<usize> {
     value.strip_prefix(book.lane.as_str())?.strip_prefix(':')?.parse().ok()
 }
@@ -170,7 +170,7 @@ fn number(book: &Book, value: &str) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// A book with one write for each letter: `a`cked, `r`efused, `u`nknown.
+    /// A write log with one write for each letter: `a`cked, `r`efused, `u`nknown.
     fn book(kind: Kind, outcomes: &str) -> Book {
         let mut book = Book::new("w", Some(0), kind);
         for (i, letter) in outcomes.chars().enumerate() {
@@ -197,7 +197,7 @@ mod tests {
             .collect()
     }
 
-    /// (missing, double, stale, phantom)
+    /// The anomaly counts, as (missing, double, stale, phantom).
     fn counts(verdict: &Verdict) -> (u64, u64, u64, u64) {
         (verdict.missing.count, verdict.double.count, verdict.stale.count, verdict.phantom.count)
     }

@@ -54,7 +54,7 @@ impl Shared {
     }
 }
 
-/// Records an outcome in a book.
+/// Records the outcome of a write in a writer's log.
 pub fn enter(book: &Mutex<Book>, attempt: Attempt, error: Option<String>) {
     book.lock().unwrap_or_else(PoisonError::into_inner).enter(attempt, error);
 }

@@ -45,10 +45,10 @@ pub enum Error {
         /// The write counts so far.
         tally: String,
     },
-    /// What was written could not be read back.
+    /// The written data could not be read back.
     #[error("could not read back {keys} keys within {waited_s} s: {last}")]
     Unreadable {
-        /// Keys that were not read.
+        /// Number of keys that could not be read.
         keys: usize,
         /// Time waited, in seconds.
         waited_s: u64,

@@ -14,7 +14,7 @@ pub struct Outage {
     pub from_us: u64,
     /// When the next write was acknowledged, or the current time if the outage is ongoing.
     pub to_us: u64,
-    /// Whether it is over.
+    /// Whether the outage has ended.
     pub over: bool,
 }
 

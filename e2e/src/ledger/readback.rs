@@ -19,11 +19,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct ReadBack {
     /// The keys with their values.
     pub found: Found,
-    /// Keys on a master that does not own them, or on two.
+    /// Keys on a master that does not own them, or on two masters.
     pub strays: Vec<String>,
 }
 
-/// Reads back the keys of all books, from whichever node owns them by then, until the deadline.
+/// Reads back every key in the writers' logs from its current owner, retrying until the deadline.
 ///
 /// # Errors
 /// If some key could not be read before the deadline.
@@ -80,7 +80,7 @@ pub async fn read_back(
     Ok(ReadBack { found, strays })
 }
 
-/// The keys of all books, grouped by whether they are lists.
+/// The keys in all writers' logs, grouped by whether they are lists.
 fn keys(books: &[Book]) -> HashMap<bool, Vec<String>> {
     let mut keys: HashMap<bool, BTreeSet<String>> = HashMap::new();
     for book in books {

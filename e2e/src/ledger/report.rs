@@ -27,7 +27,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Sums the counts of several books.
+    /// Sums the counts of several writers' logs.
     pub fn of<'a>(books: impl IntoIterator<Item = &'a Book>) -> Self {
         Self::sum(books.into_iter().map(|book| Self {
             acked: book.count(Outcome::Acked),
@@ -75,9 +75,9 @@ impl fmt::Display for Tally {
 pub struct LaneReport {
     /// The writer's name.
     pub lane: String,
-    /// Its shard; `None` for a writer over all slots.
+    /// The writer's shard, or `None` if the writer covers all slots.
     pub shard: Option<usize>,
-    /// Its writes.
+    /// The writer's write counts, by outcome.
     pub tally: Tally,
 }
 

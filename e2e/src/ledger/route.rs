@@ -16,11 +16,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// One shard as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shard {
-    /// Its slots.
+    /// The shard's slots.
     pub slots: SlotSet,
-    /// Address of its master, `HOST:PORT`.
+    /// Address of the shard's master, `HOST:PORT`.
     pub master: String,
-    /// Addresses of its replicas.
+    /// Addresses of the shard's replicas.
     pub replicas: Vec<String>,
 }
 

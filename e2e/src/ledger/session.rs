@@ -130,8 +130,7 @@ impl Session {
 
     /// Waits until every writer has an acknowledged write that started after `since_us`.
     ///
-    /// # Errors
-    /// If that takes longer than `within`.
+    /// # Errors If the wait takes longer than `within`.
     pub async fn acknowledged_since(&self, since_us: u64, within: Duration) -> Result<(), Error> {
         let started = Instant::now();
         loop {

@@ -17,20 +17,20 @@ const SILENT: Duration = Duration::from_secs(180);
 pub enum Request {
     /// The time on the run's clock.
     Now,
-    /// The counts so far.
+    /// The write counts so far.
     Tally,
     /// The outages that ended after `since_us` and lasted at least `min_us`.
     Outages {
-        /// In microseconds of Unix time.
+        /// Start of the queried period, in Unix microseconds.
         since_us: u64,
-        /// In microseconds.
+        /// Minimum outage duration, in microseconds.
         min_us: u64,
         /// Maximum number of outages per shard, longest first.
         most: usize,
     },
     /// Wait until every writer has an acknowledged write that started after `since_us`.
     Acknowledged {
-        /// In microseconds of Unix time.
+        /// Only writes that started after this time count, in Unix microseconds.
         since_us: u64,
         /// Timeout in milliseconds.
         within_ms: u64,
@@ -52,7 +52,7 @@ pub enum Reply {
     Ready,
     /// The time on the run's clock, in microseconds of Unix time.
     Now(u64),
-    /// The counts so far.
+    /// The write counts so far.
     Tally(Tally),
     /// Outages.
     Outages(Vec<Outage>),
@@ -62,7 +62,7 @@ pub enum Reply {
     Failed(String),
 }
 
-/// Starts a run and serves requests until the finish, or until the input ends.
+/// Starts a ledger session, and serves requests until a `Finish` request or EOF.
 ///
 /// # Errors
 /// If a reply cannot be written.

@@ -46,7 +46,7 @@ impl Node {
         Ok([used.unwrap_or_default() as f64, process::rss(self.pid)?])
     }
 
-    /// Waits until another node has all of its writes.
+    /// Waits until `other` has received all of this node's writes.
     async fn reach(&mut self, other: &mut Self) -> Result<()> {
         let count: u64 = redis::cmd("INCR").arg("mark").query(&mut self.connection)?;
         let began = std::time::Instant::now();

@@ -104,7 +104,7 @@ pub(super) fn row(name: &str, unit: &str, some: &[f64], others: &[f64]) -> Strin
     row
 }
 
-/// A cluster without volumes, as the peer has no append-only file.
+/// A cluster without volumes, to match the peer server, which runs without AOF.
 fn cluster(store: &Store, size: Size, rest: &Value) -> Value {
     let mut cluster = patient_manifest("bench", size.shards, size.nodes - 1, rest);
     cluster.get_mut("spec").and_then(Value::as_object_mut).and_then(|spec| spec.remove("storage"));
@@ -139,7 +139,7 @@ impl Runs {
     }
 }
 
-/// Our backups, and the peer's.
+/// Measures backups of our cluster and of the peer servers.
 async fn backups(store: &Store, peer: &Program, keys: usize, rounds: usize) -> Result<[Runs; 2]> {
     let mut local = Local::up(&cluster(store, SIZE, &json!({}))).await?;
     settled(&local, SIZE).await?;

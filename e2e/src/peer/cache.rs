@@ -17,7 +17,8 @@ const MAXMEMORY: usize = 400 << 20;
 const CONTAINER: usize = 500 << 20;
 const POLICIES: [&str; 3] = ["allkeys-lru", "allkeys-lfu", "noeviction"];
 
-/// The command that writes a value, and the value's mean size. Each policy gets all of them in turn.
+/// The command that writes a value, and the value's mean size. Every eviction policy is tested with all phases, in
+/// order.
 const PHASES: [(&str, usize); 10] = [
     ("SET", 500),
     ("SET", 20_000),
@@ -119,7 +120,7 @@ impl Application {
     }
 }
 
-/// The p99, in milliseconds, of a client that reads a key every 2 ms until `ended` is set.
+/// The p99 latency, in milliseconds, of a client that reads a key every 2 ms until `ended` is set.
 fn p99(server: &Server, ended: &AtomicBool) -> Result<f64> {
     let (mut connection, mut times) = (server.connect()?, Vec::new());
     while !ended.load(Ordering::Relaxed) {
@@ -141,9 +142,9 @@ fn synchronise(master: &Server, replica: &Server) -> Result<()> {
     Ok(redis::cmd("REPLICAOF").arg("127.0.0.1").arg(master.address.port()).exec(&mut connection)?)
 }
 
-/// One row of the table for each policy.
+/// Runs the cache workload, and returns one table row per eviction policy.
 fn live(program: &Program, is_ours: bool, seconds: usize) -> Result<Vec<String>> {
-    // Declared first, so that they are removed after their processes.
+    // Declared first, so that the cgroups are removed after their processes.
     let mut containers = Vec::new();
     let maxmemory = MAXMEMORY.to_string();
     let start = || {

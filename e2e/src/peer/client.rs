@@ -25,8 +25,7 @@ pub fn info(connection: &mut redis::Connection, section: &str) -> Result<String>
 
 /// Sends the commands that `command` gives for 0, 1, 2 ... `count` - 1.
 ///
-/// # Errors
-/// If one of them fails.
+/// # Errors If a command fails.
 pub fn send(
     connection: &mut redis::Connection,
     count: usize,
@@ -44,8 +43,7 @@ pub fn send(
 
 /// Sets the keys 0 to `count` - 1 to values of `bytes` bytes.
 ///
-/// # Errors
-/// If one of them fails.
+/// # Errors If a write fails.
 pub fn set(connection: &mut redis::Connection, count: usize, bytes: usize) -> Result<()> {
     let value = value(bytes);
     send(connection, count, |number| {

@@ -105,7 +105,7 @@ impl Data {
 /// What a request does to the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
-    /// The next row can use the same servers.
+    /// Leaves the data unchanged, so the next benchmark can reuse the servers.
     Reads,
     Writes,
     /// Removes a key or element. With `Removes(n)`, all runs together remove at most 1/n of the data.

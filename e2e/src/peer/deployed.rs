@@ -71,8 +71,8 @@ impl Case {
         let proxy = if self.through_proxy { ", proxy" } else { "" };
         let name = format!("{mode:?}{tls}{proxy}: {command} of {bytes} bytes, {}", pipelining(pipeline));
         let row = Row::new(name, Unit::PerSecond, self.goal).among(Group::Deployed);
-        // Omit the floor: a proxy batches requests from many clients, so the master makes fewer read calls
-        // than the floor does.
+        // Omit the baseline ("floor") server for proxied runs. A proxy batches requests from many clients, so the
+        // master makes fewer read calls than the baseline does.
         if self.through_proxy { row } else { row.with_floor() }
     }
 }

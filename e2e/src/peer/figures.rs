@@ -26,7 +26,8 @@ impl Figures {
         self.values.get(&side).filter(|values| !values.is_empty()).map(|values| Spread::of(values).median)
     }
 
-    /// Our median divided by that of the best peer. There is none if a peer has failed, as that may be the best.
+    /// Our median divided by the best peer's median. `None` if any peer failed, because that peer might have been the
+    /// best.
     pub(super) fn ratio(&self) -> Option<f64> {
         let peers = self.values.keys().filter(|side| matches!(side, Side::Peer(_)));
         let medians: Vec<f64> = peers.map(|side| self.median(*side)).collect::<Option<_>>()?;
@@ -34,7 +35,7 @@ impl Figures {
         ratio(self.median(Side::Ours)?, medians.into_iter().reduce(better)?)
     }
 
-    /// Our CPU time divided by the floor's.
+    /// Our CPU time divided by that of the baseline ("floor") server.
     pub(super) fn over_floor(&self) -> Option<f64> {
         let (ours, floor) = (self.median(Side::Ours)?, self.median(Side::Floor)?);
         if self.row.unit.more_is_better() { ratio(floor, ours) } else { ratio(ours, floor) }

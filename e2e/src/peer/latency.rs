@@ -95,7 +95,7 @@ struct Client {
     waiting: VecDeque<Waiting>,
 }
 
-/// `count` requests, one each `interval`.
+/// A schedule of `count` requests, sent at a fixed `interval`.
 pub(super) struct Schedule {
     clients: Vec<Client>,
     epoll: Epoll,

@@ -77,7 +77,7 @@ impl Master<'_> {
         self.time_of(&replica, began)
     }
 
-    /// The seconds since `began`, if `other` has all keys.
+    /// Returns the seconds since `began`. Fails unless `other` has all keys.
     fn time_of(&self, other: &Server, began: Instant) -> Result<f64> {
         match other.link()?.ask::<usize>("DBSIZE")? {
             found if found == self.keys => Ok(began.elapsed().as_secs_f64()),

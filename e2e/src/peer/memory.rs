@@ -62,7 +62,7 @@ enum Kind {
     Zset,
 }
 
-/// Each type in both sizes.
+/// A small-collection and a large-collection scenario for each collection type.
 pub(super) fn collections(scale: Scale) -> Vec<Collections> {
     let kinds = [Kind::Hash, Kind::List, Kind::Set, Kind::Zset];
     let sizes = [(true, scale.collections * SMALL), (false, scale.elements)];

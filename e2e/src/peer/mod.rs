@@ -74,7 +74,7 @@ const LONG: usize = 5;
 
 /// A long-running benchmark that needs a fresh server.
 trait Scenario {
-    /// The rows of the table that it fills.
+    /// The table rows that this scenario measures.
     fn rows(&self) -> Vec<Row>;
 
     /// Whether the second peer takes part.
@@ -161,7 +161,7 @@ impl Bench {
         Ok(report.figures.into_iter().map(Figures::into_pair).collect())
     }
 
-    /// The section of docs/reference/benchmarks.md.
+    /// Renders the generated section of docs/reference/benchmarks.md.
     #[must_use]
     pub fn section(&self, measured: &[Measured]) -> String {
         table::section(&table::machine(), &self.ours.version, &self.peer.version, measured)

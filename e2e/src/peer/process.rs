@@ -57,7 +57,7 @@ impl Clock {
     }
 }
 
-/// Resident bytes.
+/// The resident set size (RSS) of a process, in bytes.
 ///
 /// # Errors
 /// If there is no such process.

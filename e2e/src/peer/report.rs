@@ -25,7 +25,7 @@ impl Report {
         Self { columns, pattern, figures: Vec::new(), failures: Vec::new(), began, last_row: began }
     }
 
-    /// The section of docs/reference/benchmarks.md.
+    /// Renders the generated section of docs/reference/benchmarks.md.
     #[must_use]
     pub fn section(&self) -> String {
         self.columns.section(&table::machine(), &self.figures)

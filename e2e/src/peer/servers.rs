@@ -36,19 +36,18 @@ const SETTINGS: [&str; 10] = [
 #[derive(Clone, Debug)]
 pub struct Program {
     path: PathBuf,
-    /// `io-threads`
+    /// The value of the `io-threads` directive.
     io_threads: usize,
     /// The cores that the server may use.
     cores: &'static [usize],
-    /// Its name and version.
+    /// The server's name and version.
     pub version: String,
 }
 
 impl Program {
     /// Inspects the binary at `path`.
     ///
-    /// # Errors
-    /// If it cannot run, or its `--version` output is not in the Redis format.
+    /// # Errors If the binary cannot run, or its `--version` output is not in the Redis format.
     pub fn new(path: PathBuf) -> Result<Self> {
         let output = Command::new(&path).arg("--version").output().map_err(|error| failed(&path, &error))?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -87,23 +86,21 @@ pub struct Process(Child);
 impl Process {
     /// Starts a command.
     ///
-    /// # Errors
-    /// If it cannot be started.
+    /// # Errors If the process cannot be started.
     pub fn start(command: &mut Command) -> Result<Self> {
         command.spawn().map(Self).map_err(|error| failed(command.get_program().as_ref(), &error))
     }
 
     /// Starts `program` on these cores.
     ///
-    /// # Errors
-    /// If it cannot be started.
+    /// # Errors If the process cannot be started.
     pub fn on_cores(cores: &[usize], program: &Path, set_up: impl FnOnce(&mut Command)) -> Result<Self> {
         let mut command = on_cores(cores, program);
         set_up(&mut command);
         command.spawn().map(Self).map_err(|error| failed(program, &error))
     }
 
-    /// Its id.
+    /// The process ID.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.0.id()
@@ -111,8 +108,7 @@ impl Process {
 
     /// Checks that the process is still running.
     ///
-    /// # Errors
-    /// If it has exited.
+    /// # Errors If the process has exited.
     pub fn runs(&mut self) -> Result<()> {
         match self.0.try_wait()? {
             None => Ok(()),
@@ -129,7 +125,7 @@ impl Drop for Process {
     }
 }
 
-/// The command that runs `program` on these cores; the process keeps its id.
+/// Builds a command that runs `program` pinned to `cores`. The spawned child's PID is that of `program`.
 pub fn on_cores(cores: &[usize], program: &Path) -> Command {
     let cores: Vec<String> = cores.iter().map(ToString::to_string).collect();
     let mut command = Command::new("taskset");
@@ -317,8 +313,7 @@ pub(super) fn loopback(port: u16) -> SocketAddr {
 
 /// Finds a currently unused port.
 ///
-/// # Errors
-/// If there is none.
+/// # Errors If no port is available.
 pub fn free_port() -> Result<u16> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
 }

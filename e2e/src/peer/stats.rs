@@ -5,11 +5,11 @@ use crate::scenario::median;
 /// The median and range of a sample.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
-    /// Their median.
+    /// The median value.
     pub median: f64,
-    /// The smallest.
+    /// The minimum value.
     pub min: f64,
-    /// The largest.
+    /// The maximum value.
     pub max: f64,
 }
 

@@ -70,7 +70,7 @@ fn ticks() -> u64 {
     stolen(&fs::read_to_string("/proc/stat").unwrap_or_default()).unwrap_or(0)
 }
 
-/// The eighth number of the first line of /proc/stat.
+/// Parses the steal time, which is the eighth number on the first line of /proc/stat.
 fn stolen(stat: &str) -> Option<u64> {
     stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().nth(7)?.parse().ok()
 }

@@ -21,7 +21,7 @@ const VALUE: usize = 64;
 const KEY: usize = 113;
 /// Requests per second: a fraction of what either server can do.
 const RATE: f64 = 20_000.0;
-/// How long a synchronisation may take.
+/// Timeout for a full resync.
 const WITHIN: Duration = Duration::from_secs(300);
 /// Memory sampling interval.
 const LOOK: Duration = Duration::from_millis(200);

@@ -75,7 +75,7 @@ impl Group {
     pub(super) const ALL: [Self; 6] =
         [Self::Bare, Self::Commands, Self::Deployed, Self::Waiting, Self::Loading, Self::Others];
 
-    /// The pattern that chooses all its rows.
+    /// The filter pattern that selects all rows of this table.
     fn pattern(self) -> String {
         format!("{self:?}").to_lowercase()
     }
@@ -109,12 +109,12 @@ impl Row {
         Self { group, ..self }
     }
 
-    /// Adds a floor column to this row, which must measure CPU time.
+    /// Adds a column for the baseline ("floor") server to this row, which must measure CPU time.
     pub(super) fn with_floor(self) -> Self {
         Self { has_floor: true, ..self }
     }
 
-    /// Whether it has a cell for this side.
+    /// Whether this row has a cell for the given server.
     pub(super) fn has(&self, side: Side) -> bool {
         side != Side::Floor || self.has_floor
     }
@@ -164,7 +164,7 @@ pub struct Measured {
 }
 
 impl Measured {
-    /// Nothing measured yet.
+    /// Creates a row without measurements.
     #[must_use]
     pub fn new(row: Row) -> Self {
         Self { row, ours: Vec::new(), peer: Vec::new() }

@@ -126,8 +126,7 @@ impl Generator {
 
     /// Like [`Generator::run`], with this request in place of the load's test.
     ///
-    /// # Errors
-    /// Also if the server answers with an error.
+    /// # Errors If the generator fails, or the server replies with an error.
     pub fn send(&self, server: &Server, load: &Load, request: &[String]) -> Result<Ran> {
         self.send_to(Target::process(server.address, server.pid()), load, request)
     }

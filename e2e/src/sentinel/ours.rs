@@ -18,10 +18,9 @@ pub struct Ours {
 }
 
 impl Ours {
-    /// Starts it; `more` is added to its spec.
+    /// Starts the cluster, with the extra spec fields in `more`.
     ///
-    /// # Errors
-    /// If it does not come up.
+    /// # Errors If the cluster does not become ready.
     pub async fn start(more: &Value) -> Result<Self> {
         let local = Local::up(&manifest(MASTER, SIZE.shards, SIZE.nodes - 1, more)).await?;
         scenario::settled(&local, SIZE).await?;

@@ -39,10 +39,9 @@ pub struct Valkey {
 }
 
 impl Valkey {
-    /// Starts all of them.
+    /// Starts all servers and sentinels.
     ///
-    /// # Errors
-    /// If one cannot be started.
+    /// # Errors If a process cannot be started.
     pub fn start(program: &Path) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-sentinel-").tempdir()?;
         let mut this =

@@ -31,7 +31,8 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Publishes in turn from a script, a transaction and directly: one by one, and then as a pipeline. The subscriber gets all in order.
+/// Checks that a subscriber receives messages in order when they are published from a script, from a transaction and
+/// directly, both with and without pipelining.
 fn messages_keep_their_order(client: &mut Connection, subscriber: &mut Connection) -> Result<()> {
     const SCRIPT: &str = "return redis.call('publish', 'orders', ARGV[1])";
     let key_of = |shard| {

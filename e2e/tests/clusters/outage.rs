@@ -18,7 +18,7 @@ const OUTAGE: Duration = Duration::from_secs(10);
 /// Interval between kills during the outage, since the operator keeps restarting the node.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// Writes that show that slots are served.
+/// Number of successful writes required to show that slots are being served.
 const WRITES: usize = 20;
 
 /// A client whose `connect` blocks while any shard is down, as it also does with Redis Cluster.

@@ -15,7 +15,7 @@ const SIZE: Size = Size { shards: 1, nodes: 3 };
 const WRITERS: [Program; 3] =
     [Program("python", "follow"), Program("go", "follow"), Program("node", "follow")];
 
-/// Writes of each client between two faults.
+/// Number of writes per client between faults.
 const WRITES: usize = 100;
 
 /// A fault to inject into the master.

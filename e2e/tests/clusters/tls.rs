@@ -159,7 +159,7 @@ async fn with_client_certificates_a_cluster_outlives_bad_secrets_and_its_master_
     local.kill_operator().await?;
     local.kill(&master).await?;
     local.start_operator()?;
-    // The operator applies its manifest when it starts, which would undo a spec that came earlier.
+    // The operator applies its manifest when it starts, which would undo any spec change made before then.
     local.wait("an election", SETTLE_WITHIN, |view| view.epoch(0) > before.epoch(0)).await?;
     local.apply(&shop("server", 2)).await?;
     scenario::settled(&local, Size { shards: 2, nodes: 2 }).await?;

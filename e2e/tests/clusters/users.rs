@@ -29,7 +29,7 @@ fn with_password(password: &str) -> Value {
 /// The clients' shared credentials and request results.
 #[derive(Default)]
 struct Clients {
-    /// The passwords that applications got, in order.
+    /// The passwords given to applications, oldest first.
     passwords: Mutex<Vec<String>>,
     requests: AtomicU64,
     refused: Mutex<Vec<String>>,
@@ -183,8 +183,8 @@ async fn users_that_a_client_makes_at_one_node_belong_to_the_cluster() -> Result
     everywhere(&local, gone, "PING", "WRONGPASS").await
 }
 
-/// A cluster whose user `default` is off. The user `app` has these rules, and its password in the Secret with this name; only
-/// the Secret `app` exists.
+/// A cluster whose `default` user is disabled. The user `app` has the ACL rules `rules`, and its password is in the
+/// Secret named `secret`. Only the Secret `app` is created.
 fn with_app(rules: &str, secret: &str) -> Value {
     let users = json!({"users": [
         {"name": "app", "rules": rules, "passwordsFrom": [{"secretRef": {"name": secret}}]},

@@ -1,4 +1,4 @@
-//! `kubectl kv cli`, `logs` and `report`, from a machine that reaches only the API server.
+//! `kubectl kv cli`, `logs` and `report`, from a host that can reach only the API server.
 
 use k8s_openapi::api::core::v1::{Event, Secret};
 use kube::api::ListParams;

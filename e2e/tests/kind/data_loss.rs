@@ -1,4 +1,4 @@
-//! A shard without volumes loses all of its nodes. Users get an event, a receipt and a metric.
+//! A shard without volumes loses all of its nodes. Users get an event, a receipt (failover record) and a metric.
 
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{DeleteParams, ListParams};
@@ -55,7 +55,7 @@ async fn kill_containers(kind: &Kind) -> Result<()> {
 }
 
 async fn delete_pods(kind: &Kind) -> Result<()> {
-    // Frozen, so that a terminating pod cannot replicate to a new one.
+    // Freeze the nodes, so that a terminating pod cannot replicate to a new pod.
     for pod in PODS {
         Process::of(&kind.pod(pod).await?).await?.signal("STOP").await?;
     }

@@ -23,7 +23,7 @@ fn print(what: &str, loss: &Loss) {
     );
 }
 
-/// `kubectl get kvc -o wide`, line by line, field by field.
+/// The output of `kubectl get kvc -o wide`, split into rows and columns.
 fn columns() -> Vec<Vec<String>> {
     let output = std::process::Command::new("kubectl").args(["get", "kvc", "-A", "-o", "wide"]).output();
     let text = String::from_utf8(output.expect("kubectl runs").stdout).expect("text");

@@ -58,7 +58,7 @@ async fn until_written(kind: &Kind, key: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_clients_of_the_proxies_are_served_while_another_shard_is_cut_off() -> Result<()> {
-    /// Longer than the readiness probe of a proxy may fail.
+    /// The outage duration, long enough for a failing readiness probe to mark a proxy as not ready.
     const OUTAGE: Duration = Duration::from_secs(30);
     let mut kind = Kind::new("shard-outage").await?;
     kind.apply(&manifest("shop", 2, 0, &json!({"proxy": {}, "storage": {}}))).await?;
@@ -192,7 +192,7 @@ async fn as_user(kind: &Kind, user: &str, arguments: &[&str]) -> Result<(String,
 async fn alone_an_old_status_is_not_shown_as_the_present_one() -> Result<()> {
     let mut kind = Kind::new("old-status").await?;
     kind.apply(&patient_manifest("shop", 1, 0, &json!({"storage": {}}))).await?;
-    // Both may only view the namespace. Service accounts may read the operator's Lease, too.
+    // Both users may only view the namespace. Service accounts may read the operator's Lease, too.
     let (person, viewer) = ("person", format!("system:serviceaccount:{}:default", kind.namespace()));
     let bind = ["create", "rolebinding", "viewers", "--clusterrole=view", "-n", kind.namespace()];
     let users = ["--user", person, "--user", &viewer];

@@ -45,7 +45,7 @@ async fn pod_uids(kind: &Kind) -> Result<BTreeSet<String>> {
     Ok(kind.pods().await?.iter().filter_map(ResourceExt::uid).collect())
 }
 
-/// Makes a change while the clients write, and prints what each noticed.
+/// Makes a change while the clients write, and prints the effect on each client.
 async fn during(what: &str, clients: &[Client], change: impl AsyncFnOnce() -> Result<View>) -> Result<()> {
     let before: Vec<_> = clients.iter().map(|client| (client.count(), client.errors().len())).collect();
     let began = std::time::Instant::now();
@@ -73,7 +73,7 @@ async fn write_through_changes(writers: &[Program]) -> Result<()> {
     let mut spec = json!({
         "service": {"external": {"type": "NodePort"}},
         "tls": {},
-        // No client is inside, so the update need not wait for DNS.
+        // No client runs inside Kubernetes, so the update need not wait for DNS.
         "config": {"cluster-preferred-endpoint-type": "ip"},
         // On a busy host, the default timeout would mark slow nodes as down.
         "failover": {"downAfter": "15s"},

@@ -27,7 +27,7 @@ async fn slots_move_to_new_shards_and_back_without_a_lost_or_a_refused_write() -
     let mut ledger = kind.patient_ledger().await?;
     let more = scenario::short_or_long(3, 4);
     for shards in [more, FIRST] {
-        // As `kubectl scale` and autoscalers do.
+        // Use the scale subresource, as `kubectl scale` and autoscalers do.
         let wanted = Patch::Merge(json!({"spec": {"replicas": shards}}));
         kind.kvclusters().patch_scale(NAME, &PatchParams::default(), &wanted).await?;
         let settled = scenario::settled(&kind, size(shards)).await?;

@@ -1,4 +1,4 @@
-//! A KvCluster on Kubernetes under SemiSync: it degrades when its replicas do not keep up, recovers, and says so.
+//! A KvCluster on Kubernetes in SemiSync mode degrades when its replicas lag, later recovers, and reports both changes.
 
 use std::time::Duration;
 

@@ -85,7 +85,7 @@ impl Site {
         Ok(Client { start, credentials: Credentials { ca, password }, lines: BTreeMap::new() })
     }
 
-    /// Copies the Secrets of another site here. Returns the entry of `spec.sites.peers`.
+    /// Copies another site's Secrets into this namespace. Returns the `spec.sites.peers` entry for that site.
     async fn peer(&self, name: &str, other: &Self) -> Result<Value> {
         let Client { start, credentials, .. } = other.client().await?;
         let password = other.secret("link", "password").await?;

@@ -29,7 +29,7 @@ fn restarts(pods: &[Pod]) -> BTreeMap<String, i32> {
     pods.iter().map(|pod| (pod.name_any(), count(pod))).collect()
 }
 
-/// Changes the spec, and returns how many seconds it took until an operator had rolled that out.
+/// Changes the spec, and returns the seconds until an operator has rolled out the change.
 async fn acts(kind: &mut Kind, round: u64) -> Result<f64> {
     let began = Instant::now();
     kind.apply(&patient_manifest("shop", 1, 1, &json!({"config": {"maxclients": 1000 + round}}))).await?;
@@ -64,7 +64,7 @@ async fn no_operator_restarts_while_the_api_server_stalls_or_is_away() -> Result
         assert!(process.runs().await?, "an operator has ended");
     }
     assert_eq!(restarts(&operators(&kind).await?), restarts(&pods));
-    // Its watches work again, too.
+    // The operator's watches work again, too.
     let secrets = kind.api::<k8s_openapi::api::core::v1::Secret>();
     secrets.delete("shop-connection", &DeleteParams::default()).await?;
     eventually("the Secret is back", SETTLE_WITHIN, async || Ok(Ok(secrets.get("shop-connection").await?)))

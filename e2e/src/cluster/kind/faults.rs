@@ -22,8 +22,7 @@ pub struct Container {
 impl Container {
     /// The pod's first container.
     ///
-    /// # Errors
-    /// If it has none yet.
+    /// # Errors If the pod has no container yet.
     pub fn of(pod: &Pod) -> Result<Self> {
         let no = |what: &str| {
             let name = pod.metadata.name.as_deref().unwrap_or_default();

@@ -134,8 +134,7 @@ impl Kind {
 
     /// Deletes the KvCluster and waits until it is gone.
     ///
-    /// # Errors
-    /// If that takes longer than `within`.
+    /// # Errors If the deletion takes longer than `within`.
     pub async fn delete(&self, within: Duration) -> Result<()> {
         self.kvclusters().delete(&self.name, &DeleteParams::default()).await?;
         eventually("the KvCluster is gone", within, async || {

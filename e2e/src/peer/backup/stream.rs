@@ -1,5 +1,5 @@
-//! Measures the overhead of continuous archiving and its marks: the master's CPU time for the same writes
-//! with and without `spec.backup`.
+//! Measures the overhead of continuous archiving and recording recovery points: the master's CPU time for the same
+//! writes with and without `spec.backup`.
 //!
 //! The difference is far smaller than the run-to-run noise on a virtual machine. So two clusters receive the
 //! writes simultaneously, and take turns having backups enabled.
@@ -18,7 +18,8 @@ use crate::peer::{client, process};
 use crate::scenario::{SETTLE_WITHIN, Size, settled};
 use crate::store::Store;
 
-/// A second shard makes marks pause writes, and a replica makes the stream require confirmation.
+/// With two shards, recording a recovery point pauses writes. With a replica, the replication stream must be confirmed
+/// before it is archived.
 const SIZE: Size = Size { shards: 2, nodes: 2 };
 
 /// Number of SET pipelines to send, one per `PERIOD`.

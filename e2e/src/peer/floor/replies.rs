@@ -26,7 +26,7 @@ impl Replies {
     }
 }
 
-/// The name of the first request, and what follows that request.
+/// Returns the command name of the first request, and the input that follows that request.
 fn request(input: &[u8]) -> Option<(&[u8], &[u8])> {
     let (count, rest) = length(b'*', input)?;
     let (name, mut rest) = word(rest)?;

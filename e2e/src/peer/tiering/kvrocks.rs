@@ -1,4 +1,4 @@
-//! Kvrocks in a control group. Apart from the sizes of its caches it has its own defaults.
+//! Runs Kvrocks in a cgroup, with default settings except for its cache sizes.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,7 +16,7 @@ pub(super) struct Kvrocks {
 }
 
 impl Kvrocks {
-    /// Its block cache gets half of `memory`, and each write buffer a sixteenth.
+    /// Starts Kvrocks with half of `memory` for the block cache, and a sixteenth for each write buffer.
     pub(super) fn start(program: &Path, memory: usize) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-peer-").tempdir()?;
         let (port, config) = (free_port()?, folder.path().join("kvrocks.conf"));

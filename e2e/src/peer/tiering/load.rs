@@ -18,7 +18,7 @@ const TURNS: usize = 3;
 const TURN: Duration = Duration::from_secs(3);
 /// The Zipf exponent used by YCSB.
 const SKEW: f64 = 0.99;
-/// Primes above any count, so that a multiplication by one of them shuffles the keys.
+/// Primes larger than any key count. Multiplying key numbers by such a prime, modulo the count, permutes the keys.
 const SHUFFLES: [usize; 4] = [1_000_000_007, 2_654_435_761, 1_500_450_271, 3_267_000_013];
 
 /// A running server.
@@ -33,7 +33,7 @@ impl Target {
         Ok(redis::Client::open(format!("redis://{}", self.address))?.get_connection()?)
     }
 
-    /// Waits until the server's background work has ended, and returns the seconds.
+    /// Waits until the server's background work has finished, and returns the elapsed seconds.
     pub(super) fn calm(self) -> Result<f64> {
         const QUIET: Duration = Duration::from_millis(1500);
         let began = Instant::now();
@@ -80,7 +80,7 @@ impl Dataset {
         self.count * self.kind.size()
     }
 
-    /// Random letters, which cannot be compressed well, and then the number.
+    /// Generates a value: random letters, which compress poorly, followed by `number`.
     fn value(self, number: usize) -> Vec<u8> {
         const PLACES: usize = 8 << 20;
         static LETTERS: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -146,7 +146,7 @@ impl Clients {
         (0..count).map(|_| target.connect()).collect::<Result<_>>().map(Self)
     }
 
-    /// Each client sends an equal share.
+    /// Sends `requests`, divided evenly among the clients.
     fn exchange(&mut self, requests: &[Request]) -> Result<()> {
         let shares = requests.chunks(requests.len().div_ceil(self.0.len()).max(1));
         for (connection, share) in self.0.iter_mut().zip(shares.clone()) {
@@ -172,7 +172,7 @@ fn reading(data: Dataset, number: usize) -> Request {
     (command, Some(reply))
 }
 
-/// Writes everything once, in an order that depends on the round. Returns the seconds.
+/// Writes the whole dataset once, in an order that depends on `round`. Returns the elapsed seconds.
 pub(super) fn fill(target: Target, data: Dataset, round: usize) -> Result<f64> {
     const BATCH: usize = 4 * 64;
     let (mut clients, began) = (Clients::connect(target, 4)?, Instant::now());

@@ -22,7 +22,7 @@ pub(super) const WITHIN: Duration = Duration::from_secs(1800);
 
 pub(super) struct Tiered {
     pub local: Local,
-    /// `maxmemory`
+    /// Each node's `maxmemory`, in bytes.
     pub memory: usize,
     containers: BTreeMap<String, (u32, Container)>,
 }
@@ -51,7 +51,7 @@ impl Tiered {
     async fn settle(&mut self, size: Size) -> Result<()> {
         let began = Instant::now();
         loop {
-            // The operator may not have begun yet.
+            // The operator may not have started yet.
             if let Ok(view) = self.local.view().await {
                 self.contain().await?;
                 if view.settled(size.shards, size.nodes) {
@@ -66,7 +66,7 @@ impl Tiered {
         }
     }
 
-    /// Puts new processes into the control groups of their nodes.
+    /// Moves newly started node processes into their cgroups.
     pub(super) async fn contain(&mut self) -> Result<()> {
         for found in self.local.processes().await?.into_iter().filter(|found| found.pid > 1) {
             let pid = found.pid.unsigned_abs();

@@ -104,7 +104,7 @@ impl Writers {
 struct Writer {
     access: Access,
     routes: Routes,
-    /// By address and database.
+    /// Open connections, keyed by address and database.
     connections: HashMap<(String, usize), MultiplexedConnection>,
 }
 

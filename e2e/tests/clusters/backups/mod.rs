@@ -27,7 +27,7 @@ use self::restored::Restored;
 /// The cluster that is archived.
 const NAME: &str = "shop";
 
-/// The smallest cluster whose marks span several shards.
+/// The smallest cluster whose recovery points span several shards.
 const SMALL: Size = Size { shards: 2, nodes: 1 };
 
 /// Interval between a writer's writes.

@@ -25,12 +25,12 @@ const CUT_OFF: Duration = Duration::from_millis(3500);
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     KillMaster,
-    /// Only clients reach the master.
+    /// The master is partitioned, but still reachable by clients.
     CutOffMaster,
-    /// The master accepts writes and marks while its replicas are partitioned, then freezes before they
-    /// reconnect.
+    /// The master accepts writes and records recovery point marks while its replicas are partitioned, then freezes
+    /// before they reconnect.
     DiscardTail,
-    /// A shard is added, or removed again, while the next fault strikes.
+    /// A shard is added, or removed again, while the next fault is injected.
     Reshard,
     KillBackup,
     /// Not a fault. Makes later recovery points start from snapshots taken under write load.
@@ -96,7 +96,7 @@ impl Trial {
         local.archived().await.map(drop)
     }
 
-    /// `None` if the time lies in a gap.
+    /// Restores to `time_ms`. Returns `None` if that time is in a gap between recovery windows.
     async fn restore(&mut self, number: usize, time_ms: u64) -> Result<Option<Restored>> {
         let time = shown(time_ms);
         let exported = match restored::export(&self.store, &["--time", &time]) {

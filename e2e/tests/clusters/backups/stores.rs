@@ -1,4 +1,4 @@
-//! Real stores, and stores that fail.
+//! Backups to real object store servers, and object store failures.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, TcpListener};

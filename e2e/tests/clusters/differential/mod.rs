@@ -28,7 +28,7 @@ use serde_json::json;
 /// Requests between two comparisons of all data.
 const ROUND: usize = 10_000;
 
-/// The databases that requests name.
+/// Number of databases that requests use.
 const DATABASES: usize = 6;
 
 /// The comparison ends at this number of differences.
@@ -92,7 +92,7 @@ impl Connection {
     }
 }
 
-/// One client of the proxy, and its twin at the single node.
+/// A pair of matching clients, connected to the proxy and to the single reference node.
 struct Twins {
     proxy: Connection,
     single: Connection,
@@ -113,7 +113,7 @@ struct Comparison {
 }
 
 impl Comparison {
-    /// Runs requests on both sides, and returns the proxy's replies. Flushes both after a difference.
+    /// Runs requests on both sides, and returns the proxy's replies. Flushes both sides if their replies differ.
     fn run(&mut self, twins: &mut Twins, requests: &[Request]) -> Vec<Reply> {
         let (before, replies) =
             (self.differences.len(), twins.proxy.pipeline(requests.iter().map(|it| &it.sent)));
@@ -264,7 +264,7 @@ fn agree(request: &Request, ours: &Reply, theirs: &Reply) -> bool {
     }
 }
 
-/// Whether both have the same times, give or take `margin`.
+/// Whether the times in two replies differ by at most `margin`.
 fn is_about(ours: &Reply, theirs: &Reply, margin: u64) -> bool {
     let time = |line: &str| line.strip_prefix(':').and_then(|digits| digits.parse::<u64>().ok());
     match (ours, theirs) {

@@ -51,14 +51,14 @@ pub fn check_docs() {
     assert_eq!(listed, BTreeSet::from(ALL));
 }
 
-/// Classifies a reply as one of the known rejections, if it is one.
+/// Returns the kind of known rejection that `reply` matches, if any.
 pub fn kind(reply: &Reply) -> Option<&'static str> {
     let Reply::Line(line) = reply else { return None };
     ALL.into_iter().find(|text| reply.is_error() && line.contains(text))
 }
 
-/// Whether the table in the docs allows this refusal of `request`. `together` are the requests from `WATCH` or `MULTI` on, if there is
-/// a transaction.
+/// Whether the table in the docs allows this rejection of `request`. In a transaction, `together` holds all requests
+/// since `WATCH` or `MULTI`.
 pub fn is_allowed(kind: &str, request: &Request, together: &[Request], single: &mut Connection) -> bool {
     let (inner, is_alone) = (&request.inner, together.is_empty());
     let mut has_several_slots = |with_inner: bool| {
@@ -103,7 +103,7 @@ fn slot(key: &[u8]) -> Slot {
     key_slot(if key.starts_with(GROUP.as_bytes()) { GROUP.as_bytes() } else { key })
 }
 
-/// The keys of a command, as the single node finds them. In a malformed command any argument may be one.
+/// A command's keys, as reported by the single node. In a malformed command, any argument may be a key.
 fn keys(command: &Words, single: &mut Connection) -> Words {
     match single.ask([words(&["COMMAND", "GETKEYS"]), command.clone()].concat()) {
         Reply::Array(_, keys) => keys.iter().map(super::bytes).collect(),

@@ -20,7 +20,7 @@ pub const CALL: &str = "return redis.call(unpack(ARGV))";
 /// Like [`CALL`], but increments its first key beforehand.
 pub const COUNT_AND_CALL: &str = "redis.call('INCR', KEYS[1]) return redis.call(unpack(ARGV))";
 
-/// The same as [`CALL`], as a function that may write and as one that may not.
+/// A function library with a read-write and a read-only equivalent of [`CALL`].
 pub const LIBRARY: &str = "#!lua name=random
 local function call(keys, args) return redis.call(unpack(args)) end
 redis.register_function('call', call)

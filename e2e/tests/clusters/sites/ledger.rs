@@ -85,7 +85,7 @@ async fn write(shared: Arc<Shared>, proxies: Vec<String>, writer: u64) {
     }
 }
 
-/// The numbers that a site has. Panics if one is there twice, or out of order.
+/// Reads the sequence numbers stored at a site. Panics if a number is duplicated or out of order.
 pub async fn read(proxy: &str) -> BTreeSet<u64> {
     let mut pipe = redis::pipe();
     (0..WRITERS * LISTS).for_each(|number| _ = pipe.lrange(list(number), 0, -1));

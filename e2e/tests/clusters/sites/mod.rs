@@ -1,4 +1,4 @@
-//! Two local clusters as primary and standby, and in `active` as active-active sites.
+//! Tests two local clusters as primary and standby. The `active` module tests active-active sites.
 
 mod active;
 mod changes;
@@ -92,7 +92,7 @@ impl Site {
         self.ask::<()>(0, &["SET", "probe", "1"]).await.is_err_and(|error| error.code() == Some("READONLY"))
     }
 
-    /// Waits until the condition has this reason and these words, and returns its message.
+    /// Waits until the condition has this reason and a message that contains `words`. Returns the message.
     async fn says(&self, reason: &str, words: &str) -> Result<String> {
         let says = |view: &View| {
             view.condition("SitesInSync")
@@ -109,7 +109,7 @@ impl Site {
         std::fs::read_to_string(self.local.dir().join("kv-backup/backup.log")).unwrap_or_default()
     }
 
-    /// Number of full copies made by this site's replicator.
+    /// Number of full resyncs performed by this site's replicator.
     fn copies(&self) -> usize {
         self.link_log().matches("were copied").count()
     }

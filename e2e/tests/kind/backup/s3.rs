@@ -15,11 +15,11 @@ use tempfile::TempDir;
 
 use crate::chart::run;
 
-/// The name in its certificate.
+/// The host name in the S3 server's certificate.
 const HOST: &str = "s3.test";
 const IMAGE: &str = concat!("kvcluster/e2e:", env!("CARGO_PKG_VERSION"));
 
-/// Only S3 listens beyond the container's loopback.
+/// Only the S3 API is reachable from outside the container.
 const SERVER: &str = "server -dir=/tmp -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.volumeSizeLimitMB=64 \
     -volume.max=32 -s3 -s3.ip.bind=0.0.0.0 -s3.port.iceberg=0 -s3.config=/files/s3.json -s3.cert.file=/files/tls.crt \
     -s3.key.file=/files/tls.key";
@@ -74,7 +74,7 @@ impl S3 {
         Ok(server)
     }
 
-    /// Runs one of its files in SeaweedFS's own shell.
+    /// Runs a script file in the SeaweedFS shell.
     fn shell(&self, file: &str) -> Result<String> {
         let mut command = Command::new("docker");
         command.args(["exec", "-i", &self.container, "/weed", "shell", "-master=127.0.0.1:9333"]);

@@ -58,7 +58,8 @@ fn argo_cd_shows_only_a_cluster_that_is_as_specified_as_healthy() -> Result<()> 
     Ok(())
 }
 
-/// Installs or upgrades a chart that has only this KvCluster, and waits as Helm does. Returns the object as it is then.
+/// Installs or upgrades a chart that contains only this KvCluster, using Helm's readiness wait. Returns the KvCluster
+/// as of the end of the wait.
 async fn release(kind: &Kind, fields: &Value, timeout: &str) -> Result<Value> {
     let chart = TempDir::new()?;
     std::fs::create_dir(chart.path().join("templates"))?;

@@ -19,7 +19,7 @@ const OLD: &str = "764e4932";
 const NEW: &str = env!("CARGO_PKG_VERSION");
 const SIZE: Size = Size { shards: 2, nodes: 3 };
 
-/// The release that e2e/kind/deploy has installed. It returns to its first revision when this is dropped.
+/// The Helm release installed by e2e/kind/deploy. It is rolled back to its first revision on drop.
 struct Release {
     first: String,
 }
@@ -60,8 +60,7 @@ impl Drop for Release {
     }
 }
 
-/// A cluster that uses every feature of 764e4932. Plaintext is allowed because the ledger does not support
-/// TLS.
+/// A cluster that uses every feature of release 764e4932. Plaintext is allowed because the ledger does not support TLS.
 fn everything() -> Value {
     let user =
         json!({"name": "app", "rules": "~app:* +@all", "passwordsFrom": [{"secretRef": {"name": "app"}}]});
@@ -199,7 +198,7 @@ async fn from_a_later_chart_and_back_and_forth_no_write_and_no_field_is_lost() -
 
     Release::roll_back(&release.first)?;
     knows_later_fields(&kind, false).await?;
-    // Under a CRD that drops the later fields, this would store the object without them.
+    // If the CRD pruned the `later` fields, this update would remove them from the stored object.
     whole["config"] = json!({"timeout": 77});
     let change = Patch::Merge(json!({"spec": {"config": whole["config"]}}));
     kind.kvclusters().patch("shop", &PatchParams::default(), &change).await?;

@@ -36,7 +36,8 @@ pub fn rules(objects: &[Value]) -> impl Iterator<Item = &Value> {
     groups.flat_map(|group| items(&group["rules"]))
 }
 
-/// The expressions of all dashboards, with their variables. `label_values` becomes a query that is empty without the label.
+/// The PromQL expressions of all dashboards and their variables. `label_values` is rewritten as a query that returns
+/// nothing if the label is missing.
 pub fn expressions(objects: &[Value]) -> Vec<String> {
     let mut expressions = Vec::new();
     for text in of_kind(objects, "ConfigMap").flat_map(|map| map["data"].as_object().unwrap().values()) {

@@ -26,7 +26,7 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts it with the PodMonitors and rules among these objects. Alerts fire without their delay.
+    /// Starts Prometheus with the PodMonitors and rules in `objects`. Alerts fire without their `for` delay.
     pub async fn start(kubernetes: &kube::Client, objects: &[Value]) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         let mut kubectl = Command::new("kubectl");
@@ -109,7 +109,7 @@ async fn serve(mut command: Command, log: &Path, sign: &str) -> Result<(Child, S
     Ok((process, address))
 }
 
-/// The scrape job that a PodMonitor stands for, with its targets in a file.
+/// Builds the scrape job equivalent to a PodMonitor. The job reads its targets from a file.
 fn job(monitor: &Value, targets: &Path) -> Value {
     let endpoint = &monitor["spec"]["podMetricsEndpoints"][0];
     let steps = items(&endpoint["relabelings"]).map(|step| {

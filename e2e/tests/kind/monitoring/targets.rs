@@ -1,4 +1,4 @@
-//! Finds the pods of a PodMonitor for Debian's Prometheus, which is built without its discovery for Kubernetes.
+//! Finds the pods of a PodMonitor for Debian's Prometheus, which is built without Kubernetes service discovery.
 
 use std::path::PathBuf;
 
@@ -25,7 +25,8 @@ pub async fn follow(client: Client, spec: Value, proxy: String, file: PathBuf) {
     }
 }
 
-/// A pod's port of this name, with the labels that discovery and the Prometheus Operator give it.
+/// The scrape target for a pod's named port, with the labels that service discovery and the Prometheus Operator would
+/// add.
 fn target(pod: &Pod, port: &str, proxy: &str) -> Option<Value> {
     let mut ports =
         pod.spec.as_ref()?.containers.iter().flat_map(|container| container.ports.iter().flatten());

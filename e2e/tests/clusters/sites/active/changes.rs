@@ -119,8 +119,8 @@ async fn shards_change_under_load_and_the_backup_restores_into_an_ordinary_clust
     let rest = json!({"rebalance": {"stabilizationWindow": "0s"}});
     let mut mesh = Mesh::of(&[Size { shards: 2, nodes: 1 }, ONE], &rest).await?;
     let mut load = Load::new(&mesh).await?;
-    // Partition first, so that the snapshots contain losing writes and counters from both sites, which later
-    // writes expose and modify.
+    // Partition first, so that the snapshots contain writes that lost a conflict, and counters from both sites. Later
+    // writes expose and modify that state.
     mesh.cut(|_, _| true);
     load.write(&[EU, US], 1000).await;
     mesh.heal();

@@ -96,7 +96,7 @@ async fn three_sites_become_equal_after_many_partitions_with_failovers_and_moves
             false => (reader, source) == (site, (site + 1) % 3) || random.bool(),
         });
         load.write(&ALL, 150).await;
-        // Every second fault strikes while the sites catch up.
+        // Every second fault is injected while the sites catch up.
         if round % 20 >= 10 {
             mesh.heal();
         }

@@ -13,7 +13,7 @@ use redis::{Cmd, cmd};
 
 use super::*;
 
-/// Keys of each kind.
+/// Number of keys of each type.
 const KEYS: u64 = 8;
 
 /// Maximum number of items.
@@ -210,7 +210,7 @@ impl Load {
         wrong.map(|(number, why)| format!("{number} of {} {why}", item(number).0)).or(counter)
     }
 
-    /// Waits until all sites have the same data, with all that was acknowledged and nothing that was removed.
+    /// Waits until all sites have the same data, including every acknowledged write and no removed item.
     pub async fn check(&mut self, mesh: &Mesh) {
         let began = Instant::now();
         loop {

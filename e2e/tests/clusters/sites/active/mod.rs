@@ -15,7 +15,7 @@ const AP: usize = 2;
 #[derive(Default)]
 struct Mesh {
     sites: Vec<Site>,
-    /// `lines[reader][source]`.
+    /// The simulated network links between sites, indexed as `lines[reader][source]`.
     lines: Vec<Vec<Arc<Line>>>,
 }
 
