@@ -49,13 +49,13 @@ pub fn set(text: Option<&'static str>) {
     OWN.get_or_init(|| text.map(Commit::parse).unwrap_or_default());
 }
 
-/// The commit of this program. It is unknown before [`set`].
+/// The commit that this binary was built from. Unknown until [`set`] is called.
 #[must_use]
 pub fn get() -> Commit {
     OWN.get().copied().unwrap_or_default()
 }
 
-/// Version and commit of this program, as in `0.2.0 (commit 1a2b3c4d)`. Call [`set`] first.
+/// Version and commit of this binary, as in `0.2.0 (commit 1a2b3c4d)`. Call [`set`] first.
 #[must_use]
 pub fn version() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();

@@ -1,6 +1,6 @@
 //! The conditions in a cluster's status. Shared with the operator; not part of the public API.
 
-/// One condition.
+/// A condition in a cluster's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The condition type.

@@ -74,7 +74,7 @@ pub const STICKY: &str = "STICKY";
 /// How long a node may take to stop before it is killed, like a pod's termination grace period.
 pub const STOP_GRACE: Duration = Duration::from_secs(30);
 
-/// Which nodes may give a promise.
+/// Which nodes may promise the epoch in a `KV PREPARE` request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consent {
     /// Only nodes that no longer hear from the master. The others reject the request.
@@ -134,13 +134,13 @@ pub struct NodeReport {
     pub name: String,
     /// A random string that changes on every process start.
     pub run_id: String,
-    /// The release that it runs.
+    /// The release that the node runs.
     pub version: String,
-    /// The cluster that it was started for (`kv-cluster-uid`).
+    /// The cluster that the node was started for (`kv-cluster-uid`).
     pub uid: ClusterUid,
-    /// The shard that it was started for (`kv-shard`).
+    /// The shard that the node was started for (`kv-shard`).
     pub shard: u16,
-    /// The highest epoch that it promised or accepted.
+    /// The highest epoch that the node promised or accepted.
     pub promised: Epoch,
     /// Whether the last promise was for a configuration with the same master, in which case the node keeps
     /// serving until that configuration arrives.
@@ -154,11 +154,12 @@ pub struct NodeReport {
     pub link: Option<Link>,
     /// The replication ID, 40 hex digits.
     pub replid: String,
-    /// Bytes of the replication stream that it has written (master) or applied (replica).
+    /// Bytes of the replication stream that the node has written (master) or applied (replica).
     pub offset: u64,
-    /// How trustworthy its data is in an election.
+    /// How trustworthy the node's data is in an election.
     pub data: DataState,
-    /// The epoch of the last barrier in its data. Together with `offset` it tells which copy is newer.
+    /// The epoch of the last barrier in the node's data. Together with `offset` it determines which node has
+    /// newer data.
     pub write_epoch: Epoch,
     /// Number of keys in all databases.
     pub keys: u64,
@@ -177,17 +178,17 @@ pub struct NodeReport {
     /// Whether this master was recently asked to switch over to a replica (`SENTINEL FAILOVER`).
     #[serde(default)]
     pub asked_to_yield: bool,
-    /// Digest of the cluster map that it holds, see [`digest`].
+    /// Digest of the node's cluster map; see [`digest`].
     pub map_digest: String,
-    /// Digest of the directives that the operator sent it, see [`digest`].
+    /// Digest of the directives that the operator sent to the node; see [`digest`].
     pub config_digest: String,
     /// Digest of the user table ([`Table::digest`](crate::users::Table::digest)). `None` for releases that
     /// have no user table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub users_digest: Option<String>,
-    /// Full resynchronisations as a replica since it started.
+    /// Full resynchronisations as a replica since the node started.
     pub full_syncs: u64,
-    /// Partial resynchronisations as a replica since it started.
+    /// Partial resynchronisations as a replica since the node started.
     pub partial_syncs: u64,
     /// Milliseconds since the process started.
     pub uptime_ms: u64,
@@ -284,7 +285,7 @@ impl NodeReport {
 pub struct TlsReport {
     /// Digest of the `kv-tls-file` contents in use; see [`digest`].
     pub digest: String,
-    /// Whether it accepts only TLS.
+    /// Whether the node accepts only TLS.
     pub refuses_plaintext: bool,
     /// Why the updated file could not be loaded. `None` if the current file is in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -322,25 +323,25 @@ pub struct SingleServerUse {
     pub database: Option<u32>,
 }
 
-/// The data that a node discarded when it began to follow a master, because the master never had it.
+/// The data that a node discarded when it started replicating from a master that never had that data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Discarded {
     /// The master.
     pub master: NodeId,
-    /// Epoch of the config under which it began to follow the master.
+    /// The epoch in which the node started replicating from the master.
     pub epoch: Epoch,
     /// Bytes of the replication stream; `None` if the node was restarted before, so that the number is unknown.
     pub bytes: Option<u64>,
 }
 
-/// An export: slots that a master sends to the master of another shard.
+/// An outgoing slot migration, as reported by the source shard's master.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExportReport {
     /// Index of the target shard.
     pub to: u16,
-    /// The slots.
+    /// The slots being migrated.
     pub slots: SlotSet,
     /// Whether all keys were sent, so that only changes follow.
     pub following: bool,
@@ -356,7 +357,7 @@ pub struct ExportReport {
     pub progress: Progress,
 }
 
-/// An import: slots that a master gets from the master of another shard.
+/// An incoming slot migration, as reported by the target shard's master.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImportReport {
@@ -364,7 +365,7 @@ pub struct ImportReport {
     pub from: u16,
     /// The source shard's master.
     pub source: NodeId,
-    /// The slots.
+    /// The slots being migrated.
     pub slots: SlotSet,
     /// The latest write pause for which all preceding writes have arrived.
     pub complete: Option<Completion>,
@@ -454,7 +455,7 @@ pub enum LinkState {
 pub struct FedReplica {
     /// The node ID. `None` for an external replica, such as a Redis server.
     pub id: Option<NodeId>,
-    /// The last offset that it acknowledged.
+    /// The last offset that the replica acknowledged.
     pub offset: u64,
     /// Milliseconds since the last acknowledgement.
     pub ack_age_ms: u64,

@@ -25,7 +25,7 @@ pub struct Election {
     pub served_ms: u64,
     /// When the node noticed that the master must change.
     pub detected_ms: u64,
-    /// When enough nodes had promised.
+    /// When a quorum had promised the new epoch.
     pub promised_ms: u64,
     /// When the new master accepted the configuration. `None` if it has not confirmed.
     pub accepted_ms: Option<u64>,
@@ -39,7 +39,7 @@ pub struct Election {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Cause {
-    /// Whether it was a switchover; `None` if that is not known.
+    /// Whether the change was a planned switchover; `None` if unknown.
     pub planned: Option<bool>,
     /// Machine-readable reason, such as MasterExited.
     pub code: String,
@@ -51,15 +51,15 @@ pub struct Cause {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Candidate {
-    /// Its name.
+    /// The candidate's node name.
     pub name: String,
-    /// Its replication offset.
+    /// The candidate's replication offset.
     pub offset: u64,
-    /// The epoch of the last barrier in its data.
+    /// The epoch of the last barrier in the node's data.
     pub write_epoch: Epoch,
-    /// How trustworthy its data was.
+    /// How trustworthy the node's data was.
     pub data: DataState,
-    /// Whether it had promised.
+    /// Whether the candidate had promised the election's epoch.
     pub promised: bool,
 }
 

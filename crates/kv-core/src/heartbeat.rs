@@ -28,7 +28,7 @@ pub struct Heartbeat {
     pub alive: bool,
     /// Whether the sender was granted a lease.
     pub granted: bool,
-    /// The epoch and the master of its config; `None` if it has none.
+    /// The epoch and master in the node's shard configuration; `None` if the node has no configuration.
     pub config: Option<(Epoch, NodeId)>,
     /// What the data thread is doing, if it has been busy for a while.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -14,7 +14,7 @@ use crate::slot::{SLOT_COUNT, Slot, SlotSet};
 pub enum Measure {
     /// Bytes of keys and values.
     Bytes,
-    /// Commands per minute for its keys.
+    /// Commands per minute on the slot's keys.
     Commands,
 }
 
@@ -28,8 +28,8 @@ impl Measure {
         }
     }
 
-    /// The reciprocal of the tolerated deviation from a shard's share: 10% for bytes, and 20% for commands,
-    /// which fluctuate more.
+    /// A shard's load may differ from its target by the target divided by this number. That allows 10% for
+    /// bytes, and 20% for commands, which fluctuate more.
     const fn tolerance(self) -> u64 {
         match self {
             Self::Bytes => 10,
@@ -163,7 +163,8 @@ impl Holder {
         self.share.saturating_sub(self.load)
     }
 
-    /// Whether its load is far below its share, or far above and some slots can move.
+    /// Whether the shard is underloaded beyond the tolerance, or is overloaded beyond it and has slots that can
+    /// migrate.
     fn is_far(&self) -> bool {
         let over = if self.stuck { 0 } else { self.over() };
         over.max(self.lacks()) > self.share / self.measure.tolerance()

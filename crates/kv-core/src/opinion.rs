@@ -41,7 +41,7 @@ pub enum Trouble {
 }
 
 impl Trouble {
-    /// One word for `INFO` and tables.
+    /// A short label for `INFO` output and tables.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {

@@ -37,11 +37,11 @@ impl Progress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Moved {
-    /// The slots.
+    /// The migrated slots.
     pub slots: SlotSet,
-    /// Index of the other shard.
+    /// Index of the target shard.
     pub to: u16,
-    /// How much was moved, and how long it took.
+    /// The amount of data migrated, and the duration of the migration.
     pub progress: Progress,
 }
 

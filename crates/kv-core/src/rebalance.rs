@@ -20,7 +20,7 @@ pub struct Rebalance {
     pub batch_slots: u16,
     /// Maximum number of concurrent migrations. Each shard takes part in only one at a time.
     pub max_concurrent_moves: u16,
-    /// Bytes per second that each move may send; `None` for no limit.
+    /// Bandwidth limit per migration in bytes per second; `None` for no limit.
     pub max_bytes_per_second: Option<u64>,
     /// If true, no new batch starts.
     pub paused: bool,
@@ -49,7 +49,7 @@ impl Default for Rebalance {
 /// How to treat non-cluster-aware clients that send cross-slot requests when scaling out to a second shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SingleServerClients {
-    /// No slot moves while there are such clients.
+    /// Block slot migration while such clients are active.
     #[default]
     Protect,
     /// Migrate slots anyway, and reject cross-slot commands from then on.
@@ -111,7 +111,7 @@ impl FromIterator<(u16, u16)> for Weights {
 /// A planned slot migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// The slots.
+    /// The slots to migrate.
     pub slots: SlotSet,
     /// Index of the source shard.
     pub from: u16,

@@ -30,7 +30,7 @@ pub enum Role {
 pub struct Member {
     /// The node's random ID. A pod with the same name but a different ID is a different node.
     pub id: NodeId,
-    /// Its name, which is the name of its pod, such as `shop-0-1`.
+    /// The node's name, which is also its pod's name, such as `shop-0-1`.
     pub name: String,
     /// The node's upstream, or `None` for the master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -100,7 +100,7 @@ pub struct ShardConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Transfer {
-    /// The slots.
+    /// The slots being migrated.
     pub slots: SlotSet,
     /// Index of the source shard.
     pub from: u16,
@@ -240,7 +240,7 @@ pub enum InvalidConfig {
     /// Two members share an id or a name.
     #[error("two members share an id or a name")]
     DuplicateMember,
-    /// A slot is served though it was given away, or was taken and is not served.
+    /// The shard serves a slot that it has handed over, or does not serve a slot that it has received.
     #[error("the shard still serves slots that it handed over, or does not serve slots that it took over")]
     Transfers,
     /// An upstream is not a member.

@@ -102,7 +102,7 @@ impl SlotSet {
         Arc::make_mut(self.0.get_or_insert_with(|| Arc::new([0; WORDS])))
     }
 
-    /// Whether both sets share their memory.
+    /// Whether both sets share the same bitmap allocation.
     fn is_same(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
             (None, None) => true,
@@ -239,7 +239,7 @@ impl SlotSet {
         let mut ranges: Vec<SlotRange> = Vec::new();
         for (&word, start) in self.words().iter().zip((0..SLOT_COUNT).step_by(64)) {
             let mut at = 0;
-            // A run of ones within the word continues the last range if it begins where that one ends.
+            // A run of set bits extends the previous range if the two are adjacent.
             while let Some(rest) = word.checked_shr(at).filter(|&rest| rest != 0) {
                 at += rest.trailing_zeros();
                 let length = (word >> at).trailing_ones();
@@ -305,7 +305,7 @@ impl TryFrom<Vec<String>> for SlotSet {
     }
 }
 
-/// An inclusive range of slots, written `0-5460`, or `7` when it is a single one.
+/// An inclusive range of slots, written `0-5460`, or `7` for a single slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotRange {
     /// The lowest slot.

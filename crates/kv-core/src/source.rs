@@ -11,14 +11,14 @@ use crate::slot::SlotSet;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Source {
-    /// Its host name or IP address.
+    /// The server's host name or IP address.
     pub host: String,
-    /// Its port.
+    /// The server's port.
     pub port: u16,
     /// Name of the Secret with the user name and password. `None` if the server requires no password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
-    /// How the server's certificate is checked; `None` if the server does not speak TLS.
+    /// How the server's certificate is checked; `None` if the server does not use TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Tls>,
     /// What happens to the server's writers at the cut-over.
@@ -42,7 +42,8 @@ impl fmt::Display for Source {
     }
 }
 
-/// The servers that the shards of a new cluster follow: one server with all data, or all masters of a Redis Cluster.
+/// The servers that the shards of a new cluster replicate from: one server with all data, or all masters of a
+/// Redis Cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sources(BTreeMap<u16, (Source, SlotSet)>);
 
@@ -59,13 +60,13 @@ impl Sources {
         Self((0..).zip(masters).collect())
     }
 
-    /// The server that a shard follows.
+    /// The server that a shard replicates from.
     #[must_use]
     pub fn of(&self, shard: u16) -> Option<&Source> {
         self.0.get(&shard).map(|(source, _)| source)
     }
 
-    /// The slots of the server that a shard follows. The shard serves the same ones.
+    /// The slots of the server that a shard replicates from. The shard serves the same slots.
     #[must_use]
     pub fn slots(&self, shard: u16) -> Option<&SlotSet> {
         self.0.get(&shard).map(|(_, slots)| slots)
@@ -95,7 +96,7 @@ pub enum Writers {
     Stopped,
 }
 
-/// A master's link to the source that it follows.
+/// A master's replication link to its external source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Following {

@@ -60,7 +60,7 @@ pub enum Home {
 }
 
 impl PlannerSpec {
-    /// The server that a shard should follow.
+    /// The external server that a shard should replicate from.
     #[must_use]
     pub fn source_of(&self, shard: u16) -> Option<&Source> {
         self.source.as_ref()?.of(shard)

@@ -9,13 +9,13 @@ use crate::shard::{Role, ShardConfig};
 pub struct Standing<'a> {
     /// The node.
     pub id: NodeId,
-    /// The highest epoch that it promised or accepted.
+    /// The highest epoch that the node promised or accepted.
     pub promised: Epoch,
-    /// Whether its last promise was for a config with the same master.
+    /// Whether the node's last promise was for a config with the same master.
     pub renewing: bool,
-    /// The config that it accepted last.
+    /// The config that the node accepted last.
     pub config: Option<&'a ShardConfig>,
-    /// Whether it accepted a config since the process started.
+    /// Whether the node accepted a config since the process started.
     pub confirmed: bool,
 }
 

@@ -67,7 +67,7 @@ const fn is_zero(number: &u64) -> bool {
 pub struct User {
     /// Unix time of the last change in milliseconds, adjusted to be greater than the previous timestamp.
     pub stamp: u64,
-    /// Its rules, as they follow the name in an `aclfile`; `None` if the user was deleted.
+    /// The user's ACL rules in `aclfile` syntax, without the name; `None` if the user was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<String>,
     /// The user's definition from the spec, or `None` if a client created it. Kept even if a client changes
@@ -90,11 +90,11 @@ pub struct Given {
 /// A user as defined in the spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Its name.
+    /// The user name.
     pub name: String,
-    /// Its rules without passwords; `None` to leave them as they are.
+    /// The user's ACL rules without passwords; `None` leaves the rules unchanged.
     pub rules: Option<String>,
-    /// The SHA-256 of each password in hex digits; `None` to leave them as they are.
+    /// The hex-encoded SHA-256 of each password; `None` leaves the passwords unchanged.
     pub passwords: Option<Vec<String>>,
 }
 

@@ -28,7 +28,7 @@ pub struct Missing<'a> {
     pub db: usize,
     /// The key.
     pub key: std::borrow::Cow<'a, [u8]>,
-    /// The place in the key.
+    /// The register's location within the key.
     pub place: Place<'a>,
     /// The atom.
     pub atom: Atom<'a>,

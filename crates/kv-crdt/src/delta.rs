@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use crate::{Absent, Atom, Context, Dot, Origin};
 
-/// The part of a key that a place belongs to.
+/// The part of a key that a register belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// A string, or a value of a non-mergeable type.
@@ -68,8 +68,8 @@ pub struct Change<'a> {
 pub struct Clear {
     /// Any context that covers those atoms and is covered by the writer's context.
     pub seen: Context,
-    /// A kind whose atoms are kept. The TTL and the whole value are then kept too, because `seen` may cover
-    /// one that the writer has merely evicted.
+    /// A kind whose atoms are kept. The TTL and the whole value are then kept too, because `seen` may cover an
+    /// atom that the writer has merely evicted.
     pub spared: Option<Kind>,
 }
 

@@ -110,7 +110,7 @@ impl Context {
         other.last.iter().all(|dot| self.covers(*dot))
     }
 
-    /// Adds a dot, and all earlier ones of its origin.
+    /// Adds a dot and all earlier dots from the same origin.
     #[inline]
     pub fn add(&mut self, dot: Dot) {
         match self.find(dot.origin) {

@@ -57,7 +57,7 @@ pub struct State {
     pub may_evict: bool,
     /// Changes whenever the shard may have lost writes or its slots change.
     pub term: String,
-    /// The origin of its writes; `None` until it writes.
+    /// The writer ID of the master's writes; `None` until the first write.
     pub origin: Option<Origin>,
     /// For each site that reads the stream, the offset from which it has asked for the stream to be retained.
     pub kept: BTreeMap<String, u64>,

@@ -20,7 +20,7 @@ pub struct Atom<'a> {
 pub enum Content<'a> {
     /// A string, a hash field's value, or a score as decimal text. Empty for a set member.
     Value {
-        /// Its bytes.
+        /// The value's bytes.
         bytes: Cow<'a, [u8]>,
         /// Whether `bytes` is the `DUMP` payload of a non-mergeable type. Such a value wins over any string.
         is_dump: bool,
@@ -56,9 +56,9 @@ pub struct Count {
 pub struct Reset {
     /// The atom that was removed.
     pub of: Dot,
-    /// Its [`Count::run`].
+    /// The removed atom's [`Count::run`].
     pub run: u64,
-    /// Its [`Count::total`].
+    /// The removed atom's [`Count::total`].
     pub total: Amount,
 }
 
@@ -109,13 +109,13 @@ impl Atom<'_> {
         matches!(self.content, Content::Value { is_dump: true, .. })
     }
 
-    /// The atom's run of increments, if it is one.
+    /// The run of increments, or `None` for other kinds of atom.
     #[must_use]
     pub fn count(&self) -> Option<&Count> {
         if let Content::Count(count) = &self.content { Some(count) } else { None }
     }
 
-    /// The atom's counter reset, if it is one.
+    /// The counter reset, or `None` for other kinds of atom.
     #[must_use]
     pub fn reset(&self) -> Option<&Reset> {
         if let Content::Reset(reset) = &self.content { Some(reset) } else { None }
@@ -188,7 +188,7 @@ impl<'a> Register<'a> {
         self.0.iter().filter(|atom| atom.is_value())
     }
 
-    /// The value that wins.
+    /// The value that wins conflict resolution.
     #[must_use]
     pub fn winner(&self) -> Option<&Atom<'a>> {
         self.values().max_by_key(|atom| (atom.is_dump(), atom.dot))

@@ -1,11 +1,11 @@
-//! The check of the `allocator` fuzzer. After any sequence of operations, blocks are aligned, do not overlap
-//! and keep their contents, and all memory is accounted for.
+//! The invariants that the `allocator` fuzz target checks. After any sequence of operations, blocks are
+//! aligned, do not overlap and keep their contents, and all memory is accounted for.
 
 use std::alloc::{GlobalAlloc, Layout};
 
 use crate::Heap;
 
-/// Maximum operations per input, which bounds the memory that it can allocate.
+/// Maximum operations per input, which bounds the memory that an input can allocate.
 const MAX_STEPS: usize = 64;
 
 /// A block filled with a repeated byte, which is verified when the block is freed.

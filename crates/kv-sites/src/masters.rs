@@ -142,7 +142,7 @@ impl PeerMasters {
     }
 }
 
-/// The tasks that follow the shards of another site.
+/// The tasks that replicate from the shards of another site.
 #[derive(Default)]
 pub(crate) struct Followers {
     tasks: JoinSet<()>,

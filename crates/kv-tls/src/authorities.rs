@@ -48,7 +48,7 @@ impl Authorities {
     /// Trusts these certificates.
     ///
     /// # Errors
-    /// If none of them can be parsed.
+    /// If none of the certificates can be parsed.
     pub fn new(certificates: Vec<CertificateDer<'static>>, purpose: Purpose) -> Result<Self, Unreadable> {
         let with_anchor = |der: CertificateDer<'static>| {
             let anchor = webpki::anchor_from_trusted_cert(&der).ok()?.to_owned();

@@ -21,7 +21,7 @@ pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, Unusable
 /// Parses a certificate and its private key from PEM strings.
 ///
 /// # Errors
-/// If either is unusable, or they do not match.
+/// If the certificate or key is unusable, or they do not match.
 pub fn key_pair(certificate: &str, key: &str) -> Result<CertifiedKey, Unusable> {
     Ok(certified(&certificates(certificate)?, &read_key(key.as_bytes(), "")?, &[])?)
 }

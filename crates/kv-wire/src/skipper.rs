@@ -5,7 +5,7 @@ use crate::token::{BadReply, Token, count, is_line};
 /// Skips one reply as it arrives. Only an incomplete header has to stay in the caller's buffer.
 #[derive(Debug)]
 pub struct Skipper {
-    /// The values that have not begun yet.
+    /// The number of values whose headers have not been read yet.
     missing: usize,
     /// The remaining bytes of the current string, including its line ending.
     string: usize,

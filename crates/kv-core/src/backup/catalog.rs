@@ -43,11 +43,11 @@ pub struct Snapshot {
 pub struct Cut {
     /// The index of the shard.
     pub shard: u16,
-    /// The timeline of its stream.
+    /// The timeline of the shard's replication stream.
     pub timeline: u64,
     /// The base snapshot.
     pub snapshot: Snapshot,
-    /// The offset at which to stop.
+    /// The replication offset at which replay stops.
     pub offset: u64,
     /// Number of keys at that offset, including expired keys and keys in slots that the shard did not own.
     pub keys: u64,
@@ -65,7 +65,7 @@ pub struct Moment {
     pub groups: KeyGroups,
     /// Whether any hash field has a TTL.
     pub has_expiring_fields: bool,
-    /// One cut for each shard that owns slots.
+    /// The snapshot and end offset of each shard that owns slots.
     pub cuts: Vec<Cut>,
 }
 
@@ -109,9 +109,9 @@ pub struct Position {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Latest {
-    /// Its time.
+    /// The recovery point, as Unix time in milliseconds.
     pub time_ms: u64,
-    /// The segment that contains it.
+    /// The segment that contains the recovery point.
     pub segment: u64,
 }
 
@@ -121,7 +121,7 @@ pub struct Latest {
 pub struct Index {
     /// The number of the segment.
     pub number: u64,
-    /// Its chunks.
+    /// The stream chunks in the segment.
     pub chunks: Vec<Chunk>,
     /// The recovery points that this segment completes, oldest first.
     pub moments: Vec<Moment>,
@@ -147,7 +147,7 @@ pub struct Manifest {
     pub name: String,
     /// The recovery point, as Unix time in milliseconds.
     pub time_ms: u64,
-    /// The first segment that it needs.
+    /// The first segment needed to restore the backup.
     pub first_segment: u64,
     /// The segment that contains the recovery point.
     pub last_segment: u64,
@@ -155,7 +155,7 @@ pub struct Manifest {
     pub shards: usize,
     /// Number of keys, including those in slots that were being migrated.
     pub keys: u64,
-    /// The size of its snapshots before compression.
+    /// Total size of the backup's snapshots before compression.
     pub bytes: u64,
 }
 
@@ -176,7 +176,8 @@ impl Manifest {
     }
 }
 
-/// Selects the stream data that a cut needs from successive segments, starting with its snapshot's segment.
+/// Selects the stream data needed to restore a shard from successive segments, starting with the segment of the
+/// shard's snapshot.
 #[derive(Clone, Debug)]
 pub struct Replay {
     shard: u16,
@@ -186,7 +187,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Begins at the snapshot of a cut.
+    /// Starts replay at the base snapshot of `cut`.
     #[must_use]
     pub fn new(cut: &Cut) -> Self {
         let missing = cut.snapshot.offset..cut.offset;

@@ -22,7 +22,7 @@ use crate::source::Source;
 /// Secret name prefix that marks a source as a restore. Real Secret names cannot contain a colon.
 pub const RESTORE_SECRET: &str = "restore:";
 
-/// Whether a source is `kv-backup`.
+/// Whether `source` is a restore served by `kv-backup`.
 #[must_use]
 pub fn is_restore(source: &Source) -> bool {
     source.secret.as_ref().is_some_and(|name| name.starts_with(RESTORE_SECRET))
@@ -57,9 +57,9 @@ pub struct Settings {
     pub password_file: PathBuf,
     /// Path of the `kv-tls-file`, reread for every connection. If it is missing or empty, plaintext is used.
     pub tls_file: Option<PathBuf>,
-    /// Scratch directory for restores and drills. Its contents are deleted.
+    /// Scratch directory for restores and restore tests (drills). The directory's contents are deleted.
     pub scratch: PathBuf,
-    /// Path of the `kv-node` binary, used for drills.
+    /// Path of the `kv-node` binary, used for restore tests.
     pub node_program: PathBuf,
     /// `spec.backup`.
     pub backup: Option<BackupSettings>,
@@ -128,7 +128,7 @@ pub struct Orders {
     pub backups: Vec<String>,
     /// When the next backup is due. Ignored if a backup from this time or later exists.
     pub backup_due_ms: Option<u64>,
-    /// When the next drill is due. Ignored if a drill has run since.
+    /// When the next restore test is due. Ignored if a test has run since that time.
     pub drill_due_ms: Option<u64>,
     /// The restore that is under way.
     pub restore: Option<RestoreOrder>,
@@ -177,7 +177,7 @@ pub struct Report {
     pub running: Option<(String, Progress)>,
     /// Problems that keep the archive from being up to date, keyed by the failing component.
     pub problems: BTreeMap<String, Problem>,
-    /// The last finished drill.
+    /// The last finished restore test.
     pub drill: Option<Drill>,
     /// The restore that is under way.
     pub restore: Option<RestoreReport>,
@@ -216,17 +216,17 @@ pub struct Problem {
     pub message: String,
 }
 
-/// The outcome of a drill.
+/// The outcome of a restore test (drill).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Drill {
     /// Start time, as Unix time in milliseconds.
     pub time_ms: u64,
-    /// Why it failed; `None` if it passed.
+    /// Why the restore test failed; `None` if it passed.
     pub problem: Option<Problem>,
-    /// Start time of the last successful drill.
+    /// Start time of the last successful restore test.
     pub passed_ms: Option<u64>,
-    /// Number of keys that the drill restored.
+    /// Number of keys that the restore test restored.
     pub keys: u64,
 }
 

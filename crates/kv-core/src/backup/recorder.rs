@@ -14,10 +14,10 @@ use crate::users::Table;
 /// waiting for upload.
 const MOST_WAITING: usize = 3600;
 
-/// How many gaps an index lists.
+/// Maximum number of gaps listed in a segment index.
 const GAPS: usize = 32;
 
-/// How many earlier histories of a shard are remembered.
+/// Maximum number of previous replication IDs remembered per shard.
 const HISTORIES: usize = 16;
 
 /// The stream of one shard since its last gap.
@@ -32,7 +32,7 @@ struct Track {
     bytes: Vec<u8>,
     /// The offset up to which the store has the stream.
     stored: u64,
-    /// A complete snapshot whose offset is not confirmed yet, and its history.
+    /// A complete snapshot whose offset is not confirmed yet, and its replication ID.
     unconfirmed: Option<(String, Snapshot)>,
 }
 
@@ -96,7 +96,7 @@ pub struct Begun {
 pub struct Recorder {
     /// Index of the segment being built.
     index: Index,
-    /// The bytes of its chunks.
+    /// The chunk data of the segment being built.
     bytes: Vec<Vec<u8>>,
     tracks: BTreeMap<u16, Track>,
     timelines: u64,
@@ -134,7 +134,7 @@ impl Recorder {
             .map(|track| (track.position.replid.as_str(), track.position.offset, track.stored))
     }
 
-    /// The shards whose streams are followed.
+    /// The shards whose streams are being archived.
     pub fn shards(&self) -> impl Iterator<Item = u16> {
         self.tracks.keys().copied()
     }
@@ -155,7 +155,7 @@ impl Recorder {
         if head.replid != track.position.replid {
             track.earlier.truncate(HISTORIES - 1);
             if let Some((previous, switch)) = head.previous {
-                // A second failover can discard what the first one had kept.
+                // A second failover can discard data that survived the first failover.
                 track.earlier.iter_mut().for_each(|(_, left)| *left = switch.min(*left));
                 track.earlier.push_front((previous, switch));
             }
@@ -170,7 +170,7 @@ impl Recorder {
         false
     }
 
-    /// Stops following a shard. Returns whether it was followed.
+    /// Stops archiving a shard's stream. Returns whether the stream was being archived.
     pub fn forget(&mut self, shard: u16) -> bool {
         let Some(mut track) = self.tracks.remove(&shard) else { return false };
         if let Some((chunk, bytes)) = track.seal(shard) {

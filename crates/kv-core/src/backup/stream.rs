@@ -73,13 +73,13 @@ pub fn confirmed(members: usize, end: u64, mut acked: Vec<u64>, alone_ms: u64) -
     }
 }
 
-/// The state of a shard at a mark.
+/// The state of a shard during the write pause that defines a recovery point.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Mark {
     /// The master's replication ID.
     pub replid: String,
-    /// The length of its stream.
+    /// The master's replication offset.
     pub offset: u64,
     /// The offset after the last command that modified data.
     pub data_offset: u64,

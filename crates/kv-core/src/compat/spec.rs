@@ -38,7 +38,7 @@ pub struct ClusterSpec {
 }
 
 impl ClusterSpec {
-    /// The server that a shard should follow.
+    /// The external server that a shard should replicate from.
     #[must_use]
     pub fn source_of(&self, shard: u16) -> Option<&Source> {
         self.source.as_ref()?.of(shard)
@@ -52,7 +52,7 @@ impl ClusterSpec {
 }
 
 impl KeyGroups {
-    /// The groups that a spec asks for.
+    /// The key groups defined in `spec`.
     #[must_use]
     pub fn of(spec: &ClusterSpec) -> Self {
         spec.config.get(FIELD).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()

@@ -8,7 +8,7 @@ use crate::plan::{
 };
 use crate::spec::ClusterSpec;
 
-/// One condition.
+/// A condition in a cluster's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The condition type.

@@ -5,11 +5,11 @@ use std::fmt;
 /// An invalid directive.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct DirectiveError {
-    /// Where it was written.
+    /// Where the directive was written.
     pub place: Place,
-    /// Its name as it was written; empty if there was none.
+    /// The directive's name as written; empty if the name was missing.
     pub name: String,
-    /// Why it was rejected.
+    /// Why the directive was rejected.
     pub problem: Problem,
 }
 
@@ -57,10 +57,10 @@ pub enum Problem {
         /// The most similar directive name, if any is close enough.
         suggestion: Option<&'static str>,
     },
-    /// Only the operator may set it.
+    /// Only the operator may set the directive.
     #[error("is set by the operator; remove it")]
     SetByOperator,
-    /// It has too few or too many arguments.
+    /// The directive has too few or too many arguments.
     #[error("takes {wanted}; got {got} arguments")]
     WrongNumberOfArguments {
         /// Description of the expected arguments.

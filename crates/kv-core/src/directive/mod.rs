@@ -24,22 +24,22 @@ pub use syntax::{Setting, UnbalancedQuotes, parse_file, parse_flags, split_args}
 pub use table::DIRECTIVES;
 pub use value::{OutputLimit, SavePoint, Value, parse_memory, parse_value};
 
-/// One directive.
+/// The definition of a configuration directive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Directive {
-    /// Its name, in lower case.
+    /// The directive's name, in lower case.
     pub name: &'static str,
     /// Older names with the same meaning.
     pub aliases: &'static [&'static str],
-    /// The values that it takes.
+    /// The type of the directive's value.
     pub kind: Kind,
-    /// Its default, written as in a file.
+    /// The default value, in configuration file syntax.
     pub default: &'static str,
-    /// Whether a running node can change it.
+    /// Whether the directive can be changed without a restart.
     pub change: Change,
-    /// Who may set it in a cluster.
+    /// Who may set the directive in a cluster.
     pub set_by: SetBy,
-    /// Whether it has an effect.
+    /// Whether the directive has an effect.
     pub effect: Effect,
     /// Short description for the reference page.
     pub help: &'static str,
@@ -110,18 +110,18 @@ pub enum Change {
 /// Who may set a directive in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetBy {
-    /// Users may set it in a KvCluster's `spec.config`.
+    /// Users may set the directive in a KvCluster's `spec.config`.
     User,
-    /// Only the operator may set it. On an unmanaged node, the user may.
+    /// Only the operator may set the directive, except on an unmanaged node.
     Operator,
 }
 
 /// Whether a directive has an effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It has the effect that its help describes.
+    /// The directive has the effect that its help describes.
     Full,
-    /// It has no effect. It is accepted and shown, so that existing files load.
+    /// The directive has no effect, but is accepted and shown so that existing configuration files load.
     None,
     /// Only the default is accepted, because the node cannot honour any other value. The string tells the
     /// user what to do instead.

@@ -9,7 +9,7 @@ use super::{DIRECTIVES, Directive, Effect, OutputLimit, Setting, Value, lookup, 
 pub struct Settings(BTreeMap<&'static str, Value>);
 
 impl Default for Settings {
-    /// The defaults of the table.
+    /// Sets every directive to its default.
     fn default() -> Self {
         let default = |directive: &'static Directive| {
             syntax::parse_text(directive, directive.default).ok().map(|value| (directive.name, value))
@@ -112,7 +112,7 @@ impl Settings {
         if let Some(Value::Lines(lines)) = self.get(name) { lines } else { &[] }
     }
 
-    /// The words of a directive; none if there is no such directive.
+    /// The arguments of a directive. Empty if there is no such directive.
     #[must_use]
     pub fn words(&self, name: &str) -> &[String] {
         if let Some(Value::Words(words)) = self.get(name) { words } else { &[] }

@@ -5,11 +5,11 @@ use super::{Directive, DirectiveError, Effect, Kind, Place, Problem, Value, find
 /// A directive with its value, as a file or flag sets it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Where it was written.
+    /// Where the directive was written.
     pub place: Place,
     /// The directive.
     pub directive: &'static Directive,
-    /// Its value.
+    /// The parsed value.
     pub value: Value,
 }
 

@@ -50,7 +50,7 @@ impl Way {
 pub struct Combination {
     /// The [`prefix`] of each key.
     pub prefixes: [Option<String>; 2],
-    /// How they were used.
+    /// How the keys were used together.
     pub way: Way,
     /// Whether one of the keys [`is_tagged`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

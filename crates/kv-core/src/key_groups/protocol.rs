@@ -49,7 +49,7 @@ pub enum Stage {
 }
 
 impl State {
-    /// The state after this one.
+    /// Returns the next version of the state, with the given groups and stage.
     #[must_use]
     pub fn then(&self, groups: KeyGroups, stage: Stage) -> Self {
         Self { version: self.version.saturating_add(1), groups, stage }
@@ -78,7 +78,7 @@ impl State {
     }
 }
 
-/// What the operator asks of a node. An empty order only asks for the report.
+/// A key group request from the operator to a node. An empty request only fetches the node's report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -90,7 +90,7 @@ pub struct Order {
 }
 
 impl Order {
-    /// An order with both parts.
+    /// Creates a request with an optional state to adopt and optional groups to count conflicts for.
     #[must_use]
     pub fn new(state: Option<State>, count: Option<KeyGroups>) -> Self {
         Self { state, count }
@@ -103,16 +103,16 @@ impl Order {
 pub struct Report {
     /// The node.
     pub id: NodeId,
-    /// Its state.
+    /// The node's key group state.
     pub state: State,
     /// Whether the node is still moving keys to their new slots.
     pub regrouping: bool,
-    /// Its last complete count.
+    /// The node's last completed count of conflicting keys.
     pub count: Option<Count>,
 }
 
 impl Report {
-    /// The report of a node that has all keys in their slots, and has counted nothing.
+    /// Creates the report of a node that is not regrouping keys and has not counted conflicting keys.
     #[must_use]
     pub fn new(id: NodeId, state: State) -> Self {
         Self { id, state, regrouping: false, count: None }
@@ -127,7 +127,7 @@ pub struct Count {
     pub groups: KeyGroups,
     /// The version of the master's state during the whole count.
     pub version: u64,
-    /// The epoch of its config during the whole count.
+    /// The epoch of the master's shard configuration during the whole count.
     pub epoch: Epoch,
     /// The number of keys, by the prefix of their group.
     pub keys: BTreeMap<String, u64>,

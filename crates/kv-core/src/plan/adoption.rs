@@ -39,7 +39,7 @@ pub(super) fn source(view: &View<'_>, all: &[View<'_>], config: &ShardConfig) ->
     }
 }
 
-/// Whether every master that follows a source answers and meets `condition`.
+/// Whether every master that replicates from an external source is responsive and meets `condition`.
 fn every_follower(all: &[View<'_>], condition: impl Fn(&NodeReport, &Following) -> bool) -> bool {
     all.iter().filter(|view| view.index < view.spec.shards).all(|view| {
         let Some(config) = view.config else { return false };
@@ -58,7 +58,7 @@ pub(super) fn change(old: &ShardConfig, new: &ShardConfig) -> Option<Change> {
     }
 }
 
-/// The next step of a shard that follows a source; `None` if it follows none.
+/// The next step of a shard that replicates from an external source; `None` for other shards.
 pub(super) fn next(
     view: &View<'_>,
     all: &[View<'_>],
@@ -117,8 +117,8 @@ fn cut_over(config: &ShardConfig, master: &NodeReport, link: Following, of: Stri
     }
 }
 
-/// Whether a source is specified for shards that have data of their own. Such a source is not followed: its data would
-/// replace theirs.
+/// Whether a source is specified for shards that have data of their own. Such a source is rejected, because
+/// replicating from it would overwrite their data.
 pub(super) fn is_refused<'a>(
     wanted: Option<&Sources>,
     mut configs: impl Iterator<Item = &'a ShardConfig>,

@@ -105,7 +105,7 @@ pub(super) fn renew(
     Step::Do(action, Reason::Reconfiguring(changes))
 }
 
-/// Names of the members that do not answer.
+/// Names of the unresponsive members.
 fn silent_members(view: &View<'_>, config: &ShardConfig) -> Vec<String> {
     let answers = |member: &&Member| view.node(member.id).is_some_and(|seen| seen.answers);
     config.members.iter().filter(|member| !answers(member)).map(|member| member.name.clone()).collect()
@@ -136,7 +136,7 @@ fn overlap(view: &View<'_>, old: &ShardConfig, new: &ShardConfig) -> Vec<Elector
     kept
 }
 
-/// The former members that still vote under `new`, because of an overlap.
+/// The former members that still vote under `new`, because the old and new quorums must overlap.
 fn former(old: &ShardConfig, new: &ShardConfig) -> Vec<Member> {
     let votes = |member: &&Member| {
         new.member(member.id).is_none() && new.overlap.iter().any(|one| one.voters.contains(&member.id))
@@ -235,7 +235,7 @@ fn differences(view: &View<'_>, config: &ShardConfig, members: &[Member]) -> Vec
             Some(_) => {}
         }
     }
-    // The overlap needs the former members, too.
+    // Former members still vote while the old and new quorums overlap.
     let former = config.former.iter().filter(|former| is_stuck(view, config, former.id));
     changes.extend(former.map(|former| Change::TakesBack { node: former.name.clone() }));
     changes

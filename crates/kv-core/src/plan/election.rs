@@ -64,8 +64,8 @@ pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
 
 /// The next step towards a new master, planned by a node, which sees only its own shard.
 ///
-/// If the newest config may be lost, only the other shards could tell which slots this one has. So the shard waits for an
-/// operator, unless it is the only one.
+/// If the newest configuration may be lost, the shard's slots can be inferred only from the other shards. In a
+/// multi-shard cluster, the election then waits for an operator.
 pub(super) fn elect_alone(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
     let is_only_shard = config.slots == SlotSet::all();
     if is_only_shard || !others_may_have_decided(view, config) {

@@ -13,7 +13,7 @@ pub(super) fn is_reached(seen: &Seen<'_>) -> bool {
     is_exposed(seen) && !seen.node.site.renewed
 }
 
-/// Whether the external clients of one node would be refused if they were sent to another one now.
+/// Whether the external clients of `from` would fail to connect if they were redirected to `to` now.
 pub(super) fn strands_clients(from: &Seen<'_>, to: &Seen<'_>) -> bool {
     is_exposed(from) && !is_reached(to)
 }

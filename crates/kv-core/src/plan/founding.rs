@@ -31,7 +31,7 @@ const NAMED: usize = 12;
 pub(super) fn found(view: &View<'_>, all: &[View<'_>], free: &Free) -> Step {
     let sources = view.spec.source.as_ref();
     let source = view.spec.source_of(view.index).cloned();
-    // A shard that follows a master of another cluster has the slots of that master.
+    // A shard that replicates from another cluster's master gets that master's slots.
     let (slots, founding_shards) = match sources.and_then(|sources| sources.slots(view.index)) {
         Some(slots) => (slots.clone(), None),
         None => {

@@ -8,7 +8,8 @@ use crate::slot::SlotSet;
 pub(super) struct Free {
     /// The unassigned slots.
     pub slots: SlotSet,
-    /// Names of the nodes that must answer before this is certain: the configs of their shards may be old.
+    /// Names of the nodes that must respond to confirm `slots`, because their shards' observed configurations
+    /// may be stale.
     pub unheard: Vec<String>,
 }
 

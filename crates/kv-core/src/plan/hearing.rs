@@ -27,7 +27,7 @@ pub(super) fn problem(view: &View<'_>, seen: &Seen<'_>) -> Option<String> {
     ))
 }
 
-/// What is wrong with a node that does not answer the operator.
+/// Describes why a node is not responding to the operator.
 fn silence(view: &View<'_>, seen: &Seen<'_>) -> Option<String> {
     // When a Kubernetes node is lost, its pods are eventually deleted, but there is no kubelet to terminate
     // them.
@@ -62,7 +62,7 @@ fn opinions<'a>(view: &'a View<'_>, seen: &Seen<'_>) -> impl Iterator<Item = (&'
     current.filter_map(move |(other, report)| Some((other, *opinion::of(report, id?)?)))
 }
 
-/// Names of the nodes whose opinion meets the condition `is`; `None` if there are none.
+/// Names of the nodes whose view of `seen` meets the condition `is`; `None` if there are none.
 fn names(view: &View<'_>, seen: &Seen<'_>, is: impl Fn(&Seen<'_>, &Opinion) -> bool) -> Option<String> {
     let such = opinions(view, seen).filter(|(other, opinion)| is(other, opinion));
     let names: Vec<_> = such.map(|(other, _)| other.node.name.as_str()).collect();

@@ -36,7 +36,7 @@ pub(super) fn moves(measure: Measure, views: &[View<'_>], mut owned: BTreeMap<u1
     } else if measure == Measure::Commands
         && views.iter().filter_map(Side::of).any(|side| side.still_counts())
     {
-        // Counting commands takes minutes. Shards that are to be removed do not wait for it.
+        // Measuring command rates takes minutes, so shards that are being removed are drained without that measurement.
         let by_number = rebalance::moves(&owned, spec.shards, weights);
         moves.extend(by_number.into_iter().filter(|one| one.from >= spec.shards));
     }
@@ -59,7 +59,7 @@ fn loads(
     views.iter().map(load).collect()
 }
 
-/// The load of the slots of each shard in `owned`; `None` if a master has not reported it for the slots that it has now.
+/// The load of the slots of each shard in `owned`; `None` if a master has not reported the load of its current slots.
 fn pieces(
     measure: Measure,
     views: &[View<'_>],

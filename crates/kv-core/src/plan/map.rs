@@ -41,7 +41,7 @@ fn shown(view: &View<'_>) -> Option<ShardConfig> {
     Some(config)
 }
 
-/// The members of a shard that do not answer.
+/// The unresponsive members of a shard.
 fn down(view: &View<'_>) -> Vec<NodeId> {
     let members = view.config.map(|config| config.members.as_slice()).unwrap_or_default();
     let is_down = |id: NodeId| !view.node(id).is_some_and(|seen| seen.answers);

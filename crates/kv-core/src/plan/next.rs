@@ -69,7 +69,7 @@ pub(super) struct Candidates {
     repair: Option<Step>,
     /// The restart of an outdated node.
     renewal: Option<Step>,
-    /// A hint that another node answers in the place of a missing one.
+    /// A step that reports a foreign node responding at a missing node's address.
     stray: Option<Step>,
 }
 
@@ -166,7 +166,8 @@ pub(super) fn succeed(view: &View<'_>) -> Option<Step> {
     }
 }
 
-/// Whether a step changes nothing but the epoch, because nodes have agreed to a change that the shard itself does not want.
+/// Whether a step changes nothing but the epoch, because nodes have promised that epoch for a change that the
+/// shard itself does not need.
 fn only_renews(step: &Step) -> bool {
     match step {
         Step::Do(_, Reason::Agreeing(changes) | Reason::Reconfiguring(changes)) => {

@@ -60,18 +60,18 @@ pub struct Vote {
 /// The observed state of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeObserved {
-    /// Its name, `NAME-SHARD-ORDINAL`.
+    /// The node's name, `NAME-SHARD-ORDINAL`.
     pub name: String,
-    /// Its number within the shard, from 0.
+    /// The node's index within the shard, starting at 0.
     pub ordinal: u16,
     /// The process state according to the provider (Kubernetes or the local process manager).
     pub presence: Presence,
     /// The latest report from the current process, however old (see `silent_ms`). `None` if the process has
     /// not responded yet.
     pub report: Option<NodeReport>,
-    /// Milliseconds since the node last answered, or since it was first seen if it never did.
+    /// Milliseconds since the node last responded or, if it has never responded, since it was first observed.
     pub silent_ms: u64,
-    /// Where it can be reached, if known.
+    /// The node's network address, if known.
     pub address: Option<NodeAddress>,
     /// Whether the node was started from the current spec.
     pub template: Template,

@@ -1,4 +1,4 @@
-//! Which voter should become the master: the one with the newest data.
+//! Ranks the candidates in an election, so that the voter with the newest data becomes master.
 
 use std::cmp::Reverse;
 
@@ -35,7 +35,7 @@ pub(super) fn ranked<'v, 'a>(voters: &Voters<'v, 'a>) -> Vec<(&'v Seen<'a>, &'a 
     answering
 }
 
-/// The most trustworthy data that an answering voter has.
+/// The most trustworthy data state among the responsive voters.
 pub(super) fn best_data(voters: &Voters<'_, '_>) -> DataState {
     voters.answering.iter().map(|(_, report)| report.data).max().unwrap_or(DataState::Empty)
 }

@@ -11,7 +11,7 @@ use crate::slot::SlotSet;
 
 /// A migration that is running or about to start.
 pub(super) enum Stage<'a> {
-    /// The source has given the slots away, and still has the certificate.
+    /// The source shard has handed over the slots, and still has the transfer certificate.
     Given(&'a Transfer),
     /// Only the target still has the certificate. Includes the target's configuration.
     Taken(&'a ShardConfig, &'a Transfer),
@@ -71,12 +71,12 @@ pub(super) fn schedule<'a>(views: &[View<'a>], wanted: &[Move], hindered: bool) 
 #[derive(Default)]
 struct Stages<'a> {
     list: Vec<Stage<'a>>,
-    /// The shards that take part in a move.
+    /// The shards that are involved in a migration.
     busy: BTreeSet<u16>,
 }
 
 impl<'a> Stages<'a> {
-    /// Adds a move, unless one of its shards takes part in another one.
+    /// Adds a migration, unless its source or target shard is already involved in another migration.
     fn add(&mut self, stage: Stage<'a>) {
         let (_, from, to) = stage.route();
         if !self.busy.contains(&from) && !self.busy.contains(&to) {

@@ -17,13 +17,13 @@ pub(super) struct Side<'v, 'a> {
 }
 
 impl<'v, 'a> Side<'v, 'a> {
-    /// The shard, if its master serves.
+    /// The shard, or `None` if it has no serving master.
     pub fn of(view: &'v View<'a>) -> Option<Self> {
         let (master, report) = view.serving()?;
         Some(Self { view, config: view.config?, master, report })
     }
 
-    /// The shard with this index, if its master serves.
+    /// The shard with this index, or `None` if it has no serving master.
     pub fn find(views: &'v [View<'a>], index: u16) -> Option<Self> {
         views.iter().find(|view| view.index == index).and_then(Self::of)
     }

@@ -11,7 +11,7 @@ use crate::shard::ShardConfig;
 /// Number of extra nodes that the shard currently needs: 0 or 1.
 pub(super) fn nodes(view: &View<'_>) -> u16 {
     let alone = view.spec.nodes_per_shard() == 1 && !view.spec.durable && view.index < view.spec.shards;
-    // A shard that follows a source can copy its data from there again.
+    // A shard that replicates from an external source can recover its data with a full resync.
     let config = view.config.filter(|config| alone && config.source.is_none());
     // Right after a workload change, it is unknown whether the first node is outdated, so keep an existing
     // second node.

@@ -37,7 +37,7 @@ pub struct Plan {
 pub struct Workload {
     /// Index of the shard.
     pub shard: u16,
-    /// Number of its nodes.
+    /// The desired number of nodes.
     pub nodes: u16,
 }
 
@@ -54,7 +54,7 @@ pub struct ShardPlan {
     pub serving: bool,
     /// Whether the serving master acknowledges writes as specified.
     pub durable: bool,
-    /// Whether the master follows a source, so that clients can only read.
+    /// Whether the master replicates from an external source, which makes the shard read-only.
     pub follows: bool,
     /// Number of ready nodes: the serving master and the replicas that are streaming.
     pub ready_nodes: u16,
@@ -136,7 +136,7 @@ pub enum Action {
         epoch: Epoch,
         /// The nodes to ask.
         nodes: Vec<NodeId>,
-        /// Which of them may promise.
+        /// The condition under which the nodes may promise the epoch.
         consent: Consent,
     },
     /// Send `config` to `first` and, when that node has accepted it, to the others.
@@ -153,7 +153,7 @@ pub enum Action {
     Pause {
         /// The master.
         master: NodeId,
-        /// Its successor.
+        /// The replica that will take over as master.
         target: NodeId,
         /// The master's current epoch.
         epoch: Epoch,
@@ -164,14 +164,14 @@ pub enum Action {
     CutOver {
         /// The master.
         master: NodeId,
-        /// Its current epoch.
+        /// The master's current epoch.
         epoch: Epoch,
     },
     /// Ask a master to import slots from the master of another shard.
     Import {
         /// The master that gets the slots.
         master: NodeId,
-        /// Its current epoch.
+        /// The master's current epoch.
         epoch: Epoch,
         /// Index of the source shard.
         from: u16,
@@ -183,11 +183,11 @@ pub enum Action {
     Hold {
         /// The master.
         master: NodeId,
-        /// Its current epoch.
+        /// The master's current epoch.
         epoch: Epoch,
         /// Index of the target shard.
         to: u16,
-        /// The slots.
+        /// The slots being migrated.
         slots: SlotSet,
         /// The master automatically resumes writes after this many milliseconds.
         milliseconds: u64,

@@ -68,7 +68,7 @@ pub(super) fn held_up(view: &View<'_>, moves: &[Move], hindrance: Option<&Reason
 /// All desired migrations. Empty until every slot's owner is known. Slots in mid-handover count towards their
 /// target.
 pub(super) fn moves(views: &[View<'_>]) -> Vec<Move> {
-    // While a shard follows a source, it must keep the slots of the source.
+    // While a shard replicates from an external source, it must own the same slots as that source.
     let configs = views.iter().map(|view| {
         let config = view.config.filter(|config| config.source.is_none())?;
         Some((view.index, config.slots.clone()))
@@ -90,14 +90,14 @@ pub(super) fn moves(views: &[View<'_>]) -> Vec<Move> {
     }
 }
 
-/// The steps by which one side of a move changes its config or its import.
+/// The steps that change the configuration or the import of a migration's source or target shard.
 impl Side<'_, '_> {
     /// Replaces the config by `new`.
     fn renew(&self, new: ShardConfig, change: Change) -> Step {
         change::renew(self.view, self.config, self.master, new, vec![change])
     }
 
-    /// Gives the slots of a certificate away.
+    /// Hands over ownership of the slots in `transfer` to the target shard.
     fn give(&self, transfer: Transfer) -> Step {
         let change = Change::Gives { slots: transfer.slots.clone(), to: transfer.to };
         let mut new = self.config.clone();
@@ -106,7 +106,7 @@ impl Side<'_, '_> {
         self.renew(new, change)
     }
 
-    /// Takes the slots of a certificate, which the other side has given away.
+    /// Takes ownership of the slots in `transfer`, which the source shard has handed over.
     fn take(&self, transfer: Transfer) -> Step {
         let change = Change::Takes { slots: transfer.slots.clone(), from: transfer.from };
         let mut new = self.config.clone();
@@ -166,7 +166,7 @@ fn copy(views: &[View<'_>], idle: &BTreeSet<u16>, wanted: &Move) -> Vec<(u16, St
     let reason = || Reason::MovingSlots { slots: slots.clone(), from: *from, to: *to };
     let goes_on = |import: &&ImportReport| import.error.is_none() && import.source == source.report.id;
     let Some(import) = target.imports(*from, slots).filter(goes_on) else {
-        // A move begins only between two shards that have nothing else to do.
+        // A migration starts only if both shards are idle.
         let release = &source.report.version;
         let alike = source.is_of(release) && target.is_of(release);
         let begin = idle.contains(from) && idle.contains(to) && alike && target.config.overlap.is_empty();

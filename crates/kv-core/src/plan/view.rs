@@ -51,7 +51,7 @@ pub(super) struct Seen<'a> {
     pub report: Option<&'a NodeReport>,
     /// Whether the node has answered within `spec.failover.downAfter`.
     pub answers: bool,
-    /// Whether another node answers at its address.
+    /// Whether a different node responds at this node's address.
     pub stray: bool,
 }
 
@@ -70,11 +70,11 @@ pub(super) enum Master<'a> {
 /// Slot ownership inferred from other shards, for a shard whose own configuration may be stale.
 #[derive(Default)]
 pub(super) struct Claims {
-    /// Slots that another shard has.
+    /// Slots that another shard owns.
     pub elsewhere: SlotSet,
-    /// Slots that no shard has; empty if any other shard may still have them.
+    /// Unowned slots. Empty if another shard may still own them.
     pub free: SlotSet,
-    /// Nodes of other shards that must answer before it is known who has the slots.
+    /// Nodes of other shards that must respond before slot ownership can be determined.
     pub unheard: Vec<String>,
 }
 
@@ -147,7 +147,7 @@ impl<'a> View<'a> {
         self.nodes.iter().find(|seen| seen.node.name == name)
     }
 
-    /// The nodes that answer, with their reports.
+    /// The responsive nodes, with their reports.
     pub fn answering(&self) -> impl Iterator<Item = (&Seen<'a>, &'a NodeReport)> {
         self.nodes.iter().filter(|seen| seen.answers).filter_map(|seen| Some((seen, seen.report?)))
     }
@@ -174,12 +174,12 @@ impl<'a> View<'a> {
         (0..self.nodes_wanted()).map(|ordinal| format!("{}-{}-{ordinal}", self.observed.name, self.index))
     }
 
-    /// Names of the nodes that the shard should have and that do not answer.
+    /// Names of the desired nodes that are missing or unresponsive.
     pub fn missing(&self) -> Vec<String> {
         self.wanted_names().filter(|name| !self.named(name).is_some_and(|seen| seen.answers)).collect()
     }
 
-    /// The answering nodes that cannot write to their disks, with their errors.
+    /// The responsive nodes that cannot write to their disks, with their errors.
     pub fn disk_errors(&self) -> Vec<DiskError> {
         let error = |(seen, report): (&Seen<'a>, &NodeReport)| {
             Some(DiskError { node: seen.node.name.clone(), error: report.disk_error.clone()? })

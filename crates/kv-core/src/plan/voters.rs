@@ -16,10 +16,10 @@ pub(super) struct Voters<'v, 'a> {
     pub members: Vec<&'v Member>,
     /// The members, and the former members that still vote.
     voters: Vec<&'v Member>,
-    /// The voters that answer, with their reports.
+    /// The responsive voters, with their reports.
     pub answering: Vec<(&'v Seen<'a>, &'a NodeReport)>,
     electorates: Vec<Electorate>,
-    /// Whether the shard follows a source.
+    /// Whether the shard replicates from an external source.
     pub follows: bool,
     /// Whether the witness votes, too, in electorates of even size.
     witness: bool,
@@ -49,8 +49,9 @@ impl<'v, 'a> Voters<'v, 'a> {
         Self { view, members, voters, answering, electorates, follows, witness }
     }
 
-    /// Whether the answering voters that meet `condition` can elect a master. They must be a majority of every electorate,
-    /// and so many of them must hold live data that one has every acknowledged write.
+    /// Whether the responsive voters that meet `condition` can elect a master. They must be a majority of every
+    /// electorate, and enough of them must hold live data to guarantee that at least one voter has every
+    /// acknowledged write.
     pub fn can_elect(&self, condition: impl Fn(&NodeReport) -> bool) -> bool {
         self.electorates.iter().all(|electorate| {
             let votes = |report: &NodeReport| electorate.voters.contains(&report.id) && condition(report);
@@ -68,7 +69,7 @@ impl<'v, 'a> Voters<'v, 'a> {
         })
     }
 
-    /// Whether the answering voters that meet `condition` are a majority of every electorate.
+    /// Whether the responsive voters that meet `condition` are a majority of every electorate.
     pub fn are_majority(&self, condition: impl Fn(&NodeReport) -> bool) -> bool {
         self.electorates.iter().all(|electorate| {
             let votes = |report: &NodeReport| electorate.voters.contains(&report.id) && condition(report);
@@ -77,7 +78,7 @@ impl<'v, 'a> Voters<'v, 'a> {
         })
     }
 
-    /// How many voters must promise before a master can be elected.
+    /// The number of promises needed to elect a master.
     pub fn needed(&self) -> usize {
         let needed = |electorate: &Electorate| electorate.majority(self.witness).max(electorate.readers());
         self.electorates.iter().map(needed).max().unwrap_or(1)
@@ -99,7 +100,7 @@ impl<'v, 'a> Voters<'v, 'a> {
         self.missing().is_empty()
     }
 
-    /// The answering voters that have not promised `epoch` yet.
+    /// The responsive voters that have not promised `epoch` yet.
     pub fn without_promise(&self, epoch: Epoch) -> Vec<NodeId> {
         let behind = self.answering.iter().filter(|(_, report)| report.promised < epoch);
         behind.map(|(_, report)| report.id).collect()

@@ -31,8 +31,7 @@ pub(super) fn workload(view: &View<'_>, all: &[View<'_>], free: &Free) -> Option
     Some(Workload { shard: view.index, nodes: wanted.max(held).max(present) })
 }
 
-/// Whether other shards have all slots of this config. The nodes that report it may not know that the slots were given
-/// away.
+/// Whether other shards own all slots in `config`. The reporting nodes may not know that the slots were migrated.
 fn is_elsewhere(config: &ShardConfig, all: &[View<'_>]) -> bool {
     let slots = |config: &ShardConfig| {
         let given = config.given.iter().map(|given| &given.slots);

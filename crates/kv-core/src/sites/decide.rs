@@ -1,5 +1,5 @@
-//! Decides the next orders that a site's replicator sends to the local masters, based on the state reported
-//! by the masters of both sites.
+//! Decides the next stage changes that a site's replicator requests from the local masters, based on the state
+//! reported by the masters of both sites.
 //!
 //! A switchover has three steps. Each waits until the previous one is confirmed in all shards:
 //!
@@ -164,8 +164,8 @@ pub fn check_peer(own: &[Status], peer: &[Status], name: &str) -> Result<(), Hin
     })
 }
 
-/// Returns the orders for the local masters, by shard. `own` and `peer` contain only the masters that
-/// replied. `away_ms` is how long [`is_peer_away`] has been true.
+/// Returns the `KV SITE ENTER` requests for the local masters, by shard. `own` and `peer` contain only the
+/// masters that replied. `away_ms` is how long [`is_peer_away`] has been true.
 #[must_use]
 pub fn decide(own: &[Status], peer: &[Status], name: &str, away_ms: u64) -> Vec<(u16, Order)> {
     let fits = check_peer(own, peer, name).is_ok();

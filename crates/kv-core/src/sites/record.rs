@@ -67,7 +67,7 @@ impl Stage {
         (self.epoch, self.role)
     }
 
-    /// The same epoch with another role.
+    /// Returns a copy of this stage with a different role.
     #[must_use]
     pub fn with(&self, role: SiteRole) -> Self {
         Self { role, ..self.clone() }
@@ -79,7 +79,7 @@ impl Stage {
         self.epoch.saturating_add(if matches!(self.role, SiteRole::Standby) { 1 } else { 2 })
     }
 
-    /// The receipt, if this epoch began with a forced promotion.
+    /// The failover record, if this epoch began with a forced promotion.
     #[must_use]
     pub fn force(&self) -> Option<&Forced> {
         self.forced.as_ref().filter(|forced| forced.epoch == self.epoch)
@@ -99,9 +99,9 @@ impl Stage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Position {
-    /// The index of that shard.
+    /// The index of the shard at the other site.
     pub shard: u16,
-    /// Its [`Record::life`].
+    /// The shard's incarnation number; see [`Record::life`].
     pub life: u32,
     /// Digest of the key groups that the shard used to map keys to slots. Empty if there are none.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -214,9 +214,9 @@ pub struct Record {
     /// A random incarnation number that is lost along with the shard's data. 0 if the shard had no slots when
     /// the record was created.
     pub life: u32,
-    /// The stage.
+    /// The site epoch, and the site's role in that epoch.
     pub stage: Stage,
-    /// At a standby, the positions of the slots. Slots without one are yet to be copied.
+    /// At a standby: each slot's replication position. Slots without a position have not been copied yet.
     pub places: Places,
     /// At a standby: the time, by the primary's clock, up to which the site has all writes. `None` until the
     /// initial sync completes.
@@ -259,33 +259,33 @@ pub struct Batch {
     /// The slots' expected current positions. A mismatch rejects the batch, so none is applied twice or out
     /// of order.
     pub from: Places,
-    /// Their position afterwards.
+    /// The slots' position after the batch is applied.
     pub to: Position,
-    /// Whether their keys are deleted first.
+    /// Whether the slots' existing keys are deleted first.
     pub replaces: bool,
 }
 
 /// The master's local state at the time of a record update.
 #[derive(Clone, Debug, Default)]
 pub struct Local {
-    /// Its cluster.
+    /// The UID of the master's cluster.
     pub uid: ClusterUid,
-    /// Its slots.
+    /// The slots that the master serves.
     pub slots: SlotSet,
-    /// The end of its stream. The `life` field is a random number for use in a new record.
+    /// The end of the master's stream. The `life` field is a random number for use in a new record.
     pub end: Position,
-    /// How many keys it has.
+    /// The number of keys on the master.
     pub keys: u64,
     /// The offset after the last command that modified data.
     pub data_offset: u64,
-    /// Its clock, in milliseconds since 1970.
+    /// The master's clock, as Unix time in milliseconds.
     pub now_ms: u64,
 }
 
 /// Why a master rejects a record update.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// The order is for a different pair of sites.
+    /// The request is for a different pair of sites.
     #[error("this shard belongs to another pair of sites")]
     OtherPair,
     /// Becoming a standby would delete keys that predate the pairing.
@@ -309,10 +309,10 @@ pub enum Refused {
 }
 
 impl Record {
-    /// Returns the record that results from an order. Orders are idempotent.
+    /// Returns the record that results from a `KV SITE ENTER` request. These requests are idempotent.
     ///
     /// # Errors
-    /// If the order is older than the record, is for a different pair of sites, would delete the shard's own
+    /// If the request is older than the record, is for a different pair of sites, would delete the shard's own
     /// keys, or would promote a partial copy without force.
     pub fn enter(
         before: Option<&Self>,
@@ -408,10 +408,10 @@ impl Record {
         later.fold(SlotSet::default(), |all, (slots, _)| all.union(slots))
     }
 
-    /// Checks that this is the standby of an epoch.
+    /// Checks that the shard is a standby in site epoch `epoch`.
     ///
     /// # Errors
-    /// If it is not.
+    /// If the shard has a different role or site epoch.
     pub fn check_standby(&self, epoch: u64) -> Result<(), Refused> {
         if self.stage.rank() == (epoch, SiteRole::Standby) { Ok(()) } else { Err(self.other_stage()) }
     }
@@ -419,7 +419,7 @@ impl Record {
     /// Checks that a batch follows on from the current positions of a shard that owns `slots`.
     ///
     /// # Errors
-    /// If it does not.
+    /// If the batch does not match the shard's current state.
     pub fn check_batch(&self, batch: &Batch, slots: &SlotSet) -> Result<(), Refused> {
         self.check_standby(batch.epoch)?;
         if let Some(loss) = self.loss_of(&batch.slots) {

@@ -49,23 +49,23 @@ pub struct Masters {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
-    /// Its cluster.
+    /// The UID of the master's cluster.
     pub uid: ClusterUid,
-    /// Its shard.
+    /// The index of the master's shard.
     pub shard: u16,
     /// The desired state set by the operator.
     pub wish: Wish,
     /// The shard's record. `None` before the sites have paired, and after data loss.
     pub record: Option<Record>,
-    /// Its slots.
+    /// The slots that the master serves.
     pub slots: SlotSet,
-    /// Its key groups.
+    /// The master's key groups.
     pub groups: KeyGroups,
-    /// How many databases it has.
+    /// The number of databases on the master.
     pub databases: usize,
     /// Number of keys.
     pub keys: u64,
-    /// The state of its replication stream.
+    /// The state of the master's replication stream.
     pub head: Head,
     /// The offset after the last command that modified data.
     pub data_offset: u64,
@@ -76,11 +76,11 @@ pub struct Status {
     pub staged: u64,
     /// An offset by which the stream contains the current positions.
     pub applied: u64,
-    /// Its clock, in milliseconds since 1970.
+    /// The master's clock, as Unix time in milliseconds.
     pub now_ms: u64,
-    /// Digest of its function libraries.
+    /// Digest of the master's function libraries.
     pub libraries_digest: String,
-    /// Digest of its user table.
+    /// Digest of the master's user table.
     pub users_digest: String,
 }
 
@@ -136,7 +136,7 @@ impl Status {
             Some((replid, switch)) => (*replid == position.replid, *switch),
             None => (false, self.head.end),
         };
-        // A shard that was removed and added again has no `life`, and begins at offset 0.
+        // A shard that was removed and added again has no incarnation number (`life`), and begins at offset 0.
         let is_behind =
             (is_next || life != 0) && self.head.replid != position.replid && began < position.data_offset;
         position.shard == self.shard && (is_behind || (life != 0 && life != position.life))

@@ -81,7 +81,7 @@ pub struct Term {
 /// How much of the previous master's data a new master was missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLoss {
-    /// Provably nothing.
+    /// It is proven that no data was lost.
     None,
     /// Exactly this many bytes of the replication stream.
     Bytes(u64),
@@ -127,7 +127,7 @@ impl TermHistory {
         }
     }
 
-    /// Adds what another node of the shard knows. Returns whether this history has changed.
+    /// Merges the term history of another node in the shard. Returns whether this history has changed.
     pub fn merge(&mut self, other: &Self) -> bool {
         if self == other {
             return false;
@@ -145,8 +145,8 @@ impl TermHistory {
         *self != before
     }
 
-    /// Drops old terms, except for the latest restart and the latest start without files among them. So no
-    /// number of later terms hides a loss from an operator that was down.
+    /// Drops old terms, but keeps the latest old term that began with a restart and the latest that began
+    /// without data files. An operator that was down can then detect a loss, however many terms have followed.
     fn prune(&mut self) {
         let old_restarts = || self.0.iter().rev().skip(RECENT_TERMS).filter(|term| term.is_restart);
         let pinned = [old_restarts().next(), old_restarts().find(|term| term.start.epoch == Epoch(0))];
@@ -161,7 +161,7 @@ impl TermHistory {
     }
 
     /// How many bytes of the stream were lost between the master of the epoch `after` and the last term up to
-    /// the epoch `until`. `None` unless every step is proven.
+    /// the epoch `until`. `None` unless the loss is known for every term in between.
     #[must_use]
     pub fn bytes_lost_between(&self, after: Epoch, until: Epoch) -> Option<u64> {
         // A partitioned node can become the master without ever hearing of the term of `after`.
@@ -190,14 +190,14 @@ impl TermHistory {
         }
     }
 
-    /// The first epoch and the end of the term directly before this one, if both are known.
+    /// The first epoch and the end of the term directly before `term`, if both are known.
     fn ended_before(&self, term: &Term) -> Option<(Epoch, Position)> {
         let previous = self.0.iter().rfind(|known| known.epoch < term.epoch)?;
         let (end, predecessor) = (previous.end?, term.predecessor.as_ref()?);
         (predecessor.epoch..term.epoch).contains(&end.epoch).then_some((previous.epoch, end))
     }
 
-    /// The history in a node's report, given as JSON. It is empty for nodes of releases that keep none.
+    /// Extracts the term history from a node's JSON report. Empty if the node's release does not record terms.
     #[must_use]
     pub fn in_report(json: &[u8]) -> Self {
         #[derive(Deserialize)]

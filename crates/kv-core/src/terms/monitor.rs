@@ -40,7 +40,7 @@ pub struct Restart {
     pub loss: DataLoss,
     /// The last known number of keys before the restart.
     pub keys_before: Option<u64>,
-    /// Whether the shard had reached this epoch before the restart, which its nodes have forgotten.
+    /// Whether the shard had already reached this epoch before the restart, and its nodes have lost that state.
     pub reuses_epoch: bool,
 }
 
@@ -48,21 +48,21 @@ pub struct Restart {
 #[derive(Clone, Debug, Default)]
 pub struct RestartMonitor {
     checkpoint: Option<Checkpoint>,
-    /// The epoch in the status of an earlier operator, if that shows the shard with slots.
+    /// The epoch in the cluster status written by a previous operator, if the shard had slots in that status.
     status_epoch: Option<Epoch>,
     /// The last position that a master reported.
     last_seen: Option<Position>,
 }
 
 impl RestartMonitor {
-    /// Continues from what an earlier operator has stored.
+    /// Resumes monitoring from the state that a previous operator persisted.
     #[must_use]
     pub fn resume(checkpoint: Option<Checkpoint>, status_epoch: Option<Epoch>) -> Self {
         let checkpoint = checkpoint.or(status_epoch.map(Checkpoint::FirstSeen));
         Self { checkpoint, status_epoch, last_seen: None }
     }
 
-    /// What to store once the returned restarts have been reported.
+    /// The checkpoint to persist once the detected restarts have been reported.
     #[must_use]
     pub fn checkpoint(&self) -> Option<Checkpoint> {
         self.checkpoint
@@ -127,8 +127,8 @@ impl RestartMonitor {
         terms.iter().copied().filter(|term| term.is_restart).filter(is_new).collect()
     }
 
-    /// Combines the nodes' evidence with the operator's own, which also exposes files that were replaced by
-    /// older ones.
+    /// Determines the data loss from the term history and the operator's observations. The observations also
+    /// reveal data files that were replaced with older copies.
     fn assess(&self, term: &Term, history: &TermHistory) -> Restart {
         let (start, end) = (term.start, history.ended_before(term).map(|(_, end)| end));
         let known_epoch = self.last_seen.map(|seen| seen.epoch).max(self.checkpoint.map(Checkpoint::epoch));

@@ -14,7 +14,7 @@ use std::collections::HashMap;
 
 use model::{Bounds, Model, State};
 
-/// Visits every state that can be reached. Returns how many there are.
+/// Visits every reachable state, and returns the number of states.
 fn explore(bounds: Bounds) -> usize {
     let mut model = Model::new(bounds);
     let first = State::first();

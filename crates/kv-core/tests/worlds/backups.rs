@@ -88,7 +88,7 @@ struct World {
     moving: Option<Move>,
     process: Process,
     store: Store,
-    /// What the cluster held at each mark, and the history and offset of each shard then.
+    /// The cluster's data at each recovery point, with each shard's replication ID and offset at that time.
     truth: BTreeMap<u64, (Data, Vec<(u16, Mark)>)>,
     /// The replication IDs whose tail was discarded by a failover, with the offset of the cut.
     discarded: BTreeMap<String, u64>,
@@ -233,7 +233,7 @@ impl World {
         }
     }
 
-    /// Seals a segment, or stores the one that is sealed.
+    /// Uploads the sealed segment, or seals a segment if none is waiting.
     fn store_segment(&mut self) {
         let Process { recorder, sealed, backup, .. } = &mut self.process;
         let Some((index, chunks)) = sealed.take() else { return *sealed = Some(recorder.seal()) };

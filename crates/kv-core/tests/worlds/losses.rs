@@ -1,5 +1,5 @@
-//! Loss reports. Every restart of a shard without some acknowledged write must be reported, and the term
-//! history must never show "nothing lost" for a master that lacks one.
+//! Checks data loss reports. Every shard restart that loses an acknowledged write must be reported, and the
+//! term history must never show "nothing lost" for a master that lacks such a write.
 
 use std::collections::BTreeMap;
 
@@ -21,14 +21,15 @@ pub struct LossOracle {
     acknowledged_epoch: Option<Epoch>,
     /// The terms that have served, and whether their master lacked acknowledged writes.
     served: Vec<(Term, bool)>,
-    /// The term whose writes a restart has lost, until an operator has reported a loss after that term.
+    /// The term whose writes were lost in a restart. Cleared once an operator reports a loss after that term.
     unreported: Option<Epoch>,
     /// Start time of the latest term for which a loss was reported.
     reported_ms: u64,
-    /// Whether a failover has lost writes since a term last served. A later restart is then not to blame.
+    /// Whether a failover has lost writes since a term last served. If so, the loss is not attributed to a
+    /// later restart.
     is_lost_by_failover: bool,
     checkpoint: Option<Checkpoint>,
-    /// The epoch in which an operator first stored a checkpoint. It cannot report earlier losses.
+    /// The epoch in which an operator first stored a checkpoint. The operator cannot report earlier losses.
     first_epoch: Option<Epoch>,
 }
 

@@ -52,7 +52,7 @@ fn run(seed: u64) -> (u64, u64) {
     (world.ledger.acked, world.ledger.answered)
 }
 
-/// Runs a world with faults, then without them until it has converged.
+/// Runs a simulation with fault injection, then without faults until the cluster converges.
 fn simulate(mut world: World) -> World {
     for _ in 0..800 {
         world.tick();

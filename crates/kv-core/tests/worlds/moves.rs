@@ -37,7 +37,7 @@ pub struct Export {
     pub feeds: Feed,
     to: u16,
     slots: SlotSet,
-    /// The certificate's id, if the slots were given away already.
+    /// The transfer certificate's ID, if the slots have already been handed over.
     given: Option<String>,
     /// Slots that have been sent completely.
     done: BTreeSet<Slot>,

@@ -23,7 +23,7 @@ impl World {
         self.close_exports();
     }
 
-    /// Asks a source for slots.
+    /// Asks the source master to export slots.
     fn connect(&mut self, i: usize, source: Option<usize>) {
         let now = self.now;
         let Some(j) = source.filter(|j| self.connected(i, *j)) else {

@@ -44,7 +44,7 @@ pub struct Node {
     pub life: u32,
     /// The node was asked to shut down, and will exit soon.
     pub leaving: bool,
-    /// Which version of the spec it was started from.
+    /// Which version of the spec the node was started from.
     pub template: u32,
     /// The disk is full.
     pub full: bool,

@@ -25,7 +25,7 @@ pub struct Operator {
     since: u64,
     /// The shards that existed when this operator started.
     inherited: BTreeSet<u16>,
-    /// When another operator became the leader, and when this one will notice.
+    /// When another operator became the leader, and when this operator will notice.
     pub replaced: Option<(u64, u64)>,
     /// The nodes that this operator cannot reach since it was replaced. The new leader may be in a different
     /// network partition.

@@ -17,7 +17,7 @@ use crate::operator::{Late, Operator};
 
 pub const TICK_MS: u64 = 50;
 
-/// Logs an event if tracing is enabled for this world.
+/// Logs an event if tracing is enabled for this simulation.
 macro_rules! say {
     ($world:ident, $($text:tt)*) => {
         if $world.is_watched {

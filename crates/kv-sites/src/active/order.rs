@@ -20,7 +20,7 @@ pub(super) struct Preferred {
     pub fails: bool,
 }
 
-/// Whether a site that evicts may fill a gap that was noticed at `since`.
+/// Whether a copy from a site that evicts keys may be merged to repair a gap detected at `since`.
 pub(super) fn may_merge(preferred: &[Preferred], since: Instant, now: Instant) -> bool {
     preferred
         .iter()

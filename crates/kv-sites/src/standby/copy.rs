@@ -142,7 +142,7 @@ impl Writer<'_> {
 }
 
 impl Follower {
-    /// Copies slots. `kept` is the offset from which other slots follow the stream, if any do.
+    /// Copies slots. `kept` is the offset from which other slots are still replicating, if there are any.
     pub(super) async fn copy(&mut self, slots: &SlotSet, kept: Option<u64>) -> Result<()> {
         let (before, standby) = (self.source.status::<Status>().await?, self.ask_targets(slots).await?);
         let (scratch, began) = (self.link.scratch.clone(), Instant::now());

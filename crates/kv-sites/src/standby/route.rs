@@ -92,7 +92,7 @@ impl Router {
         Ok(Self { epoch, source: source.clone(), lanes, at, units: Units::default(), stale })
     }
 
-    /// The offset of the next bytes to read; `None` if no slot follows the stream.
+    /// The offset of the next bytes to read; `None` if no slot is replicating from the stream.
     pub(super) fn next_offset(&self) -> Option<u64> {
         (!self.lanes.is_empty()).then_some(self.at.offset + self.units.waiting())
     }

@@ -122,7 +122,7 @@ fn a_source_that_has_changed_is_not_followed_blindly() {
         assert_eq!(refusal, Some(Hindrance::PrimaryLostData(0)));
     }
 
-    // Slots have left and come back.
+    // Slots were migrated to another shard and back.
     let back = |offset| {
         let record = Record { life: 7, imports: vec![(even_share(1, 2), offset)], ..Record::default() };
         Status { record: Some(record), ..before.clone() }

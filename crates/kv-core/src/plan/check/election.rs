@@ -140,7 +140,7 @@ fn check_copies(facts: &Facts<'_>, old: &ShardConfig, config: &ShardConfig, tota
             .filter(|(_, report)| report.promised == config.epoch)
             .collect();
         let live = promised.iter().filter(|(_, report)| report.data == DataState::Live).count();
-        // Voters that were replaced by blank nodes hold nothing any more. It is enough if all others promise.
+        // Voters that were replaced by blank nodes have lost their data, so promises from all other voters are enough.
         let gone = |id: &NodeId| old.voters().any(|voter| voter.id == *id && facts.replaced(voter));
         let left = voters.iter().filter(|id| !gone(id)).count();
         let known = |former: &Member| facts.heard_from(former.id).is_some() || facts.replaced(former);

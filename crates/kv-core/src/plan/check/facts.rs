@@ -172,7 +172,7 @@ impl<'a> Facts<'a> {
         under_name.any(|(_, report)| report.id != member.id)
     }
 
-    /// How many members count as voters, and the reports of those that answer.
+    /// The number of voting members, and the reports of the responsive voters.
     pub fn voters(&self, config: &ShardConfig) -> (usize, Vec<&'a NodeReport>) {
         let answering: Vec<_> =
             config.members.iter().filter_map(|member| self.heard_from(member.id)).map(|(_, r)| r).collect();

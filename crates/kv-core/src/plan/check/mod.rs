@@ -226,8 +226,8 @@ fn check_accept(facts: &Facts<'_>, config: &ShardConfig, first: NodeId, rules: &
     }
 }
 
-/// A shard with data of its own never follows a source. A shard that follows one does so until it has all of the source's
-/// data, or until a node has data that was written after the cut-over.
+/// Checks that a shard with its own data never replicates from an external source. Once started, replication
+/// must continue until the shard has all of the source's data, or a node has data written after the cutover.
 fn check_source(
     facts: &Facts<'_>,
     old: &ShardConfig,
@@ -253,7 +253,7 @@ fn check_source(
     }
 }
 
-/// Whether a shard has all data of its source, or no longer follows one.
+/// Whether a shard has all of its external source's data, or no longer replicates from a source.
 fn has_all(facts: &Facts<'_>, shard: u16) -> bool {
     let facts = Facts::of(facts.spec, facts.observed, shard);
     let complete = |(_, master): (&NodeObserved, &NodeReport)| {
@@ -389,7 +389,7 @@ fn check_voters(
     let gone = |id: &NodeId| old.voters().any(|voter| voter.id == *id && facts.replaced(voter));
     let left = |voters: &[NodeId]| voters.iter().copied().filter(|id| !gone(id)).collect::<Vec<_>>();
     let next = left(&ids(config));
-    // An electorate without any voter left can neither elect nor keep writes.
+    // An electorate with no remaining voters can neither elect a master nor preserve writes.
     let someone_left = old.overlap.iter().any(|one| !left(&one.voters).is_empty());
     if someone_left && config.overlap.is_empty() {
         let counts_no_more = |one: &Electorate| [Vec::new(), next.clone()].contains(&left(&one.voters));
@@ -415,7 +415,7 @@ fn check_workload(facts: &Facts<'_>, plan: &Plan, shard: &ShardPlan, rules: &mut
             let given = config.given.iter().map(|given| &given.slots);
             given.fold(config.slots.clone(), SlotSet::union)
         };
-        // Nodes that report the slots may not know that these were given away.
+        // The reporting nodes may not know that the slots were migrated to another shard.
         let others = facts.observed.shards.iter().filter(|other| other.index != shard.index);
         let others = others.filter_map(|other| Facts::of(facts.spec, facts.observed, other.index).newest);
         let own = facts.newest.map(slots).unwrap_or_default();
@@ -445,7 +445,7 @@ fn check_slots(plan: &Plan) -> Vec<Violation> {
         _ => shard.config.as_ref(),
     });
     let mut configs: Vec<_> = configs.cloned().collect();
-    // Slots that were given away, and not taken yet, still belong to the source shard.
+    // Slots that were handed over count towards the source shard until the target shard takes ownership.
     let served: BTreeMap<u16, SlotSet> =
         configs.iter().map(|config| (config.shard, config.slots.clone())).collect();
     let is_taken =

@@ -15,7 +15,7 @@ use crate::slot::SlotSet;
 /// The next step.
 #[derive(Default)]
 pub(super) struct Next {
-    /// The state that follows the newest one.
+    /// The next key group state to send to the nodes.
     pub state: Option<State>,
     /// The masters that should count conflicting keys, and the groups to check against.
     pub counts: BTreeMap<NodeId, KeyGroups>,
@@ -115,7 +115,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// The shards that have slots. Others get the groups before they get slots.
+    /// The shards that own slots. Other shards receive the key groups before they are assigned slots.
     fn shards(&self) -> impl Iterator<Item = (&'a ShardPlan, &'a ShardConfig)> {
         let founded = self.plan.shards.iter().filter_map(|shard| Some((shard, shard.config.as_ref()?)));
         founded.filter(|(_, config)| !config.slots.is_empty() || !config.given.is_empty())
@@ -145,7 +145,7 @@ impl<'a> Change<'a> {
         self.nodes.states().any(|other| other.version == self.state.version && other != self.state)
     }
 
-    /// What keeps the nodes from checking a change.
+    /// Returns the reason why the nodes cannot check a key group change for conflicts, if any.
     fn obstacle(&self) -> Option<GroupsDelay> {
         // With several shards, a count is meaningless until the keys from their sources have arrived.
         let are_sources_several =

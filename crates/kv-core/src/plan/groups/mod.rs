@@ -30,7 +30,7 @@ pub type GroupsAnswers = BTreeMap<NodeId, Option<Report>>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupsPlan {
-    /// What to send to which node.
+    /// The `KV GROUPS` request to send to each node.
     pub orders: BTreeMap<NodeId, Order>,
     /// The cluster's newest state. `None` until a node with slots has reported its state.
     pub state: Option<State>,

@@ -11,7 +11,7 @@ use crate::key_groups::protocol::{Order, Report, State};
 use crate::plan::{NodeObserved, Observed, ShardObserved};
 use crate::shard::ShardConfig;
 
-/// A node that has been unresponsive for this long is sent no orders and blocks any change.
+/// A node that has been unresponsive for this long is sent no requests and blocks any change.
 const SILENT_MS: u64 = 1000;
 
 /// A node of the cluster that has sent a report.
@@ -19,7 +19,7 @@ pub(super) struct Node<'a> {
     pub name: &'a str,
     pub report: &'a NodeReport,
     pub answers: bool,
-    /// Whether it has been asked for its groups.
+    /// Whether the node has been queried for its key groups.
     is_asked: bool,
     /// `None` if the node has not been queried yet or does not support groups.
     pub groups: Option<&'a Report>,
@@ -127,7 +127,7 @@ impl<'a> Nodes<'a> {
         observed
     }
 
-    /// Builds orders that send `state` to nodes without it, ask the masters in `counts` to count, and poll
+    /// Builds requests that send `state` to nodes without it, ask the masters in `counts` to count, and poll
     /// nodes whose state is unknown or changing.
     pub fn orders(
         &self,

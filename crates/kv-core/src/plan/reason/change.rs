@@ -29,7 +29,7 @@ pub enum Change {
     Moves {
         /// The node.
         node: String,
-        /// Its new upstream.
+        /// The node's new upstream.
         parent: String,
     },
     /// A member promised an epoch in an abandoned election, and needs a newer configuration to work again.
@@ -49,12 +49,12 @@ pub enum Change {
     Reshapes,
     /// The shard's source or its settings change.
     Follows {
-        /// The source.
+        /// The external source server.
         source: String,
     },
     /// The shard stops replicating from its source and starts accepting writes.
     CutsOver {
-        /// The source.
+        /// The external source server.
         source: String,
     },
     /// The failover settings change.
@@ -63,33 +63,33 @@ pub enum Change {
     Settles,
     /// Slots of another shard will be imported. If the import fails, the master deletes the keys that have arrived.
     Awaits {
-        /// The slots.
+        /// The slots being migrated.
         slots: SlotSet,
-        /// Index of the other shard.
+        /// Index of the source shard.
         from: u16,
     },
-    /// Slots are given to another shard.
+    /// The shard hands over ownership of slots to another shard.
     Gives {
-        /// The slots.
+        /// The slots being migrated.
         slots: SlotSet,
-        /// Index of the other shard.
+        /// Index of the target shard.
         to: u16,
     },
-    /// Slots are taken from another shard.
+    /// The shard takes ownership of slots from another shard.
     Takes {
-        /// The slots.
+        /// The slots being migrated.
         slots: SlotSet,
-        /// Index of the other shard.
+        /// Index of the source shard.
         from: u16,
     },
-    /// The other shard serves the slots that were given away, so the data here can be deleted.
+    /// The target shard now serves the migrated slots, so this shard can delete its copy of their data.
     ForgetsGiven {
-        /// The slots.
+        /// The migrated slots.
         slots: SlotSet,
     },
     /// The migration is complete, and its certificate is no longer needed.
     ForgetsTaken {
-        /// The slots.
+        /// The migrated slots.
         slots: SlotSet,
     },
 }

@@ -5,22 +5,22 @@ use serde::{Deserialize, Serialize};
 /// Why a master is no longer serving.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Loss {
-    /// Its process has exited.
+    /// The master's process has exited.
     #[error("the master {master} has exited")]
     Exited {
         /// The master.
         master: String,
     },
-    /// It has been unresponsive for too long. The message omits the duration, because every new message would
-    /// cause another event and status update.
+    /// The master has been unresponsive for too long. The message omits the duration, because every new message
+    /// would cause another event and status update.
     #[error("the master {master} is not responding")]
     Silent {
         /// The master.
         master: String,
-        /// How long it has been unresponsive.
+        /// How long the master has been unresponsive.
         silent_ms: u64,
     },
-    /// It was restarted, and may have lost the last writes.
+    /// The master was restarted, and may have lost the last writes.
     #[error("the master {master} was restarted")]
     Restarted {
         /// The master.
@@ -32,13 +32,13 @@ pub enum Loss {
         /// The master.
         master: String,
     },
-    /// It was replaced by a new node with the same name but none of its data.
+    /// The master was replaced by a new node with the same name but none of its data.
     #[error("the master {master} has come back without its data")]
     Reborn {
         /// The master.
         master: String,
     },
-    /// There is no such node any more.
+    /// The master's node no longer exists.
     #[error("the master {master} is gone")]
     Absent {
         /// The master.
@@ -50,7 +50,7 @@ pub enum Loss {
         /// The master in the newest observed configuration.
         master: String,
     },
-    /// It promised a newer epoch and refuses writes.
+    /// The master promised a newer epoch and refuses writes.
     #[error("the master {master} has stepped down")]
     Fenced {
         /// The master.
@@ -73,7 +73,7 @@ impl Loss {
         }
     }
 
-    /// The code for events and receipts.
+    /// The reason code for events and failover records.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -92,7 +92,7 @@ impl Loss {
 /// Why a serving master should step down.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Departure {
-    /// It is being deleted, or was told to stop.
+    /// The master is being deleted, or was told to stop.
     #[error("the master {master} is about to stop")]
     Stopping {
         /// The master.
@@ -109,46 +109,46 @@ pub enum Departure {
     Asked {
         /// The master.
         master: String,
-        /// The node that was asked.
+        /// The node that was requested as master.
         successor: String,
     },
-    /// It was asked to switch over to any replica.
+    /// The master was asked to switch over to any replica.
     #[error("the master {master} was asked to switch over")]
     Yielding {
         /// The master.
         master: String,
     },
-    /// It was started from an older spec, and should be restarted.
+    /// The master was started from an older spec, and should be restarted.
     #[error("the master {master} is due for a restart")]
     Outdated {
         /// The master.
         master: String,
     },
-    /// Its host is being drained.
+    /// The master's host is being drained.
     #[error("the Kubernetes node running the master {master} is being drained")]
     Draining {
         /// The master.
         master: String,
     },
-    /// It is not in the preferred location, and a node there has been in sync for long enough.
+    /// The master is not in the preferred location, and a node there has been in sync for long enough.
     #[error("the master {master} is not in the preferred location (spec.failover.preferred)")]
     Homing {
         /// The master.
         master: String,
     },
-    /// Its host runs more masters than the host of a replica that has been in sync for a while.
+    /// The master's host runs more masters than the host of a replica that has been in sync for a while.
     #[error("the Kubernetes node running the master {master} hosts more masters than others do")]
     Crowded {
         /// The master.
         master: String,
     },
-    /// It cannot write to its disk, and refuses writes.
+    /// The master cannot write to its disk, and refuses writes.
     #[error("the master {0}")]
     DiskFull(DiskError),
 }
 
 impl Departure {
-    /// The code for receipts.
+    /// The reason code for failover records.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -171,6 +171,6 @@ impl Departure {
 pub struct DiskError {
     /// The node.
     pub node: String,
-    /// The error that it reports.
+    /// The write error that the node reports.
     pub error: String,
 }

@@ -103,9 +103,9 @@ pub enum Reason {
     NoQuorum {
         /// Why the old master is replaced.
         loss: Loss,
-        /// How many voters must promise.
+        /// The number of promises needed to elect a master.
         needed: usize,
-        /// How many voters answer.
+        /// The number of responsive voters.
         answering: usize,
         /// Names of the missing voters.
         missing: Vec<String>,
@@ -118,7 +118,7 @@ pub enum Reason {
         /// Names of the nodes that still hear from the master.
         nodes: Vec<String>,
     },
-    /// None of the nodes that answer has all data, so none can become the master.
+    /// No responsive node has all the data, so no master can be elected.
     #[error("{loss}; no reachable node holds all of the data: bring back {}", .missing.join(", "))]
     NoCandidate {
         /// Why the old master is replaced.
@@ -174,7 +174,7 @@ pub enum Reason {
         /// Names of the nodes that are missing or not in sync.
         nodes: Vec<String>,
     },
-    /// The quorum has changed, and the old and the new one do not have all earlier writes yet.
+    /// The quorum has changed, and earlier writes have not yet reached both the old and the new quorum.
     #[error(
         "the replicas or spec.replication.acknowledge have changed; waiting until enough nodes have all \
          earlier writes"
@@ -199,7 +199,7 @@ pub enum Reason {
     #[error("not replicating from {of} because {} would lose data: remove spec.source, or create the cluster \
          with empty volumes", .nodes.join(", "))]
     SourceRefused {
-        /// The source.
+        /// The external source server.
         of: String,
         /// Names of the nodes that hold data.
         nodes: Vec<String>,
@@ -207,39 +207,39 @@ pub enum Reason {
     /// The master is connecting to its source.
     #[error("connecting to {of}")]
     ConnectsSource {
-        /// The source.
+        /// The external source server.
         of: String,
     },
     /// The master is receiving a snapshot from its source.
     #[error("copying the data from {of}")]
     CopiesSource {
-        /// The source.
+        /// The external source server.
         of: String,
     },
-    /// The master cannot follow its source.
+    /// The master cannot replicate from its external source.
     #[error("cannot replicate from {of}: {problem}")]
     SourceFails {
-        /// The source.
+        /// The external source server.
         of: String,
         /// The problem, and what the user can do.
         problem: String,
     },
-    /// The master follows its source.
+    /// The master is replicating from its external source.
     #[error(
         "replicating from {of}; clients can read, but writes are rejected. When \
          status.shards[].source.lagBytes is small, remove spec.source to cut over"
     )]
     FollowsSource {
-        /// The source.
+        /// The external source server.
         of: String,
     },
-    /// The master follows its source, but a problem prevents a cut-over.
+    /// The master is replicating from its external source, but a problem prevents a cut-over.
     #[error(
         "replicating from {of}; clients can read, but writes are rejected. A cutover is not possible yet: \
          {problem}"
     )]
     FollowsSourceBut {
-        /// The source.
+        /// The external source server.
         of: String,
         /// The problem, and what the user can do.
         problem: String,
@@ -247,25 +247,25 @@ pub enum Reason {
     /// A cutover was requested, but the master lags too far behind the source.
     #[error("the cutover from {of} is waiting until the lag is below 1 MB")]
     SourceAhead {
-        /// The source.
+        /// The external source server.
         of: String,
     },
     /// A cutover was requested, but another shard is not ready yet.
     #[error("the cutover from {of} is waiting until all shards are ready")]
     AwaitsOtherSources {
-        /// The source.
+        /// The external source server.
         of: String,
     },
     /// Writes to the source are paused while its remaining data is replicated.
     #[error("cutting over from {of}: receiving the remaining data")]
     CuttingOver {
-        /// The source.
+        /// The external source server.
         of: String,
     },
     /// A cutover attempt failed.
     #[error("the cutover from {of} failed and will be retried: {problem}")]
     CutOverFails {
-        /// The source.
+        /// The external source server.
         of: String,
         /// The problem, and what the user can do.
         problem: String,
@@ -314,7 +314,7 @@ pub enum Reason {
     /// A master should import slots from another shard.
     #[error("importing slots {slots} from shard {from}{}", .failed.as_ref().map(|why| format!(" again; the last attempt failed: {why}")).unwrap_or_default())]
     Importing {
-        /// The slots.
+        /// The slots being migrated.
         slots: SlotSet,
         /// Index of the source shard.
         from: u16,
@@ -324,7 +324,7 @@ pub enum Reason {
     /// A master is importing slots that no longer need to migrate.
     #[error("cancelling the import of slots {slots} from shard {from}: they no longer need to move")]
     GivingUpImport {
-        /// The slots.
+        /// The slots being migrated.
         slots: SlotSet,
         /// Index of the source shard.
         from: u16,
@@ -332,7 +332,7 @@ pub enum Reason {
     /// Slots are being migrated. The source shard keeps serving them in the meantime.
     #[error("migrating slots {slots} from shard {from} to shard {to}")]
     MovingSlots {
-        /// The slots.
+        /// The slots being migrated.
         slots: SlotSet,
         /// Index of the source shard.
         from: u16,
@@ -345,14 +345,14 @@ pub enum Reason {
          briefly paused"
     )]
     HoldingSlots {
-        /// The slots.
+        /// The slots being migrated.
         slots: SlotSet,
         /// Index of the source shard.
         from: u16,
         /// Index of the target shard.
         to: u16,
     },
-    /// Slots should move, but their data would not fit.
+    /// Slots should migrate, but the target shard does not have enough memory.
     #[error(
         "cannot migrate slots to shard {shard}: it needs {megabytes}mb more memory for their data; raise \
          spec.config.maxmemory by that amount (or spec.resources.limits.memory if maxmemory is not set), \
@@ -413,7 +413,7 @@ pub enum Reason {
     StrayNode {
         /// The expected node.
         node: String,
-        /// The node that answers there.
+        /// The node that responds at the expected node's address.
         found: String,
     },
 }

@@ -12,7 +12,7 @@ use super::{Master, SLOTS, Updates};
 
 #[derive(Default)]
 pub struct Link {
-    /// The site that reads, and the site and shard that it reads.
+    /// The reading site, followed by the peer site and shard that it replicates from.
     pub site: usize,
     pub peer: usize,
     shard: usize,

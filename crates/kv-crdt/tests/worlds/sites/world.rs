@@ -52,7 +52,7 @@ pub struct Entry {
     pub slot: Slot,
     /// `None` if the slot was purged.
     pub updates: Option<Rc<Updates>>,
-    /// The client's write, if it is one.
+    /// The client write that produced this entry, if any.
     pub write: Writes,
     /// The slot's writes that the shard has after this entry.
     pub has: Writes,
