@@ -75,7 +75,7 @@ async fn transactions_that_would_be_split_are_listed_and_keys_with_hash_tags_get
 # Some keys ("cart:") have different hash tags"#;
     assert!(plan.contains(expected) && !plan.contains("page:"), "{plan}");
 
-    // None of the detected key groups blocks the slot migration.
+    // None of the cross-slot transactions above blocks the slot migration.
     local.apply(&shop(2)).await?;
     settled(&local, Size { shards: 2, nodes: 1 }).await.map(drop)
 }
