@@ -1,4 +1,4 @@
-//! Uses the released interfaces as an external program does.
+//! Uses the public APIs of earlier releases as an external program would.
 #![allow(deprecated)]
 
 use kv_data::keyspace::value::bloom::Plan;

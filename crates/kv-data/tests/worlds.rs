@@ -1,7 +1,7 @@
 //! Runs the active-active simulation from `kv-crdt` with real keyspaces and commands. `WORLD`, `SEEDS` and
 //! `FROM` have the same meaning as in that crate.
 
-// Any inconsistency in a simulated world should panic and fail the test on the spot.
+// Any inconsistency in the simulation should panic and fail the test immediately.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 #[path = "../../kv-crdt/tests/worlds/sites/mod.rs"]
@@ -78,7 +78,7 @@ impl Master for Node {
     fn new(seed: u64) -> Self {
         let mut keyspace = Keyspace::new(SETTINGS.databases);
         keyspace.activate();
-        // As in the model, a site does not wait for the others before it removes an expired key.
+        // As in the model, a site does not wait for the other sites before it removes an expired key.
         let mut site = active::Site::default();
         site.heard_ms = u64::MAX;
         Self { keyspace, site, random: fastrand::Rng::with_seed(seed) }

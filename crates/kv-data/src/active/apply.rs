@@ -1,4 +1,4 @@
-//! Validates and applies updates.
+//! Validates and applies the updates of active-active replication.
 
 use kv_crdt::{Admission, Atom, Context, Delta, Edit, Kind, Malformed, Update, Wire};
 
@@ -46,9 +46,9 @@ pub fn grows(update: &[u8]) -> bool {
     }
 }
 
-/// Decides how to handle an update from another site. A context update is never applied: it is either already
-/// known or shows that the slot is behind. An undecodable value also marks its slot as behind, and the
-/// subsequent merge reports the error.
+/// Decides how to handle an update from another site. A context update is never applied: it is either already known or
+/// shows that the slot is behind. An undecodable value also marks its slot as missing updates, and the subsequent merge
+/// reports the error.
 ///
 /// # Errors
 /// If the update is malformed, or comes from a site with different key groups or more databases.
@@ -128,7 +128,7 @@ fn apply_delta(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>) -> Comma
     Ok(())
 }
 
-/// Runs the commands of an edit. They must not access any other key.
+/// Runs the commands that an update carries in place of a value. The commands must not access any other key.
 fn run(ctx: &mut Ctx<'_>, name: Name<'_>, edit: &Edit<'_>) -> CommandResult {
     let db = std::mem::replace(&mut ctx.db, name.db);
     let outcome = edit.commands.iter().try_for_each(|words| {

@@ -1,4 +1,4 @@
-//! Copies all atoms of a slot, either to a site that is behind or to the target of a slot migration.
+//! Copies a slot's CRDT state, either to a site that has missed updates or to the target of a slot migration.
 
 use std::borrow::Cow;
 
@@ -33,8 +33,8 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// Calls `show` for the next batch of registers. Shared atoms are passed without their bytes. Returns
-    /// false when the walk is complete.
+    /// Calls `show` for the next batch of registers. Atoms that share their bytes with the client-visible value are
+    /// passed without those bytes. Returns false when the walk is complete.
     pub(super) fn step(
         &mut self,
         keyspace: &Keyspace,
@@ -66,7 +66,7 @@ impl Walk {
         true
     }
 
-    /// Creates a walk over a single layer.
+    /// Creates a walk that visits only the databases of `layer`.
     pub(super) fn only(keyspace: &Keyspace, layer: Layer) -> Self {
         Self {
             stored: keyspace.stored(layer, 0),
@@ -108,7 +108,7 @@ impl Walk {
     }
 }
 
-/// Returns the atoms of a register, with the shared atom's bytes filled in.
+/// Returns the atoms of a register, including the bytes that are stored only in the client-visible value.
 fn with_bytes<'a>(
     keyspace: &'a Keyspace,
     name: Name<'_>,
@@ -171,7 +171,7 @@ impl<'u> Patch<'u> {
     }
 }
 
-/// Returns the state of a slot for a site whose context is `base`, or `None` if that site is up to date.
+/// Returns the state of a slot for a site whose version vector is `base`, or `None` if that site is up to date.
 #[must_use]
 pub fn copy(keyspace: &Keyspace, slot: Slot, base: Context) -> Option<SlotCopy<'_>> {
     let context = Some(context(keyspace, slot)).filter(|own| !base.covers_all(own))?;

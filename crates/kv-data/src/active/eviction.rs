@@ -10,7 +10,7 @@ use crate::keyspace::{Active, Keyspace, Layer, Policy, Pool};
 /// Maximum number of sampling rounds before eviction gives up because too few keys are evictable.
 const MOST_DRAWS: usize = 32;
 
-/// Returns the context of a slot's evicted atoms, or `None` if it has evicted nothing.
+/// Returns the version vector that covers a slot's evicted writes, or `None` if nothing was evicted.
 #[inline]
 pub(super) fn evicted(keyspace: &Keyspace, slot: Slot) -> Option<&Context> {
     keyspace.active()?.evicted(slot)
@@ -39,9 +39,8 @@ pub fn tombstones_memory(keyspace: &Keyspace) -> usize {
     keyspace.active().map_or(0, Active::tombstones_memory)
 }
 
-/// If an update creates its key with a value that may have lost to an evicted value, returns the key's
-/// database. The caller should then evict the key again, because the other sites would return the winning
-/// value.
+/// If an update creates its key with a value that may have lost a conflict to an evicted value, returns the key's
+/// database. The caller should then evict the key again, because the other sites would return the winning value.
 #[must_use]
 pub fn may_have_lost(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Option<usize> {
     let latest = evicted(keyspace, Update::slot(update)?)?.last_dots().iter().max()?;

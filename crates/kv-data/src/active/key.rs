@@ -1,4 +1,4 @@
-//! Changes the atoms of one key and keeps its visible value in sync with them.
+//! Changes one key's CRDT entries (atoms) and keeps the client-visible value in sync with them.
 
 use std::borrow::Cow;
 
@@ -21,13 +21,13 @@ pub(super) struct Key<'k> {
     pub name: Name<'k>,
     pub slot: Slot,
     now: u64,
-    /// Unlike in the stored header, the whole-value register here includes reset records.
+    /// The key-level CRDT state. Unlike the stored header, this copy includes the records of counter resets.
     pub header: Header,
     was_stored: bool,
     had_resets: bool,
-    /// The kind that is visible to clients.
+    /// The data type that clients see for this key.
     pub kind: Option<Kind>,
-    /// The shared atom of the whole-value register, which is stored without its bytes.
+    /// The ID of the key-level atom whose bytes are stored only in the client-visible value.
     pub shared: Option<Dot>,
     /// Whether a command has already updated the visible value, so that only the atoms need to change.
     pub is_done: bool,
@@ -65,7 +65,7 @@ impl<'k> Key<'k> {
         }
     }
 
-    /// Applies a delta to the atoms and adds its span to the slot's context.
+    /// Applies a delta to the key's CRDT state, and records the write in the slot's version vector.
     pub(super) fn apply(&mut self, keyspace: &mut Keyspace, delta: Delta<'_>) {
         let (before, is_removal) = (self.kind, delta.is_removal());
         let clashes = self.header.kinds().count().max(1);
@@ -164,7 +164,7 @@ impl<'k> Key<'k> {
         self.name.store(keyspace, Layer::Elements, place, &register);
     }
 
-    /// Moves the reset records from the register to their storage layer.
+    /// Moves the records of counter resets from the register to the hidden database that stores them.
     fn store_resets(
         &self,
         keyspace: &mut Keyspace,
@@ -209,13 +209,13 @@ impl<'k> Key<'k> {
         }
     }
 
-    /// The bytes of the shared atom at a place.
+    /// Returns the client-visible bytes of the value, field or member that `place` identifies.
     fn bytes_at(&mut self, keyspace: &Keyspace, place: &Place<'_>) -> Vec<u8> {
         let now = || Some(shown(self.name.entry(keyspace, Layer::Keys)?.value, place)?.into_owned());
         self.before.take().or_else(now).unwrap_or_default()
     }
 
-    /// Writes the client-visible value at a place.
+    /// Writes the client-visible value, field or member that `place` identifies.
     fn put(&mut self, keyspace: &mut Keyspace, place: &Place<'_>, register: &Register<'_>) {
         let (value, expire) =
             (register.shown(), Expire::time(kv_crdt::expiry(register, &self.header.expiry)));
@@ -256,7 +256,7 @@ impl<'k> Key<'k> {
         *if bytes.is_some() { &mut self.has_gained } else { &mut self.has_lost } |= has_changed;
     }
 
-    /// Changes which kind is visible to clients. A whole value is written later, by [`Key::close`].
+    /// Changes which data type is visible to clients. A whole value is written later, by [`Key::close`].
     fn show(&mut self, keyspace: &mut Keyspace, kind: Option<Kind>) {
         let Some(old) = Some(std::mem::replace(&mut self.kind, kind)).filter(|old| *old != kind) else {
             return;
@@ -280,7 +280,7 @@ impl<'k> Key<'k> {
         }
     }
 
-    /// Returns the live element registers of the given kind.
+    /// Returns the live element registers of the given data type.
     fn elements(&self, keyspace: &Keyspace, kind: Option<Kind>) -> Vec<(Place<'static>, Register<'static>)> {
         let Some(kind) = kind.filter(|kind| *kind != Kind::Whole && self.header.is_live(*kind)) else {
             return Vec::new();

@@ -1,8 +1,8 @@
 //! Data storage for an active-active site, which keeps [`kv_crdt`] atoms alongside the client-visible values.
 //!
-//! A client command runs as it would on any node. Its command table entry then determines which atoms change
-//! ([`Site::write`]). Every data change is expressed as an [`Update`]. Replication, file loading, slot
-//! migration and other sites all process updates through [`apply`].
+//! A client command runs as it would on any node. Its command table entry then determines which CRDT entries (*atoms*)
+//! change ([`Site::write`]). Every data change is expressed as an [`Update`]. Replication, file loading, slot migration
+//! and other sites all process updates through [`apply`].
 
 mod apply;
 mod copy;
@@ -66,7 +66,7 @@ impl Updates {
         self.bytes.get(start + key.len()..).unwrap_or_default()
     }
 
-    /// Appends the updates that start a slot migration. Even an empty slot needs them, because its context
+    /// Appends the updates that start a slot migration. Even an empty slot needs them, because its version vector
     /// records removals.
     pub fn push_slot(&mut self, keyspace: &Keyspace, slot: Slot) {
         self.push(b"", |out| Update::Absent(slot, absent(keyspace, slot, &Context::default())).write(out));
@@ -113,7 +113,7 @@ impl Updates {
     }
 }
 
-/// The context of a slot.
+/// Returns a slot's version vector, which summarizes the writes that the slot has received.
 #[must_use]
 pub fn context(keyspace: &Keyspace, slot: Slot) -> Context {
     keyspace.active().and_then(|active| active.context(slot)).cloned().unwrap_or_default()
@@ -129,7 +129,7 @@ pub fn have_caught_up(keyspace: &Keyspace, slots: &SlotSet) -> bool {
     keyspace.active().is_some_and(|active| active.caught_up.is_superset(slots))
 }
 
-/// The origin of this node's writes, or `None` before its first write.
+/// The writer ID that this node puts on its writes, or `None` before its first write.
 #[must_use]
 pub fn origin(keyspace: &Keyspace) -> Option<Origin> {
     keyspace.active()?.origin
@@ -153,7 +153,7 @@ pub fn resets_memory(keyspace: &Keyspace) -> usize {
     keyspace.layer_memory(Layer::Resets)
 }
 
-/// Approximate number of bytes that a key's atoms use outside its entry.
+/// Approximate number of bytes that a key's CRDT state uses outside the key's entry.
 #[must_use]
 pub fn hidden_memory(keyspace: &Keyspace, db: usize, key: &[u8]) -> usize {
     let entries =
@@ -161,7 +161,7 @@ pub fn hidden_memory(keyspace: &Keyspace, db: usize, key: &[u8]) -> usize {
     entries.map(|entry| key.len() + entry.value.memory()).sum()
 }
 
-/// Whether a slot has atoms in the hidden layers, outside the key entries.
+/// Whether the hidden databases contain any CRDT state for a slot.
 #[must_use]
 pub fn has_hidden(keyspace: &Keyspace, slot: Slot) -> bool {
     (keyspace.databases()..keyspace.stored_databases()).any(|db| keyspace.slot_len(db, slot) > 0)

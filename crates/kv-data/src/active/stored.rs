@@ -1,7 +1,7 @@
-//! Storage layout of a key's atoms.
+//! Storage layout of a key's atoms. An *atom* is an immutable CRDT entry, and its unique ID is a *dot*.
 //!
-//! A client-visible value is not stored twice: its atom is *shared*, meaning that it holds no bytes of its
-//! own. In the key's visible kind, the winning atom of every register without increments is shared.
+//! A client-visible value is not stored twice: its atom is *shared*, meaning that it holds no bytes of its own. In the
+//! key's visible data type, the winning atom of every register without increments is shared.
 
 use std::borrow::Cow;
 
@@ -23,7 +23,7 @@ pub(super) struct Name<'k> {
 pub(super) struct Header {
     pub whole: Register<'static>,
     pub expiry: Register<'static>,
-    /// Covers the dots of all elements.
+    /// A version vector that covers the writes to all of the key's elements.
     pub seen: Context,
     /// The number of live hash, set and sorted set registers, in that order.
     pub elements: [usize; 3],
@@ -31,7 +31,7 @@ pub(super) struct Header {
     pub counters: usize,
 }
 
-/// Returns the kind of a value.
+/// Returns the CRDT data type that represents a value.
 pub(super) const fn kind_of(value: ValueRef<'_>) -> Kind {
     match value {
         ValueRef::Hash(_) => Kind::Hash,
@@ -46,7 +46,7 @@ pub(super) const fn is_dump(value: ValueRef<'_>) -> bool {
     matches!(kind_of(value), Kind::Whole) && !matches!(value, ValueRef::Str { .. })
 }
 
-/// Returns the client-visible bytes of a value at a place.
+/// Returns the bytes of the part of `value` that `place` identifies.
 pub(super) fn shown<'v>(value: ValueRef<'v>, place: &Place<'_>) -> Option<Cow<'v, [u8]>> {
     match (value, place.kind) {
         (ValueRef::Str { bytes, .. }, Kind::Whole) => Some(bytes.into()),
@@ -60,7 +60,7 @@ pub(super) fn shown<'v>(value: ValueRef<'v>, place: &Place<'_>) -> Option<Cow<'v
     }
 }
 
-/// Returns the atom that is shared when the register belongs to the key's visible kind.
+/// Returns the ID of the atom that is stored without its bytes while the register is visible to clients.
 pub(super) fn shared(register: &Register<'_>) -> Option<Dot> {
     register.winner().filter(|_| !register.has_counts()).map(|atom| atom.dot)
 }
@@ -77,12 +77,12 @@ fn owned(register: Register<'_>) -> Register<'static> {
     register.into_atoms().map(Atom::into_owned).collect()
 }
 
-/// Returns the hash field under which the hidden layers store a place.
+/// Encodes `place` as a hash field name for the hidden databases.
 fn field_of(place: &Place<'_>) -> Vec<u8> {
     [&[place.kind as u8], &*place.name].concat()
 }
 
-/// Decodes a field of a hidden hash into its place and atoms.
+/// Decodes a field of a hidden hash into a register's location within the key and the register's atoms.
 pub(super) fn parse<'a>(field: &'a [u8], atoms: &'a [u8]) -> Option<(Place<'a>, Register<'a>)> {
     let (kind, name) = field.split_at_checked(1)?;
     Some((Place::new(Kind::decode(kind).ok()?, name), Register::decode(atoms).ok()?))
@@ -100,7 +100,7 @@ impl Header {
         }
     }
 
-    /// The kinds that have live atoms. The first is the visible kind.
+    /// The data types for which the key has live data. Clients see only the first type.
     pub(super) fn kinds(&self) -> impl Iterator<Item = Kind> {
         Kind::VALUES.into_iter().filter(|kind| self.is_live(*kind))
     }
@@ -184,7 +184,7 @@ impl Name<'_> {
         keyspace.aside(true, |keyspace| keyspace.delete(at, self.key, true));
     }
 
-    /// Loads the atoms of a place from a hidden layer into `to`. Returns whether there were any.
+    /// Loads the register at `place` from a hidden layer into `to`. Returns whether any atoms were stored.
     #[inline]
     pub(super) fn load(
         self,
@@ -211,7 +211,7 @@ impl Name<'_> {
         register
     }
 
-    /// Replaces the atoms of a place in a hidden layer.
+    /// Replaces the register at `place` in a hidden layer.
     pub(super) fn store(
         self,
         keyspace: &mut Keyspace,
@@ -228,7 +228,7 @@ impl Name<'_> {
         let _ = keyspace.aside(true, |keyspace| keyspace.upsert_value(at, self.key, change));
     }
 
-    /// Returns the places in a hidden layer whose atoms satisfy `wanted`.
+    /// Returns the locations of the key's registers in a hidden layer that satisfy `wanted`.
     pub(super) fn places(
         self,
         keyspace: &Keyspace,

@@ -21,8 +21,8 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// Scans about `budget` keys or elements in `slots`, and returns the database, key and place of each
-    /// register that satisfies `wanted`. Stops early at the end of a full pass.
+    /// Scans about `budget` keys or elements in `slots`, and returns the database, key and location of each register
+    /// that satisfies `wanted`. Stops early at the end of a full pass.
     fn find(
         &mut self,
         keyspace: &Keyspace,

@@ -27,10 +27,10 @@ const MOST_ELEMENTS: usize = 1024;
 /// A sequence of commands, each as a list of arguments.
 type Commands<'a> = Vec<Words<'a>>;
 
-/// The previous values of the places that a command refers to.
+/// The previous contents of the values, fields or members that a command refers to.
 type Before = Vec<Option<Vec<u8>>>;
 
-/// Generates the dots for one update.
+/// Generates the unique write IDs (dots) for one update.
 pub(super) struct Dots {
     clock: Clock,
     origin: Origin,
@@ -44,8 +44,8 @@ impl Dots {
         *self.last.insert(self.clock.next(self.origin, self.now))
     }
 
-    /// Returns the change that writes `content` to a place, or removes the place if `content` is `None`.
-    /// Returns `None` if there is nothing to remove.
+    /// Returns the change that writes `content` to a register, or clears the register if `content` is `None`. Returns
+    /// `None` if there is nothing to remove.
     #[inline]
     fn write<'a>(
         &mut self,
@@ -59,7 +59,7 @@ impl Dots {
         }
     }
 
-    /// Extends a delta to remove all elements except those of the `spared` kind.
+    /// Extends a delta to remove all elements except those of the `spared` data type.
     fn clear(&mut self, keyspace: &Keyspace, key: &Key<'_>, spared: Option<Kind>, delta: &mut Delta<'_>) {
         if !key.header.has_elements() {
             return;
@@ -112,7 +112,7 @@ fn written<'a>(db: usize, (keys, details): (KeySpec, &Details), args: Args<'a>) 
     };
     let mut names = SmallVec::<[Name<'a>; 2]>::new();
     for (index, access) in details.keys(keys, args).filter(|(_, access)| access.changes()) {
-        // COPY writes to the other database, and MOVE to both.
+        // COPY writes to the destination database. MOVE writes to both the source and the destination.
         let own = Some(db).filter(|_| other.is_none() || !access.flags.contains(KeyFlags::OW));
         names.extend(own.into_iter().chain(other).map(|db| Name { db, key: args.at(index) }));
     }
@@ -401,8 +401,8 @@ impl Site {
         names.chunks(MOST_ELEMENTS).for_each(|names| self.emit_elements(ctx, key, names));
     }
 
-    /// Removes invisible state that a client would not expect to resurface later: hidden kinds, and the
-    /// leftover atoms of a missing key.
+    /// Removes invisible state that a client would not expect to resurface later: hidden values of other data types,
+    /// and the leftover CRDT state of a missing key.
     fn tidy(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
         if key.header.kinds().nth(1).is_some() {
             self.emit(ctx, key, |keyspace, key, dots, delta, _| dots.clear(keyspace, key, key.kind, delta));
@@ -443,8 +443,7 @@ impl Site {
         });
     }
 
-    /// Emits an increment. `before` is the previous value at the place, and `by` is the command's increment
-    /// argument.
+    /// Emits an increment. `before` is the value before the increment, and `by` is the command's increment argument.
     fn increment(
         &mut self,
         ctx: &mut Ctx<'_>,

@@ -95,7 +95,8 @@ fn touch_names(name: &str, args: Args<'_>, chunked: &Chunked) {
     }
 }
 
-/// Returns whether the command needs the order of a sorted set.
+/// Accesses the sorted set chunks that a rank, range or pop command needs. Returns whether loading those chunks may
+/// reveal more chunks to fetch.
 fn touch_order(name: &str, args: Args<'_>, set: &ZSet, chunked: &Chunked) -> bool {
     let (is_max, count) = match name {
         "zrank" | "zrevrank" => return set.locate(args.at(2)).is_none(),

@@ -216,8 +216,8 @@ pub(super) fn negatable(args: Args<'_>, index: usize) -> Result<i64, CommandErro
     Some(args.integer(index)?).filter(|number| *number != i64::MIN).ok_or(CommandError::text(text))
 }
 
-/// Returns the entry of a key whose value the command needs. Such values are loaded before the command runs.
-/// If one is cold nevertheless, this fails like the typed accessors of the keyspace.
+/// Returns the entry of a key whose value the command needs. Such values are loaded before the command runs. If the
+/// value is still only on disk, this fails like the typed accessors of the keyspace.
 pub(super) fn loaded(entry: Option<Entry<'_>>) -> Result<Option<ResidentEntry<'_>>, CommandError> {
     entry.map(|entry| entry.resident().ok_or(CommandError::WrongType)).transpose()
 }

@@ -20,7 +20,8 @@ pub struct Wait {
     pub timeout_ms: u64,
     /// The command to retry, if it differs from the original.
     pub args: Option<Vec<Box<[u8]>>>,
-    /// For streams: the entries of each key that the client already has. The client waits until there are newer ones.
+    /// For streams: the entries of each key that the client already has. The client waits until there are newer
+    /// entries.
     pub past: Vec<Past>,
     /// Also retry after this many milliseconds, because a result may become available without any write.
     pub retry_ms: Option<u64>,
@@ -138,7 +139,7 @@ impl Effects {
         self.wait = Some(Box::new(wait));
     }
 
-    /// What the command waits for, or `None` if it is done.
+    /// The condition that the command blocks on, or `None` if the command has completed.
     #[inline]
     pub fn take_wait(&mut self) -> Option<Box<Wait>> {
         self.wait.take()
@@ -149,7 +150,7 @@ impl Effects {
         self.rest = Some(Box::new(rest));
     }
 
-    /// Takes the unwritten rest of the reply. Only replies from chunked collections are deferred.
+    /// Takes the remainder of the reply. Only replies from chunked collections are deferred.
     pub fn take_rest(&mut self) -> Option<Box<LongReply>> {
         self.rest.take()
     }

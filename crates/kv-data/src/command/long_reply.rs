@@ -9,7 +9,7 @@ use crate::resp::Reply;
 use crate::value::chunked::{Chunked, Excerpt};
 use crate::value::{Element, Unreadable};
 
-/// Replies up to roughly this size are written in one go.
+/// Replies up to roughly this many bytes are written in a single step.
 const SHORT: usize = 256 * 1024;
 
 /// Which data the reply includes for each element.
@@ -23,7 +23,7 @@ pub(super) enum Form {
     Members(Layout),
 }
 
-/// The unwritten rest of a reply, as a snapshot taken when the command ran.
+/// The part of a reply that has not been written yet. Holds a snapshot of the data from when the command ran.
 #[derive(Debug)]
 pub struct LongReply {
     key: Box<[u8]>,

@@ -18,7 +18,7 @@ bitflags! {
         const READONLY = 1 << 1;
         /// Rejected when maxmemory is reached.
         const DENYOOM = 1 << 2;
-        /// For administrators.
+        /// An administrative command.
         const ADMIN = 1 << 3;
         /// Constant or logarithmic time.
         const FAST = 1 << 4;
@@ -28,7 +28,7 @@ bitflags! {
         const STALE = 1 << 6;
         /// Allowed before AUTH.
         const NO_AUTH = 1 << 7;
-        /// The positions of its keys depend on its arguments.
+        /// The key positions depend on the command's arguments.
         const MOVABLE_KEYS = 1 << 8;
         /// Rejected inside a transaction.
         const NO_MULTI = 1 << 9;
@@ -71,7 +71,7 @@ bitflags! {
 /// Which arguments are keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeySpec {
-    /// None.
+    /// The command takes no keys.
     None,
     /// `first` and every `step`-th argument after it, up to `last`. A negative `last` counts from the end; -1 is the
     /// last argument.
@@ -250,11 +250,11 @@ pub struct Ctx<'a> {
     pub effects: &'a mut Effects,
     /// The source of random numbers.
     pub random: &'a mut fastrand::Rng,
-    /// The directives that commands depend on.
+    /// The configuration settings that commands depend on.
     pub settings: &'a Settings,
 }
 
-/// The directives that data commands depend on.
+/// The configuration settings that data commands depend on.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// `proto-max-bulk-len`: the maximum string length in bytes.
@@ -356,7 +356,7 @@ impl<H: Copy + 'static> CommandSpec<H> {
         if is_plain { Ok(()) } else { self.check_closely(args) }
     }
 
-    /// Whether the number of arguments is right.
+    /// Whether the number of arguments matches the command's arity.
     #[inline(always)]
     fn takes(&self, args: Args<'_>) -> bool {
         let count = i32::try_from(args.len()).unwrap_or(i32::MAX);

@@ -1,4 +1,5 @@
-//! The released form of a snapshot's metadata, which lists the site record among the function libraries.
+//! The snapshot metadata API of earlier releases, which stores the cross-site replication state in the list of function
+//! libraries.
 
 use std::io::{self, BufRead};
 

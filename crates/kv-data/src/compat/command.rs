@@ -1,4 +1,4 @@
-//! Released items of `command`.
+//! Items of `command` that are kept for backward compatibility.
 
 #[doc(hidden)]
 pub use crate::types::bloom::info as bloom_info;

@@ -1,4 +1,4 @@
-//! Released items of `command::digest`.
+//! Items of `command::digest` that are kept for backward compatibility.
 
 use super::keyspace::EntryRef;
 use crate::command::digest::{Digest, of_entry};

@@ -1,4 +1,4 @@
-//! Released items of `keyspace`.
+//! Items of `keyspace` that are kept for backward compatibility.
 
 use std::sync::Arc;
 
@@ -64,7 +64,7 @@ impl<'a> EntryRef<'a> {
         Self::of(entry.with_value(Stored::Resident(entry.value)))
     }
 
-    /// Converts the entry back, including any changes to its public fields.
+    /// Converts this entry to the current `Entry` type, including any changes to its public fields.
     pub(super) fn current(&self) -> Entry<'a> {
         let value = match self.value {
             ValueRef::Bloom(bloom) if std::ptr::eq(bloom, &*PLACEHOLDER) => self.original.value,
@@ -115,12 +115,13 @@ impl Page {
         self.entries().map(EntryRef::of)
     }
 
-    /// Calls `show` with each entry and the way to read it. For a collection, it may return a tap to attach.
+    /// Calls `show` with each entry and its read mode. For a collection, `show` may return a `Tap` to receive the
+    /// elements incrementally.
     pub fn show(&mut self, mut show: impl FnMut(&EntryRef<'_>, Showing) -> Option<Tap>) {
         self.show_with_stubs(|entry, _, showing| show(entry, showing));
     }
 
-    /// Like [`Page::show`], but also passes the stub of every value that has a disk record.
+    /// Like [`Page::show`], but also passes the disk location of every value that has a disk record.
     pub fn show_with_stubs(
         &mut self,
         mut show: impl FnMut(&EntryRef<'_>, Option<Stub>, Showing) -> Option<Tap>,
@@ -156,7 +157,8 @@ impl Keyspace {
         self.use_entry(at, key).map(typed).transpose()
     }
 
-    /// Changes the value of an existing key, and removes it if it ends up empty. Fails if it is not of type `T`.
+    /// Changes the value of an existing key, and removes the key if the value becomes empty. Fails if the value is not
+    /// of type `T`.
     pub fn modify<T: Collection, R>(
         &mut self,
         at: At,

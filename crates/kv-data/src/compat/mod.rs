@@ -1,5 +1,5 @@
-//! Released interfaces that kvcluster itself no longer uses. They are re-exported at their original
-//! paths. Clippy reports any use from within the workspace.
+//! Public APIs of earlier releases that kvcluster itself no longer uses. They are re-exported at their original paths.
+//! Clippy reports any use from within the workspace.
 //!
 //! The released value enums are exhaustive, and cannot represent cold values or module types other than Bloom
 //! filters. Borrowed views expose such a value as an empty Bloom filter, and functions that return an owned

@@ -1,4 +1,4 @@
-//! Released items of `rdb`.
+//! Items of `rdb` that are kept for backward compatibility.
 
 use std::io::BufRead;
 use std::sync::Arc;

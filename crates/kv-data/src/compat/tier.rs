@@ -1,4 +1,4 @@
-//! Released items of `keyspace::tier`.
+//! Items of `keyspace::tier` that are kept for backward compatibility.
 
 use super::keyspace::EntryRef;
 use super::value::Value;

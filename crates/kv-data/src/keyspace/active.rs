@@ -27,9 +27,9 @@ pub(crate) enum Layer {
     /// The client-visible data.
     #[default]
     Keys,
-    /// One string per key, holding its key-level atoms.
+    /// One string per key, holding the CRDT state that applies to the whole key.
     Headers,
-    /// One hash per key, holding the atoms of each element.
+    /// One hash per key, holding the CRDT state of each field or member.
     Elements,
     /// One hash per key, holding the reset records for removed increments.
     Resets,
@@ -43,12 +43,12 @@ impl Layer {
 /// caught up.
 pub(crate) type StoredSlots = (Vec<(Slot, (Context, Option<Absent>))>, Vec<(Slot, Slot)>);
 
-/// Where an entry was found. It may have moved since.
+/// The location at which an entry was found. The entry may have moved since.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position(Address, Place);
 
-/// The state of an active-active keyspace. It is dropped with the data, so that contexts and the origin never
-/// outlive their atoms.
+/// The state of an active-active keyspace. It is dropped with the data, so that the version vectors and this node's
+/// writer ID never outlive the writes that they describe.
 #[derive(Debug, Default)]
 pub(crate) struct Active {
     /// Indexed by slot. Trailing empty slots are omitted.
@@ -61,9 +61,9 @@ pub(crate) struct Active {
     /// See [`kv_crdt::Update::CaughtUp`].
     pub(crate) caught_up: SlotSet,
     pub(crate) clock: Clock,
-    /// `None` until the first write.
+    /// This node's writer ID, or `None` until the first write.
     pub(crate) origin: Option<Origin>,
-    /// Ordered from oldest to newest.
+    /// The recent write conflicts, from oldest to newest.
     pub(crate) conflicts: VecDeque<Conflict>,
     pub(crate) conflicts_total: u64,
     /// Expired keys found by the expiry cycle.
@@ -74,7 +74,7 @@ pub(crate) struct Active {
 #[derive(Clone, Debug, Default)]
 struct Known {
     context: Context,
-    /// Allocated on first use.
+    /// Metadata about the slot's evicted and deleted keys. Allocated on first use.
     absent: Option<Box<Absent>>,
 }
 
@@ -113,7 +113,7 @@ impl Active {
         self.slots.get(usize::from(slot))?.absent.as_deref()
     }
 
-    /// Returns the context of a slot's evicted atoms, or `None` if it has evicted nothing.
+    /// Returns the version vector that covers a slot's evicted writes, or `None` if nothing was evicted.
     #[inline]
     pub(crate) fn evicted(&self, slot: Slot) -> Option<&Context> {
         Some(&self.absent(slot)?.evicted).filter(|evicted| !evicted.is_empty())
@@ -220,8 +220,8 @@ impl Active {
         }
     }
 
-    /// Replaces a slot's context. If a slot returns from another shard without some of this node's writes,
-    /// the node must pick a new origin.
+    /// Replaces a slot's version vector. If a slot migrates back from another shard without some of this node's writes,
+    /// the node must pick a new writer ID (origin).
     pub(crate) fn set_context(&mut self, slot: Slot, new: Context) {
         let written = |origin| self.context(slot).map_or(0, |old| old.time_of(origin));
         self.origin = self.origin.filter(|origin| new.time_of(*origin) >= written(*origin));
@@ -291,7 +291,7 @@ impl Keyspace {
         self.locate(db, key).and_then(|(.., entry)| entry.resident())
     }
 
-    /// Sets or clears the dot in a key's entry.
+    /// Sets or clears the write ID (dot) in a key's entry.
     pub(crate) fn set_dot(&mut self, db: usize, key: &[u8], dot: Option<Dot>) {
         if let Some((address, place, entry)) = self.locate(db, key)
             && entry.dot() != dot

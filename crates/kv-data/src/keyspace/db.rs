@@ -49,14 +49,14 @@ const GROUP: usize = 64;
 pub(super) struct Db {
     groups: Box<[Option<Box<Group>>]>,
     hasher: RandomState,
-    /// `None` if there are no key groups.
+    /// The state that maps keys to slots by key group, or `None` if there are no key groups.
     pub(super) placement: Option<Box<Placement>>,
     occupied: SlotBitmap,
     /// Slots with keys that can expire.
     pub(super) expiring: SlotBitmap,
     /// The keys of hashes with expiring fields, each with its earliest field expiry time.
     pub(super) hashes: Deadlines,
-    /// `None` until the first value is spilled to disk.
+    /// Disk usage accounting, or `None` until the first value is spilled to disk.
     pub(super) accounts: Option<Box<Accounts>>,
     len: usize,
     expiring_len: usize,
@@ -169,7 +169,7 @@ impl Db {
         Some(result)
     }
 
-    /// Modifies the object at `place`.
+    /// Modifies the out-of-line value of the entry at `place`.
     pub(super) fn change_object<R>(
         &mut self,
         seen: Seen<'_>,

@@ -89,7 +89,8 @@ impl Keyspace {
             return (ExpirySearch::default(), 1);
         };
         if page == 0 {
-            // Recomputed as the slot's pages are visited. Keys written in the meantime also lower it.
+            // Reset the earliest expiry time. It is recomputed from the pages visited and from keys written during the
+            // pass.
             table.soonest = u64::MAX;
         }
         let Some(found) = table.pages().get(page) else {

@@ -158,8 +158,8 @@ impl Keyspace {
                 let fields: Vec<_> = fields.take(budget - removed).map(Box::from).collect();
                 let count = fields.len();
                 self.lapse(at, &key, fields);
-                // A hash with a corrupt chunk keeps its fields, and must not use up the budget and starve
-                // other hashes.
+                // A hash with a corrupt chunk keeps its expired fields, and must not use up the budget and starve other
+                // hashes.
                 removed += self.end_command(db, std::iter::once(&*key)).map_or(1, |()| count.max(1));
                 if removed >= budget {
                     return ExpirySearch { looked_at: removed, expired: removed, round: false };

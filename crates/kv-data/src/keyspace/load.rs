@@ -11,8 +11,8 @@ use crate::value::Value;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Coming<'a> {
     pub(crate) key: &'a [u8],
-    /// The string value or stub, at most [`STRING_MAX`](crate::page::entry::STRING_MAX) bytes long. `None` for any other
-    /// value.
+    /// The string value or disk reference (stub), at most [`STRING_MAX`](crate::page::entry::STRING_MAX) bytes long.
+    /// `None` for any other value.
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) expire_at: u64,
     pub(crate) usage: Option<Usage>,

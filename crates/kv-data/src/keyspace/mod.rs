@@ -585,7 +585,7 @@ impl Keyspace {
         self.staged.as_ref().is_some_and(|staged| staged.contains(slot))
     }
 
-    /// Number of keys in a database, excluding staged slots.
+    /// Number of keys in a database, excluding slots that are still being imported.
     #[must_use]
     pub fn shown_len(&self, db: usize) -> usize {
         let staged = self.staged.iter().flat_map(|staged| staged.iter());
@@ -687,7 +687,7 @@ impl Keyspace {
         let mut picks = (0..ATTEMPTS).filter_map(|_| db.nth(random.usize(..db.len())));
         let shown = |key: &[u8]| self.staged.is_none() || !self.is_staged(self.groups.slot(key));
         let found = picks.find(|entry| !self.is_gone(entry, at.now) && shown(entry.key));
-        // Fallback for when staged keys far outnumber visible keys.
+        // Fallback for when keys that are still being imported far outnumber visible keys.
         let among_first = || {
             let count = self.staged.as_ref().map(|_| self.shown_len(at.db)).filter(|count| *count > 0)?;
             self.iter(at).take(random.usize(1..=count.min(ATTEMPTS))).last()

@@ -61,7 +61,7 @@ impl Keyspace {
         self.change_unseen(db, key, |value| value.set_tap(tap)).map(|()| cursor)
     }
 
-    /// Changes a value's taps. This is not a write, so the observer is not notified.
+    /// Changes a value's traversal state. This is not a write, so the observer is not notified.
     pub(super) fn change_unseen<R>(
         &mut self,
         db: usize,

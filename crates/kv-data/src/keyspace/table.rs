@@ -125,7 +125,7 @@ impl SlotTable {
         self.pages.entry(place)
     }
 
-    /// The object of an entry, if it has one.
+    /// Returns an entry's value if the value is stored out of line.
     pub(super) fn object(&self, place: Place) -> Option<&Value> {
         self.pages.list().get(place.page)?.value(place.index)
     }
@@ -136,7 +136,7 @@ impl SlotTable {
         if self.expiring == 0 { 0 } else { self.pages.expire_at(place) }
     }
 
-    /// Changes the object of an entry in place.
+    /// Modifies an entry's out-of-line value in place.
     pub(super) fn change_object<R>(
         &mut self,
         watch: &mut Watch<'_>,

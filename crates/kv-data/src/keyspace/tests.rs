@@ -363,7 +363,7 @@ fn compaction_in_slices_reaches_all_blocks_and_changes_no_data() {
     assert_eq!(pass(1000, false).2, 0);
     let ((one, whole, bytes), (many, sliced, _)) = (pass(usize::MAX, true), pass(1, true));
     assert!(one == 1 && many > 3000, "{many}");
-    // Each slice revisits the few blocks on the path to its resume position.
+    // Each defragmentation step revisits the few blocks on the path to its resume position.
     assert!((whole..whole + 3 * many).contains(&sliced), "{whole} and {sliced} in {many} slices");
     // The indexes of expiring fields, 6 % of this data, are not counted as moved.
     assert!(bytes as usize > keyspace.used_memory() / 100 * 92, "{bytes} of {}", keyspace.used_memory());

@@ -3,7 +3,7 @@
 use super::{ExpiryMode, Keyspace};
 use crate::types::bloom::Plan;
 
-/// The directives that a keyspace keeps for its commands.
+/// The configuration settings that a keyspace keeps for its commands.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tuning {
     /// `import-mode`: another server controls expiry, so expiry times in the past are stored as they are.
@@ -31,14 +31,14 @@ impl Default for Tuning {
 }
 
 impl Keyspace {
-    /// The current directives.
+    /// The current configuration settings for data commands.
     #[inline]
     #[must_use]
     pub fn tuning(&self) -> &Tuning {
         &self.tuning
     }
 
-    /// Sets the directives for subsequent commands.
+    /// Sets the configuration for subsequent commands.
     pub fn tune(&mut self, tuning: Tuning) {
         self.tuning = tuning;
     }

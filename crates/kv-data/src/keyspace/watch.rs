@@ -24,7 +24,7 @@ impl Change {
     }
 }
 
-/// The state at the start of a watch.
+/// A key's state at the time a client started watching it.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     serial: u64,
@@ -106,7 +106,7 @@ impl Watches {
         }
     }
 
-    /// Adds a key to the arrivals if any client is blocked on it.
+    /// Marks a key as ready if any client is blocked on it.
     fn call(&mut self, db: usize, key: &[u8]) {
         let Some(watched) = self.dbs.get_mut(&db).and_then(|keys| keys.get_mut(key)) else { return };
         if watched.waiting > 0 && !std::mem::replace(&mut watched.arrived, true) {
@@ -164,12 +164,12 @@ impl Keyspace {
         self.unwatch(db, key);
     }
 
-    /// If any client is blocked on a key, adds the key to the arrivals as if it had been written.
+    /// If any client is blocked on a key, marks the key as ready, as if it had been written.
     pub fn call_waiting(&mut self, db: usize, key: &[u8]) {
         self.watches.call(db, key);
     }
 
-    /// Adds all keys with blocked clients to the arrivals again.
+    /// Marks all keys with blocked clients as ready, so that those clients are checked again.
     pub fn recall_arrivals(&mut self) {
         let Watches { dbs, arrivals, .. } = &mut self.watches;
         for (db, keys) in dbs {

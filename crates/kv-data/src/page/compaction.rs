@@ -1,4 +1,4 @@
-//! Defragments a page and its objects.
+//! Defragments a page and its out-of-line values.
 
 use super::{GROUP, LANES, Object, Page, size_class};
 use crate::value::Value;

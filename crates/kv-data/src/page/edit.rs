@@ -97,8 +97,8 @@ impl Page {
         self.change_head(index, |head| head.accessed(access)).ok()
     }
 
-    /// Sets or clears an entry's dot. An inline string keeps its dot when overwritten in place; other new
-    /// values start without one. Fails if the page would become too large.
+    /// Sets or clears an entry's active-active write ID (dot). An inline string keeps its dot when overwritten in
+    /// place; other new values start without one. Fails if the page would become too large.
     pub(crate) fn set_dot(&mut self, index: usize, dot: Option<Dot>) -> Result<(), Full> {
         self.change_head(index, |head| head.dotted(dot.is_some()))?;
         if let Some((dot, offset)) = dot.zip(self.offset(index)) {

@@ -7,7 +7,8 @@
 //! 1       1 or 2       1 or 2         0, 5 or 8   0 or 3
 //! ```
 //!
-//! At an active-active site, a dot may follow the lengths. It is flagged in a two-byte key length, so other entries have no overhead.
+//! At an active-active site, a write ID (*dot*) may follow the lengths. It is flagged in a two-byte key length, so
+//! other entries have no overhead.
 
 use kv_crdt::Dot;
 
@@ -38,10 +39,10 @@ const ACCESSED: u8 = 1 << 6;
 /// Flag: the value is on disk, and the entry holds a [`Stub`] instead.
 const COLD: u8 = 1 << 7;
 
-/// Flag in a wide key length: a dot follows the lengths.
+/// Flag in a two-byte key length: an active-active write ID (dot) follows the lengths.
 const DOTTED: u16 = 1 << 15;
 
-/// Byte offset of the dot within an entry.
+/// Byte offset of the active-active write ID (dot) within an entry.
 pub(crate) const DOT_AT: usize = 5;
 
 /// Expiry times are stored relative to 2020-09-13 (in Unix milliseconds), so that times in the next few
@@ -102,7 +103,7 @@ pub struct Entry<'a, V = Stored<'a>> {
     pub expire_at: u64,
     /// Access metadata, if tracked.
     pub(crate) access: Option<u32>,
-    /// The encoded dot, if the entry has one.
+    /// The encoded active-active write ID, if any.
     pub(crate) dot: Option<&'a [u8; Dot::BYTES]>,
 }
 
@@ -150,7 +151,7 @@ impl<'a, V> Entry<'a, V> {
         self.access
     }
 
-    /// The dot of the key's atom, if this is an active-active site and the key has exactly one atom.
+    /// The ID of the write that set the key, if this is an active-active site and the key has exactly one CRDT entry.
     #[inline]
     pub(crate) fn dot(&self) -> Option<Dot> {
         self.dot.map(|bytes| Dot::from_bytes(*bytes))
@@ -229,7 +230,7 @@ impl Head {
         self.is_dotted
     }
 
-    /// Returns the dot of the entry at the start of `bytes`.
+    /// Returns the active-active write ID of the entry at the start of `bytes`.
     #[inline]
     pub(crate) fn dot<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8; Dot::BYTES]> {
         if self.is_dotted { bytes.get(DOT_AT..)?.first_chunk() } else { None }
@@ -257,7 +258,7 @@ impl Head {
         Self::new(EDITED, self.key_len, len as u16, self.meta).dotted(self.is_dotted)
     }
 
-    /// Returns the header for a stub of `len` bytes.
+    /// Returns the header for an entry that holds a disk reference (stub) of `len` bytes instead of its value.
     pub(crate) fn cold(self, len: usize) -> Self {
         Self::new(COLD, self.key_len, len as u16, self.meta)
     }
@@ -369,7 +370,7 @@ impl Head {
         (self.flags & OBJECT != 0).then_some(usize::from(self.value_len))
     }
 
-    /// Whether the object holds the key, too.
+    /// Whether the key is stored out of line together with the value.
     #[inline]
     pub(crate) fn is_key_in_object(&self) -> bool {
         self.flags & KEY_OBJECT != 0
@@ -385,7 +386,7 @@ impl Head {
         Self::says_cold(self.flags)
     }
 
-    /// Whether an entry's flags byte marks it as a stub.
+    /// Whether an entry's flags byte indicates that the value is only on disk.
     #[inline]
     pub(crate) fn says_cold(flags: u8) -> bool {
         flags & COLD != 0

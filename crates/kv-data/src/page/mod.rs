@@ -83,7 +83,7 @@ impl Object {
     }
 }
 
-/// The objects of a page. The index of an object stays the same when others are removed.
+/// The out-of-line values of a page. Removing a value does not change the indices of the others.
 #[derive(Clone, Debug, Default)]
 struct Objects {
     /// Many pages have a single object, which is stored inline to avoid allocating a list.
@@ -218,8 +218,8 @@ impl Page {
         (0..self.len()).filter_map(|index| self.entry(index))
     }
 
-    /// Calls `visit` with each entry, its stub if the value has a disk record, and the way the value should be
-    /// read. For a collection, `visit` may return a tap to attach.
+    /// Calls `visit` with each entry, its stub if the value has a disk record, and the way the value should be read.
+    /// For a collection, `visit` may return a `Tap` to receive the elements incrementally.
     #[doc(hidden)]
     pub fn visit(&mut self, mut visit: impl FnMut(&Entry<'_>, Option<Stub>, ReadMode) -> Option<Tap>) {
         let objects = self.objects.iter().flat_map(|objects| objects.list.iter().flatten());
@@ -234,7 +234,7 @@ impl Page {
         }
     }
 
-    /// The object of an entry, if it has one.
+    /// Returns an entry's value if the value is stored out of line.
     pub(crate) fn value(&self, index: usize) -> Option<&Value> {
         let objects = self.objects.as_deref()?;
         objects.get(self.head(index)?.object_index()?).map(Object::value)
@@ -324,7 +324,7 @@ impl Page {
         }
     }
 
-    /// Returns the index of the first entry with this tag.
+    /// Returns the index of the first entry whose one-byte key hash equals `tag`.
     #[inline]
     fn likely(&self, tag: u8) -> Option<usize> {
         let wanted = LOW_BITS.wrapping_mul(u64::from(tag));
@@ -351,7 +351,7 @@ impl Page {
         self.objects.is_some()
     }
 
-    /// Prefetches an entry's object, if it has one.
+    /// Prefetches an entry's out-of-line value, if any.
     #[inline]
     pub(crate) fn warm_object(&self, index: usize) {
         let object = || self.objects.as_deref()?.list.get(self.head(index)?.object_index()?);
@@ -423,7 +423,7 @@ impl Page {
         self.head(index).map_or(0, |head| head.meta.expire_at)
     }
 
-    /// Modifies an entry's object, if it has one, and updates the memory accounting.
+    /// Modifies an entry's out-of-line value, if any, and updates the memory accounting.
     pub(crate) fn change_object<R>(
         &mut self,
         index: usize,
@@ -586,14 +586,14 @@ impl Page {
         displaced
     }
 
-    /// Marks the space of an entry as garbage, and returns the entry's object.
+    /// Marks the space of an entry as garbage, and returns the entry's out-of-line value.
     fn discard(&mut self, head: &Head) -> Option<Value> {
         self.garbage += head.entry_len() as u32;
         let object = self.objects.as_mut()?.take(head.object_index()?)?;
         Some(object.into_value())
     }
 
-    /// Removes an entry and returns its object. The page's last entry takes over the vacated index.
+    /// Removes an entry and returns its out-of-line value. The page's last entry takes over the vacated index.
     pub(crate) fn remove(&mut self, index: usize) -> Option<Value> {
         let head = self.head(index)?;
         let object = self.discard(&head);

@@ -3,7 +3,7 @@
 use arrayvec::ArrayVec;
 use kv_disk::Locator;
 
-/// Stored in a cold entry instead of the value.
+/// A reference to a value on disk, which the key's entry stores instead of the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stub {
     /// The value's location on disk.

@@ -175,7 +175,7 @@ impl Pages {
         Some(result)
     }
 
-    /// Changes the object of an entry in place.
+    /// Modifies an entry's out-of-line value in place.
     pub(crate) fn change_object<R>(
         &mut self,
         owner: &mut impl Owner,
@@ -228,8 +228,8 @@ impl Pages {
             if let Some(object) = done {
                 break object;
             }
-            // This page has reached the maximum size, many times the average. Split pages in order until its
-            // turn comes.
+            // This page has reached the maximum size, many times the average. Split pages in order until this page has
+            // been split.
             self.split_next(owner);
             place = self.find(hash, key);
         };
@@ -373,7 +373,7 @@ impl Pages {
         self.list.push(moved);
     }
 
-    /// Merges two pages if the table is sparse enough. Returns whether it did.
+    /// Merges two pages if the table is sparse enough. Returns whether pages were merged.
     fn shrink(&mut self, owner: &mut impl Owner) -> bool {
         let pages = self.list.len();
         let few = self.len < pages * PAGE_ENTRIES / MERGE_FRACTION;

@@ -1,4 +1,5 @@
-//! Switches entries between holding a value and holding only a stub. Entry indices are preserved.
+//! Switches entries between holding a value and holding only a reference to the value on disk (a stub). Entry indices
+//! are preserved.
 
 use kv_disk::Locator;
 

@@ -168,7 +168,7 @@ impl Batch {
         Held::Object(self.objects.len() - 1)
     }
 
-    /// Whether the batch is in slot order and this slot comes after its last one.
+    /// Whether the batch is sorted by slot and `slot` comes after the batch's last slot.
     #[inline]
     pub(super) fn ends_before(&self, db: usize, slot: Slot) -> bool {
         !self.is_unsorted && self.entries.last().is_some_and(|last| last.place() < (db, slot))

@@ -174,8 +174,8 @@ impl<'scope, 'env> Batches<'scope, 'env> {
     }
 
     fn pass_on(&mut self) -> Result<(), RdbErrorKind> {
-        // Process a batch with a huge value on its own, to limit how many such values are waiting to be
-        // spilled.
+        // Process a batch with a huge value with no other batch in flight, to limit how many such values are waiting to
+        // be spilled.
         self.wait(if self.filling.memory > 2 * self.largest { 0 } else { THREADS - 1 })?;
         let (shared, number) = (self.shared, self.submit());
         let thread = std::thread::Builder::new().name("kv-load".into());

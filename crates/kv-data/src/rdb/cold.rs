@@ -10,7 +10,7 @@ use super::{AuxFields, ChunkedValue, RdbWriter, opcode};
 use crate::keyspace::{Entry, Keyspace};
 use crate::page::Stub;
 
-/// The cold values that a snapshot has encountered.
+/// Tracks the values that a snapshot must include and that are stored on disk.
 #[derive(Debug)]
 pub struct ColdValues(Way);
 

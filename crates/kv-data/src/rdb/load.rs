@@ -139,7 +139,7 @@ struct Loader<'scope, 'env> {
     keys: u64,
     /// The segments that the snapshot has declared.
     segments: HashSet<u32, foldhash::fast::RandomState>,
-    /// The dot of the next item.
+    /// The active-active write ID of the next key.
     dot: Option<Dot>,
 }
 

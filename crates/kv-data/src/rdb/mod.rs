@@ -87,14 +87,14 @@ mod opcode {
     pub const FIRST: u8 = 224;
     /// Our extension, only in an AOF base file: a segment's number and ID, written before its first key.
     pub const SEGMENT: u8 = 224;
-    /// Our extension, only in an AOF base file: a key and its stub.
+    /// Our extension, only in an AOF base file: a key and the disk location of its value.
     pub const COLD_KEY: u8 = 225;
     /// Our extension, only in an AOF base file: a key and its chunks.
     pub const CHUNKED_KEY: u8 = 226;
-    /// Our extension for active-active sites, written before the first key: the number of client-visible
-    /// databases and the slot contexts.
+    /// Our extension for active-active sites, written before the first key: the number of client-visible databases and
+    /// the version vector of each slot.
     pub const CONTEXTS: u8 = 227;
-    /// Our extension for active-active sites: the dot of the next key.
+    /// Our extension for active-active sites: the write ID (dot) of the next key.
     pub const DOT: u8 = 228;
     /// Redis dialect only.
     pub const KEY_META: u8 = 243;
@@ -165,7 +165,7 @@ mod kind {
 /// The source code of a function library.
 pub type Text = Arc<[u8]>;
 
-/// Prefix of a serialized site record, in snapshots and in the replication stream.
+/// Prefix of the serialized cross-site replication state, in snapshots and in the replication stream.
 pub const SITE_RECORD: &[u8] = b"kv-site:";
 
 /// A snapshot's auxiliary fields (its metadata).

@@ -19,7 +19,7 @@ pub struct Pace(AtomicI64);
 /// The names of the directives. `CONFIG GET` shows them only when asked for the exact name.
 pub const DIRECTIVES: [&str; 2] = ["rdb-key-save-delay", "key-load-delay"];
 
-/// Sets both values from the directives. This also affects snapshots that are being written or read.
+/// Sets the save and load delays from the configuration. This also affects snapshots that are being written or read.
 pub fn apply(settings: &Settings) {
     for (pace, name) in [&SAVING, &LOADING].into_iter().zip(DIRECTIVES) {
         if let Some(Value::Integer(number)) = settings.get(name) {

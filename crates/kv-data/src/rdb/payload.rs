@@ -36,8 +36,8 @@ pub struct Restored {
     pub is_common: bool,
 }
 
-/// Maximum length of a key that is repeated in one command per expiring field. For longer keys, the field
-/// expiry times stay in the payload.
+/// Maximum key length for sending field expiry times as separate commands, each of which repeats the key. For longer
+/// keys, the expiry times stay in the payload.
 pub const LONGEST_REPEATED_KEY: usize = 1024;
 
 /// Serializes a value as a `DUMP` payload.

@@ -110,7 +110,7 @@ pub(super) enum Found<'a> {
     Packed(SnapshotKey<'a>, Packing),
     /// The snapshot comes from an active-active site with this many client-visible databases.
     Contexts(usize, crate::keyspace::StoredSlots),
-    /// The dot of the next item.
+    /// The active-active write ID of the next key.
     Dot(Dot),
     Segment {
         number: u64,

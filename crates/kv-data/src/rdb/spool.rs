@@ -35,7 +35,8 @@ type Output = Result<Option<RdbWriter>, String>;
 #[derive(Debug)]
 pub(super) struct Spool {
     buckets: Vec<Vec<u8>>,
-    /// `None` after the last key. Dropping the sender earlier makes the thread exit immediately.
+    /// Sends keys to the reader thread. `None` after the last key. Dropping the sender earlier makes the thread exit
+    /// immediately.
     keys: Option<Sender<Input>>,
     output: Receiver<Output>,
     /// Number of outputs that are queued or about to be.

@@ -229,7 +229,7 @@ fn strings_of_every_length_are_compressed_and_come_back() {
 fn keys_of_many_batches_all_arrive_and_take_no_more_memory_than_when_they_were_set() {
     let (mut keyspace, mut random) = (sample(), fastrand::Rng::with_seed(1));
     for n in 0..20_000 {
-        // Few slots, so that each has many pages, and some span batches.
+        // Use few slots, so that each slot has many pages and some slots span several batches.
         let key = format!("{{{}}}{n}", n % 30);
         let value =
             vec![n as u8; if n % 500 == 0 { 20_000 } else { random.choice([0, 8, 300, 600]).unwrap() }];

@@ -32,7 +32,7 @@ impl Piece {
         self.bytes.is_empty()
     }
 
-    /// Adds another piece.
+    /// Appends the contents of `other`.
     fn append(&mut self, other: &Self) {
         let at = self.bytes.len();
         self.bytes.extend_from_slice(&other.bytes);
@@ -295,7 +295,7 @@ impl RdbWriter {
         head
     }
 
-    /// Creates a side writer whose output is [appended](RdbWriter::append) later.
+    /// Creates a separate writer whose output is [appended](RdbWriter::append) later.
     #[must_use]
     pub fn aside(&self) -> Self {
         Self { out: Piece::default(), db: None, ..*self }

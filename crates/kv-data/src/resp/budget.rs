@@ -25,7 +25,7 @@ pub struct Shortfall {
     pub available: usize,
 }
 
-/// Counts the memory of a command's intermediate result, and checks that the total is free.
+/// Tracks the memory used by a command's intermediate result, and checks that the same amount is still available.
 ///
 /// A command that counts elements while it collects them therefore keeps enough memory for one more copy: in a
 /// vector that grows, in the reply, or in the destination key.
@@ -35,7 +35,7 @@ pub(crate) struct Meter {
     /// The bytes in the client's output buffer.
     held: usize,
     total: usize,
-    /// The total above which the budget is consulted again.
+    /// The byte count above which the memory budget is checked again.
     checkpoint: usize,
     status: Result<(), Shortfall>,
 }
@@ -46,7 +46,7 @@ impl Meter {
         Self { budget, held, total: 0, checkpoint: THRESHOLD, status: Ok(()) }
     }
 
-    /// Counts `bytes`. After one failure, all further calls fail.
+    /// Charges `bytes` to the memory budget. After one failure, all further calls fail.
     #[inline]
     pub(crate) fn add(&mut self, bytes: usize) -> Result<(), Shortfall> {
         self.total = self.total.saturating_add(bytes);
@@ -59,13 +59,13 @@ impl Meter {
         self.status
     }
 
-    /// Counts a copy of an element.
+    /// Charges the size of a copy of `element` to the memory budget.
     #[inline]
     pub(crate) fn element(&mut self, element: &[u8]) -> Result<(), Shortfall> {
         self.add(element_bytes(element))
     }
 
-    /// Copies an element if it fits.
+    /// Copies an element if the memory budget allows it.
     #[inline]
     pub(crate) fn copy(&mut self, element: &[u8]) -> Result<Box<[u8]>, Shortfall> {
         self.element(element).map(|()| element.into())
@@ -76,7 +76,7 @@ impl Meter {
         items.map(|item| self.add(size_of::<T>()).map(|()| item)).collect()
     }
 
-    /// The first failure, for callers that count inside a callback.
+    /// Returns the first out-of-memory error, for callers that cannot return errors from inside a callback.
     pub(crate) fn status(&self) -> Result<(), Shortfall> {
         self.status
     }

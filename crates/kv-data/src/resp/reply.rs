@@ -51,18 +51,18 @@ pub struct Reply<'a> {
     out: &'a mut Vec<u8>,
     protocol: Protocol,
     limit: usize,
-    /// Up to this buffer length, neither the limit nor the budget needs checking.
+    /// Up to this buffer length, neither the output limit nor the memory budget needs checking.
     checkpoint: usize,
     budget: Option<Budget>,
     growth: Growth,
 }
 
-/// Whether the budget can cut a reply short.
+/// Whether a reply may be truncated when it exceeds the memory budget.
 #[derive(Clone, Copy, Debug)]
 enum Growth {
     Unchecked,
     Checked,
-    /// The reply is incomplete. `length` is roughly what the buffer would hold otherwise.
+    /// The reply was truncated. `length` is the approximate buffer length without the truncation.
     Refused {
         shortfall: Shortfall,
         length: usize,
@@ -91,9 +91,9 @@ impl<'a> Reply<'a> {
         Self { limit, checkpoint: limit, ..self }
     }
 
-    /// Applies a memory budget; call it after [`Self::limited`]. The reply to a read stops growing when the budget
-    /// refuses, which [`Self::status`] reports. The reply to a write is never cut short, because the data may have
-    /// changed by then: writes call [`Self::ensure`] first.
+    /// Applies a memory budget. Call this after [`Self::limited`]. A read command's reply is truncated when it exceeds
+    /// the budget, which [`Self::status`] reports. A write command's reply is never truncated, because the data may
+    /// already have changed. Write commands call [`Self::ensure`] first instead.
     #[doc(hidden)]
     #[inline]
     #[must_use]
@@ -103,12 +103,13 @@ impl<'a> Reply<'a> {
         Self { checkpoint, budget: Some(budget), growth, ..self }
     }
 
-    /// Lets the budget cut the reply short, for a write command that turns out to change nothing.
+    /// Allows the reply to be truncated if it exceeds the memory budget. Used by write commands that changed nothing.
     pub(crate) fn allow_refusal(&mut self) {
         self.growth = Growth::Checked;
     }
 
-    /// Fails if the budget has cut the reply short. The caller must then remove the reply from the buffer.
+    /// Fails if the reply was truncated because it exceeded the memory budget. The caller must then remove the reply
+    /// from the buffer.
     #[doc(hidden)]
     #[inline]
     pub fn status(&self) -> Result<(), Shortfall> {
@@ -131,7 +132,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A meter for an intermediate result whose size is not known in advance.
+    /// Returns a memory tracker for an intermediate result whose size is not known in advance.
     #[inline]
     pub(crate) fn meter(&self) -> Meter {
         Meter::new(self.budget, self.out.len())
@@ -145,23 +146,23 @@ impl<'a> Reply<'a> {
         self.budget.map_or(Ok(()), |budget| budget(bytes.saturating_add(copied), held))
     }
 
-    /// Whether the budget allows `bytes` more.
+    /// Whether another `bytes` bytes fit in the memory budget.
     #[inline]
     fn fits(&mut self, bytes: usize) -> bool {
         self.out.len() + bytes <= self.checkpoint || self.grow(bytes)
     }
 
-    /// Whether both the limit and the budget allow `bytes` more.
+    /// Whether another `bytes` bytes fit in both the output limit and the memory budget.
     #[inline(always)]
     fn accepts(&mut self, bytes: usize) -> bool {
         self.out.len() + bytes <= self.checkpoint || (self.out.len() <= self.limit && self.grow(bytes))
     }
 
-    /// Enlarges the buffer for `bytes` and the next few elements, unless the budget refuses.
+    /// Enlarges the buffer for `bytes` and the next few elements, unless that would exceed the memory budget.
     #[cold]
     fn grow(&mut self, bytes: usize) -> bool {
         const AHEAD: usize = 16 << 10;
-        // Headers and short strings may overshoot the checkpoint.
+        // Add slack, because headers and short strings may be written past `checkpoint` before the next check.
         let wanted = bytes + AHEAD + NEGLIGIBLE;
         if let Growth::Checked = self.growth
             && let Err(shortfall) = self.consult(wanted)

@@ -27,10 +27,10 @@ pub struct Within {
     pub(crate) deadline: Position,
 }
 
-/// `Break` when the budget of the current slice is exhausted.
+/// `Break` when the current defragmentation step has exhausted its work budget.
 pub(crate) type Progress = ControlFlow<()>;
 
-/// Reallocates the selected blocks and tracks the work budget of a slice. Lengths and capacities are
+/// Reallocates the selected blocks and tracks the work budget of a defragmentation step. Lengths and capacities are
 /// preserved.
 #[doc(hidden)]
 pub struct Mover<'a> {
@@ -52,7 +52,7 @@ impl<'a> Mover<'a> {
         if self.left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    /// Charges the budget for a visit that moved nothing.
+    /// Charges `bytes` to the work budget for data that was visited but not reallocated.
     pub(crate) fn pass(&mut self, bytes: usize) -> Progress {
         self.left = self.left.saturating_sub(bytes);
         self.go_on()

@@ -203,7 +203,7 @@ impl Fields {
         self.hasher.taps.set(PageCursor::new(tap, &mut self.hasher.numbers, element));
     }
 
-    /// Returns a reader's tap, if any.
+    /// Returns the handle of `reader`'s incremental traversal, if any.
     pub(super) fn tap(&self, reader: Reader) -> Option<&Tap> {
         self.hasher.taps.tap(reader)
     }

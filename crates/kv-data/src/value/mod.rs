@@ -67,8 +67,7 @@ pub use zset::ZSet;
 
 use compaction::{Mover, Progress, Within};
 
-/// When picking more than 1/`WALK_FROM` of the elements, iterating over all of them is faster than looking up
-/// each position.
+/// When more than 1/`WALK_FROM` of the elements are selected, one full iteration is faster than a lookup per position.
 const WALK_FROM: usize = 8;
 
 /// The value of a key.

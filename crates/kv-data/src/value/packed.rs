@@ -263,7 +263,7 @@ impl Packed {
         self.search(element, false).map(|(group, second)| group.place(second))
     }
 
-    /// The offset of the last group or of one shortly before it, or 0 if none is known. Most changes reset it.
+    /// The cached offset of a group at or near the end of the block, or 0 if unknown. Most changes reset this hint.
     fn known_last(&self) -> usize {
         match *self.0 {
             [_, _, a, b, ..] => u16::from_le_bytes([a, b & !HAS_SPARE]).into(),

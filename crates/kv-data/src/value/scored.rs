@@ -14,7 +14,7 @@ use super::tree::{self, NODE_MAX, Pair, Tree};
 use super::{Seed, Text};
 use crate::prefetch;
 
-/// Number of members per piece of the member array.
+/// Number of members in each fixed-size block of the member array.
 const PIECE: usize = 256;
 /// Maximum number of members prefetched at once.
 const WARMED: usize = 32;
@@ -92,7 +92,7 @@ impl Members {
         match self.pieces.last_mut().filter(|piece| piece.len() < PIECE) {
             Some(piece) => piece.push(member),
             None => {
-                // The first piece grows step by step, because there may never be a second one.
+                // Grow the first block gradually, because a small set may never fill it.
                 let mut piece = Vec::with_capacity(if self.pieces.is_empty() { 1 } else { PIECE });
                 piece.push(member);
                 self.pieces.push(piece);
@@ -327,7 +327,7 @@ impl Scored {
         self.taps.set(ScoreCursor::new(tap));
     }
 
-    /// Returns a reader's tap, if any.
+    /// Returns the handle of `reader`'s incremental traversal, if any.
     pub(super) fn tap(&self, reader: Reader) -> Option<&Tap> {
         self.taps.tap(reader)
     }
@@ -344,7 +344,7 @@ impl Scored {
             })
         });
         let pairs: Vec<_> = tree.range(from..from + MEMBERS).collect();
-        // The names are scattered in memory.
+        // Prefetch the names, because they are scattered in memory.
         pairs.iter().filter_map(|pair| members.get(pair.id)).for_each(prefetch::whole);
         pairs.iter().for_each(|pair| prefetch::start(members.name(pair.id), 1));
         cursor.visit(pairs.iter().map(|pair| (pair.score(), members.name(pair.id))));

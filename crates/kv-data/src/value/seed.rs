@@ -52,7 +52,7 @@ impl Shape {
         seed.map_or(if is_grown { Self::Grown } else { Self::Usual }, Self::Table)
     }
 
-    /// Applies this shape to an empty set, hash or sorted set, before its elements are added.
+    /// Gives an empty set, hash or sorted set this encoding, before its elements are added.
     pub(crate) fn before_elements(self, value: &mut Value) {
         match (self, value) {
             (Self::Table(seed), Value::Hash(hash)) => *hash = Hash::seeded(seed),
@@ -63,7 +63,7 @@ impl Shape {
         }
     }
 
-    /// Applies this shape to a list, after its elements have been added.
+    /// Gives a list this encoding, after its elements have been added.
     pub(crate) fn after_elements(self, value: &mut Value) {
         if let (Self::Grown, Value::List(list)) = (self, value) {
             list.make_large();

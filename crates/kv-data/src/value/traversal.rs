@@ -62,7 +62,7 @@ pub(crate) enum Reader {
 }
 
 impl Reader {
-    /// Selects this reader's element from a per-reader pair.
+    /// Given one value for snapshots and one for slot migrations, returns the value for this reader.
     fn of<T>(self, [snapshot, moved]: [T; 2]) -> T {
         if self == Self::Snapshot { snapshot } else { moved }
     }
@@ -185,7 +185,7 @@ impl Tap {
     }
 }
 
-/// Holds a collection's taps and their traversal states. A clone starts out empty.
+/// The traversals in progress on a collection, at most one per reader. A clone starts with no traversals.
 #[derive(Debug)]
 pub(super) struct Tapped<T>(Option<Box<[Option<T>; 2]>>);
 
@@ -203,7 +203,7 @@ impl<T> Clone for Tapped<T> {
 
 /// The state of a traversal, which tracks the elements already emitted.
 pub(super) trait TapCursor {
-    /// The tap that receives the elements.
+    /// The handle through which elements are sent to the receiver.
     fn tap(&self) -> &Tap;
 }
 
@@ -240,7 +240,7 @@ impl<T: TapCursor> Tapped<T> {
         self.all().find(|cursor| cursor.tap().1 == reader)
     }
 
-    /// Returns a reader's tap, if any.
+    /// Returns the handle of a reader's incremental traversal, if any.
     pub(super) fn tap(&self, reader: Reader) -> Option<&Tap> {
         reader.of(self.0.as_ref()?.each_ref()).as_ref().map(T::tap)
     }
@@ -258,27 +258,27 @@ macro_rules! cursors {
 
 cursors! { PageCursor ListCursor ScoreCursor }
 
-/// The sequence number of each reader's latest tap on a hash or set.
+/// The sequence number of each reader's latest traversal of a hash or set.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TapNumbers([u16; 2]);
 
 impl TapNumbers {
-    /// Returns a new tap number, with which no page is marked yet.
+    /// Returns a sequence number for a new traversal. No page is marked with this number yet.
     fn next(&mut self, reader: Reader) -> u16 {
         let number = reader.of(self.0.each_mut());
         *number = number.checked_add(1).unwrap_or(1);
         *number
     }
 
-    /// The page version that marks a page as already emitted to all current taps.
+    /// The page version that marks a page as already emitted by all current traversals.
     pub(super) fn version(self) -> u32 {
         let [snapshot, moved] = self.0.map(u32::from);
         moved << u16::BITS | snapshot
     }
 }
 
-/// Traversal state for paged hashes and sets. Each reader uses half of a page's version to store the number
-/// of the last tap that emitted the page.
+/// Traversal state for paged hashes and sets. Each reader uses half of a page's version to store the number of the last
+/// traversal that emitted the page.
 #[derive(Debug)]
 pub(super) struct PageCursor {
     tap: Tap,
@@ -445,7 +445,7 @@ impl Value {
         }
     }
 
-    /// Attaches a tap to the collection, replacing any previous tap of the same reader.
+    /// Starts an incremental traversal of the collection, replacing any previous traversal by the same reader.
     pub(crate) fn set_tap(&mut self, tap: Tap) {
         match self {
             Self::Str(_) | Self::Stream(_) | Self::Module(_) => {}
@@ -456,7 +456,7 @@ impl Value {
         }
     }
 
-    /// Returns a reader's tap, if any.
+    /// Returns the handle of a reader's incremental traversal, if any.
     fn tap(&self, reader: Reader) -> Option<&Tap> {
         match self {
             Self::Str(_) | Self::Stream(_) | Self::Module(_) => None,

@@ -95,7 +95,8 @@ pub enum Local {
     Quit,
     Ping,
     Echo,
-    /// `READONLY` and `READWRITE`. Read routing is determined by the proxy's configuration instead.
+    /// `READONLY` and `READWRITE`. These commands do not affect read routing, which the proxy's configuration
+    /// determines.
     Preference,
     Client,
     Proxy,

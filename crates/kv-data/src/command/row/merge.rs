@@ -9,7 +9,7 @@ pub enum Merge {
     Whole,
     /// Like `Whole`, unless the command's condition fails. A request with only a key is unconditional.
     Conditional,
-    /// Like `Whole`, for a single key that ends up unchanged, a string, or deleted.
+    /// Like `Whole`, for a command that either sets a single key to a string, deletes the key, or changes nothing.
     Set,
     /// Like `Whole`, with the value given as a serialized payload.
     Payload,
@@ -22,7 +22,7 @@ pub enum Merge {
     Expiry,
     /// Modifies the fields or members that the function locates in the request.
     Elements(fn(Args<'_>) -> Named),
-    /// Removes members of the command's own choosing, and records them with `Ctx::note_taken`.
+    /// Removes members that the request does not name, as `SPOP` does, and records them with `Ctx::note_taken`.
     Taken,
     /// Runs only at the primary site. The command itself is replicated.
     Primary,

@@ -99,7 +99,7 @@ impl Access {
 /// What a user needs permission for, in addition to the command and its keys.
 #[derive(Clone, Copy, Debug)]
 pub enum Scope {
-    /// Nothing else.
+    /// No additional permission is required.
     Keys,
     /// The channel in the first argument.
     Channel,

@@ -9,8 +9,8 @@ use crate::value::{Limits, Stream};
 /// Maximum total size in bytes of an entry's fields and values.
 const ENTRY_MAX: usize = 1 << 30;
 
-/// Default limits on the entries removed by one approximate trim: the limit used if block size is unlimited,
-/// and the overall cap.
+/// Default limits on the number of entries that one approximate trim removes. The first applies if the block size is
+/// unlimited, and the second is the overall maximum.
 const TRIMMED: (usize, usize) = (10_000, 1_000_000);
 
 /// How to choose the ID of a new entry.
@@ -33,7 +33,7 @@ impl NewId {
         }
     }
 
-    /// The ID of the new entry, which follows `last`. `None` if there is no valid one.
+    /// The ID of the new entry, which follows `last`. `None` if there is no valid ID.
     fn after(self, last: StreamId, now: u64) -> Option<StreamId> {
         match self {
             Self::Auto if now > last.ms => Some(StreamId { ms: now, seq: 0 }),
@@ -117,12 +117,12 @@ impl Options {
         Ok(options)
     }
 
-    /// The policy and the trimming, if each entry must be checked against the groups.
+    /// Returns the trim options under `DELREF` or `ACKED`, which check each entry against the consumer groups.
     fn careful(&self) -> Option<(Policy, Trimming)> {
         self.policy.filter(|policy| *policy != Policy::Keep).zip(self.trimming)
     }
 
-    /// Sets how many entries may be removed at a time.
+    /// Validates the `LIMIT` option and sets the maximum number of entries that one trim removes.
     fn bound(&mut self, limit: Option<usize>, adds: bool, obeys: bool) -> Result<(), CommandError> {
         let Some(trimming) = &mut self.trimming else {
             return match limit {
@@ -136,7 +136,7 @@ impl Options {
             };
         };
         trimming.most = match limit {
-            // The sender has applied its own limit already.
+            // The node that first ran the command has already applied its own limit.
             _ if obeys => 0,
             Some(_) if !trimming.roughly => {
                 return Err(CommandError::text(

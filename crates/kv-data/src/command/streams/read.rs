@@ -12,14 +12,14 @@ use crate::resp::{Protocol, Reply};
 use crate::value::Stream;
 use crate::value::stream::{Entry, Group, Past, StreamId};
 
-/// The arguments of both commands.
+/// The parsed arguments of XREAD or XREADGROUP.
 #[derive(Clone, Copy, Debug, Default)]
 struct Request<'a> {
     /// How long to wait, in milliseconds. 0 means no timeout; `None` means not to wait.
     block: Option<u64>,
     /// Maximum number of entries to return per stream.
     count: usize,
-    /// A group and one of its consumers.
+    /// The names of the consumer group and the consumer, for XREADGROUP.
     reader: Option<(&'a [u8], &'a [u8])>,
     /// `NOACK`: entries are acknowledged on delivery.
     no_ack: bool,
@@ -151,7 +151,7 @@ fn claims(stream: &Stream, group: &Group, least: u64, now: u64, most: usize) -> 
 
 /// Milliseconds until an entry in the group could reach the idle time `least`.
 fn next_claim(group: &Group, least: u64, now: u64) -> u64 {
-    /// Minimum interval for polling for entries that are delivered to other consumers in the meantime.
+    /// Minimum polling interval in milliseconds. Polling finds entries delivered to other consumers during the wait.
     const SHORTEST_ROUND: u64 = 100;
     let times = group
         .pending()

@@ -34,7 +34,7 @@ impl Accounts {
         }
     }
 
-    /// Records that an entry's value has changed residence. The caller must already hold a reference to any
+    /// Records that an entry's value has moved between memory and disk. The caller must already hold a reference to any
     /// new record.
     fn note(&mut self, slot: Slot, before: Residence, after: Residence) {
         for (residence, sign) in [(before, -1), (after, 1)] {

@@ -159,8 +159,8 @@ impl Keyspace {
             .collect()
     }
 
-    /// Performs one step of moving chunks off the disk. Releases the records of resident chunks and prepares
-    /// reads for up to `most` others.
+    /// Performs one step of moving chunks off the disk. Releases the records of resident chunks and prepares reads for
+    /// up to `most` chunks that are only on disk.
     #[must_use]
     pub fn bring_parts_back(&self, most: usize) -> Vec<Fetch> {
         self.fetch_chunks(b"", self.chunks().map(|chunks| chunks.leave_disk(most)).unwrap_or_default())

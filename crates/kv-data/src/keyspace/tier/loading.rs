@@ -182,8 +182,9 @@ impl Keyspace {
         true
     }
 
-    /// Performs one step of moving the keyspace off the disk. Releases the records of the next page's clean
-    /// values and passes its cold keys to `cold`. Returns the number of entries in the page.
+    /// Performs one step of moving the keyspace off the disk. In the next page, releases the disk records of values
+    /// that are in memory, and calls `cold` for each key whose value is only on disk. Returns the number of entries in
+    /// the page.
     pub fn leave_disk(&mut self, hand: &mut Hand, mut cold: impl FnMut(usize, &[u8], Locator)) -> usize {
         let Some((at, page)) = self.next_page(hand) else { return 0 };
         let len = page.len();

@@ -120,8 +120,8 @@ impl Keyspace {
         self.used_memory() + self.tier.as_ref().map_or(0, |_| self.cold().bytes)
     }
 
-    /// Returns the first page at or after the hand, with its position, and advances the hand. At the end,
-    /// returns `None` and resets the hand.
+    /// Returns the first page at or after the sweep position `hand`, with the page's position, and advances `hand`.
+    /// After the last page, returns `None` and resets `hand`.
     fn next_page(&self, hand: &mut Hand) -> Option<(Hand, &Page)> {
         while hand.db < self.dbs.len() {
             match self.db(hand.db).and_then(|db| Some((db, db.next_occupied(hand.slot)?))) {

@@ -17,7 +17,7 @@ use crate::page::Stub;
 
 /// Number of entries visited per step.
 const STEP: usize = 1024;
-/// Copies waiting to be written may use 1/`PENDING_DIVISOR` of a compaction's memory budget.
+/// The compaction's memory budget is divided by this number to limit the copied bytes waiting to be written.
 const PENDING_DIVISOR: usize = 4;
 
 /// Sorted pairs of records and their copies. Holds a reference to each copy until dropped.

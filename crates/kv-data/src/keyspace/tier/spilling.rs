@@ -1,5 +1,5 @@
-//! Selects values to spill. A clock hand sweeps over the pages, and spills the idlest quarter of each batch
-//! of a few dozen values.
+//! Selects values to spill to disk. A sweep visits all pages in batches of a few dozen values, and spills the least
+//! used quarter of each batch.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -37,8 +37,8 @@ pub struct Spilling {
     hand: Hand,
     /// Total size of the spillable values found in this sweep, in bytes.
     found: usize,
-    /// The oversized values found in this sweep, and those from the previous sweep if they used over half of
-    /// the memory budget.
+    /// The values found in this sweep that are too large to spill. Those from the previous sweep are also kept if they
+    /// used over half of the memory budget.
     oversized: Oversized,
     evictable: Oversized,
     record: Vec<u8>,
@@ -48,7 +48,7 @@ pub struct Spilling {
 #[derive(Debug, Default)]
 struct Oversized {
     bytes: usize,
-    /// The idleness, database and key of each value.
+    /// The eviction score, database and key of each value.
     keys: Vec<(u64, usize, Box<[u8]>)>,
 }
 
@@ -85,8 +85,8 @@ fn spills_in_chunks(page: &Page, index: usize) -> bool {
 }
 
 impl Keyspace {
-    /// Spills a batch of idle values or chunks. Unless `may_write` is set, only clean ones are dropped.
-    /// `memory` is the memory budget for the data.
+    /// Spills a batch of idle values or chunks. Unless `may_write` is set, only data that already has an up-to-date
+    /// copy on disk is dropped from memory. `memory` is the memory budget for the data.
     pub fn spill(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
         let Some(chunks) = self.chunks().map(Arc::clone) else { return Swept::Exhausted };
         chunks.forget_growth();
@@ -154,7 +154,7 @@ impl Keyspace {
         swept
     }
 
-    /// If oversized values used over half of the memory budget in the last sweep, evicts the idlest one that
+    /// If oversized values used over half of the memory budget in the last sweep, evicts the least used such value that
     /// the policy allows. Returns its database and key.
     pub fn evict_oversized(&mut self, state: &mut Spilling, policy: Policy) -> Option<(usize, Box<[u8]>)> {
         let mut keys = std::mem::take(&mut state.evictable).keys;
@@ -165,8 +165,8 @@ impl Keyspace {
             .find(|(db, key)| self.evict_key(policy, *db, key))
     }
 
-    /// Spills a key's value regardless of its size and idleness. Unless `may_write` is set, the value must be
-    /// clean.
+    /// Spills a key's value to disk regardless of its size and last use. Unless `may_write` is set, the value must
+    /// already have an up-to-date copy on disk.
     pub fn spill_key(&mut self, db: usize, key: &[u8], may_write: bool) -> Option<()> {
         if may_write && let Some(chunks) = self.chunks().filter(|chunks| chunks.is_all_cold()).map(Arc::clone)
         {

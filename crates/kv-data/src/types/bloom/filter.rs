@@ -112,7 +112,7 @@ impl Plan {
 #[derive(Clone, Debug, Default)]
 pub struct Bloom {
     plan: Plan,
-    /// All but the last one are full.
+    /// The bit arrays, oldest first. All except the last are full.
     layers: Vec<Layer>,
     in_last: u64,
     /// Memory used by the layers, in bytes.
@@ -230,7 +230,7 @@ impl Bloom {
         self.has(self.hashes(item))
     }
 
-    /// Adds an item. Returns false if it seems to be there already.
+    /// Adds an item. Returns false if the item is probably already present.
     ///
     /// # Errors
     /// If the filter is full, and cannot grow within `most` bytes.

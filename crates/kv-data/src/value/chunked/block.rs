@@ -1,7 +1,7 @@
 //! The byte format of a chunk: entries sorted by key, identical in memory and on disk.
 //!
-//! An entry consists of its 8-byte sort key (`order`), then the name length, value length and mark as LEB128,
-//! then the name and the value.
+//! An entry consists of its 8-byte sort key (`order`), then the name length, value length and mark (an expiry time or
+//! score) as LEB128, then the name and the value.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;

@@ -53,8 +53,8 @@ impl<'a> Nodes<'a> {
         let Self { chunked, range } = self;
         let index = if from_end { range.next_back() } else { range.next() }?;
         let reads = chunked.chunks().blocking_reads();
-        // A probe stops at the first block and pins nothing, because there may be no later command to release
-        // it.
+        // When only probing for missing chunks, stop at the first block and pin nothing, because there may be no later
+        // command to release the block.
         let Some((id, node)) = chunked.node(index, false).filter(|_| !chunked.reads.is_probing()) else {
             *range = 0..0;
             return None;

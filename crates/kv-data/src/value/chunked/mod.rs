@@ -79,7 +79,7 @@ struct Undo {
     /// The value of [`ChunkTable::failures`] when the change started.
     failures: u64,
     first_expiry: u64,
-    /// Either a copy of the original trees or an undo log. For a single name, copying the tree path would
+    /// Either a copy of the original trees or an undo log. For a single field or member, copying the tree path would
     /// cost more than the change itself.
     trees: Option<(Tree, Tree)>,
     steps: Vec<named::Step>,
@@ -265,7 +265,7 @@ impl Chunked {
         self.taps.tap(reader)
     }
 
-    /// Whether a tap is attached.
+    /// Whether a snapshot or slot migration is traversing the collection.
     pub(super) fn is_traversed(&self) -> bool {
         self.taps.is_set()
     }

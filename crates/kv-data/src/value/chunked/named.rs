@@ -18,7 +18,7 @@ fn order_of(name: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name) >> (u64::BITS - ORDER_BITS)
 }
 
-/// Converts a score to an order-preserving mark. Only a NaN would map to 0.
+/// Converts a score to an integer with the same sort order. Only a NaN would map to 0.
 pub(super) fn mark_of(score: f64) -> u64 {
     let bits = score.to_bits();
     if score.is_sign_negative() { !bits } else { bits | 1 << 63 }
@@ -37,18 +37,18 @@ fn by_mark(entry: Entry<'_>) -> Option<Entry<'_>> {
     (entry.mark != 0).then_some(Entry { order: entry.mark, name: entry.name, ..Entry::default() })
 }
 
-/// An undo log entry for a change to one name.
+/// An undo log entry for a change to one field or member.
 #[derive(Debug)]
 pub(super) struct Step {
     name: Box<[u8]>,
-    /// The previous mark and value.
+    /// The previous expiry time or score, and the previous value.
     old: Option<(u64, Box<[u8]>)>,
-    /// The new mark and entry size.
+    /// The new expiry time or score, and the new entry size.
     new: Option<(u64, usize)>,
 }
 
 impl Chunked {
-    /// Fills an empty collection with names, marks and values.
+    /// Fills an empty collection. Each element consists of a name, an expiry time or score, and a value.
     pub(super) fn fill<'a>(&mut self, elements: impl Iterator<Item = (&'a [u8], u64, &'a [u8])>) {
         let mut entries: Vec<_> = elements.map(|(name, mark, value)| entry(name, mark, value)).collect();
         entries.sort_unstable_by_key(Entry::key);
@@ -70,13 +70,13 @@ impl Chunked {
         }
     }
 
-    /// Returns the mark of `name`, if it exists.
+    /// Returns the expiry time or encoded score of the field or member `name`, if it exists.
     pub(in crate::value) fn mark(&self, name: &[u8]) -> Option<u64> {
         let key = (order_of(name), name);
         self.content_for(key)?.find(key).map(|entry| entry.mark)
     }
 
-    /// The value and the mark of a name.
+    /// Returns the value of the field or member `name`, and its expiry time or encoded score.
     pub(in crate::value) fn get(&self, name: &[u8]) -> Option<(&[u8], u64)> {
         let key = (order_of(name), name);
         let held = self.reads.hold(std::iter::once(self.content_for(key)?.find(key)?)).next();
@@ -115,7 +115,8 @@ impl Chunked {
         self.main.each(&self.reads, start..start + count, false, |_| true);
     }
 
-    /// Sets the mark and value of `name`, or removes it if `new` is `None`. Returns the previous mark.
+    /// Sets the mark (expiry time or score) and value of `name`, or removes it if `new` is `None`. Returns the previous
+    /// mark.
     pub(in crate::value) fn set(&mut self, name: &[u8], new: Option<(u64, &[u8])>) -> Option<u64> {
         let key = (order_of(name), name);
         let content = self.content_for(key)?;
@@ -137,7 +138,7 @@ impl Chunked {
         old_mark
     }
 
-    /// Updates both trees. `old` is the mark and size of the current entry.
+    /// Updates both trees. `old` is the mark (expiry time or score) and size of the current entry.
     fn write(&mut self, key: block::Key<'_>, old: Option<(u64, usize)>, new: Option<Entry<'_>>) {
         let chunks = &self.reads.chunks;
         self.main.put(chunks, key, old.map(|(_, size)| size), new);
@@ -172,7 +173,8 @@ impl Chunked {
         self.first_expiry
     }
 
-    /// Iterates over the names in an index range with their values and marks, in no particular order.
+    /// Iterates over the names in an index range with their values and their expiry times or scores, in no particular
+    /// order.
     pub(in crate::value) fn names(&self, range: Range<usize>) -> impl Iterator<Item = (&[u8], &[u8], u64)> {
         self.main.range(&self.reads, range).map(|entry| (entry.name, entry.value, entry.mark))
     }
@@ -182,8 +184,8 @@ impl Chunked {
         self.marked.range(&self.reads, 0..self.marked.len()).map(|entry| entry.key())
     }
 
-    /// Visits at least `count` names with their values and marks. Returns the next cursor, or 0 at the end. A
-    /// name that exists for the whole scan is always visited.
+    /// Visits at least `count` names with their values and their expiry times or scores. Returns the next cursor, or 0
+    /// at the end. A name that exists for the whole scan is always visited.
     pub(in crate::value) fn scan(
         &self,
         cursor: u64,

@@ -337,11 +337,11 @@ impl ChunkTable {
         })
     }
 
-    /// Performs one step of moving chunks off the disk. Releases the records of resident chunks, and returns
-    /// up to `most` others for the caller to read.
+    /// Performs one step of moving chunks off the disk. Releases the records of resident chunks, and returns up to
+    /// `most` chunks that are only on disk, for the caller to read.
     pub(crate) fn leave_disk(&self, most: usize) -> Vec<(u32, Locator)> {
         let (mut missing, mut seen) = (Vec::new(), 0);
-        // Leave the hand at the first missing chunk, so that the chunk is revisited once it has been read.
+        // Leave the sweep position at the first missing chunk, so that the chunk is revisited once it has been read.
         let mut hand = self.lock().hand.at;
         self.pass(&mut hand, |index, slot| {
             match slot.missing() {

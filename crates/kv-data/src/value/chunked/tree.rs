@@ -154,8 +154,8 @@ impl Tree {
         }
     }
 
-    /// Sets or removes the entry with `key`. No disk read has to succeed for this. `old` is the size of the
-    /// current entry.
+    /// Sets or removes the entry with `key`. Succeeds even if the chunk cannot be read from disk. `old` is the size of
+    /// the current entry.
     pub(super) fn put(
         &mut self,
         chunks: &Arc<ChunkTable>,

@@ -87,7 +87,7 @@ pub(super) struct Walk {
     rest: Range<usize>,
     reverse: bool,
     steps: usize,
-    /// The range that has not been read ahead yet, and the number of chunks that have.
+    /// The range for which readahead has not started yet, and the number of chunks already read ahead.
     unasked: Range<usize>,
     asked: usize,
 }

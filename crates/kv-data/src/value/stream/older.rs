@@ -8,7 +8,7 @@ use super::{Body, Marks, NODE_BYTES, Node, Stream, StreamId};
 use crate::value::Unreadable;
 use crate::value::chunked::{Chunked, checked};
 
-/// The non-chunked state that a change to entries can modify, saved for rollback.
+/// The stream's newest blocks and metadata, saved so that a failed change can be rolled back.
 #[derive(Debug)]
 pub(crate) struct Newest(BTreeMap<StreamId, Arc<Node>>, Marks);
 
@@ -124,7 +124,7 @@ impl Stream {
         }))
     }
 
-    /// The inverse of [`Stream::without_chunks`]. The marks supply the length and first ID of the whole
+    /// The inverse of [`Stream::without_chunks`]. The `Marks` argument supplies the length and first ID of the whole
     /// stream.
     pub(in crate::value) fn with_chunks(mut self, chunked: Chunked, Marks { len, first, .. }: Marks) -> Self {
         self.0.older = Some(Box::new(chunked));

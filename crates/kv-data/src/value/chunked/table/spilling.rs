@@ -18,11 +18,11 @@ const COMMAND_DIVISOR: usize = 64;
 /// Maximum number of records read and rewritten per step, and the readahead depth for those reads.
 const REWRITES: usize = 4;
 const AHEAD: usize = 16;
-/// Changes are flushed regardless of cost while cached records use less than 1/`CACHED_DIVISOR` as much memory
-/// as changes.
+/// Buffered changes are flushed regardless of cost while they use more than this many times the memory of the cached
+/// records.
 const CACHED_DIVISOR: usize = 16;
-/// Reading a record earns flush credit of 1/`READ_CREDIT_DIVISOR` of its size, so that earlier writes barely
-/// slow down reads.
+/// Reading a record allows 1/`READ_CREDIT_DIVISOR` of its size in buffered changes to be flushed. The fraction is small
+/// so that flushing barely slows down reads.
 const READ_CREDIT_DIVISOR: usize = 128;
 /// Changes of at least this size are worth flushing if no disk read is needed.
 const WORTHWHILE: usize = 2048;
@@ -30,7 +30,7 @@ const WORTHWHILE: usize = 2048;
 #[derive(Debug, Default)]
 pub(super) struct Hand {
     pub(super) at: usize,
-    /// Number of slots passed since memory was last freed.
+    /// Number of chunk table slots that the sweep has visited since it last freed memory.
     passed: usize,
     /// Slots waiting to be rewritten, for which readahead has been started.
     due: VecDeque<usize>,
@@ -39,7 +39,8 @@ pub(super) struct Hand {
 }
 
 impl Hand {
-    /// Adds credit for a slot that has grown by the given numbers of bytes.
+    /// Raises the flush allowance after a chunk's buffered changes and cached record have grown by the given byte
+    /// counts.
     pub(super) fn note_growth(&mut self, changes: usize, cached: usize, totals: Totals) {
         self.credit =
             (self.credit + 2 * changes + cached / READ_CREDIT_DIVISOR).min(totals.changes / CACHED_DIVISOR);
@@ -63,7 +64,7 @@ impl Choice {
         Self { may_write, rewrites, least: if rewrites { changes / changed.max(1) } else { WORTHWHILE } }
     }
 
-    /// Whether a slot with these totals should get a new record.
+    /// Whether a chunk with these sizes should be flushed to a new disk record.
     fn writes(self, slot: Totals) -> bool {
         self.may_write && slot.changes > 0 && (slot.changes >= self.least || slot.records == 0)
     }
@@ -109,7 +110,7 @@ impl ChunkTable {
         })
     }
 
-    /// Advances the hand to the next slot. Returns whether a record was read in order to rewrite it.
+    /// Advances the sweep to the next slot. Returns whether a record was read in order to rewrite it.
     fn advance(&self, slots: &mut Slots, choice: Choice) -> bool {
         let hand = &mut slots.hand;
         (hand.at, hand.passed) = ((hand.at + 1) % slots.all.len(), hand.passed + 1);
