@@ -188,7 +188,7 @@ pub struct Server {
     pub random: fastrand::Rng,
     /// The run ID: 40 hex digits, regenerated on every start.
     pub run_id: String,
-    /// This node's identity, promises and view of the cluster.
+    /// This node's identity, election promises and view of the cluster.
     pub routing: Routing,
     /// The write log: the replication history and the AOF.
     pub log: write_log::Log,

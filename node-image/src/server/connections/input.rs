@@ -21,7 +21,8 @@ use crate::server::{Client, ClientKey, Clients, Excess, Server, User};
 
 /// Maximum bytes per read from the upstream or a slot migration source.
 const NODE_CHUNK: usize = 2 * READ_CHUNK;
-/// The size of the shared buffer. It holds the data of several clients, or of one that sends long arguments.
+/// Size of the shared read buffer, which holds input from several clients, or from a single client that sends long
+/// arguments.
 const READ_BUFFER: usize = 8 * READ_CHUNK;
 /// The average argument size above which a client gets larger reads. A normal read holds few such arguments,
 /// so system calls would dominate.
@@ -111,7 +112,7 @@ impl Client {
         self.is_brief || self.is_parent() || self.user.is_peer()
     }
 
-    /// Whether the client's requests may be refused for lack of memory. Replicated data never is.
+    /// Whether the client's requests may be rejected for lack of memory. Replicated data is never rejected.
     pub(in crate::server) fn is_budgeted(&self) -> bool {
         !self.is_applied() && !self.user.is_peer()
     }
@@ -174,7 +175,7 @@ impl Clients {
         })
     }
 
-    /// Stops before the request at `used`. It is parsed again when it may run.
+    /// Stops before the request at byte offset `used`. That request is parsed again when the client resumes.
     fn stop_at(&mut self, key: ClientKey, used: usize) -> usize {
         if let Some(client) = self.get_mut(key) {
             client.parser.restart();
@@ -231,8 +232,8 @@ impl Server {
             // Other requests may depend on data from the upstream, so that data is always applied
             // immediately.
             let is_parent = self.clients.get(key).is_some_and(Client::is_parent);
-            // Buffered input may execute immediately, and no request may run while a group is partly
-            // gathered.
+            // Buffered input may execute immediately, and no request may run while input from several clients is still
+            // being collected into a batch.
             let has_input = self.clients.get(key).is_some_and(|client| !client.input.is_empty());
             if is_parent || has_input || end + READ_CHUNK > GATHERED || group.len() >= most {
                 self.execute_group(&mut buffer, &mut group);
@@ -368,8 +369,8 @@ impl Server {
         }
     }
 
-    /// Schedules another read for the next tick if more data may be available. For a lent socket, the read
-    /// order is sent at the end of this tick.
+    /// Schedules another read for the next tick if more data may be available. If an I/O thread serves the socket, the
+    /// read instruction is sent at the end of this tick.
     pub(super) fn read_on(&mut self, key: ClientKey) {
         match self.clients.get(key) {
             // A blocked client that has disconnected cannot receive its result, so its remaining requests are
@@ -598,8 +599,7 @@ impl Server {
         used
     }
 
-    /// Publishes a potentially slow command so that heartbeats can report it. Returns the enclosing command,
-    /// if any.
+    /// Records a potentially slow command so that heartbeats can report it. Returns the enclosing command, if any.
     #[inline(never)]
     fn note_running(&self, key: ClientKey, spec: &'static CommandSpec) -> Option<Running> {
         let client = self.clients.get(key).filter(|client| !client.is_parent());
@@ -622,7 +622,7 @@ impl Server {
             .map_or_else(|| client.request_limits(&self.tunables), |(_, limits)| limits);
         let most = if client.user == User::Nobody { 1 } else { BATCH };
         let (table, usual) = (client.table(), !client.sentinel);
-        // The client keeps only a request that is incomplete.
+        // The client stores a request between reads only while that request is incomplete.
         let mut begun = Some(std::mem::take(&mut client.request)).filter(|_| client.parser.has_begun());
         for count in 0..most {
             if batch.requests.len() == count {

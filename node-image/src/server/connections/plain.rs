@@ -73,7 +73,7 @@ impl Connections {
         let is_due = |told: Instant| now.saturating_duration_since(told) >= GRACE;
         let (mut lost, mut later) = (Vec::new(), Vec::new());
         for key in std::mem::take(&mut self.misdirected) {
-            // The key may belong to another client by now.
+            // The `ClientKey` may have been reused for another client.
             let Some(client) = clients.get(key).filter(|client| !client.can_be_redirected()) else {
                 continue;
             };
@@ -105,7 +105,7 @@ impl Combined {
         clock: Clock,
     ) -> Option<SingleServerUse> {
         let id = routing.id();
-        // This must also be reported during a switchover, because the next master asks for it.
+        // Report this usage during a switchover too, because the next master inherits the information.
         let leads = routing.config().is_some_and(|config| config.master == id);
         if !leads || !routing.has_all_slots() {
             return None;
@@ -124,7 +124,7 @@ impl Combined {
         if !used || !routing.has_all_slots() {
             return;
         }
-        // Subscribers can stay, because they get all messages here, too.
+        // Subscribers stay connected, because they still receive all messages on this node.
         let plain = clients.keys_where(|client| {
             matches!(client.kind, Kind::Normal)
                 && !client.user.is_peer()

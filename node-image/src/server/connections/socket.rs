@@ -17,7 +17,7 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// The record of a lent socket, if an I/O thread has it.
+    /// The data thread's state for the socket, or `None` unless an I/O thread serves the socket.
     #[must_use]
     pub fn lent(&self) -> Option<&Lent> {
         match self {
@@ -33,7 +33,7 @@ impl Stream {
         if let Self::Own(socket) = self
             && !socket.is_secured()
         {
-            // The peer may have closed it first.
+            // The peer may have closed the connection first.
             let _ = socket.tcp.shutdown(Shutdown::Write);
         }
     }
@@ -45,7 +45,7 @@ impl Stream {
     }
 }
 
-/// For the data thread, a lent socket never has data to read.
+/// On the data thread, a socket served by an I/O thread never has data to read.
 impl Read for Stream {
     fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
         match self {
@@ -55,7 +55,7 @@ impl Read for Stream {
     }
 }
 
-/// For the data thread, a lent socket never accepts data.
+/// On the data thread, a socket served by an I/O thread never accepts data.
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {

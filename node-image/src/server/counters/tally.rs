@@ -9,8 +9,8 @@ use hdrhistogram::Histogram;
 use crate::command::CommandSpec;
 use crate::health::{CommandCounts, Durations};
 
-/// One in this many calls of a constant-time command is timed. Reading the clock twice would add a twentieth to its
-/// duration.
+/// Sampling interval, in calls, for timing constant-time commands. Reading the clock twice per call would slow these
+/// commands by 5%.
 const TIMED: u64 = 64;
 
 /// Size of the cache of recently used commands. Most workloads use only a few distinct commands, and a lookup

@@ -14,8 +14,8 @@ use crate::server::{Routing, Server, Stats};
 /// The period over which rates are measured.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Maximum age of the cached per-slot statistics. Recomputing them for all slots blocks clients for a good
-/// part of a millisecond.
+/// Maximum age of the cached per-slot statistics. Recomputing them for all slots blocks clients for a large fraction of
+/// a millisecond.
 const LOADS_PERIOD: Duration = Duration::from_secs(5);
 
 /// A number of events per second.

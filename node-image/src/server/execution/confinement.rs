@@ -125,8 +125,8 @@ impl Confinement {
             format!("{NOT_HERE}: the key's slot is being migrated, or the script has not declared the key")
         };
         if is_held {
-            // The script's earlier reads were not held. No other shard can redirect it back, so those reads
-            // need not prevent a retry.
+            // The script's earlier reads were not delayed. No other shard can redirect the script back here, so those
+            // reads need not prevent a retry.
             self.uses = 1;
         }
         self.stop(stray.is_none().then_some(slot), wrote, &why)

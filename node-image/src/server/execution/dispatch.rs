@@ -27,7 +27,8 @@ impl Clients {
         client.output.len()
     }
 
-    /// Finishes the reply that begins at `start`. Marks it if it reveals no data, and returns its length.
+    /// Finishes the reply that begins at `start` and returns its length. A reply that reveals no data is marked as
+    /// such.
     fn end_reply(&mut self, key: ClientKey, start: usize) -> usize {
         let Some(client) = self.get_mut(key) else { return 0 };
         if !client.tells {

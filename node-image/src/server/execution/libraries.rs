@@ -57,7 +57,7 @@ impl Server {
         Ok(loaded)
     }
 
-    /// Replaces the function libraries and the site record with those of a snapshot.
+    /// Replaces the function libraries and the cross-site replication record with those of a snapshot.
     pub(in crate::server) fn load_aux(&mut self, functions: &[Text], site_record: Option<&[u8]>) {
         self.functions = Functions::default();
         self.replication.site.load_record(&self.routing, site_record);

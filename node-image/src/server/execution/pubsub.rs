@@ -19,10 +19,10 @@ use crate::server::{ClientKey, Clients, Routing, Server, Side};
 
 use super::subscriptions::OVERHEAD;
 
-/// The copies of a larger message are checked against the memory budget.
+/// Size in bytes above which the per-subscriber copies of a message are checked against the memory budget.
 const LARGE_MESSAGE: usize = 4096;
 
-/// The subscribers for each name.
+/// The subscribers of each channel or pattern.
 pub type Subscribers = HashMap<Arc<[u8]>, BTreeSet<ClientKey>, hashbrown::DefaultHashBuilder>;
 
 /// All subscriptions.
@@ -34,7 +34,7 @@ pub struct PubSub {
 }
 
 impl PubSub {
-    /// The subscribers for each name of this kind. Names without subscribers are removed.
+    /// The subscribers of each channel or pattern in `scope`. Entries without subscribers are removed.
     #[must_use]
     pub fn of(&self, scope: Scope) -> &Subscribers {
         match scope {
@@ -119,7 +119,7 @@ pub(crate) struct Registrar<'a> {
 }
 
 impl Registrar<'_> {
-    /// Subscribes a client to these names, and confirms each of them.
+    /// Subscribes a client to the given channels or patterns, and sends a confirmation for each.
     pub(crate) fn subscribe(&mut self, key: ClientKey, scope: Scope, names: &[&[u8]]) -> CommandResult {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let subscriptions = &mut client.session.get_or_insert_default().subscriptions;
@@ -203,7 +203,7 @@ impl Server {
         }
     }
 
-    /// Sends a message that was published at another node to all subscribers on this one.
+    /// Delivers a message that was published on another node to all local subscribers.
     pub(crate) fn deliver(&mut self, scope: Scope, channel: &[u8], message: &[u8]) {
         let Self { pubsub, clients, tunables, .. } = self;
         deliver_in(pubsub, clients, tunables, (scope, channel, message), Origin::Published, None);
@@ -396,7 +396,8 @@ pub(in crate::server) fn send(
     if most > 0 && waiting as u64 > most {
         return;
     }
-    // A message from another node cannot be refused. Its subscriber must notice the loss.
+    // A message from another node cannot be rejected, so disconnect the subscriber rather than drop the message
+    // silently.
     if frame.len() > LARGE_MESSAGE && budget::check(frame.len(), 0).is_err() {
         crate::warning!(
             "Closing client {}: its pending messages would exceed the node's memory limit",

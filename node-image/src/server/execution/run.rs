@@ -141,7 +141,8 @@ pub(super) fn discard_reply(client: &mut Client, start: usize) {
         // Otherwise the container would still look full, and clients or keys would be evicted.
         crate::memory::trim();
     }
-    // A transaction cannot pause until its client has read, so even its errors can fill the container.
+    // A transaction cannot pause while its client reads replies, so even error replies can exhaust the container's
+    // memory.
     let is_executing = client.session.as_ref().is_some_and(|session| session.executing);
     if is_executing && !client.doomed && start > LARGE && budget::is_critical(start, client.output.capacity())
     {

@@ -40,7 +40,7 @@ pub(crate) struct Scripting {
     replies: Vec<u8>,
     /// Buffer for the script's own reply.
     result: Vec<u8>,
-    /// A spare session, lent to a client without one while its script runs.
+    /// A spare session, used while a script runs for a client that has no session.
     session: Option<Box<Session>>,
     /// Whether scripts may call `DEBUG` and the `CLIENT` introspection subcommands.
     may_inspect: bool,
@@ -68,7 +68,7 @@ struct Lent {
     replies: Replies,
     most_reply: usize,
     db: usize,
-    /// `READONLY`, `ASKING` and `CLUSTER` in a script change these.
+    /// Connection flags that a script can change by calling `READONLY`, `ASKING` or `CLUSTER`.
     readonly: bool,
     asking: bool,
     knows_cluster: bool,

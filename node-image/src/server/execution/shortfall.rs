@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, Handler};
 
-/// The start of the budget's errors. `CommandError` is a released enum, so they have no variant of their own.
+/// The message prefix that identifies memory budget errors. They have no dedicated variant, because `CommandError` is
+/// part of the released API.
 const REFUSED: &str = "OOM this ";
 
 const SCRIPT_HAS_WRITTEN: &str = "ERR the script failed after writing, and its writes remain in effect: ";
@@ -20,7 +21,7 @@ fn may_write(spec: &CommandSpec) -> bool {
     spec.flags.contains(Flags::WRITE) || spec.runs_script() && !spec.name.ends_with("_ro")
 }
 
-/// The error of a script that has written.
+/// Converts a memory budget error for a script that has already modified data.
 #[cold]
 pub(super) fn after_writes(error: CommandError) -> CommandError {
     if starts_with(&error, REFUSED) {
@@ -30,7 +31,7 @@ pub(super) fn after_writes(error: CommandError) -> CommandError {
     }
 }
 
-/// How to report a refused command of a transaction.
+/// How to report that the memory budget has rejected a command in a transaction.
 pub(super) enum Refusal {
     /// Nothing has changed, so this error replaces the reply to `EXEC`.
     Transaction(CommandError),
@@ -43,12 +44,13 @@ pub(super) enum Refusal {
 pub(super) struct Progress {
     has_effects: bool,
     is_stopped: bool,
-    /// The keys of the refused reads.
+    /// The keys of the read commands that were rejected for lack of memory.
     unread: BTreeSet<Box<[u8]>>,
 }
 
 impl Progress {
-    /// Fails from the first command that may depend on a refused one, as `DEL` does on a preceding `COPY` or `LRANGE`.
+    /// Rejects the first command that may depend on a rejected command, and all later commands. For example, `DEL` may
+    /// depend on a preceding `COPY` or `LRANGE`.
     pub(super) fn check(&mut self, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
         if !self.unread.is_empty() && may_write(spec) {
             let mut keys = spec.keys.indices(args).map(|index| args.at(index)).peekable();
@@ -62,7 +64,7 @@ impl Progress {
         Ok(())
     }
 
-    /// Records the result of a command. Returns `None` unless the budget has refused it.
+    /// Records the result of a command. Returns `None` unless the command was rejected for lack of memory.
     pub(super) fn record(
         &mut self,
         (spec, args): (&CommandSpec, Args<'_>),

@@ -75,7 +75,7 @@ impl Accounts {
         self.digest.get_or_init(|| self.table.digest())
     }
 
-    /// The table.
+    /// The cluster-wide user table.
     pub(crate) const fn table(&self) -> &Table {
         &self.table
     }

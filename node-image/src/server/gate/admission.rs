@@ -285,7 +285,7 @@ impl Server {
         if any.contains(Flags::WRITE) {
             return self.check_write(any);
         }
-        // A running script cannot be paused, so hold it before it starts.
+        // A running script cannot be paused, so delay its start instead.
         let waits = || {
             self.pauses.blocks_writes()
                 || self.unmanaged.neighbours.may_be_replaced()
@@ -401,8 +401,8 @@ impl Server {
         self.may_originate() && !self.replication.site.is_standby() && !self.keyspace.is_active()
     }
 
-    /// Whether this node may append stream entries that change no data, such as acknowledgement requests.
-    /// These are allowed while writes are paused for a backup mark.
+    /// Whether this node may append stream entries that change no data, such as acknowledgement requests. These are
+    /// allowed while writes are paused to record a backup recovery point.
     pub(in crate::server) fn may_signal(&self) -> bool {
         self.replication.link().is_none()
             && !self.pauses.blocks_stream()

@@ -40,7 +40,7 @@ pub struct Durability {
     electorates: Vec<Electorate>,
     /// The replication offset at which `electorates` last changed.
     settle_at: u64,
-    /// The offset just after the current epoch's barrier.
+    /// The replication offset just after the barrier that marks the start of the current epoch.
     barrier: u64,
     /// The epoch of the last barrier that this process wrote.
     led_under: Option<Epoch>,
@@ -68,7 +68,7 @@ impl Durability {
         self.waiting.len()
     }
 
-    /// The offset just after the current epoch's barrier.
+    /// The replication offset just after the barrier that marks the start of the current epoch.
     pub(in crate::server) fn barrier(&self) -> u64 {
         self.barrier
     }

@@ -16,7 +16,7 @@ use std::time::Instant;
 /// The conditions other than pauses that currently hold back requests and replies.
 #[derive(Default)]
 pub(crate) struct Gate {
-    /// A game day partitions this node from its shard until this time.
+    /// When the simulated network partition between this node and its shard ends (fault injection).
     cut_off_until: Option<Instant>,
     /// Replies waiting for replication.
     pub(crate) durability: durability::Durability,

@@ -59,7 +59,7 @@ impl PauseReason {
         }
     }
 
-    /// The value of `INFO`'s `paused_reason`, which is Valkey's wherever Valkey has one.
+    /// The value of `INFO`'s `paused_reason`, which matches Valkey for the reasons that Valkey also defines.
     pub(crate) fn status(self) -> &'static str {
         match self {
             Self::Switchover | Self::Failover => "failover_in_progress",
@@ -95,7 +95,7 @@ pub(crate) struct ActivePause {
 /// The pauses in effect, and the time paused for each reason.
 #[derive(Debug, Default)]
 pub(crate) struct Pauses {
-    /// Almost always empty, so that a check costs a command one comparison.
+    /// Almost always empty, so checking for pauses costs one comparison per command.
     active: Vec<(PauseReason, ActivePause)>,
     /// Total duration of the pauses that have ended.
     totals: BTreeMap<PauseReason, Duration>,
@@ -141,7 +141,8 @@ impl Pauses {
         );
     }
 
-    /// Starts or ends a pause for each cause of backpressure. Returns whether the last one has just ended.
+    /// Starts or ends a pause for each cause of backpressure. Returns whether the last backpressure pause has just
+    /// ended.
     #[inline]
     pub(crate) fn set_backpressure(&mut self, causes: &[(PauseReason, bool)], now: Instant) -> bool {
         let mut has_ended = false;
@@ -198,7 +199,7 @@ impl Pauses {
         self.active.iter().any(|(_, pause)| matches(&pause.scope))
     }
 
-    /// The pause that `INFO` reports: one that also blocks reads, or else the one with the latest deadline.
+    /// The pause that `INFO` reports: a pause that also blocks reads, or else the pause with the latest deadline.
     pub(crate) fn dominant(&self) -> Option<&(PauseReason, ActivePause)> {
         self.active
             .iter()

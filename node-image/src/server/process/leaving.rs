@@ -41,7 +41,7 @@ pub struct Patience {
 pub struct Leave {
     asked: Instant,
     patience: Patience,
-    /// The current duty and when it started.
+    /// The node's current responsibility in its shard, and when that responsibility started.
     duty: (Duty, Instant),
     /// Whether an unmanaged node exits even if saving fails.
     pub(super) is_forced: bool,
@@ -52,12 +52,12 @@ impl Leave {
         Self { asked, patience, duty: (duty, asked), is_forced: false }
     }
 
-    /// The last known duty.
+    /// The node's last known responsibility in its shard.
     pub(super) fn duty(&self) -> Duty {
         self.duty.0
     }
 
-    /// Records the current duty and returns whether the node may exit now.
+    /// Records the node's current responsibility in its shard and returns whether the node may exit now.
     pub(in crate::server) fn is_over(&mut self, now: Instant, duty: Duty) -> bool {
         if self.duty.0 != duty {
             self.duty = (duty, now);

@@ -21,7 +21,7 @@ use crate::server::{ClientKey, Clients, Ending, Server};
 #[derive(Default)]
 pub(crate) struct Process {
     score: oom::Score,
-    /// The snapshot path at startup. The state file holds the locks for it.
+    /// The snapshot path at startup. The locks for this path are owned by the node's state file object.
     first_snapshot: PathBuf,
     /// Locks for the current snapshot path, if `dir` or `dbfilename` has changed.
     _snapshot_locks: Vec<File>,

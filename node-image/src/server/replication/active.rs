@@ -27,11 +27,13 @@ const LONGEST_WAIT_MS: u64 = 24 * 3600 * 1000;
 /// Retention time for expired keys when memory is low. A site that is in sync lags by less than this.
 const SHORT_WAIT_MS: u64 = 5000;
 
-/// Removal records may use at most `maxmemory` divided by this, or `MOST_RESETS` bytes if there is no limit.
+/// Divisor of `maxmemory` that gives the memory limit for removal records. Without `maxmemory`, the limit is
+/// `MOST_RESETS` bytes.
 const PART_FOR_RESETS: u64 = 16;
 const MOST_RESETS: u64 = 64 * 1024 * 1024;
 
-/// Tombstones may use at most `maxmemory` divided by this. Their age is checked every `TOMBSTONES_PERIOD_MS`.
+/// Divisor of `maxmemory` that gives the memory limit for tombstones. Their age is checked every
+/// `TOMBSTONES_PERIOD_MS`.
 const PART_FOR_TOMBSTONES: u64 = 32;
 const TOMBSTONES_PERIOD_MS: u64 = 10 * 60 * 1000;
 
@@ -208,7 +210,8 @@ impl Server {
         Ok(())
     }
 
-    /// Evicts a key that another site has written, and that [may have lost](active::may_have_lost) against an evicted value.
+    /// Evicts a key that another site has written, and that [may have lost](active::may_have_lost) a conflict with an
+    /// evicted value.
     pub(super) fn evict_again(&mut self, db: usize, key: &[u8]) {
         if let Some(policy) = self.tunables.eviction_policy
             && self.replication.active.writer.evict_key(&mut self.keyspace, policy, db, key)

@@ -28,7 +28,7 @@ const ON_ITS_WAY: u64 = 16 * 1024 * 1024;
 /// Maximum backlog retained for a disconnected replica if `client-output-buffer-limit` sets no limit.
 const MOST_KEPT: u64 = 256 * 1024 * 1024;
 
-/// For large datasets, the retained backlog may grow to the dataset size divided by this.
+/// Divisor of the dataset size that gives the maximum retained backlog for large datasets.
 const PART_KEPT: u64 = 16;
 
 fn is_node_without_snapshot((_, feed): (&crate::server::Client, &Feed)) -> bool {

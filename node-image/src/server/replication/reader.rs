@@ -24,7 +24,7 @@ use crate::server::{Clients, Clock, PauseReason, PauseScope, Refusal, Routing, S
 /// Maximum backlog retained for a reader, unless the dataset is large.
 const MOST_KEPT: u64 = 64 * 1024 * 1024;
 
-/// For large datasets, the retained backlog may grow to the dataset size divided by this.
+/// Divisor of the dataset size that gives the maximum retained backlog for large datasets.
 const PART_KEPT: u64 = 16;
 
 /// The kind of reader.
@@ -59,7 +59,8 @@ pub(crate) struct Reader {
     asked: u64,
     /// When a read first found this master without replicas.
     alone_since: Option<Instant>,
-    /// ID of the last mark, and the offset just after the last data change that preceded it.
+    /// ID of the last backup mark (this shard's part of a recovery point), and the offset just after the last data
+    /// change that preceded it.
     mark: Option<(u64, u64)>,
 }
 
@@ -158,8 +159,8 @@ impl Reader {
         bytes
     }
 
-    /// The offset up to which the stream would survive a failover. Nothing is confirmed until the current
-    /// epoch's barrier is.
+    /// The offset up to which the stream would survive a failover. No data counts as confirmed until the current
+    /// epoch's barrier has been confirmed.
     fn confirmed_offset(
         &mut self,
         clients: &Clients,
@@ -315,7 +316,7 @@ impl Server {
         })
     }
 
-    /// Resumes writes after a mark. Returns whether the shard's data is unchanged since the mark.
+    /// Resumes writes after a backup mark. Returns whether the shard's data is unchanged since the mark.
     pub(crate) fn release_mark(&mut self, id: u64) -> bool {
         let Some((_, data_offset)) = self.replication.reader.mark.take_if(|(last, _)| *last == id) else {
             return false;

@@ -25,8 +25,8 @@ use crate::server::write_log::Log;
 use crate::server::{Cause, PauseReason, Refusal, Routing, Server, Side};
 use crate::{notice, warning};
 
-/// A standby does not evict and its primary may be full, so it may exceed `maxmemory` by `maxmemory` divided
-/// by this.
+/// Divisor of `maxmemory` that gives the amount by which a standby may exceed that limit. A standby does not evict
+/// keys, and its primary site may be full.
 const PART_BEYOND: u64 = 8;
 
 /// Maximum number of non-master addresses advertised to the other site.
@@ -83,7 +83,7 @@ impl Site {
         })
     }
 
-    /// The shard's site record.
+    /// The shard's persistent cross-site replication state.
     pub(crate) fn record(&self) -> Option<&Record> {
         self.record.as_ref()
     }
@@ -341,8 +341,8 @@ impl Server {
         Ok(start)
     }
 
-    /// Collects the local state that the record's rules depend on. Fails unless this master may append to its
-    /// stream now.
+    /// Collects the local state that the rules for updating the site record depend on. Fails unless this master may
+    /// append to its stream now.
     fn site_local(&mut self) -> Result<Local, CommandError> {
         let status = self.site_status()?;
         if !self.may_originate() || self.unmanaged.neighbours.may_be_replaced() {
@@ -370,7 +370,8 @@ impl Server {
         else {
             return Ok(());
         };
-        // A migration target has already received the old stage and must not take over the slots with it.
+        // A slot migration target has already received the site's previous role, and must not take over the slots with
+        // that outdated role.
         self.drop_exports("the role of the site has changed");
         self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
         self.log.note_data();

@@ -110,7 +110,7 @@ impl Server {
     }
 }
 
-/// The database and the key in the name of a pair.
+/// Parses the database number and key from a `KV-USED:db:key` name.
 fn key_of(name: &[u8]) -> Option<(usize, &[u8])> {
     let mut parts = name.strip_prefix(PREFIX)?.splitn(2, |byte| *byte == b':');
     Some((std::str::from_utf8(parts.next()?).ok()?.parse().ok()?, parts.next()?))

@@ -22,8 +22,8 @@ const SLICE: Duration = Duration::from_micros(250);
 /// Number of keys scanned between clock checks.
 const BATCH: usize = 64;
 
-/// After a count, the node waits for this multiple of the count's duration, and at least [`LEAST_REST`],
-/// before repeating it.
+/// After counting conflicting keys, the node waits for this multiple of the scan's duration, and at least
+/// [`LEAST_REST`], before counting again.
 const REST: u32 = 20;
 const LEAST_REST: Duration = Duration::from_secs(1);
 
@@ -174,7 +174,8 @@ pub(crate) fn check_regrouped(keyspace: &Keyspace) -> CommandResult {
 }
 
 impl Server {
-    /// `KV GROUPS`: executes an order. Fails without changing anything if the new state cannot be persisted.
+    /// `KV GROUPS`: executes a key group request from the operator. Fails without changing anything if the new state
+    /// cannot be persisted.
     pub(crate) fn order_groups(&mut self, order: Order) -> Result<Report, Refusal> {
         if let Some(state) = order.state
             && self.routing.take_groups(state)?

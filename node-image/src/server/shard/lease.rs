@@ -37,7 +37,7 @@ pub struct Lease {
     peers: Peers,
     /// For each voter in the current configuration, the send time of the last request that it answered.
     granted: BTreeMap<NodeId, u64>,
-    /// Start time of the operator's latest grant.
+    /// Start time of the operator's latest lease grant.
     witness: Option<u64>,
     /// Lease expiry: the master may acknowledge writes until this time.
     until: u64,
@@ -352,7 +352,7 @@ fn report_epoch(report: &NodeReport) -> Epoch {
 }
 
 impl Routing {
-    /// Whether this node's promises allow it to grant a lease in `epoch`.
+    /// Whether this node's election promises allow it to grant a lease in `epoch`.
     fn may_grant(&self, epoch: Epoch) -> bool {
         self.promised() == epoch || self.is_renewing()
     }

@@ -72,7 +72,7 @@ impl Migrations {
             return false;
         }
         let mut keys = spec.keys.indices(args).peekable();
-        // Check all databases: a transaction can select a different one, and MOVE and COPY can write to one.
+        // Check all databases: a transaction can select another database, and MOVE and COPY can write across databases.
         keys.peek().is_none()
             || keys.any(|at| self.locked.values().any(|locked| locked.contains(args.at(at))))
     }

@@ -34,7 +34,7 @@ impl Sentinel {
         })
     }
 
-    /// What this node reports about each of the others.
+    /// The health status that this node reports for each shard peer.
     pub(super) fn opinions(&self, routing: &Routing, lease: &Lease) -> Vec<Opinion> {
         let members = routing.config().into_iter().flat_map(|config| &config.members);
         let opinion = |id: NodeId| {

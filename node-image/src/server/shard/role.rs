@@ -69,8 +69,8 @@ impl Clients {
 }
 
 impl Server {
-    /// Called after a promise. If the promised epoch may have a different master, the node stops serving and
-    /// replicating.
+    /// Called after this node promises an epoch in an election. If the promised epoch may have a different master, the
+    /// node stops serving and replicating.
     pub(crate) fn after_promise(&mut self) {
         if self.routing.is_fenced() {
             // Data already received from the upstream is still applied.

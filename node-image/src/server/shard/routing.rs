@@ -39,7 +39,7 @@ pub enum Refusal {
     /// The designated master has restarted and may have lost data that the election relied on.
     #[error("STALEEPOCH this node has not been asked to become master in epoch {0} since it restarted")]
     Unasked(Epoch),
-    /// The node has heard from its master recently, so it will not vote against it.
+    /// The node has heard from its master recently, so it will not vote to replace that master.
     #[error("STICKY this node heard from its master {silent_ms} ms ago and will not vote to replace it")]
     Sticky {
         /// Time since the node last heard from its master.
@@ -238,7 +238,7 @@ impl Routing {
         self.file.get().id
     }
 
-    /// The error that prevents promises from being persisted, if any.
+    /// The error that prevents election promises from being persisted, if any.
     #[must_use]
     pub fn disk_error(&self) -> Option<&str> {
         self.file.error()
@@ -379,7 +379,7 @@ impl Routing {
         self.standing().state()
     }
 
-    /// Whether this node's promises allow it to accept writes.
+    /// Whether this node's election promises allow it to accept writes.
     #[must_use]
     pub fn may_write(&self) -> bool {
         !self.is_managed() || self.state() == NodeState::Master
@@ -547,12 +547,12 @@ impl Routing {
         self.config().into_iter().chain(told).max_by_key(|config| config.epoch)
     }
 
-    /// Persists the roster and the ID that it assigns to this node.
+    /// Persists the unmanaged cluster's membership list (roster), including this node's ID.
     pub(crate) fn store_roster(&mut self, roster: Roster) -> Result<(), StateError> {
         self.file.update(|state| (state.id, state.roster) = (roster.me(), Some(roster)))
     }
 
-    /// Sets the map derived from the roster.
+    /// Sets the cluster map derived from the unmanaged cluster's membership list.
     pub(crate) fn show_map(&mut self, map: Option<ClusterMap>) {
         self.map = map;
         self.rebuild_owners();

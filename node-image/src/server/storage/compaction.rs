@@ -24,7 +24,7 @@ const STEP: usize = 128 * 1024;
 const SLICE: Duration = Duration::from_micros(200);
 /// Pause after each slice, if any clients are active.
 const REST: Duration = Duration::from_micros(600);
-/// The node counts as calm after this long without a write.
+/// How long after the last write the node counts as idle for defragmentation.
 const CALM: Duration = Duration::from_millis(200);
 /// Maximum time that defragmentation may delay a command.
 const LONGEST: Duration = Duration::from_millis(20);
@@ -127,7 +127,7 @@ impl Compaction {
         self.begin_job(node, &now);
         let growth = HEAP.grown() - self.grown;
         if self.has_job() && now.is_tight() {
-            // This rate completes a full pass before the heap grows by the tolerance.
+            // This rate completes a full pass before the heap grows by the amount that triggers defragmentation.
             let bytes = growth.saturating_mul(now.used / now.tolerance() + 1);
             self.compact(node, bytes.div_ceil(STEP as u64), LONGEST);
             now = self.read_memory(node);

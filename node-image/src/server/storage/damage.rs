@@ -115,7 +115,7 @@ impl Server {
                  file, or discard its data by deleting this node's volume"
             ))));
         };
-        // Without the AOF, the next start would load one of the older files, so those go first.
+        // Without the AOF, the next start would load one of the older files, so quarantine those first.
         let location = self.log.file().location();
         let values = self.storage.is_tiered().then(|| aof::ValuesDir::of(location));
         let mut paths =

@@ -23,8 +23,8 @@ impl Shortage {
     /// How long a result is valid.
     const FOR: Duration = Duration::from_millis(100);
 
-    /// A result expires once writes reach free memory divided by this value, or an eighth of [`SPARE`] if
-    /// that is larger. During a snapshot, each write copies a page dozens of times its size.
+    /// The cached result expires once the bytes written reach `free / WRITTEN_PART`, or an eighth of [`SPARE`] if that
+    /// is larger. During a snapshot, each write copies a page that is dozens of times larger than the write.
     const WRITTEN_PART: u64 = 128;
 
     fn holds(&self, now: Instant, offset: u64) -> bool {

@@ -45,11 +45,11 @@ pub struct Lent {
     fd: RawFd,
     /// Bytes that were given to the thread, and not reported as written yet.
     in_flight: usize,
-    /// The thread may read from the socket, and has not reported anything yet.
+    /// Whether the I/O thread has been allowed to read from the socket and has not reported the result yet.
     reads: bool,
-    /// The thread must report when everything is written.
+    /// Whether the I/O thread must report when all pending output has been written.
     awaited: bool,
-    /// The socket is being returned.
+    /// Whether the socket is being returned to the data thread.
     returns: bool,
 }
 
@@ -66,7 +66,7 @@ impl Lent {
         self.fd
     }
 
-    /// Whether everything is written, as far as the thread has reported.
+    /// Whether the I/O thread has reported all output as written.
     #[must_use]
     pub fn is_written(&self) -> bool {
         self.in_flight == 0
@@ -86,7 +86,7 @@ impl Lent {
         self.awaited &= !awaited;
     }
 
-    /// Handles a report that the thread has read from the socket. It does not read again without an order.
+    /// Records that the I/O thread has read from the socket. The thread does not read again until instructed to.
     fn has_read(&mut self) {
         self.reads = false;
     }
@@ -95,7 +95,7 @@ impl Lent {
 /// The data thread's record of an I/O thread.
 struct Worker {
     post: Arc<Post<Orders>>,
-    /// The orders that the thread gets at the end of the tick.
+    /// The instructions to send to the I/O thread at the end of the tick.
     orders: Orders,
     clients: usize,
     handle: JoinHandle<io::Result<()>>,
@@ -159,7 +159,7 @@ impl IoThreads {
         Some(Lent { thread, fd, in_flight: 0, reads: false, awaited: false, returns: false })
     }
 
-    /// Lends a socket to the thread that was chosen for it.
+    /// Transfers a socket to its assigned I/O thread.
     pub(in crate::server) fn lend(&mut self, lent: &Lent, key: ClientKey, id: u64, stream: Socket) {
         if let Some(worker) = self.workers.get_mut(lent.thread) {
             worker.clients += 1;
@@ -167,7 +167,7 @@ impl IoThreads {
         }
     }
 
-    /// Orders a thread to write `bytes` and then read up to `may_read` bytes, unless a read is already
+    /// Instructs an I/O thread to write `bytes` and then read up to `may_read` bytes, unless a read is already
     /// outstanding. If `awaited` is set, the thread reports when the write completes.
     fn serve(&mut self, lent: &mut Lent, key: ClientKey, bytes: &[u8], may_read: usize, awaited: bool) {
         let Some(worker) = self.workers.get_mut(lent.thread).filter(|_| !lent.returns) else { return };
@@ -183,7 +183,7 @@ impl IoThreads {
         worker.orders.list.push(Order::Serve(key, Serving { write: bytes.len(), read, tell }));
     }
 
-    /// Orders a thread to write these bytes, and then to return the socket.
+    /// Instructs an I/O thread to write the given bytes and then return the socket to the data thread.
     fn call_back(&mut self, lent: &mut Lent, key: ClientKey, bytes: &[u8]) {
         if !lent.returns {
             self.serve(lent, key, bytes, 0, false);
@@ -204,7 +204,7 @@ impl IoThreads {
         self.hauls.pop_front()
     }
 
-    /// Returns a drained batch to its thread, or requeues it if it still has requests.
+    /// Returns an executed input batch to its I/O thread, or requeues the batch if it still contains requests.
     fn put_back(&mut self, haul: Haul) {
         if !haul.parts.is_empty() {
             self.hauls.push_front(haul);
@@ -213,7 +213,7 @@ impl IoThreads {
         }
     }
 
-    /// Orders a thread to close a connection.
+    /// Instructs an I/O thread to close a connection.
     pub(in crate::server) fn close(&mut self, lent: &Lent, key: ClientKey) {
         if let Some(worker) = self.workers.get_mut(lent.thread) {
             worker.clients -= usize::from(!lent.returns);
@@ -221,7 +221,7 @@ impl IoThreads {
         }
     }
 
-    /// Sends each thread its orders.
+    /// Sends the queued instructions to each I/O thread.
     pub(in crate::server) fn deliver(&mut self) {
         for worker in &mut self.workers {
             if !worker.orders.list.is_empty() || !worker.orders.spent.is_empty() {

@@ -76,8 +76,8 @@ impl Server {
         while let Some(mut haul) = self.io_threads.next_haul() {
             let mut late = false;
             while !late && let Some(part) = haul.parts.pop_front() {
-                // Buffered input may execute immediately, and no request may run while a group is partly
-                // gathered.
+                // Buffered input may execute immediately, and no request may run while input from several clients is
+                // still being collected into a batch.
                 if self.clients.get(part.key).is_some_and(|client| !client.input.is_empty()) {
                     self.execute_group(&mut haul.buffer, &mut group);
                 }

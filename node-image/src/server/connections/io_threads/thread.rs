@@ -54,7 +54,7 @@ pub(super) struct Haul {
     /// The thread that owns this batch.
     pub(super) thread: usize,
     pub(super) buffer: Vec<u8>,
-    /// The used part of the buffer.
+    /// Number of bytes in use in the buffer.
     end: usize,
     pub(super) parts: VecDeque<ClientReport>,
 }
@@ -85,7 +85,7 @@ impl Haul {
         self.has_room(bytes)
     }
 
-    /// Reads once from a connection, as much as its order allows.
+    /// Reads once from a connection, up to the size that the data thread has allowed.
     fn read(&mut self, connection: &mut Connection) -> Option<News> {
         let (start, most) = (self.end, connection.may_read);
         let room = self.buffer.get_mut(start..start + most).unwrap_or_default();
@@ -109,7 +109,7 @@ impl Haul {
 /// The report about one client.
 pub(super) struct ClientReport {
     pub(super) key: ClientKey,
-    /// The id of the client. Its key may belong to another client by now.
+    /// The client's ID, needed because its `ClientKey` may have been reused for another client.
     pub(super) id: u64,
     /// How many bytes were written since the last report.
     pub(super) written: usize,
@@ -119,7 +119,7 @@ pub(super) struct ClientReport {
 pub(super) enum News {
     /// This range of the buffer was read.
     Input(Range<usize>),
-    /// Everything is written.
+    /// All pending output has been written.
     Written,
     /// The peer closed its side. Buffered data can still be read.
     HungUp,
@@ -132,7 +132,7 @@ pub(super) enum News {
 struct Connection {
     id: u64,
     stream: Socket,
-    /// Data that the socket has not accepted yet. The data thread limits it.
+    /// Data that the socket has not accepted yet. The data thread limits the size of this buffer.
     rest: Vec<u8>,
     /// How many bytes were written since the last report.
     written: usize,
@@ -237,7 +237,7 @@ impl IoThread {
         }
     }
 
-    /// Runs until ordered to stop.
+    /// Runs the I/O loop until the data thread requests a stop.
     pub(super) fn run(mut self) -> io::Result<()> {
         let (mut events, mut orders) = (Events::with_capacity(1024), Vec::new());
         loop {
@@ -278,7 +278,7 @@ impl IoThread {
         }
     }
 
-    /// Executes the orders. Returns false if the thread should exit.
+    /// Executes the data thread's instructions. Returns false if the thread should exit.
     fn obey(&mut self, orders: Orders) -> bool {
         let mut text = orders.text.as_slice();
         for order in orders.list {
@@ -364,8 +364,8 @@ impl IoThread {
         }
     }
 
-    /// Reads once from each readable connection that has a read order. If the buffers fill up, the rest wait
-    /// until the data thread catches up.
+    /// Reads once from each readable connection for which the data thread has requested a read. If the buffers fill up,
+    /// the rest wait until the data thread catches up.
     fn read(&mut self) {
         while let Some(key) = self.ready.pop() {
             let Some(connection) = self.connections.get_mut(&key).filter(|one| one.is_to_be_read()) else {

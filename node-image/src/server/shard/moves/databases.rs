@@ -9,8 +9,9 @@ use kv_data::command::row::Scope;
 use crate::command::{Args, CommandSpec, table};
 use crate::resp::encode;
 
-/// Suffix of a hold ID whose slots have keys outside database 0. The ID is part of the transfer certificate,
-/// so the target knows not to accept these slots from a new source master that sends only database 0.
+/// Suffix added to the ID of a write pause (hold) if its slots have keys outside database 0. The ID is part of the
+/// transfer certificate, so the target knows not to accept these slots from a new source master that sends only
+/// database 0.
 const WITH_DATABASES: &str = "-databases";
 
 /// Appends the commands produced by `write`, wrapped in `SELECT`s for `db` if necessary.
@@ -49,17 +50,18 @@ pub(in crate::server) fn other_database(db: usize, spec: &CommandSpec, args: Arg
     usize::try_from(args.integer(place).ok()?).ok().filter(|other| *other != db)
 }
 
-/// Builds a hold ID from a random string.
+/// Builds the ID of a slot migration's write pause from a random string.
 pub(super) fn hold_id(random: String, with_databases: bool) -> String {
     if with_databases { random + WITH_DATABASES } else { random }
 }
 
-/// Whether a hold's slots had keys outside database 0. If so, its mark is preceded by a `SELECT`.
+/// Whether the slots of the write pause `id` had keys outside database 0. If so, a `SELECT` precedes the end-of-data
+/// marker.
 pub(super) fn has_databases(id: &str) -> bool {
     id.ends_with(WITH_DATABASES)
 }
 
-/// Appends the end-of-data mark for a hold.
+/// Appends the end-of-data marker for the write pause `id`.
 pub(super) fn push_mark(out: &mut Vec<u8>, id: &str) {
     if has_databases(id) {
         push_select(out, 0);

@@ -162,7 +162,7 @@ pub(super) fn push_expiry(out: &mut Vec<u8>, key: &[u8], expire_at: u64) {
     }
 }
 
-/// Appends the number of commands per minute for each slot that has any.
+/// Appends the command rate (per minute) of each slot whose rate is not zero.
 pub(super) fn push_demand(out: &mut Vec<u8>, slots: impl Iterator<Item = (Slot, u64)>) {
     let mut words = Words::default();
     for (slot, rate) in slots.filter(|(_, rate)| *rate > 0) {

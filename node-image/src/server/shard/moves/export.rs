@@ -68,7 +68,7 @@ pub(crate) struct Export {
     /// Used instead of `begun` at an active-active site.
     walk: Option<Walk>,
     copied: bool,
-    /// Set while a requested hold has not started yet.
+    /// Set while a requested write pause is waiting for `WATCH` transactions to finish.
     pub(super) watchers: Option<Watchers>,
     hold: Option<Hold>,
     keys: u64,
@@ -138,7 +138,7 @@ impl Export {
         self.hold.as_ref().map(|hold| hold.until)
     }
 
-    /// Whether everything written before this transfer's hold has been sent, and the hold is still active.
+    /// Whether everything written before this transfer's write pause has been sent, and the pause is still active.
     pub(super) fn has_sent(&self, transfer: &Transfer) -> bool {
         self.is_of(transfer) && self.hold.as_ref().is_some_and(|hold| hold.id == transfer.id)
     }
@@ -254,7 +254,7 @@ impl Moves {
     pub(in crate::server) fn export_report(&self, clients: &Clients, now: Instant) -> Option<ExportReport> {
         let export = self.exports.first()?;
         let pending = clients.get(export.client).map_or(0, |client| client.pending());
-        // No mark has this ID, so the operator waits just as it would for a mark in flight.
+        // No end-of-data marker has this ID, so the operator waits just as it would for a marker in flight.
         let coming = || export.watchers.as_ref().map(|_| export.name.clone());
         Some(ExportReport {
             to: export.to.shard()?,
@@ -325,9 +325,8 @@ pub(crate) struct Handover<'a> {
 }
 
 impl Handover<'_> {
-    /// `KV HOLD`: pauses writes to the exported slots once the clients watching their keys are done, and
-    /// sends a mark after the last write. Fails if the slots are not being exported or have not been fully
-    /// sent.
+    /// `KV HOLD`: pauses writes to the exported slots once the clients watching their keys are done, and sends an
+    /// end-of-data marker after the last write. Fails if the slots are not being exported or have not been fully sent.
     pub(crate) fn pause_slots(&mut self, to: u16, slots: &SlotSet, time: Duration) -> CommandResult {
         let export = self.moves.exports.iter().find(|it| it.to == Partner::Shard(to) && it.slots == *slots);
         if !export.is_some_and(|export| export.copied && export.given.is_none()) {
@@ -337,7 +336,7 @@ impl Handover<'_> {
         Ok(())
     }
 
-    /// Pauses writes to an export's slots and sends a mark, unless they are already paused.
+    /// Pauses writes to an export's slots and sends the end-of-data marker, unless writes are already paused.
     pub(crate) fn pause_export(&mut self, name: &str, time: Duration) {
         let since = self.clock.instant;
         let until = since + time.min(LONGEST);

@@ -202,7 +202,7 @@ impl Importer<'_> {
         self.moves.hide_keys_in_transit(self.keyspace, self.routing);
     }
 
-    /// `KV MARK id`: everything written before the hold has arrived.
+    /// `KV MARK id`: everything written before the source's write pause has arrived.
     fn take_mark(&mut self, id: u64, mark: String) {
         let offset = self.log.offset();
         let Some(import) = self.moves.import_mut(id) else { return };

@@ -103,7 +103,7 @@ pub(crate) struct Moves {
 }
 
 impl Moves {
-    /// Pauses writes to exactly the slots whose exports have sent their mark.
+    /// Pauses writes to exactly the slots whose exports have sent their end-of-data marker.
     fn update_pause(&self, pauses: &mut Pauses, now: Instant) {
         let held = || self.exports.iter().filter(|export| export.held_until().is_some());
         if let Some(deadline) = held().filter_map(Export::held_until).max() {

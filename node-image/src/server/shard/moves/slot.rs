@@ -26,7 +26,7 @@ use crate::warning;
 /// The scan defers values larger than this many bytes.
 const SMALL: usize = 16 * 1024;
 
-/// The corresponding limit for cold values, which are prefetched, and the number of bytes to prefetch at a
+/// The size above which the scan defers cold values, which are prefetched. Also the number of bytes to prefetch at a
 /// time.
 const SMALL_ON_DISK: usize = 256 * 1024;
 const READ_AHEAD: usize = 2 * 1024 * 1024;

@@ -145,7 +145,8 @@ fn remove_some(out: &mut Vec<u8>, key: &[u8], stream: &Stream, gone: &mut Vec<St
 fn push_marks(out: &mut Vec<u8>, key: &[u8], Marks { last, deleted, added, .. }: Marks) {
     let mut digits = itoa::Buffer::new();
     let added = digits.format(added).as_bytes();
-    // The last id may be lower than a deleted one. One command cannot set both, so it takes two.
+    // The stream's last ID may be lower than its maximum deleted ID. A single command cannot set that state, so two
+    // commands are needed.
     let highest = last.max(deleted).text();
     encode(out, &[b"XSETID", key, &highest, b"ENTRIESADDED", added, b"MAXDELETEDID", &deleted.text()]);
     if last < deleted {

@@ -14,10 +14,11 @@ use crate::command::Args;
 use crate::keyspace::Keyspace;
 use crate::server::{Client, ClientKey, Routing};
 
-/// The timeout for watchers is the hold duration divided by this. Without it, a client could watch forever.
+/// Divisor of the write pause duration that gives the timeout for `WATCH` transactions. Without a timeout, a client
+/// could delay the migration forever.
 const SHARE_OF_HOLD: u32 = 4;
 
-/// The clients that a hold waits for.
+/// The clients whose `WATCH` transactions must finish before writes are paused.
 #[derive(Debug)]
 pub(super) struct Watchers {
     clients: Vec<ClientKey>,
@@ -67,7 +68,7 @@ impl Handover<'_> {
         self.step_watchers();
     }
 
-    /// Starts a pending hold once its watchers have finished or timed out.
+    /// Starts a pending write pause once the `WATCH` transactions have finished or timed out.
     pub(super) fn step_watchers(&mut self) {
         let Some(export) = self.moves.exports.first() else { return };
         let Some(watchers) = &export.watchers else { return };

@@ -19,8 +19,8 @@ use crate::keyspace::At;
 use crate::keyspace::tier::Fetch;
 use crate::server::{Blocked, ClientKey, Mailbox, User};
 
-/// Prefetching for a client stops once its values total the memory limit divided by this, and later requests
-/// are handled afterwards. The same limit applies to the in-flight reads of all clients combined.
+/// Prefetching for a client stops once its values total `1 / AHEAD_PART` of the memory limit, and later requests are
+/// handled afterwards. The same limit applies to the in-flight reads of all clients combined.
 const AHEAD_PART: u64 = 64;
 
 /// Tracks the prefetches that a client is waiting for.

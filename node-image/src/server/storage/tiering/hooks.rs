@@ -24,7 +24,7 @@ use crate::warning;
 /// How long a record must stay unreadable before a replica discards its data.
 const LASTING: Duration = Duration::from_secs(3);
 
-/// Replication buffers may use the memory limit divided by this number.
+/// Replication buffers may use up to `1 / REPLICAS_PART` of the memory limit.
 const REPLICAS_PART: u64 = 4;
 
 /// Why `kv-tiering` cannot be changed.
@@ -39,7 +39,8 @@ pub(crate) enum TieringError {
 }
 
 impl Clients {
-    /// Lets the requests of a client that has stopped sending run without further waits. Returns whether it was waiting for values.
+    /// Lets the requests of a client that has stopped sending run without further waits. Returns whether the client was
+    /// waiting for values.
     pub(in crate::server) fn end_fetch_wait(&mut self, key: ClientKey) -> bool {
         let Some(client) = self.get_mut(key) else { return false };
         client.hung_up = true;

@@ -7,7 +7,7 @@ use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, Grou
 use crate::keyspace::At;
 use crate::memory;
 
-/// Values totalling up to the memory limit divided by this number fit in the normal headroom.
+/// Values totalling up to `1 / HARMLESS_PART` of the memory limit fit in the normal headroom.
 const HARMLESS_PART: u64 = 16;
 
 /// A reply buffer is copied each time it doubles, and its old allocations may stay resident until the command
@@ -15,8 +15,8 @@ const HARMLESS_PART: u64 = 16;
 const REPLY_COPIES: usize = 3;
 
 impl Tiering {
-    /// Spills other values to make room before a command loads many. Rejects the command if it still would
-    /// not fit in the container.
+    /// Spills other values to free memory before a command loads many cold values. Rejects the command if its values
+    /// still would not fit in the container.
     pub(super) fn make_room_for_values(
         &mut self,
         node: &mut Node<'_>,

@@ -1,5 +1,5 @@
-//! Decides when the segments of an earlier process may be deleted: only if this node has loaded their AOF,
-//! or if they have none.
+//! Decides when the segments of an earlier process may be deleted: only if this node has loaded their AOF, or if no AOF
+//! references them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use crate::persist::aof::{AofLocation, ForeignValues, ValuesDir};
 #[derive(Debug)]
 pub(in crate::server) struct Ownership {
     store: Arc<Store>,
-    /// The start fails with this error unless the AOF's base references one of the segments. The number is
-    /// the size of the unreferenced segments before loading.
+    /// Startup fails with this error unless the AOF's base references one of the segments. The number is the size of
+    /// the unreferenced segments before loading.
     unconfirmed: Option<(ForeignValues, u64)>,
     /// The AOF that this process has written last, and the path of its manifest.
     written: Option<(ValuesDir, PathBuf)>,
@@ -44,7 +44,7 @@ impl Ownership {
         Ok(())
     }
 
-    /// Frees the segments that the loaded base does not reference. They were written after it.
+    /// Frees the segments that the loaded AOF base does not reference, which were written after that base.
     pub(in crate::server) fn base_loaded(&mut self, aof: &AofLocation) {
         if self.unconfirmed.take_if(|(_, unreferenced)| self.store.space().kept < *unreferenced).is_some() {
             ValuesDir::of(aof).claim();

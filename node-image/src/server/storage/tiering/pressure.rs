@@ -6,7 +6,7 @@ use crate::server::Client;
 use crate::server::persistence::Persistence;
 use crate::server::write_log::LogFile;
 
-/// Unwritten AOF data and unwritten snapshot data may each use up to the memory limit divided by this.
+/// Unwritten AOF data and unwritten snapshot data may each use up to `1 / BUFFER_PART` of the memory limit.
 const BUFFER_PART: u64 = 64;
 const BUFFER_MIN: u64 = 1 << 20;
 
