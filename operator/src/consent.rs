@@ -17,7 +17,7 @@ pub(crate) const PREFIX: &str = "kvcluster.io/start-empty-";
 /// Reason used in conditions and events while a shard waits for its volumes or for confirmation.
 pub(crate) const VOLUMES_LOST: &str = "VolumesLost";
 
-/// The problem that the status reports for each node of such a shard.
+/// The problem that the status reports for each node of a shard that has lost its volumes.
 pub(crate) const NO_DATA: &str = "has none of its shard's data";
 
 /// The name of the annotation for a shard.

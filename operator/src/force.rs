@@ -9,13 +9,13 @@ use kv_core::id::Epoch;
 
 use crate::api::{KvCluster, OnQuorumLoss};
 
-/// The annotation that records for which shards a permission was used.
+/// The annotation that records the shards in which a failover was forced.
 pub const ANNOTATION: &str = "kvcluster.io/forced";
 
-/// The state of the permission.
+/// The state of the permission to fail over without a quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Force {
-    /// There is no permission.
+    /// Failover without a quorum is not permitted.
     #[default]
     Denied,
     /// The user has withdrawn the permission, and the annotation still records its use.
@@ -27,7 +27,7 @@ pub enum Force {
 }
 
 impl Force {
-    /// Reads the permission state from a KvCluster.
+    /// Reads from a KvCluster whether a failover without a quorum is permitted.
     #[must_use]
     pub(crate) fn requested_by(object: &KvCluster) -> Self {
         let kept = kept(&object.metadata);
@@ -73,7 +73,7 @@ pub fn write(shards: &BTreeMap<u16, Epoch>) -> String {
     if words.is_empty() { "none".to_owned() } else { words.join(",") }
 }
 
-/// Unparsable entries grant no permission.
+/// Parses the annotation. Invalid entries do not permit a forced failover.
 fn read(text: &str) -> BTreeMap<u16, Epoch> {
     let word = |word: &str| {
         let (shard, epoch) = word.split_once('@')?;

@@ -1,6 +1,6 @@
-//! The annotation that records which restarts of shards have been checked for data loss, and how many have
-//! lost data. With it, a loss is reported at least once even if the operator is replaced, or if no node
-//! remembers the shard.
+//! The annotation that records which shard restarts have been checked for data loss, and how many lost data.
+//! The annotation ensures that a loss is reported at least once, even if the operator is replaced or all of the
+//! shard's nodes have lost their state.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +18,12 @@ pub(crate) const ANNOTATION: &str = "kvcluster.io/restarts";
 pub(crate) enum Extent {
     All,
     Partial,
-    /// The restart may have lost nothing, but there is no proof.
+    /// It cannot be determined whether the restart lost data.
     Unknown,
 }
 
 impl Extent {
-    /// `None` if nothing was lost.
+    /// Returns the extent of the data loss, or `None` if no data was lost.
     pub(crate) fn of(lost: Lost) -> Option<Self> {
         match lost {
             Lost::None | Lost::NoneByQuorum => None,
@@ -52,7 +52,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// `None` if the annotation is missing or invalid.
+    /// Parses the restart record. Returns `None` if the annotation is missing or invalid.
     pub(crate) fn read(annotations: &Annotations) -> Option<Self> {
         serde_json::from_str(annotations.get(ANNOTATION)?).ok()
     }

@@ -48,7 +48,7 @@ impl Record {
         serde_json::from_str::<Self>(text).ok().filter(|record| record.uid == uid)
     }
 
-    /// The record of a KvCluster.
+    /// Reads the restore record from a KvCluster.
     pub(crate) fn of(cluster: &KvCluster) -> Option<Self> {
         let meta = &cluster.metadata;
         Self::read(meta.annotations.as_ref()?.get(ANNOTATION)?, meta.uid.as_deref().unwrap_or_default())

@@ -18,7 +18,7 @@ fn sites(spec: &KvClusterSpec) -> Option<&Sites> {
     spec.sites.as_ref().filter(|sites| sites.mode == Mode::ActiveActive)
 }
 
-/// The rules for the root of the schema.
+/// Returns the active-active CEL validation rules, which belong at the schema root.
 #[cfg(feature = "kubernetes")]
 pub(super) fn root_rules() -> impl Iterator<Item = Value> {
     let [is, was] = ["self", "oldSelf"]
@@ -72,7 +72,7 @@ fn databases(spec: &KvClusterSpec) -> Option<String> {
         .map(|(_, value)| value.to_string())
 }
 
-/// Returns the field changes that are forbidden because either spec is active-active.
+/// Returns the field changes that are forbidden because the old or the new spec is active-active.
 pub(crate) fn active_active_refusals(old: &KvClusterSpec, new: &KvClusterSpec) -> Vec<InvalidField> {
     let refusal = |field: &str, reason: &str| InvalidField { field: field.into(), reason: reason.into() };
     let (was, is) = match (sites(old), sites(new)) {

@@ -96,7 +96,7 @@ pub(crate) enum Stream {
     Off,
 }
 
-/// A schedule for backups or drills.
+/// A schedule for backups or restore tests (drills).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Times {
@@ -349,7 +349,7 @@ impl Findings {
     }
 }
 
-/// Whether this is `NAME` or `NAME/UID`.
+/// Whether the string is a valid archive name: `NAME` or `NAME/UID`.
 fn is_archive(text: &str) -> bool {
     let (name, uid) = text.split_once('/').unwrap_or((text, "0"));
     text.len() <= 128

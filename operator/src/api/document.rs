@@ -38,7 +38,7 @@ pub enum ReadError {
     Field {
         /// Path of the field.
         field: String,
-        /// What is wrong.
+        /// Why the field is invalid.
         reason: String,
     },
     /// The manifest has unknown fields. Ignoring them would hide typos.
@@ -74,7 +74,7 @@ pub(crate) fn read(text: &str) -> Result<KvCluster, ReadError> {
         field: error.path().to_string(),
         reason: in_words(&error.inner().to_string()),
     })?;
-    // Already checked. The typed object ignores these fields.
+    // `apiVersion` and `kind` were already checked, although the typed object does not store them.
     unknown.retain(|path| !["apiVersion", "kind"].contains(&path.as_str()));
     if unknown.is_empty() { Ok(cluster) } else { Err(ReadError::UnknownFields(unknown)) }
 }

@@ -1,5 +1,5 @@
-//! Serializes a spec with the same key order as earlier releases, so that an upgrade rewrites neither the
-//! annotations nor the files that contain one.
+//! Serializes a spec with the same key order as earlier releases, so that an upgrade does not rewrite the
+//! annotations and files that contain a serialized spec.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 use serde_json::Value;

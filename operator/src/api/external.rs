@@ -167,7 +167,7 @@ impl Findings {
         self.require(!is_host_port || external.nodes.is_none(), &field("nodes"), || {
             "must be unset for type HostPort, which has no per-node Services".to_owned()
         });
-        // The last possible node has the longest name.
+        // Validate with the highest shard index and ordinal, which produce the longest host name.
         for (host, service, node) in
             [("hostTemplate", "nodes", Some((1023, 8))), ("bootstrapHost", "bootstrap", None)]
         {
@@ -199,7 +199,7 @@ impl Findings {
     }
 }
 
-/// Whether this is a host that clients can connect to and a certificate can list.
+/// Whether the string is a valid host, both for client connections and in a certificate.
 fn is_host(text: &str) -> bool {
     (is_domain(text) && text.split('.').all(|label| label.len() <= 63)) || text.parse::<IpAddr>().is_ok()
 }

@@ -20,7 +20,7 @@ fn limit(resources: Option<&Resources>) -> Option<u64> {
     bytes(&resources?.limits.get("memory")?.0).filter(|limit| *limit > 0)
 }
 
-/// A percentage of the limit, in kilobytes.
+/// Returns a percentage of the memory limit, in kilobytes.
 fn kilobytes(resources: Option<&Resources>, share: u64) -> Option<u64> {
     Some(limit(resources)? / 1024 / 100 * share)
 }
@@ -36,7 +36,7 @@ pub(crate) fn maxmemory(resources: Option<&Resources>) -> Option<String> {
     kilobytes(resources, SHARE).filter(|kilobytes| *kilobytes > 0).map(|kilobytes| format!("{kilobytes}kb"))
 }
 
-/// Whether a node with these resources has room for `used` bytes of data.
+/// Whether `used` bytes of data fit within the memory limit of these resources.
 pub(crate) fn fits(resources: Option<&Resources>, used: u64) -> bool {
     kilobytes(resources, SHARE).is_none_or(|room| used / 1024 <= room)
 }

@@ -40,7 +40,7 @@ impl KeyAlgorithm {
 }
 
 impl PrivateKey {
-    /// The size in bits; `None` if the algorithm has only one.
+    /// The key size in bits, or `None` if the algorithm has a fixed key size.
     pub(crate) fn size(self) -> Option<u16> {
         self.size.or_else(|| self.algorithm.sizes().first().copied())
     }

@@ -135,7 +135,7 @@ impl Default for Rebalance {
 }
 
 impl Rebalance {
-    /// The weights by index. Invalid indexes are left out.
+    /// Returns the shard weights, keyed by shard index. Invalid indexes are skipped.
     #[must_use]
     pub fn weights(&self) -> Weights {
         self.weights.iter().filter_map(|(shard, weight)| Some((shard.parse().ok()?, *weight))).collect()

@@ -102,7 +102,7 @@ pub enum ReceiptKind {
 }
 
 impl From<Option<bool>> for ReceiptKind {
-    /// `planned` is `None` if that is not known.
+    /// `planned` is `None` if it is unknown whether the master changed by switchover or by failover.
     fn from(planned: Option<bool>) -> Self {
         match planned {
             Some(true) => Self::Planned,
@@ -189,7 +189,7 @@ impl Receipt {
         }
     }
 
-    /// Describes what was lost.
+    /// Describes the data loss that the receipt records.
     #[must_use]
     pub fn told_loss(&self) -> String {
         let bytes = self.discarded_bytes.unwrap_or_default();

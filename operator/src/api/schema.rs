@@ -110,7 +110,7 @@ pub(crate) fn backup_definition() -> Value {
 /// The CustomResourceDefinition for `crds/`.
 ///
 /// # Errors
-/// If it cannot be written as YAML, which would be a bug.
+/// Fails if YAML serialization fails, which would be a bug.
 #[cfg(feature = "kubernetes")]
 pub fn definition_yaml() -> Result<String, serde_saphyr::ser::Error> {
     yaml_of(&definition())
@@ -152,8 +152,8 @@ pub(crate) fn template_of(mut definition: Value) -> Result<String, serde_saphyr:
     Ok(format!("{{{{- if .Values.crds.install }}}}\n{yaml}{{{{- end }}}}\n"))
 }
 
-/// Makes every object in a schema preserve unknown fields. Appends the paths of objects that already did to
-/// `free_form`.
+/// Makes every object in a schema preserve unknown fields. The paths of objects that already preserved them are
+/// appended to `free_form`.
 #[cfg(feature = "kubernetes")]
 fn keep_unknown_fields(path: &str, schema: &mut Value, free_form: &mut Vec<String>) {
     let Value::Object(schema) = schema else { return };

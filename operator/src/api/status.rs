@@ -181,7 +181,7 @@ pub enum State {
 }
 
 impl State {
-    /// Summarises the conditions.
+    /// Derives the overall cluster state from the conditions.
     #[must_use]
     pub fn of(conditions: &[Condition]) -> Self {
         let find = |kind: &str| conditions.iter().find(|condition| condition.type_ == kind);

@@ -68,7 +68,7 @@ pub fn typed<K: DeserializeOwned + Serialize>(field: &str, value: &Value) -> Res
     }
 }
 
-/// Writes `a.0.b` as `.a[0].b`.
+/// Converts a field path such as `a.0.b` to `.a[0].b`.
 fn indexed(path: &str) -> String {
     let part = |part: &str| match part.parse::<usize>() {
         Ok(index) => format!("[{index}]"),

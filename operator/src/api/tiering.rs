@@ -12,7 +12,7 @@ use super::validate::Findings;
 /// The directive that enables tiering. It is added to the planner's `config` if the spec enables tiering.
 pub(crate) const TIERING: &str = "kv-tiering";
 
-/// The field has no settings so far.
+/// The value of `spec.storage.tiering`, which has no settings yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(expecting = "an object, such as {}")]
 pub(crate) struct Tiering {}

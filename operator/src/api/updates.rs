@@ -149,7 +149,7 @@ mod tests {
     use super::*;
     use crate::testing::cluster;
 
-    /// `open until TIME` or `closed until TIME`.
+    /// Formats the update window state as `open until TIME` or `closed until TIME`.
     fn at(windows: &str, now: &str) -> String {
         let cluster = cluster(&format!("updates: {{windows: [{windows}]}}"));
         cluster.validate().unwrap();

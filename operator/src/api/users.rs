@@ -171,7 +171,7 @@ impl KvClusterSpec {
 
 impl KvCluster {
     /// Returns the cluster's users. `generated` is the Secret for the `default` user's password if the spec
-    /// names none. If there is neither, that user needs no password.
+    /// does not name a Secret. Without either Secret, the `default` user needs no password.
     #[must_use]
     pub fn access(&self, generated: Option<String>) -> Access {
         let named = self.spec.password_secret().map(|name| (name.to_owned(), Some("spec.auth.secretRef")));

@@ -28,7 +28,7 @@ pub struct InvalidField {
     pub reason: String,
 }
 
-/// All invalid fields in one line.
+/// Formats all invalid fields as a single line.
 #[must_use]
 pub fn describe(fields: &[InvalidField]) -> String {
     fields.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
@@ -38,7 +38,7 @@ impl KvCluster {
     /// Checks the spec, and returns it in the form that the planner needs.
     ///
     /// # Errors
-    /// Every field that is wrong, in the order of the spec.
+    /// Returns all invalid fields, in the order in which they appear in the spec.
     pub(crate) fn validate(&self) -> Result<PlannerSpec, Vec<InvalidField>> {
         let mut found = Findings::default();
         let spec = &self.spec;

@@ -1,4 +1,4 @@
-//! Game days, for `kubectl kv gameday` and `kv-operator local gameday`.
+//! Runs fault injection tests ("game days") for `kubectl kv gameday` and `kv-operator local gameday`.
 
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -58,7 +58,7 @@ pub struct Args {
     command: Command,
 }
 
-/// An admitted KvCluster and its spec in the planner's format.
+/// A validated KvCluster and its spec in the planner's format.
 type Admitted = (KvCluster, PlannerSpec);
 
 #[derive(Debug, Subcommand)]

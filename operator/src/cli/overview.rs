@@ -29,7 +29,7 @@ const SHOWN_RANGES: usize = 3;
 /// Additional columns for the node table.
 #[derive(Debug, Default)]
 pub struct NodeColumns {
-    /// The headings.
+    /// The column headings.
     pub columns: Vec<&'static str>,
     /// One cell per heading, keyed by node name.
     pub nodes: BTreeMap<String, Vec<String>>,
@@ -87,7 +87,8 @@ fn state(cluster: &KvCluster) -> Option<State> {
     state.map(|state| if state == State::Ready && is_outdated(cluster) { State::Progressing } else { state })
 }
 
-/// The cluster's summary, its shards with their nodes, and remarks. `all` shows every shard of a large cluster.
+/// Formats the cluster's summary, its shards and nodes, and any notes. `all` shows every shard of a large
+/// cluster.
 pub(crate) fn overview(
     cluster: &KvCluster,
     extra: &NodeColumns,

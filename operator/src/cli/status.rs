@@ -184,7 +184,7 @@ impl Status {
         namespace.into_iter().chain([cluster.name_any()]).collect::<Vec<_>>().join("/")
     }
 
-    /// Formats the clusters' caveats as warnings. Clusters with the same caveat share a line.
+    /// Formats warnings about stale statuses. Clusters with the same warning share a line.
     fn warnings(&self, clusters: &[KvCluster], caveats: &[Vec<Caveat>]) -> Vec<String> {
         let mut groups: Vec<(&str, String, usize)> = Vec::new();
         for (cluster, all) in clusters.iter().zip(caveats) {
@@ -202,7 +202,8 @@ impl Status {
         groups.into_iter().map(line).collect()
     }
 
-    /// The caveats, a table of clusters, and the first remark about each one that is not Ready.
+    /// Formats the stale status warnings, a table of clusters, and the first note about each cluster that is
+    /// not Ready.
     fn list(&self, clusters: &[KvCluster], evidence: &Evidence, now: Timestamp) -> Vec<String> {
         let caveats: Vec<_> = clusters.iter().map(|cluster| evidence.caveats(cluster)).collect();
         let known: Vec<_> =
@@ -222,7 +223,7 @@ impl Status {
     }
 }
 
-/// A caveat tagged with its cluster, for list output.
+/// A stale status warning tagged with its cluster, for list output.
 #[derive(Serialize)]
 struct OfCluster<'a> {
     namespace: Option<String>,

@@ -1,4 +1,4 @@
-//! Lets the engine run on an implementation of the released [`Provider`] trait.
+//! Adapts implementations of the backward-compatible [`Provider`] trait to the current engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

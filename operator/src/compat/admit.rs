@@ -1,4 +1,4 @@
-//! The released functions of `provider::local::admit`.
+//! Functions of `provider::local::admit` that are kept for backward compatibility.
 
 use kv_core::spec::ClusterSpec;
 

@@ -1,4 +1,4 @@
-//! Helpers for defining a released struct as a subset of a current one.
+//! Helpers for defining a backward-compatible struct as a subset of the current struct's fields.
 
 /// Defines a released struct, with `From` in both directions.
 ///

@@ -1,4 +1,4 @@
-//! The released interface for running an engine.
+//! The backward-compatible API for running an engine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The released interface for game days.
+//! The backward-compatible API for fault injection tests (game days).
 
 use std::future::Future;
 use std::io;

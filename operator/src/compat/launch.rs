@@ -1,4 +1,4 @@
-//! The released settings for starting local nodes.
+//! The backward-compatible settings type for starting local nodes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

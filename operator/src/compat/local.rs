@@ -1,4 +1,4 @@
-//! The released functions of `provider::local`.
+//! Functions of `provider::local` that are kept for backward compatibility.
 
 use crate::compat::sighting::Sighting;
 use crate::provider::local::layout::{Layout, Settings};

@@ -1,4 +1,4 @@
-//! The released functions of `provider::local::tls`.
+//! Functions of `provider::local::tls` that are kept for backward compatibility.
 
 use std::path::PathBuf;
 

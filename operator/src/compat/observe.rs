@@ -1,4 +1,4 @@
-//! The released functions that observe nodes without an engine.
+//! Backward-compatible functions that observe nodes without an engine.
 
 use kv_core::plan::Observed;
 

@@ -31,8 +31,8 @@ pub trait Provider: TlsProvider {
     /// they already match. A failed write does not block the others, and is retried by a later call.
     fn apply(&self, wanted: &[Workload]) -> impl Future<Output = Applied<Self::Error>> + Send;
 
-    /// Stores the operator's vote for a shard, so that later sightings include it. The vote must not be acted
-    /// on until this succeeds.
+    /// Stores the operator's vote for a shard, so that later observations include it. The vote must not be
+    /// acted on until this succeeds.
     ///
     /// # Errors
     /// Fails if the vote cannot be stored, or another operator has voted in this or a later epoch.
@@ -48,13 +48,13 @@ pub trait Provider: TlsProvider {
     /// Reads the Secrets referenced by `spec.source`.
     ///
     /// # Errors
-    /// Fails if they are unreadable or incomplete.
+    /// Fails if the Secrets are unreadable or incomplete.
     fn login(&self, source: &Source) -> impl Future<Output = Result<Login, Self::Error>> + Send;
 
     /// Reads a Secret that the spec names; `None` if it does not exist.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the Secret cannot be read.
     fn secret(&self, name: &str) -> impl Future<Output = Result<Option<SecretValues>, Self::Error>> + Send;
 
     /// Reads the Secret that cert-manager issued for the cluster's current certificate request, or returns
@@ -108,13 +108,13 @@ pub trait Provider: TlsProvider {
     /// is Paused, [`Provider::apply`] leaves workloads unchanged.
     fn stop_nodes(&self, _may: bool) {}
 
-    /// Whether all workloads have been told to stop for hibernation, by this or a previous operator.
-    /// Sightings report the node counts that they will resume with.
+    /// Whether all workloads have been told to stop for hibernation, by this or a previous operator. The
+    /// observed state reports the node counts that the workloads will resume with.
     fn has_stopped_nodes(&self) -> bool {
         false
     }
 
-    /// Whether a user has requested a restart of this node. If so, sightings report it as outdated.
+    /// Whether a user has requested a restart of this node. If so, the node is reported as outdated.
     fn is_restart_due(&self, _node: &str) -> bool {
         false
     }

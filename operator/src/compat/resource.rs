@@ -1,4 +1,4 @@
-//! The released KvCluster object.
+//! The backward-compatible KvCluster type.
 
 use kv_core::spec::ClusterSpec;
 
@@ -41,7 +41,7 @@ pub fn read(text: &str) -> Result<KvCluster, ReadError> {
 
 impl KvCluster {
     /// Returns the cluster's users. `generated` is the Secret for the `default` user's password if the spec
-    /// names none. If there is neither, that user needs no password.
+    /// does not name a Secret. Without either Secret, the `default` user needs no password.
     #[must_use]
     pub fn access(&self, generated: Option<String>) -> Access {
         api::KvCluster::from(self.clone()).access(generated)
@@ -56,7 +56,7 @@ impl KvCluster {
     /// Checks the spec, and returns it in the form that the planner needs.
     ///
     /// # Errors
-    /// Every field that is wrong, in the order of the spec.
+    /// Returns all invalid fields, in the order in which they appear in the spec.
     pub fn to_core(&self) -> Result<ClusterSpec, Vec<InvalidField>> {
         let cluster = api::KvCluster::from(self.clone());
         Ok(entries::released_spec(&cluster, cluster.validate()?))
@@ -64,7 +64,7 @@ impl KvCluster {
 }
 
 impl Force {
-    /// Reads the permission state from a KvCluster.
+    /// Reads from a KvCluster whether a failover without a quorum is permitted.
     #[must_use]
     pub fn of(object: &KvCluster) -> Self {
         Self::requested_by(&object.clone().into())

@@ -1,4 +1,4 @@
-//! The released form of a provider's observations.
+//! The backward-compatible type for the cluster state that a provider observes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

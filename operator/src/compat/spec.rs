@@ -159,7 +159,7 @@ fn unpack_field(spec: &api::KvClusterSpec, path: &str) -> Option<api::KvClusterS
     let mut json = serde_json::json!(spec);
     json.get_mut("config")?.as_object_mut()?.remove(path);
     let (parent, name) = path.rsplit_once('.')?;
-    // If the caller has removed the parent object, the field goes with it.
+    // If the caller has removed the parent object, the field is dropped too.
     if let Some(parent) = parent.split('.').skip(1).try_fold(&mut json, |object, name| object.get_mut(name)) {
         parent.as_object_mut()?.insert(name.to_owned(), value);
     }

@@ -1,4 +1,4 @@
-//! The released interface for publishing a status.
+//! The backward-compatible API for publishing a status.
 
 use jiff::Timestamp;
 use kv_core::plan::{ClusterStatus, Overview};
@@ -17,7 +17,7 @@ pub struct StatusUpdate {
     pub status: ClusterStatus,
     /// The target number of shards.
     pub shards: u16,
-    /// Receipts of recent failovers and switchovers, most recent first.
+    /// Records of recent failovers and switchovers, most recent first.
     pub failovers: Vec<Receipt>,
     /// Slot migration progress, such as `1024/6553`, or `None` if there is nothing to migrate.
     pub moved: Option<String>,

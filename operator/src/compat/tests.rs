@@ -1,4 +1,5 @@
-//! Tests that the released types carry the fields that they lack.
+//! Tests that newer fields survive a round trip through the backward-compatible types, which do not declare
+//! them.
 
 use super::crd::{KvCluster, Scalar};
 use super::engine::Wanted;

@@ -1,4 +1,4 @@
-//! The released TLS settings.
+//! The backward-compatible type for TLS settings.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ impl WantedTls {
         DesiredTls::from(self.clone()).grace()
     }
 
-    /// Reads spec and annotations; `None` without `spec.tls`.
+    /// Reads the TLS settings from the spec and annotations. Returns `None` if `spec.tls` is unset.
     #[must_use]
     pub fn of(cluster: &KvCluster) -> Option<Box<Self>> {
         boxed(DesiredTls::of(&cluster.clone().into()))

@@ -396,8 +396,8 @@ impl Operator {
                 *lock(&running.object) = Arc::clone(object);
                 let before = running.wanted.borrow().force.clone();
                 let force = match (Force::requested_by(object), before) {
-                    // Losing the annotation, for instance through `kubectl replace`, does not grant the
-                    // permission again.
+                    // Losing the annotation, for instance through `kubectl replace`, must not permit another
+                    // forced failover.
                     (Force::Granted, Force::Used(shards)) => {
                         let (provider, text) = (Arc::clone(&running.provider), force::write(&shards));
                         while running.writes.try_join_next().is_some() {}
@@ -416,8 +416,8 @@ impl Operator {
                 *shown = Arc::new(KvCluster { spec: shown.spec.clone(), ..KvCluster::clone(object) });
                 drop(shown);
                 let last = running.wanted.borrow().clone();
-                // `Wanted` keeps the generation of the last valid spec. Otherwise tools would consider the
-                // latest generation rolled out.
+                // The desired state keeps the generation of the last valid spec. Otherwise tools would consider
+                // the latest generation rolled out.
                 DesiredState {
                     problems: vec![not_applied(object, fields)],
                     wishes,

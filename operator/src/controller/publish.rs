@@ -28,8 +28,8 @@ const CALM: Duration = Duration::from_millis(500);
 /// Minimum interval between status updates that only change slot migration progress.
 const CALM_MOVES: Duration = Duration::from_secs(1);
 
-/// Offsets grow constantly. If nothing else has changed, the status is written only when an offset has grown
-/// by more than this and `OFFSETS_AGE` has passed.
+/// Replication offsets grow constantly. If nothing else has changed, the status is written only when an offset
+/// has grown by more than this many bytes and `OFFSETS_AGE` has passed.
 const OFFSETS_GROWTH: u64 = 1 << 20;
 
 /// A change in load is treated like offset growth if it exceeds both this many commands per second and half
@@ -231,7 +231,7 @@ fn cut(text: &str, most: usize) -> String {
 /// Writes the status of a KvCluster.
 ///
 /// # Errors
-/// If the API server refuses it.
+/// Fails if the API server rejects the update.
 pub(crate) async fn patch_status(
     client: &Client,
     object: &KvCluster,
@@ -273,7 +273,7 @@ enum StatusChange {
     Offsets,
     /// Only messages or slot migration progress have changed.
     Words,
-    /// Something else has changed.
+    /// A field other than offsets, load, messages or progress has changed.
     Facts,
 }
 

@@ -147,13 +147,13 @@ pub enum Request {
         /// abbreviated reply. Supported only by nodes that have sent a digest.
         since: Option<Arc<str>>,
     },
-    /// Promise an epoch.
+    /// Promise to reject proposals from older epochs. This is the first phase of an election.
     Prepare {
         /// The shard.
         shard: u16,
         /// The epoch.
         epoch: Epoch,
-        /// The conditions under which the node may promise.
+        /// The conditions under which the node may vote in this epoch.
         consent: Consent,
     },
     /// Accept this shard configuration.
@@ -167,7 +167,7 @@ pub enum Request {
         /// The pause expires automatically after this time.
         milliseconds: u64,
     },
-    /// Pause writes on the source until the node has all of its data.
+    /// Pause writes on the migration source until the node has replicated all of the source's data.
     CutOver {
         /// The shard.
         shard: u16,
@@ -365,8 +365,8 @@ impl NodeClient {
         serde_json::from_slice(&text).map_err(|_| self.protocol(request.name(), "unexpected reply".into()))
     }
 
-    /// Merges these client-set directives into the node's and returns the result. Returns `None` if the
-    /// node's release does not support them.
+    /// Merges these client-set directives into those stored on the node, and returns the merged set. Returns
+    /// `None` if the node's release does not support client-set directives.
     pub(super) async fn share_directives(
         &self,
         directives: &SharedDirectives,
@@ -397,8 +397,8 @@ impl NodeClient {
         matches!(answer, Err(Error::Refused(text)) if text.starts_with("WRONGPASS"))
     }
 
-    /// Describes the damaged files that the node set aside at startup. Returns `None` if there were none or
-    /// its release does not do this.
+    /// Describes the corrupt files that the node quarantined at startup. Returns `None` if there were none, or
+    /// if the node's release does not quarantine files.
     pub(super) async fn damage(&self) -> Result<Option<String>, ClientError> {
         const NAME: &str = "KV DAMAGE";
         match self.exchange(NAME, Command::new(NAME), CHANGE_TIMEOUT).await {
@@ -431,7 +431,7 @@ impl NodeClient {
         self.exchange(request.name(), command, request.timeout()).await
     }
 
-    /// Sends a key group order. Returns `None` if the node's release does not support key groups.
+    /// Sends a key group command. Returns `None` if the node's release does not support key groups.
     pub(super) async fn order_groups(&self, order: &Order) -> Result<Option<Report>, ClientError> {
         const NAME: &str = "KV GROUPS";
         let text = serde_json::to_vec(order).map_err(|error| self.protocol(NAME, error.to_string()))?;
@@ -446,7 +446,7 @@ impl NodeClient {
         }
     }
 
-    /// Sends any orders to `kv-backup` and returns its report.
+    /// Sends any pending instructions to `kv-backup` and returns its report.
     pub(crate) async fn order_backups(&self, orders: Option<&Orders>) -> Result<orders::Report, ClientError> {
         const NAME: &str = "KV BACKUP";
         let mut command = Command::new(NAME);

@@ -1,4 +1,4 @@
-//! Reports nodes that have set damaged files aside. A recently started node that does a full resync is
+//! Reports nodes that have quarantined corrupt files. A recently started node that does a full resync is
 //! queried until it replies.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::provider::Platform;
 /// Nodes with a longer uptime are not queried, because an earlier operator has probably reported them.
 const RECENT_MS: u64 = 15 * 60 * 1000;
 
-/// The run id of each node that was asked.
+/// The run ID of each node that has been queried about corrupt files.
 pub(super) type Asked = BTreeMap<NodeId, String>;
 
 impl<P: Platform + 'static> ClusterEngine<P> {

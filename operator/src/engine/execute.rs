@@ -69,7 +69,7 @@ pub(crate) async fn execute<P: Platform>(
         Action::Accept { config, first, then } => {
             let request = Request::Accept(config.clone());
             one(*first, handles)?.call(&request).await?;
-            // A later pass repeats the request for nodes that miss this one.
+            // A later reconciliation pass resends the request to nodes that miss it now.
             let _ = call_all::<P::Error>(then, handles, &request, 0).await;
         }
         Action::Pause { master, epoch, milliseconds, .. } => {

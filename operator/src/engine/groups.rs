@@ -1,4 +1,4 @@
-//! Reconciles a cluster's key groups. The engine sends the planned orders and caches each node's last reply.
+//! Reconciles a cluster's key groups. The engine sends the planned commands and caches each node's last reply.
 //! In a cluster without groups, this costs one request per node start.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const REFUSED: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Groups {
     answers: GroupsAnswers,
-    /// The last order sent to each node.
+    /// The last key group command sent to each node.
     sent: BTreeMap<NodeId, Sent>,
     /// The last plan.
     pub plan: GroupsPlan,
@@ -50,7 +50,7 @@ impl Groups {
         plan
     }
 
-    /// The newest state, unless the cluster never had groups.
+    /// The latest key group state, or `None` if the cluster never had key groups.
     pub fn state(&self) -> Option<&State> {
         self.plan.state.as_ref().filter(|state| state.version > 0)
     }
@@ -64,7 +64,7 @@ fn runs(observed: &Observed) -> BTreeMap<NodeId, &str> {
 }
 
 impl<P: Platform + 'static> ClusterEngine<P> {
-    /// Sends the last plan's orders and reports the outcome of a change.
+    /// Sends the key group commands from the last plan, and reports the outcome of a change.
     pub(super) fn start_groups(&mut self, observed: &Observed) {
         let mut orders = self.groups.plan.orders.clone();
         if self.groups.state().is_some() {

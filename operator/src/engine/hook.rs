@@ -42,7 +42,7 @@ pub enum BadHook {
 #[serde(rename_all = "camelCase")]
 struct Notification {
     time: String,
-    /// Empty without Kubernetes.
+    /// The cluster's namespace. Empty for a local cluster.
     #[serde(skip_serializing_if = "String::is_empty")]
     namespace: String,
     cluster: String,

@@ -32,7 +32,7 @@ pub enum Job {
     Map(NodeId),
     /// Send a node its runtime directives, and synchronize the directives set by clients.
     Config(NodeId),
-    /// Send a key group order to a node.
+    /// Send a key group command to a node.
     Groups(NodeId),
     /// Synchronize the user table with the nodes.
     Users,
@@ -54,7 +54,7 @@ pub enum Job {
     Consent(u16),
     /// Carry out or reject a request to rebuild one of this shard's nodes from an empty volume.
     Rebuild(u16),
-    /// Ask a node whether it has set damaged files aside.
+    /// Ask a node whether it has quarantined corrupt files.
     Damage(NodeId),
     /// Pause writes and persist the nodes' data before they stop.
     Hibernate,
@@ -181,7 +181,7 @@ pub enum Done {
     },
     /// The credentials for this source were read.
     Login(Box<(Source, Login)>),
-    /// A node replied to a key group order. `None` if its release does not support key groups.
+    /// A node replied to a key group command. `None` if the node's release does not support key groups.
     Groups(NodeId, Option<Box<Report>>),
     /// A node applied the spec's directives and returned its client-set directives. `None` if its release
     /// does not support those.

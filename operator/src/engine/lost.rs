@@ -10,21 +10,21 @@ use tokio::time::Instant;
 
 use crate::force::Force;
 
-/// How long both the quorum loss and the permission must have lasted before a failover is forced.
+/// How long a shard must lack a quorum, with forced failover permitted, before a failover is forced.
 const A_WHILE: Duration = Duration::from_secs(5);
 
 /// Quorum loss state carried over between reconciliation passes.
 #[derive(Debug, Default)]
 pub struct Lost {
-    /// For each shard without a quorum, when it was lost and the shard's configuration epoch.
+    /// For each shard without a quorum, when the quorum was lost and the shard's configuration epoch.
     since: BTreeMap<u16, (Instant, Epoch)>,
-    /// When the unused permission was first observed.
+    /// When the unused permission to force a failover was first observed.
     granted: Option<Instant>,
 }
 
 impl Lost {
-    /// Records a plan and returns the shards to force now. Returns `None` if there is no permission or it is
-    /// too early.
+    /// Records a plan and returns the shards in which to force a failover now. Returns `None` if forced
+    /// failover is not permitted or the waiting period has not elapsed.
     pub fn look(&mut self, force: &Force, plan: &Plan, now: Instant) -> Option<BTreeMap<u16, Epoch>> {
         let lost = plan.shards.iter().filter(|shard| match &shard.step {
             Step::Wait(Reason::NoQuorum { .. } | Reason::NoCandidate { .. }) => true,
@@ -54,8 +54,8 @@ impl Lost {
     }
 }
 
-/// Returns the shards that still need a consumed permission because they have no newer configuration yet, or
-/// `None` if the set is unchanged.
+/// Returns the shards whose forced failover has not produced a newer configuration yet, or `None` if that set
+/// is unchanged.
 ///
 /// The permission expires for the other shards. Otherwise a later operator that sees only a stale node could
 /// force a failover to it.

@@ -205,7 +205,7 @@ pub(crate) struct ClusterEngine<P: Platform + 'static> {
     steady: ScaleInStabilizer,
     /// Progress towards stopping the nodes for hibernation.
     hibernation: lifecycle::Hibernation,
-    /// The orders for `kv-backup`, and restore progress.
+    /// The requests for `kv-backup`, and restore progress.
     backups: backup::Backups,
 }
 

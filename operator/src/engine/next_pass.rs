@@ -15,7 +15,7 @@ use crate::provider::Platform;
 /// Maximum interval between passes.
 const TICK: Duration = Duration::from_secs(5);
 
-/// How often the progress of slot migrations is reported, and how often to check whether receipts are published.
+/// How often to report slot migration progress, and to check whether failover records have been published.
 const PROGRESS: Duration = Duration::from_secs(1);
 
 impl<P: Platform + 'static> ClusterEngine<P> {

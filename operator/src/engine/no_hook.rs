@@ -18,7 +18,7 @@ impl Hook {
     /// Posts nothing.
     ///
     /// # Errors
-    /// Always.
+    /// Always fails, because this build does not support notifications.
     pub fn start(_: &str) -> Result<Self, BadHook> {
         Err(BadHook)
     }

@@ -34,8 +34,8 @@ const GRID: Duration = Duration::from_millis(10);
 /// Minimum interval between requests to a node that keeps closing its connections.
 const SOON: Duration = Duration::from_millis(20);
 
-/// How long the prober keeps repeating a grant that the engine has not renewed. This ensures that a hung or
-/// stopped engine stops granting leases.
+/// How long the prober keeps renewing a master's lease without confirmation from the engine. This ensures that
+/// a hung or stopped engine stops granting leases.
 pub(super) const STANDS_FOR: Duration = Duration::from_secs(1);
 
 /// Maximum interval between heartbeats. A node closes a connection that is idle for a minute.
@@ -57,7 +57,7 @@ pub struct NodeHandle {
     hurry: Arc<Notify>,
     /// Notified when a heartbeat is needed.
     late: Arc<Notify>,
-    /// Notified when a report says that clients combine keys.
+    /// Notified when a node reports cross-slot requests from its clients.
     combines: Arc<Notify>,
 }
 
@@ -154,8 +154,8 @@ impl NodeHandle {
         }
     }
 
-    /// Runs while a report is pending. Starts heartbeats once it is overdue, and wakes the engine as soon as
-    /// the node is considered down.
+    /// Runs while a report is pending. Starts heartbeats once the report is overdue, and wakes the engine as
+    /// soon as the node is considered down.
     async fn mind_silence(&self, began: Instant) -> std::convert::Infallible {
         let period = lock(&self.seen).period();
         sleep_until(together(began + period)).await;
@@ -191,7 +191,8 @@ impl NodeHandle {
             tokio::select! {
                 () = sleep_until(next) => {}
                 () = self.hurry.notified() => {}
-                // This usually means that the process has exited. The next request confirms it.
+                // A closed connection usually means that the process has exited. The next request confirms the
+                // exit.
                 () = self.client.hung_up() => sleep_until(next.min(began + SOON)).await,
             }
         }
@@ -525,7 +526,7 @@ mod tests {
             prober.told("a-0-1", Ok(NodeReport { id, peers, ..report(2) }.into()));
             assert_eq!(prober.seen_as(Presence::Running), presence, "{trouble:?}");
         }
-        // The opinion of a node that no longer answers does not count.
+        // Peer health reported by an unresponsive node is ignored.
         let peers = vec![Opinion { id: report(1).id, down: false, trouble: None }];
         prober.told("a-0-1", Ok(NodeReport { id: NodeId::from_bytes([1; 20]), peers, ..report(3) }.into()));
         assert_eq!(prober.seen_as(Presence::Running), Presence::Running);

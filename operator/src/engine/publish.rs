@@ -36,7 +36,7 @@ pub struct Event {
     pub reason: String,
     /// Human-readable message.
     pub message: String,
-    /// The receipt, if the event reports a failover or switchover.
+    /// The failover record, if the event reports a failover or switchover.
     pub receipt: Option<Box<Receipt>>,
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct StatusReport {
     pub overview: Overview,
     /// The target number of shards.
     pub shards: u16,
-    /// Receipts of recent failovers and switchovers, most recent first.
+    /// Records of recent failovers and switchovers, most recent first.
     pub failovers: Vec<Receipt>,
     /// Slot migration progress, such as `1024/6553`, or `None` if there is nothing to migrate.
     pub moved: Option<String>,
@@ -84,7 +84,7 @@ pub(crate) trait StatusSink: Send + Sync + 'static {
 pub(super) struct Outbox {
     statuses: watch::Sender<Option<StatusReport>>,
     events: mpsc::Sender<Event>,
-    /// The receipts in the last status that was written.
+    /// The failover records in the last status that was written.
     published: watch::Receiver<Vec<Receipt>>,
     _tasks: JoinSet<()>,
 }
@@ -113,7 +113,7 @@ impl Outbox {
         });
     }
 
-    /// Whether a status with exactly these receipts has been written.
+    /// Whether a status with exactly these failover records has been written.
     pub fn has_published(&self, receipts: &[Receipt]) -> bool {
         *self.published.borrow() == receipts
     }

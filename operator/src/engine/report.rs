@@ -157,13 +157,13 @@ impl Reporter {
         self.busy = busy;
     }
 
-    /// Makes the shard's next receipt report that it started empty with this config.
+    /// Makes the shard's next failover record report that the shard started empty with this configuration.
     pub fn note_loss(&mut self, config: &ShardConfig) {
         self.receipts.note_loss(config, Timestamp::now());
     }
 
-    /// Updates the receipts. Emits an event when a failover or switchover completes, and when the old master
-    /// returns.
+    /// Updates the failover records. Emits an event when a failover or switchover completes, and when the old
+    /// master rejoins.
     pub fn keep_receipts(&mut self, observed: &Observed, plan: &Plan, prober: &Prober) {
         let now = Timestamp::now();
         let served = |name: &str| {
@@ -199,8 +199,8 @@ impl Reporter {
         }
     }
 
-    /// The record of checked restarts. `None` until their receipts are in the stored status: if this operator
-    /// exits before that, the next one must find the restarts again.
+    /// Returns the restarts that have been checked for data loss, or `None` until their failover records are in
+    /// the stored status. If this operator exits before then, the next operator must detect the restarts again.
     pub fn checked_restarts(&self, uid: &str) -> Option<Record> {
         (!self.has_unpublished_receipts()).then(|| self.receipts.record(uid))
     }
@@ -305,7 +305,7 @@ impl Reporter {
     }
 }
 
-/// The reason and the message of the event for a restart that has lost data, or may have.
+/// Returns the event reason and message for a restart with confirmed or possible data loss.
 fn describe_restart(receipt: &Receipt, keys_before: Option<u64>) -> (&'static str, String) {
     let (reason, how, loss) = match receipt.lost {
         Lost::All => ("DataLost", "empty", receipt.told_loss()),

@@ -250,7 +250,8 @@ impl Seen {
         self.refuses_heartbeats = outcome.as_ref().map_or(refused, Option::is_none);
         let since = self.busy.take().map(|busy| busy.1);
         if let Some(heartbeat) = outcome.ok().flatten().filter(|heartbeat| Some(heartbeat.id) == self.id()) {
-            // A node that is idle and sends no reports cannot be managed. Its heartbeats only bridge a short gap.
+            // A node that sends no reports although it is not busy cannot be managed, so its heartbeats count
+            // only until `downAfter` has passed since its last reply.
             let is_recent = self.answered.zip(self.down_after()).is_some_and(|(at, most)| now < at + most);
             if heartbeat.alive && (heartbeat.busy.is_some() || is_recent) {
                 self.alive = Some(now);
@@ -266,7 +267,7 @@ impl Seen {
         before != self.busy() || was_down != self.is_down() || refused != self.refuses_heartbeats
     }
 
-    /// Whether heartbeats must stand in for reports.
+    /// Whether the node's liveness must be checked with heartbeats instead of reports.
     pub(super) fn needs_heartbeats(&self) -> bool {
         (self.is_late || self.failures > 0) && !self.refuses_heartbeats
     }
@@ -358,7 +359,8 @@ impl Seen {
         observed.silent_ms = self.silent_ms();
         let is_old = self.answered.zip(self.down_after()).is_some_and(|(at, most)| at.elapsed() >= most);
         if let Some(report) = observed.report.as_mut().filter(|_| is_old) {
-            // Pauses expire, so a switchover must not rely on one in a busy master's stale report.
+            // Write pauses expire, so a switchover must not rely on the pause flag in a busy master's stale
+            // report.
             report.paused = false;
         }
         observed.site.steady_ms = self.steady.map_or(0, ago);

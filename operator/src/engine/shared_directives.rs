@@ -20,12 +20,12 @@ pub(super) struct Known {
 }
 
 impl Known {
-    /// Whether a node may lack directives, or have some that the engine lacks.
+    /// Whether a node's client-set directives may differ from the engine's merged set.
     pub fn differs(&self, node: NodeId) -> bool {
         self.of_nodes.get(&node).is_none_or(|has| has.as_ref().is_some_and(|has| *has != self.all))
     }
 
-    /// Forgets all nodes but these.
+    /// Drops the cached directives of all nodes except the given ones.
     pub fn keep(&mut self, nodes: &BTreeSet<NodeId>) {
         self.of_nodes.retain(|id, _| nodes.contains(id));
     }

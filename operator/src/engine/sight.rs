@@ -43,7 +43,7 @@ impl ClusterView {
         self.prober.follow(&inventory.nodes);
         if self.inherited.is_none() {
             self.inherited = Some(inventory.shards());
-            // Without this round, the first status of a new operator would say that no node answers.
+            // Without this initial probe, a new operator's first status would report all nodes as unresponsive.
             execute::probe_all(self.prober.handles(), client::REPORT_TIMEOUT).await;
         }
         let mut observed = combine_reports(identity, inventory, &self.prober);

@@ -50,7 +50,7 @@ impl Users {
     }
 }
 
-/// The result of an exchange with the nodes.
+/// The result of synchronizing the user table with the nodes.
 #[derive(Debug)]
 pub struct Exchanged {
     table: Table,
@@ -118,7 +118,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         })
     }
 
-    /// Applies the result of an exchange. Returns whether anything changed.
+    /// Applies the result of a user table synchronization. Returns whether anything changed.
     pub(super) fn take_users(&mut self, exchanged: Exchanged) -> bool {
         self.reporter.failed(Job::Users, &exchanged.problems);
         let Exchanged { table, access, password, removals, .. } = exchanged;
@@ -286,7 +286,7 @@ fn json(table: &Table) -> String {
     serde_json::to_string(table).unwrap_or_default()
 }
 
-/// Reads the passwords of all users, in their order.
+/// Reads the passwords of all users, and returns the results in the same order as the users.
 async fn passwords<P: Platform>(provider: &P, access: &Access) -> Passwords {
     let places = access.users.iter().flat_map(|user| &user.passwords);
     let names: BTreeSet<_> = places.map(|place| place.secret.clone()).collect();

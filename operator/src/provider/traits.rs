@@ -32,7 +32,7 @@ impl<P> Platform for P where
 
 /// The error type that a provider's traits share.
 pub(crate) trait ErrorType {
-    /// The message names the affected object.
+    /// The provider's error type. Its message names the affected object.
     type Error: std::error::Error + Send + Sync + 'static;
 }
 
@@ -84,8 +84,8 @@ pub(crate) trait Capacity {
 
 /// Lets the operator take part in elections as a witness.
 pub(crate) trait VoteStore: ErrorType {
-    /// Stores the operator's vote for a shard, so that later inventories include it. The vote must not be acted
-    /// on until this succeeds.
+    /// Stores the operator's vote for a shard, so that later observations include it. The vote must not be
+    /// acted on until this succeeds.
     ///
     /// # Errors
     /// Fails if the vote cannot be stored, or another operator has voted in this or a later epoch.
@@ -145,7 +145,7 @@ pub(crate) trait SecretStore: ErrorType {
     /// Reads a Secret that the spec names; `None` if it does not exist.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the Secret cannot be read.
     fn secret(&self, name: &str) -> impl Future<Output = Result<Option<SecretValues>, Self::Error>> + Send;
 
     /// Reads the Secret that cert-manager issued for the cluster's current certificate request, or returns
@@ -161,7 +161,7 @@ pub(crate) trait SecretStore: ErrorType {
     /// Reads the Secrets referenced by `spec.source`.
     ///
     /// # Errors
-    /// Fails if they are unreadable or incomplete.
+    /// Fails if the Secrets are unreadable or incomplete.
     fn source_credentials(&self, source: &Source) -> impl Future<Output = Result<Login, Self::Error>> + Send;
 
     /// Returns the current control protocol password, or `None` if it never changes.
@@ -181,11 +181,11 @@ pub(crate) trait LifecycleControl {
     /// is Paused, [`Workloads::apply`] leaves workloads unchanged.
     fn stop_nodes(&self, may: bool);
 
-    /// Whether all workloads have been told to stop for hibernation, by this or a previous operator.
-    /// Inventories report the node counts that they will resume with.
+    /// Whether all workloads have been told to stop for hibernation, by this or a previous operator. The
+    /// observed state reports the node counts that the workloads will resume with.
     fn has_stopped_nodes(&self) -> bool;
 
-    /// Whether a user has requested a restart of this node. If so, inventories report it as outdated.
+    /// Whether a user has requested a restart of this node. If so, the node is reported as outdated.
     fn is_restart_due(&self, node: &str) -> bool;
 
     /// Whether a proxy update is waiting for an update window.

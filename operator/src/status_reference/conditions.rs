@@ -1,4 +1,4 @@
-//! The conditions and their own reasons.
+//! The condition types, and the reasons that are specific to each type.
 
 use super::Section;
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::issued::Issued;
 
-/// CA lifetime in seconds. A third of it exceeds the maximum certificate lifetime.
+/// CA lifetime in seconds. This is more than three times the maximum certificate lifetime.
 const CA_LIFETIME: i64 = 3650 * 24 * 3600;
 
 /// Certificates are backdated by this many seconds to tolerate client clock skew.
@@ -68,8 +68,8 @@ struct Ca {
 }
 
 impl OwnCa {
-    /// Returns the CA and certificate for an order, reusing those in `before` unless they are due for renewal
-    /// or the order has changed.
+    /// Returns the CA and certificate for a certificate request. Reuses those in `before` unless they are due
+    /// for renewal or the request has changed.
     ///
     /// # Errors
     /// If a name is not valid in a certificate, or the system's random source fails.

@@ -75,7 +75,7 @@ impl Issued {
     /// Reads the certificate from a `kubernetes.io/tls` Secret.
     ///
     /// # Errors
-    /// If nodes could not serve it now, or clients would reject it.
+    /// Fails if nodes cannot serve the certificate now, or clients would reject it.
     pub fn of_secret(values: &SecretValues, now: i64) -> Result<Self, BadSecret> {
         let (certificate, key) = (value(values, CERTIFICATE)?, value(values, KEY)?);
         let own = kv_tls::read_certificates(certificate).map_err(unusable(CERTIFICATE))?;

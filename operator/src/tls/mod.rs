@@ -51,7 +51,7 @@ pub(crate) struct DesiredTls {
 }
 
 impl DesiredTls {
-    /// Reads spec and annotations; `None` without `spec.tls`.
+    /// Reads the TLS settings from the spec and annotations. Returns `None` if `spec.tls` is unset.
     #[must_use]
     pub fn of(cluster: &KvCluster) -> Option<Box<Self>> {
         let annotation = |name: &str| cluster.metadata.annotations.as_ref()?.get(name).cloned();

@@ -74,11 +74,11 @@ pub struct Goal {
 pub enum Uptake {
     /// A responsive node still has an older state.
     Partial,
-    /// All responsive TLS nodes have the state.
+    /// All responsive TLS nodes have loaded the current state.
     Answering,
-    /// All running TLS nodes have the state. The others load it at startup.
+    /// All running TLS nodes have loaded the current state. Stopped nodes load it at startup.
     Running,
-    /// All nodes have TLS, and have the state.
+    /// All nodes use TLS and have loaded the current state.
     All,
 }
 

@@ -69,7 +69,7 @@ fn a_certificate_of_another_ca_waits_until_clients_can_know_it() {
     assert!(late.next_from().unwrap() < old.ends);
 }
 
-/// Whether a node with one state can connect to a node with another.
+/// Whether two nodes with the given TLS states can connect.
 fn reaches(from: &State, to: &State) -> bool {
     let pins = |one: &State, other: &State| {
         one.current == other.current || one.bundle().peers.contains(&other.current.certificate)

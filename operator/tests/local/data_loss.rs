@@ -1,4 +1,4 @@
-//! A shard that restarts with less data than it had is reported, with or without a running operator.
+//! Tests that data loss in a shard restart is reported, with or without a running operator.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;

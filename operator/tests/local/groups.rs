@@ -138,8 +138,8 @@ fn several_shards_refuse_a_change_while_keys_are_in_the_way() {
     let mut watcher = connect(cluster.base_port + 4500);
     cmd("WATCH").arg(&staying[1]).exec(&mut watcher).unwrap();
     cmd("DEL").arg(&in_the_way[0]).exec(&mut client).unwrap();
-    // Cover the change delaying a whole request, the first part of a split request, and its last part. Each
-    // spans several slots afterwards.
+    // The key group change may delay a whole request, or the first or last part of a split request. Cover all
+    // three cases. Each request spans several slots after the change.
     let grouped = [&in_the_way[1], &staying[1]];
     let mut reads = pipe();
     reads.cmd("EXISTS").arg(&grouped).cmd("MGET").arg(&grouped).arg("a").cmd("MGET").arg("a").arg(&grouped);

@@ -101,7 +101,7 @@ fn a_shard_without_a_quorum_goes_on_once_where_a_user_says_so() {
     let receipt = &cluster.receipts()[0];
     assert_eq!((&receipt["from"], &receipt["to"]), (&json!(old), &json!(left)), "{receipt:#}");
     assert_eq!(receipt["reason"], "ForcedWithPossibleDataLoss", "{receipt:#}");
-    // The permission stays used up even if the same spec is applied again.
+    // Applying the same spec again does not permit another forced failover.
     let kept = |status: &Value| status["cluster"]["metadata"]["annotations"]["kvcluster.io/forced"].clone();
     // The record names the shard until the operator sees that it has recovered.
     let is_used_up = |status: &Value| kept(status) == "0@1" || kept(status) == "none";

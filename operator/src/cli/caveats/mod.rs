@@ -162,14 +162,14 @@ impl Evidence {
     }
 }
 
-/// Prints the caveats of a cluster to stderr.
+/// Prints the reasons why a cluster's status may be stale to stderr.
 pub(super) async fn warn(client: &Client, cluster: &KvCluster) {
     let evidence =
         Evidence::of(client, cluster.metadata.namespace.as_deref(), std::slice::from_ref(cluster)).await;
     evidence.caveats(cluster).iter().for_each(|caveat| note(&format!("Warning: {}", caveat.message)));
 }
 
-/// Returns a copy of the cluster without the status information that the caveats invalidate.
+/// Returns a copy of the cluster without the status fields that may be stale.
 pub(super) fn as_far_as_known(cluster: &KvCluster, caveats: &[Caveat]) -> KvCluster {
     let mut cluster = cluster.clone();
     let refutes =

@@ -129,7 +129,7 @@ impl<'a, R: Reach> Pool<'a, R> {
         self.links.get_mut(name)
     }
 
-    /// Connects to all of these nodes that have no open connection.
+    /// Opens a connection to each of the given nodes that is not connected yet.
     pub async fn prepare(&mut self, names: &[String]) -> Result<(), Error> {
         let missing: Vec<_> = names.iter().filter(|name| self.link(name).is_none()).collect();
         let opened = join_all(missing.iter().map(|name| self.connect(name))).await;

@@ -89,7 +89,7 @@ impl Reply {
         }
     }
 
-    /// Returns a string reply as text, or an empty string for other types.
+    /// Returns a string reply as text. Other reply types yield an empty string.
     pub fn text(&self) -> std::borrow::Cow<'_, str> {
         String::from_utf8_lossy(self.bytes())
     }

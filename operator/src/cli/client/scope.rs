@@ -8,7 +8,7 @@ pub(super) type Words = [Vec<u8>];
 /// Where a command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// On the master that owns the keys, or on any node if there are no keys.
+    /// Runs on the master that owns the keys, or on any node if there are no keys.
     Keys,
     /// Like `Keys`, but split by key if the keys span several slots.
     Split(Split),
@@ -17,15 +17,15 @@ pub(super) enum Scope {
     Script,
     /// A script or function without keys. It only sees the shard that runs it.
     KeylessScript,
-    /// On the master that owns the slot.
+    /// Runs on the master that owns the slot.
     Slot(u16),
-    /// On every master.
+    /// Runs on every master.
     Masters(Join),
-    /// On every node, because the effect is not replicated.
+    /// Runs on every node, because the effect is not replicated.
     Nodes(Join),
-    /// On each master in turn.
+    /// Runs on each master in turn.
     Scan,
-    /// On the master of a single-shard cluster. Requires `--node` if there are several shards.
+    /// Runs on the master of a single-shard cluster. Requires `--node` if there are several shards.
     OneShard,
     /// Requires `--node`.
     OneNode,

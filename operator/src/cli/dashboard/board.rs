@@ -15,7 +15,7 @@ use crate::wish;
 pub(in crate::cli) struct Board {
     /// Clusters keyed by a URL-safe ID, or `None` until the first listing completes.
     pub clusters: Option<BTreeMap<String, Arc<Seen>>>,
-    /// Why the board may be stale.
+    /// Why the displayed cluster state may be stale.
     pub problem: Option<String>,
 }
 
@@ -24,7 +24,7 @@ pub(in crate::cli) struct Board {
 pub(in crate::cli) struct Seen {
     /// The cluster's namespace or directory.
     pub place: String,
-    /// The KvCluster, without the status information that the caveats invalidate.
+    /// The KvCluster, without the status fields that may be stale.
     pub cluster: KvCluster,
     /// Reasons why the status may be stale.
     pub caveats: Vec<String>,

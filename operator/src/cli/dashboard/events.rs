@@ -24,7 +24,7 @@ const WAITING: usize = 16;
 /// Interval between heartbeat events, which tell the page that the dashboard is still running.
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
-/// Minimum interval between board updates.
+/// Minimum interval between updates of the displayed cluster state.
 const CALM: Duration = Duration::from_millis(100);
 
 /// Interval between checks of the user's permissions.
@@ -137,7 +137,7 @@ async fn of_cluster<B: Backend>(app: &Rc<App<B>>, wanted: &Subscription, events:
     tokio::join!(topics, rights, archive);
 }
 
-/// Waits until the cluster appears on the board.
+/// Waits until the cluster appears in the dashboard's cluster list.
 pub(super) async fn present<B>(app: &App<B>, id: &str) -> Option<Arc<Seen>> {
     let mut board = app.board.clone();
     board.wait_for(|board| board.get(id).is_some()).await.ok()?.get(id)

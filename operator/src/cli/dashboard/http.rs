@@ -65,7 +65,7 @@ pub(super) async fn serve<B: Backend>(listener: TcpListener, app: Rc<App<B>>) {
             sleep(PAUSE).await;
             continue;
         };
-        // A failure only delays events slightly.
+        // If TCP_NODELAY cannot be set, events are only delayed slightly.
         _ = stream.set_nodelay(true);
         let app = Rc::clone(&app);
         let service = service_fn(move |request| respond(Rc::clone(&app), request));

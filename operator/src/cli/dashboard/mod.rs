@@ -54,7 +54,7 @@ pub(super) trait Backend: 'static {
     /// Describes the backend in the page header.
     fn title(&self) -> String;
 
-    /// Keeps the board up to date. Never returns.
+    /// Keeps the dashboard's cluster state up to date. Never returns.
     async fn watch(&self, board: watch::Sender<Board>);
 
     /// Returns the operations on a cluster that the user is not permitted to perform.

@@ -38,7 +38,7 @@ const FIELDS: [&str; 8] = [
     "blocked_clients",
 ];
 
-/// The commands whose second word is a subcommand.
+/// The commands whose first argument is a subcommand.
 const CONTAINERS: &str = "acl client cluster command commandlog config debug function kv latency memory object pubsub script slowlog xgroup xinfo";
 
 /// A kind of data that a view needs from the nodes.

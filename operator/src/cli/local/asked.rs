@@ -48,7 +48,7 @@ impl Asked {
     }
 }
 
-/// Admits and returns the KvCluster described by `file` and `fields`. A new directory defaults to a
+/// Validates, stores and returns the KvCluster described by `file` and `fields`. A new directory defaults to a
 /// persistent cluster with three shards. Fails if the KvCluster is invalid or the directory is not writable.
 pub(crate) fn admit_asked(
     layout: &Layout,
@@ -73,13 +73,13 @@ pub(crate) fn admit_asked(
     }
 }
 
-/// Admits the KvCluster and any Secrets in `file`. Fails if the KvCluster is invalid or the directory is not
-/// writable.
+/// Validates and stores the KvCluster and any Secrets in `file`. Fails if the KvCluster is invalid or the
+/// directory is not writable.
 pub(crate) fn admit_file(layout: &Layout, file: &Path) -> Result<(KvCluster, PlannerSpec), Failure> {
     take(layout, &keep_login(layout, read(file)?)?)
 }
 
-/// Admits a modified copy of the stored KvCluster. Fails in the same cases as [`admit_file`].
+/// Validates and stores a modified copy of the KvCluster. Fails in the same cases as [`admit_file`].
 pub(super) fn admit_changed(layout: &Layout, cluster: KvCluster) -> Result<(), Failure> {
     take(layout, &Asked::changed(cluster, &Fields::default(), None)?).map(drop)
 }

@@ -59,7 +59,7 @@ impl Machine {
     }
 }
 
-/// Keeps a cluster's board entry up to date until the cluster is removed from its directory.
+/// Keeps a cluster's dashboard entry up to date until the cluster is removed from its directory.
 async fn follow(id: String, layout: Layout, board: &watch::Sender<Board>) -> String {
     let stamps = || {
         [layout.cluster(), layout.status()].map(|file| file.metadata().and_then(|file| file.modified()).ok())

@@ -100,7 +100,8 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
         diagnostics.unattended =
             problem.map(|problem| problem.message).or_else(|| holder.is_none().then(|| unattended(layout)));
         let mut nodes = assess(&spec, &observed, &plan, &memory, &diagnostics);
-        // Only the engine knows the progress of a restore. The planner would mistake it for an adoption.
+        // Only the engine knows the progress of a restore. The planner would mistake the restore for a
+        // migration from `spec.source`.
         let restored =
             written.iter().flat_map(|file| &file.status.conditions).find(|one| one.type_ == RESTORED);
         nodes.adopting.take_if(|_| restored.is_some());
@@ -137,7 +138,8 @@ fn is_full(layout: &Layout) -> bool {
     rustix::fs::statvfs(layout.dir()).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < NEEDED)
 }
 
-/// The errors of the steps that need the operator's vote while its disk is full, by shard.
+/// Returns an error for each shard whose next step needs the operator's vote, which cannot be persisted while
+/// the disk is full.
 fn vote_errors(layout: &Layout, plan: &Plan) -> BTreeMap<u16, String> {
     let error = format!(
         "the operator cannot store its vote; free space on the disk that holds {}",
@@ -158,7 +160,7 @@ fn give_up_on_silent(observed: &mut Observed, down_after_ms: u64) {
     }
 }
 
-/// What to do about a cluster whose `up` is not running.
+/// Returns advice for the user when no `up` process is managing the cluster.
 fn unattended(layout: &Layout) -> String {
     format!(
         "the cluster will not be repaired or updated until you run `kv-operator local up --dir {}`",

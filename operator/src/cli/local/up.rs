@@ -68,11 +68,11 @@ pub(crate) async fn up(layout: Layout, args: &UpArgs) -> Result<ExitCode, Failur
     Ok(ExitCode::SUCCESS)
 }
 
-/// Loads the status and receipts left by a previous `up`. A status only remains if that process was killed,
-/// in which case its nodes are still running.
+/// Loads the status and failover records left by a previous `up`. A status only remains if that process was
+/// killed, in which case its nodes are still running.
 fn before(layout: &Layout) -> KvClusterStatus {
     let status = layout.load_status().ok().flatten().map(|file| file.status);
-    // The cluster starts even if the receipts cannot be read.
+    // The cluster starts even if the failover records cannot be read.
     let failovers = layout.load_failovers().unwrap_or_default();
     KvClusterStatus { failovers, ..status.unwrap_or_default() }
 }

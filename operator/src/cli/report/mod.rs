@@ -93,7 +93,7 @@ impl Report {
 }
 
 impl Archive {
-    /// Writes all files, and returns what is missing.
+    /// Writes all report files, and returns the items that could not be collected.
     async fn fill(
         mut self,
         reach: &impl Reach,

@@ -202,7 +202,7 @@ fn hide_fields(value: &mut Value, is_built: bool, hidden: &mut Vec<String>) {
                     .for_each(|(_, value)| hide(value, hidden));
             }
             ("data", Value::Object(files)) if is_built => files.values_mut().for_each(plain_file),
-            // In a receipt, `data` only says whether a node had data.
+            // In a failover record, `data` only says whether a node had data.
             ("data", Value::String(_)) => {}
             ("rules", Value::String(rules)) => *rules = plain_rules(rules, hidden),
             ("args" | "command", Value::Array(words)) if is_own => {

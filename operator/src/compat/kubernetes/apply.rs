@@ -1,4 +1,4 @@
-//! The released functions of `provider::kubernetes::apply`.
+//! Functions of `provider::kubernetes::apply` that are kept for backward compatibility.
 
 use std::sync::Arc;
 

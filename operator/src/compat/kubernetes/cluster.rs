@@ -1,4 +1,4 @@
-//! The released input of the object builders.
+//! The backward-compatible input type for building Kubernetes objects.
 
 use kv_core::plan::Workload;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! The released view of external addresses.
+//! The backward-compatible API for a cluster's external addresses.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

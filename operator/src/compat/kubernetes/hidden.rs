@@ -1,4 +1,4 @@
-//! The released functions of `provider::kubernetes::hidden`.
+//! Functions of `provider::kubernetes::hidden` that are kept for backward compatibility.
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Released methods of current types.
+//! Methods of current types that are kept for backward compatibility.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! The released API that needs the `kubernetes` feature.
+//! The part of the backward-compatible API that needs the `kubernetes` feature.
 
 pub mod apply;
 pub mod cluster;

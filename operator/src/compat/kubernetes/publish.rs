@@ -1,4 +1,4 @@
-//! The released functions of `controller::publish`.
+//! Functions of `controller::publish` that are kept for backward compatibility.
 
 use kube::Client;
 
@@ -9,7 +9,7 @@ use crate::controller::publish::patch_status;
 /// Writes the status of a KvCluster.
 ///
 /// # Errors
-/// If the API server refuses it.
+/// Fails if the API server rejects the update.
 pub async fn write_status(
     client: &Client,
     object: &KvCluster,

@@ -1,4 +1,4 @@
-//! The released functions of `provider::kubernetes::secrets`.
+//! Functions of `provider::kubernetes::secrets` that are kept for backward compatibility.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The released functions of `provider::kubernetes::tls`.
+//! Functions of `provider::kubernetes::tls` that are kept for backward compatibility.
 
 use kube::Client;
 

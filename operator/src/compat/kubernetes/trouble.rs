@@ -1,4 +1,4 @@
-//! The released functions of `provider::kubernetes::trouble`.
+//! Functions of `provider::kubernetes::trouble` that are kept for backward compatibility.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The released functions of `provider::kubernetes::view`.
+//! Functions of `provider::kubernetes::view` that are kept for backward compatibility.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The released functions of `provider::kubernetes::volumes`.
+//! Functions of `provider::kubernetes::volumes` that are kept for backward compatibility.
 
 use std::sync::Arc;
 

@@ -30,7 +30,7 @@ use status::Target;
 /// others.
 type Watched = DeserializeGuard<KvBackup>;
 
-/// How often the KvBackups are compared with the reports.
+/// How often the KvBackups are compared with the reports from `kv-backup`.
 const PERIOD: Duration = Duration::from_millis(250);
 
 /// Minimum interval between status updates of a KvBackup within the same phase.

@@ -125,7 +125,7 @@ fn unfinished(backup: &KvBackup, target: &Target, status: &mut KvBackupStatus) -
 
 const QUEUED: &str = "the backup will start once the cluster is available and no other backup is in progress";
 
-/// Returns `None` while the contents of the store are unknown.
+/// Returns the status of a finished backup, or `None` while the contents of the store are unknown.
 fn finished(name: &str, target: &Target, status: &KvBackupStatus) -> Option<Verdict> {
     let Target::Archived(state) = target else { return None };
     let report = state.present().ok().filter(|report| report.archive.is_some())?;

@@ -1,5 +1,5 @@
-//! The background task ("attendant") that talks to `kv-backup`. Every second it sends the desired work
-//! ("orders") and passes the resulting report to the provider and the engine.
+//! The background task that talks to `kv-backup`. Every second, the task sends the desired work and passes the
+//! resulting report to the provider and the engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::provider::Platform;
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Minimum and maximum polling interval during a restore, when clients are waiting. Most results arrive right
-/// after a new order.
+/// after a new request.
 const SOON: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
 
 /// How long `kv-backup` may be unresponsive before that is reported as a failure. Allows for pod scheduling
@@ -36,7 +36,7 @@ type Place = ((String, u16), String);
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct DesiredWork {
     pub backup: Option<Backup>,
-    /// ID and order of the restore in progress.
+    /// The ID of the restore in progress, and the restore request for `kv-backup`.
     pub restore: Option<(String, RestoreOrder)>,
     pub control_password: String,
 }
@@ -137,7 +137,7 @@ async fn attend<P: Platform + 'static>(
             }
             Err(why) => {
                 provider.note_backups(Err(seen.problem.as_ref().unwrap_or(&why).as_str()));
-                // The next process may use a different store.
+                // Discard the last report, because the next `kv-backup` process may use a different store.
                 last = Report::default();
                 seen.problem
                     .or((answered.elapsed() >= PATIENCE).then_some(why))
@@ -162,8 +162,9 @@ async fn attend<P: Platform + 'static>(
     }
 }
 
-/// Builds the orders for a request. Schedules continue from the `last` report, so missed runs result in a
-/// single catch-up run. Backups are ordered by creation rather than by timestamp, in case a clock was wrong.
+/// Builds the instructions for `kv-backup`. Schedules continue from the `last` report, so missed runs result in
+/// a single catch-up run. Backups are sorted by creation order rather than by timestamp, in case a clock was
+/// wrong.
 pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) -> Orders {
     let mut orders = Orders { restore: wish.restore.clone().map(|(_, order)| order), ..Orders::default() };
     if let Some(backup) = &wish.backup {
@@ -176,9 +177,9 @@ pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) 
     orders
 }
 
-/// Drops the last drill result if drills are disabled, because nothing would ever replace it. Attaches the
-/// provider's `problem` to a restore that has not read its data yet, to explain why an earlier process
-/// exited.
+/// Drops the last restore test result if restore tests are disabled, because the result would never be updated.
+/// Attaches the provider's `problem` to a restore that has not read its data yet, to explain why an earlier
+/// process exited.
 fn in_context(mut report: Report, wish: &DesiredWork, problem: Option<String>) -> Report {
     report.drill.take_if(|_| wish.backup.as_ref().is_none_or(|backup| backup.drill.is_none()));
     if let Some((restore, message)) =

@@ -1,4 +1,4 @@
-//! Reconciles `spec.backup` and `spec.restore`. The engine sends orders to `kv-backup`, which does the work.
+//! Reconciles `spec.backup` and `spec.restore`. The engine sends requests to `kv-backup`, which does the work.
 //!
 //! - `attendant` talks to `kv-backup` in the background, so that a hung process cannot delay a reconciliation
 //!   pass.
@@ -176,7 +176,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         Some(Login { password, authorities: self.tls.certificates(), ..Login::default() })
     }
 
-    /// Adjusts the plan for a restore, sends orders to `kv-backup`, persists the next restore step and builds
+    /// Adjusts the plan for a restore, sends requests to `kv-backup`, persists the next restore step and builds
     /// the conditions.
     pub(super) fn tend_backups(&mut self, wanted: &DesiredState, observed: &Observed, plan: &mut Plan) {
         let is_awake = !self.reporter.lifecycle.stops_nodes();
@@ -222,7 +222,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             }
             due = restoring
                 .next_record(report, observed, plan, &self.groups.plan)
-                // While the cluster is paused, the provider would not start archiving subsequent writes.
+                // Defer the cutover unless the cluster is Running: during a pause, the provider would not start
+                // archiving new writes.
                 .filter(|next| next.stage != Stage::Loaded || state == WantedState::Running)
                 .or_else(|| restoring.record.clone());
         }
@@ -249,7 +250,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.backups.attendant.get_or_insert_with(start).pursue(&wish)
     }
 
-    /// Starts a job to persist the record, unless the KvCluster already has it.
+    /// Starts a job to persist the restore record, unless the KvCluster's annotation is already up to date.
     fn store_restore(&mut self, record: Option<Record>) {
         let due = record.map(|record| (record, self.provider.annotations().unwrap_or_default())).filter(
             |(record, all)| {

@@ -1,4 +1,4 @@
-//! Computes the Restorable condition and the events for backups and drills, without I/O.
+//! Computes the Restorable condition and the events for backups and restore tests, without I/O.
 
 use kv_core::backup::orders::{Problem, Report};
 use kv_core::condition::{Condition, ConditionType};

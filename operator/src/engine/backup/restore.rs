@@ -59,7 +59,7 @@ pub(super) struct Restoring {
 }
 
 impl Restoring {
-    /// `None` for a cluster that neither has nor had a restore.
+    /// Returns the restore state, or `None` if the cluster has no current or past restore.
     pub fn of(
         uid: &str,
         asked: Option<&Restore>,
@@ -138,7 +138,7 @@ impl Restoring {
         digest(&serde_json::to_vec(&data).unwrap_or_default())
     }
 
-    /// The restore, while it is under way.
+    /// Returns the restore that is in progress, if any.
     pub fn under_way(&self) -> Option<&Restore> {
         under_way(self.asked.as_ref(), self.record.as_ref()).filter(|_| self.phase != Phase::Refused)
     }
@@ -149,7 +149,7 @@ impl Restoring {
         format!("{:x}", Sha256::digest(format!("{RESTORE_SECRET}{}:{control_password}", self.version())))
     }
 
-    /// The id of the restore that is under way, and the order for `kv-backup`.
+    /// Returns the ID of the restore in progress, and the restore request for `kv-backup`.
     pub fn order(&self, control_password: &str) -> Option<(String, RestoreOrder)> {
         let mut order = RestoreOrder { password: self.password(control_password), ..RestoreOrder::default() };
         if let Some(record) = self.record.as_ref().filter(|_| self.phase != Phase::Choosing) {
@@ -199,7 +199,8 @@ impl Restoring {
         }
     }
 
-    /// The next record to persist, if any. `report` is the reply to the current order.
+    /// The next restore record to persist, if any. `report` is the reply from `kv-backup` to the current
+    /// request.
     pub fn next_record(
         &self,
         report: Option<&RestoreReport>,

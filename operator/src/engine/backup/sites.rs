@@ -43,7 +43,7 @@ pub(super) fn gist(report: &SiteReport) -> SiteReport {
 #[derive(Debug, Default)]
 pub(super) struct InSync {
     condition: Option<Condition>,
-    /// The stage of the last report; `None` before the first.
+    /// The stage in the last site report, or `None` if no report has arrived yet.
     stage: Option<Option<Stage>>,
 }
 
@@ -94,7 +94,8 @@ impl InSync {
             {
                 tell(false, "SiteRoleChanged", role(stage, sites));
             }
-            // Receipts are also kept in the status, so a new operator does not emit them again.
+            // Records of lost writes are also kept in the status, so a new operator does not emit their events
+            // again.
             for (reason, text) in receipts(report) {
                 if before.as_ref().is_none_or(|before| !before.message.contains(&text)) {
                     tell(true, reason, text);

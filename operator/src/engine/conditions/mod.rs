@@ -62,7 +62,7 @@ impl Inputs<'_> {
             let is_meaningful = |condition: &Condition| condition.status || !lifecycle.is_waking();
             all.extend(self.spread());
             all.extend(self.nodes.durable.clone().filter(is_meaningful));
-            // The planner sees a restore as the adoption of a source.
+            // The planner treats a restore as a migration from an external source.
             all.extend(self.nodes.adopting.clone().filter(|_| self.restore.is_none()));
             all.extend(self.rebalancing(lifecycle));
             all.extend(self.provided.iter().filter(|condition| condition.kind != Spread).cloned());
@@ -251,7 +251,7 @@ impl Cause {
         if restore.awaits_nodes { progress.and(Self::of(nodes)) } else { progress }
     }
 
-    /// Combines causes into one with the first reason and all messages.
+    /// Merges several causes, keeping the first reason and all messages.
     fn join(causes: impl IntoIterator<Item = Option<Self>>) -> Option<Self> {
         causes.into_iter().flatten().reduce(Self::and)
     }

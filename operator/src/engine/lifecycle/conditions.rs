@@ -91,7 +91,8 @@ impl LifecycleStatus {
         self.sleep == Sleep::Hibernated
     }
 
-    /// Removes the nodes of a hibernated cluster. Its shards keep their last known masters, slots and sizes.
+    /// Removes the nodes of a hibernated cluster from the status. The shards keep their last known masters,
+    /// slots and sizes.
     pub fn hide_stopped_nodes(&self, overview: &mut Overview) {
         if self.is_hibernated() {
             overview.shards.iter_mut().for_each(|shard| shard.nodes.clear());
@@ -236,7 +237,7 @@ impl Pause {
 }
 
 impl Progress {
-    /// The reason of Ready and Progressing.
+    /// The reason to report in the Ready and Progressing conditions.
     pub fn reason(&self) -> &'static str {
         if *self == Self::Stopped { HIBERNATED } else { HIBERNATING }
     }

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 /// cluster to hibernate.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long to wait for the last writes to reach the backup store. They are on the volumes either way.
+/// How long to wait for the last writes to reach the backup store. After a timeout, those writes are still safe
+/// on the nodes' volumes.
 const ARCHIVING: Duration = Duration::from_secs(10);
 
 /// A node whose last report is older than this many milliseconds may have more data by now.

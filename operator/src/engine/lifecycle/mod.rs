@@ -45,8 +45,8 @@ pub(super) fn hold_moves(spec: &mut PlannerSpec, state: WantedState) {
     spec.rebalance.paused |= state != WantedState::Running;
 }
 
-/// Hides deferred work from the planner and returns the initial facts for this pass. `is_asked` tells whether
-/// a user has requested a node's restart.
+/// Hides deferred work from the planner and returns the initial lifecycle state for this pass. `is_asked` tells
+/// whether a user has requested a node's restart.
 fn defer(
     lifecycle: &Lifecycle,
     observed: &mut Observed,

@@ -24,8 +24,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
         match self.losses.due_record(annotations, plan, &self.identity.uid.0) {
             Some(text) => {
-                // Only retries are delayed. New changes are urgent, because a shard accepts writes before it
-                // is recorded.
+                // Only retries are delayed. A changed record is written immediately, because a shard accepts
+                // writes before it is recorded as having data.
                 let change = Some((annotations.get(founded::ANNOTATION).cloned(), text.clone()));
                 if self.losses.last_change != change {
                     self.jobs.resume(Job::Record);

@@ -41,14 +41,14 @@ pub(super) struct Losses {
     lost: BTreeMap<u16, Lost>,
     /// Shards that are allowed to start empty but have not been observed to do so yet.
     starting: BTreeMap<u16, EmptyNodes>,
-    /// The last confirmation used by each shard.
+    /// The last start-empty confirmation used by each shard.
     used: BTreeMap<u16, String>,
     /// Whether the nodes saved their data for hibernation, which they do regardless of persistence settings.
     /// Stays true until all shards are serving again.
     pub has_hibernated: bool,
 }
 
-/// A shard as it was last seen with its data.
+/// The last observed state of a shard while it still had its data.
 #[derive(Clone, Debug, Default)]
 struct Founded {
     slots: Option<SlotSet>,
@@ -125,8 +125,8 @@ impl Losses {
                 continue;
             }
             let lost = Lost::of(shard.index, Epoch(0), &reports, annotations);
-            // Among unconfigured shards, the planner first bootstraps one that has a vote, using an epoch
-            // above that vote's.
+            // Among unconfigured shards, the planner first bootstraps a shard that has an operator vote, using
+            // an epoch higher than the epoch of that vote.
             shard.witness = match shard.witness {
                 _ if lost.state == State::AwaitsConsent => None,
                 Some(vote) if lost.nodes.ids.contains(&vote.master) => Some(vote),
@@ -263,8 +263,8 @@ impl Losses {
         let absent = || self.founded.iter().filter(|(index, _)| !present.contains(index));
         let recorded =
             absent().try_fold(SlotSet::default(), |all, (_, known)| Some(all.union(known.slots.as_ref()?)));
-        // If the record matches the unassigned slots, each shard gets its own back. Otherwise the planner
-        // redistributes them.
+        // If the recorded slots match the unassigned slots, each shard gets its previous slots back. Otherwise
+        // the planner redistributes the slots.
         let is_exact = absent().next().is_some() && recorded.as_ref() == Some(free);
         let starts = |index: &u16| self.lost.get(index).is_some_and(|lost| lost.state == State::Starts);
         let awaited: Vec<u16> =
@@ -310,8 +310,8 @@ impl Losses {
         (stored.map_or(!self.founded.is_empty(), |stored| *stored != text)).then_some(text)
     }
 
-    /// Whether a confirmation can be removed. It may still match as long as some of the shard's nodes have
-    /// not responded.
+    /// Whether a start-empty confirmation can be removed. The confirmation may still be needed while some of
+    /// the shard's nodes have not responded.
     fn is_spent(&self, index: u16, plan: &Plan) -> bool {
         match self.lost.get(&index) {
             Some(lost) => lost.state == State::AwaitsConsent,

@@ -1,5 +1,5 @@
-//! The background task ("attendant") for one proxy. It pushes each new cluster map immediately and polls the
-//! proxy's state in between.
+//! The background task for one proxy. The task pushes each new cluster map immediately and polls the proxy's
+//! state in between.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::provider::SightedProxy;
 /// Polling interval for a proxy that serves all slots.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Polling interval for any other proxy.
+/// Polling interval for a proxy that does not serve all slots.
 const SOON: Duration = Duration::from_millis(250);
 
 /// Maximum length of a proxy's not-ready reason in the status.

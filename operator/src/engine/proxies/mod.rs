@@ -142,7 +142,7 @@ impl Proxies {
         self.health.as_ref()?.next_change()
     }
 
-    /// Proxy health, which is unremarkable if the cluster does not depend on proxies.
+    /// Summarizes proxy health. Reports no problems if the cluster does not depend on proxies.
     pub fn health(&self) -> ProxyHealth {
         self.seen
             .as_ref()

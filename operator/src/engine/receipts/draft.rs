@@ -1,4 +1,5 @@
-//! Collects the details of a failover or switchover while it is in progress, and turns them into a receipt.
+//! Collects the details of a failover or switchover while it is in progress, and turns them into a failover
+//! record (receipt).
 
 use crate::object::MicroTime;
 use jiff::Timestamp;
@@ -40,7 +41,7 @@ struct Proposed {
     /// The proposing node's name, the previous master's name and the previous epoch. `None` if this operator
     /// made the proposal.
     by: Option<(String, String, Epoch)>,
-    /// When enough nodes had promised.
+    /// When enough nodes had voted in the election's prepare phase.
     promised: MicroTime,
     /// When the new master had accepted the config, if a node reported that.
     accepted: Option<MicroTime>,
@@ -48,7 +49,7 @@ struct Proposed {
 }
 
 impl Draft {
-    /// Starts a draft when the need for a new master is detected.
+    /// Starts a draft failover record when the need for a new master is detected.
     pub fn new(cause: Cause, detected: MicroTime) -> Self {
         Self {
             kind: cause.planned.into(),
@@ -63,7 +64,7 @@ impl Draft {
         }
     }
 
-    /// A draft for a newly noticed master whose election left no record.
+    /// Creates a draft for a newly observed master when no details of its election are available.
     pub fn of_others(detected: MicroTime) -> Self {
         let (code, message) = ELECTED_BY_OTHERS;
         Self::new(Cause { planned: None, code: code.to_owned(), message: message.to_owned() }, detected)
@@ -145,7 +146,7 @@ impl Draft {
         self.proposed.as_ref().is_some_and(|proposed| proposed.epoch == epoch && proposed.by.is_none())
     }
 
-    /// Builds the receipt. `to` is the node that `config` makes the master.
+    /// Builds the failover record. `to` is the master in `config`.
     pub fn receipt(
         self,
         (mut from, mut epoch_before): (String, u64),
@@ -160,7 +161,7 @@ impl Draft {
         }
         let mut node = None;
         let beyond = self.beyond.filter(|bytes| *bytes > 0 && proposed.is_some());
-        // Only a node that has not restarted can vouch for the writes that it has acknowledged.
+        // Only a node that has not restarted is guaranteed to still have the writes that it acknowledged.
         let candidates = proposed.iter().flat_map(|proposed| &proposed.candidates);
         let live: Vec<_> = candidates.filter(|candidate| candidate.data == DataState::Live).collect();
         let is_live = |name: &str| live.iter().any(|candidate| candidate.name == name);
@@ -214,7 +215,7 @@ impl Draft {
     }
 }
 
-/// Whether every write quorum includes one of the live candidates that have promised.
+/// Whether every possible write quorum includes a candidate that voted in the election and has not restarted.
 fn has_every_write(config: &ShardConfig, live: &[&Candidate]) -> bool {
     config.electorates().all(|electorate| {
         let voters = config.voters().filter(|voter| electorate.voters.contains(&voter.id));

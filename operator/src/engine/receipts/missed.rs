@@ -1,4 +1,4 @@
-//! Receipts for failovers that no reconciliation pass has observed.
+//! Creates records for failovers that no reconciliation pass has observed.
 //!
 //! While no operator runs, the master can change several times, and even return to the same node. Only the
 //! term history shows the earlier failovers.
@@ -15,7 +15,8 @@ use crate::api::{Proposer, Receipt, ReceiptKind};
 use crate::object::MicroTime;
 
 impl Receipts {
-    /// Adds receipts for the failovers in the shard's unexplained epochs, and returns them, oldest first.
+    /// Adds records for the failovers in epochs that no existing record covers. Returns the new records, oldest
+    /// first.
     pub(super) fn report_missed(
         &mut self,
         config: &ShardConfig,
@@ -32,7 +33,8 @@ impl Receipts {
             };
             let loss = history
                 .bytes_lost_between(before.epoch, term.epoch)
-                // Under Quorum, the history does not show whether discarded writes had been acknowledged.
+                // With Quorum acknowledgement, the term history does not show whether discarded writes had been
+                // acknowledged.
                 .filter(|bytes| *bytes == 0 || !is_quorum)
                 .map_or(DataLoss::Unknown, DataLoss::exactly);
             let receipt = receipt_of_term(shard, term, loss, now);
@@ -42,7 +44,8 @@ impl Receipts {
         missed
     }
 
-    /// Stores a receipt behind the latest ones that belong to later terms of the same shard.
+    /// Inserts a failover record into the newest-first list, after any leading records for later terms of the
+    /// same shard.
     pub(super) fn keep_in_order(&mut self, receipt: Receipt, history: &TermHistory) {
         let is_later = |other: &&Receipt| {
             other.shard == receipt.shard
@@ -52,7 +55,7 @@ impl Receipts {
     }
 }
 
-/// The receipt for a term whose election is known only from the term history.
+/// Builds the failover record for a term whose election is known only from the term history.
 pub(super) fn receipt_of_term(shard: u16, term: &Term, loss: DataLoss, now: &MicroTime) -> Receipt {
     let ((lost, discarded_bytes), (reason, message)) = (receipt_fields(loss), ELECTED_BY_OTHERS);
     let started = draft::time(term.started_ms);

@@ -25,16 +25,16 @@ mod returned;
 #[cfg(test)]
 mod tests;
 
-/// How many receipts are kept for a cluster.
+/// Maximum number of failover records kept per cluster.
 const KEPT: usize = 5;
 
-/// The receipts of a cluster.
+/// A cluster's failover and switchover records.
 #[derive(Debug, Default)]
 pub struct Receipts {
-    /// Completed receipts, newest first.
+    /// Completed failover records, newest first.
     kept: Vec<Receipt>,
     shards: BTreeMap<u16, Box<Shard>>,
-    /// The restarts that have lost data, or may have.
+    /// Counts of shard restarts with confirmed or possible data loss, by extent of the loss.
     losses: BTreeMap<Extent, LossCount>,
 }
 
@@ -49,35 +49,35 @@ struct Shard {
     keys: u64,
     /// The failover or switchover in progress.
     draft: Option<Draft>,
-    /// The receipt of a completed election, held until the new master is seen accepting writes.
+    /// The record of a completed election. It stays pending until the new master is seen accepting writes.
     open: Option<Receipt>,
     /// The run id of the master when it last accepted writes.
     run_id: Option<String>,
-    /// The epoch of the last receipt, and the run id of its old master.
+    /// The epoch of the last recorded failover, and the run ID of the master that was replaced.
     deposed: Option<(u64, String)>,
     /// The epoch of the last master that this operator proposed.
     proposed: Option<Epoch>,
-    /// Ranges of epochs (exclusive, inclusive) that no receipt covers, and that have yet to be looked up in the
-    /// term history.
+    /// Epoch ranges that no failover record covers and that have not been looked up in the term history yet.
+    /// Each range excludes its start and includes its end.
     unexplained: Vec<(Epoch, Epoch)>,
     monitor: RestartMonitor,
 }
 
-/// A receipt update to report as an event.
+/// A change to a failover record, to be reported as an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReceiptUpdate {
-    /// The failover or switchover is complete: the new master accepts writes, or was replaced before it
-    /// could.
+    /// The failover or switchover is complete: the new master accepts writes, or was itself replaced before
+    /// accepting any.
     Changed(Receipt),
-    /// The old master has returned, and reported how much it discarded.
+    /// The old master has rejoined and reported how much data it discarded.
     Returned(Receipt),
-    /// The shard has restarted with less data than it had, or may have.
+    /// The shard has restarted with confirmed or possible data loss.
     Restarted { receipt: Receipt, keys_before: Option<u64> },
 }
 
 impl Receipts {
-    /// Continues from the status and the record of an earlier operator. If the master is no longer the one in
-    /// the status, it was changed in the meantime.
+    /// Resumes from the status and the restart record left by an earlier operator. Comparing the current
+    /// masters with that status reveals failovers that happened in the meantime.
     pub(crate) fn of(status: Option<&KvClusterStatus>, mut record: Record) -> Self {
         let mut shards = BTreeMap::<u16, Box<Shard>>::new();
         for shard in status.into_iter().flat_map(|status| &status.shards) {
@@ -96,7 +96,7 @@ impl Receipts {
         Self { kept, shards, losses: record.losses }
     }
 
-    /// The most recent receipts, newest first.
+    /// The most recent failover records, newest first.
     pub(crate) fn list(&self) -> &[Receipt] {
         &self.kept
     }
@@ -148,7 +148,8 @@ impl Receipts {
             let (made, over) = state.look(shard, config, seen, &served, &now);
             news.extend(over.map(ReceiptUpdate::Changed));
             if let Some(receipt) = made {
-                // Nodes of earlier releases keep no term history, so only the election shows their loss.
+                // Nodes of earlier releases keep no term history, so their data loss can only be detected from
+                // the election.
                 if receipt.lost == Lost::All && history.is_empty() && master_has_accepted(config, seen) {
                     news.extend(self.count_loss(receipt.clone(), None, &now));
                 }
@@ -172,8 +173,8 @@ impl Receipts {
         news
     }
 
-    /// Inserts a receipt at this index. If the list is full, the oldest receipt is dropped, unless it is the
-    /// new one or the only record of a total loss.
+    /// Inserts a failover record at this index. If the list is full, the oldest record is dropped, unless it
+    /// was just inserted or is the only record of a total data loss.
     fn keep(&mut self, index: usize, receipt: Receipt) {
         self.kept.insert(index, receipt);
         let total_loss = self.kept.iter().position(|receipt| receipt.lost == Lost::All);
@@ -308,7 +309,7 @@ impl Shard {
         told.or(draft).unwrap_or_else(|| Draft::of_others(now.clone()))
     }
 
-    /// Completes and returns the open receipt once its master accepts writes.
+    /// Completes and returns the pending failover record once the new master accepts writes.
     fn serve(&mut self, config: &ShardConfig, seen: &ShardObserved, now: &MicroTime) -> Option<Receipt> {
         let mut reports = seen.nodes.iter().filter_map(|node| node.report.as_ref());
         let leads = reports.find(|report| report.id == config.master && report.takes_writes())?;

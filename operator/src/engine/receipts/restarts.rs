@@ -1,4 +1,4 @@
-//! Receipts for shards that have restarted with less data than they had, or that may have.
+//! Creates failover records for shards that have restarted with confirmed or possible data loss.
 
 use kv_core::id::Epoch;
 use kv_core::terms::{DataLoss, Restart, TermHistory};
@@ -10,15 +10,17 @@ use crate::object::MicroTime;
 use crate::restarts::{Extent, Record};
 
 impl Receipts {
-    /// The record for the next operator. Store it only after the receipts have been published.
+    /// Returns the record of checked restarts for the next operator. Store it only after the failover records
+    /// have been published.
     pub(crate) fn record(&self, uid: &str) -> Record {
         let checked =
             self.shards.iter().filter_map(|(index, shard)| Some((*index, shard.monitor.checkpoint()?)));
         Record { uid: uid.to_owned(), checked: checked.collect(), losses: self.losses.clone() }
     }
 
-    /// Adds a restart to the receipt of its election, or creates a receipt if data may have been lost and
-    /// there is none. That happens if the master has kept its name, or if no operator was running.
+    /// Adds a restart to the failover record of the resulting election. If there is no such record and data may
+    /// have been lost, creates a record. A record is missing if the same node became master again, or if no
+    /// operator was running.
     pub(super) fn report_restart(
         &mut self,
         shard: u16,
@@ -53,7 +55,7 @@ impl Receipts {
         self.count_loss(receipt, restart.keys_before, now)
     }
 
-    /// Counts the loss in a receipt for the metrics. Returns `None` if nothing was lost.
+    /// Adds the data loss in a failover record to the metrics. Returns `None` if no data was lost.
     pub(super) fn count_loss(
         &mut self,
         receipt: Receipt,

@@ -1,4 +1,4 @@
-//! Completes the receipt of a failover when the old master has returned.
+//! Completes a failover record when the old master has rejoined.
 
 use kv_core::id::Epoch;
 use kv_core::plan::ShardObserved;
@@ -9,13 +9,14 @@ use super::restarts::receipt_fields;
 use crate::api::{Lost, Receipt};
 
 impl Receipts {
-    /// Updates the shard's receipts for which there is new evidence, and returns them. A failover that is
-    /// still in progress is left for a later pass.
+    /// Updates and returns the shard's failover records for which nodes have reported new data loss
+    /// information. A failover that is still in progress is left for a later pass.
     pub(super) fn returned(&mut self, seen: &ShardObserved, history: &TermHistory) -> Vec<Receipt> {
         let Some(state) = self.shards.get(&seen.index) else { return Vec::new() };
         let open = state.open.as_ref().map(|open| open.epoch);
         let mut updated = Vec::new();
-        // After a total loss, epochs may repeat, so the nodes' evidence does not apply to earlier receipts.
+        // After a total data loss, epochs may repeat, so the nodes' reports do not apply to earlier failover
+        // records.
         let receipts = self.kept.iter_mut().filter(|receipt| receipt.shard == seen.index);
         let receipts = receipts.take_while(|receipt| receipt.lost != Lost::All);
         for receipt in receipts.filter(|receipt| !is_settled(receipt) && open != Some(receipt.epoch)) {
@@ -35,7 +36,7 @@ impl Receipts {
     }
 }
 
-/// Whether the receipt's loss assessment is final.
+/// Whether the data loss in a failover record is final.
 fn is_settled(receipt: &Receipt) -> bool {
     match receipt.lost {
         Lost::None | Lost::Discarded | Lost::All => true,
@@ -44,7 +45,8 @@ fn is_settled(receipt: &Receipt) -> bool {
     }
 }
 
-/// What a failover has lost; `None` without evidence. `run_id` identifies the process that was the master.
+/// Returns the data loss caused by a failover, or `None` if the reports do not show it. `run_id` identifies the
+/// old master's process.
 fn loss(
     receipt: &Receipt,
     seen: &ShardObserved,
@@ -66,7 +68,7 @@ fn loss(
     let bytes = discarded
         .bytes
         .filter(|_| is_latest && report(&receipt.to).is_some_and(|new| new.id == discarded.master))?;
-    // A restarted node can count only what it has found in its files.
+    // A restarted node can only count discarded writes that it had persisted.
     if run_id == Some(&old.run_id) && terms.len() <= 1 {
         Some(DataLoss::exactly(bytes))
     } else {

@@ -224,7 +224,7 @@ fn a_planned_change_loses_nothing_and_one_that_lapses_leaves_no_receipt() {
         report(node).state = NodeState::Fenced;
     }
     look(&mut receipts, &nodes, 120);
-    // One node is seen to promise before the other.
+    // The operator observes one node's vote before the other's.
     let mut between = nodes.clone();
     between[0] = node(0, &config(1, 0), 100);
     report(&mut between[0]).paused = true;

@@ -31,7 +31,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Initial delay while waiting for nodes or cert-manager. It doubles up to [`PERIOD`].
 const SOON: Duration = Duration::from_secs(1);
 
-/// The inputs to a round. Any change starts the next round immediately.
+/// The inputs to a TLS reconciliation round. Any change starts the next round immediately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Facts {
     wanted: Option<Box<DesiredTls>>,
@@ -149,7 +149,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         if !self.tls.is_loaded {
             let values = self.provider.own_secret(&state_secret(&self.identity.name)).await?;
             self.tls.was_on = self.provider.has_tls();
-            // The first round reports a damaged state.
+            // A corrupt TLS state is reported by the first reconciliation round.
             self.use_tls(State::of_secret(values.as_ref()).ok().flatten().map(Arc::new));
             self.tls.is_loaded = true;
         }
@@ -197,7 +197,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.tls.facts.as_ref().is_some_and(|facts| facts.wanted == wanted.tls)
     }
 
-    /// Applies the result of a round.
+    /// Applies the result of a TLS reconciliation round.
     pub(super) fn take_tls(&mut self, outcome: Outcome) {
         self.reporter.failed(Job::Tls, &outcome.problems);
         let has_changed = outcome.state != self.tls.state;

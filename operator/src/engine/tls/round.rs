@@ -13,7 +13,7 @@ use crate::api::{self, Plaintext};
 use crate::provider::{Platform, SecretValues};
 use crate::tls::{self, BadSecret, DesiredTls, Goal, Issued, Order, OwnCa, State};
 
-/// A round that is about to run.
+/// A TLS reconciliation round that is about to run.
 pub(super) struct Round<P> {
     pub provider: Arc<P>,
     pub cluster: String,
@@ -27,7 +27,7 @@ pub(super) struct Round<P> {
     pub problems: Vec<String>,
 }
 
-/// The result of a round.
+/// The result of a TLS reconciliation round.
 pub struct Outcome {
     pub(super) facts: Facts,
     pub(super) state: Option<Arc<State>>,
@@ -43,7 +43,7 @@ impl fmt::Debug for Outcome {
     }
 }
 
-/// The mode that a spec asks for.
+/// Returns the TLS mode that the spec requests.
 pub(super) fn mode(wanted: Option<&DesiredTls>) -> Option<Mode> {
     wanted.map(|wanted| match wanted.spec.plaintext {
         Plaintext::Allow => Mode::Prefer,

@@ -157,7 +157,7 @@ impl Change {
         matches!(self, Self::TakeBack { .. } | Self::Delete { kind: Kind::Service, .. })
     }
 
-    /// The error to report if somebody keeps undoing the change.
+    /// The error to report if another writer keeps reverting the change.
     #[must_use]
     pub fn contest(&self) -> Option<ApplyError> {
         let Self::Apply { built, field: Some(field) } = self else { return None };
@@ -472,7 +472,7 @@ pub(crate) async fn write_change(
             match api.delete(name, &params).await {
                 Ok(_) => Ok(true),
                 Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(false),
-                // The role in an older chart does not permit this change.
+                // The RBAC role in older Helm charts does not permit this change.
                 Err(kube::Error::Api(status)) if status.code == 403 && change.is_courtesy() => Ok(false),
                 Err(source) => Err(failed("delete", kind.name(), name, source)),
             }

@@ -34,7 +34,7 @@ const LAST_LOSS: Gauge = (
     "When the latest restart of a shard with missing data was reported",
 );
 
-/// The values of the label `extent`.
+/// The values of the `extent` label, which describes how much data was lost.
 const EXTENTS: [(Extent, &str); 3] =
     [(Extent::All, "all"), (Extent::Partial, "partial"), (Extent::Unknown, "unknown")];
 

@@ -45,7 +45,7 @@ const LIMIT: Duration = Duration::from_secs(6);
 /// Why the Lease is no longer held.
 #[derive(Debug, thiserror::Error)]
 pub enum Lost {
-    /// Another operator holds it.
+    /// Another operator holds the Lease.
     #[error("the lease {name} was taken over by {holder:?}")]
     Taken {
         /// Name of the Lease.

@@ -40,7 +40,7 @@ pub(super) fn refused(
     if memory::fits(wanted, used) {
         return None;
     }
-    // Allow the limit if the masters already run with no more than it, so that an unschedulable increase can
+    // Allow the new limit if the masters' current limits are no higher, so that an unschedulable increase can
     // be reverted.
     let is_master = |pod: &&Arc<Pod>| pod.labels().get(names::ROLE).is_some_and(|role| role == "master");
     let has_more = |pod: &Arc<Pod>| memory::is_lower(wanted, resources(containers(pod)).as_ref());

@@ -39,7 +39,7 @@ pub fn add_to(inventory: &mut Inventory, cluster: &DesiredCluster, stores: &Stor
     });
     let refused = deployment.as_deref().and_then(refusal).map(|message| problem("ProxyNotStarted", message));
     inventory.problems.extend(faults.chain(refused).next());
-    // If shards have replicas, the proxies can only make the condition false, not true.
+    // If shards have replicas, proxy placement can only make the Spread condition false, never true.
     let counts = |spread: &Condition| !spread.status || cluster.spec.replicas_per_shard == 0;
     inventory.conditions.extend(spread(&pods).filter(|spread| proxy.replicas > 1 && counts(spread)));
     let is_out = proxy.replicas > 0 && !pods.iter().any(|pod| serves(pod));

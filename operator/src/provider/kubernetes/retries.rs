@@ -43,7 +43,7 @@ struct Written<E> {
     stood: bool,
     /// Number of times the same change has been reverted.
     undone: u32,
-    /// The error to report if somebody keeps undoing the change.
+    /// The error to report if another writer keeps reverting the change.
     contest: Option<E>,
 }
 

@@ -126,7 +126,7 @@ impl Revisions {
             Ok(revision) => {
                 Ok(revision.and_then(|revision| revision.data?.0.pointer("/spec/template").cloned()))
             }
-            // The role in an older chart does not permit this.
+            // The RBAC role in older Helm charts does not permit reading revisions.
             Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
             Err(error) => Err(error),
         };

@@ -22,8 +22,8 @@ use crate::api::ExternalType;
 /// Kubernetes keys.
 const ADDRESS_SINCE: &str = "address since";
 
-/// Maximum time that pod creation waits for an address. Some load balancers only get one once they have a
-/// pod.
+/// Maximum time that pod creation waits for a load balancer address. Some load balancers get no address until
+/// they have a backend pod.
 const PODS_WAIT: Duration = Duration::from_secs(60);
 
 /// Saves the time when a Service's addresses were last written, which is only available from its managed

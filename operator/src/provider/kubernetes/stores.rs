@@ -295,7 +295,7 @@ pub(crate) fn watch_secrets(
     wakers: &Wakers,
     tasks: &mut JoinSet<()>,
 ) -> SecretWatch {
-    // Drop annotations, because `kubectl apply` stores the Secret's data in one.
+    // Drop annotations, because `kubectl apply` copies the Secret's data into an annotation.
     let trim = |secret: &mut PartialObjectMeta<Secret>| secret.metadata.annotations = None;
     watch(names::CLUSTER, client, namespace, wakers, tasks, trim)
 }

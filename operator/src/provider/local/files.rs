@@ -78,7 +78,7 @@ pub(super) fn write_with(path: &Path, bytes: &[u8], mode: u32, sync: bool) -> Re
         }
     };
     write().map_err(|source| {
-        // If that fails as well, `purge` removes the file later.
+        // If the temporary file cannot be removed now, `purge` removes it later.
         let _ = fs::remove_file(&temporary);
         LayoutError::Write { path: path.to_owned(), source }
     })

@@ -170,7 +170,7 @@ impl Layout {
 
     /// Removes the status file once it is stale.
     pub fn forget_status(&self) {
-        // If that fails, the process id in the file shows that the status is outdated.
+        // If the removal fails, the PID in the file still shows that the status is stale.
         let _ = fs::remove_file(self.status());
     }
 
@@ -178,7 +178,7 @@ impl Layout {
         self.dir.join("failovers.json")
     }
 
-    /// Writes the failover and switchover receipts if they have changed.
+    /// Writes the failover and switchover records if they have changed.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
@@ -190,7 +190,7 @@ impl Layout {
         write_with(&path, &to_json(&path, &receipts)?, 0o644, false)
     }
 
-    /// Reads the failover and switchover receipts, newest first.
+    /// Reads the failover and switchover records, newest first.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -418,7 +418,7 @@ impl Layout {
     /// Writes the provider's settings.
     ///
     /// # Errors
-    /// If they cannot be written.
+    /// Fails if the settings file cannot be written.
     pub fn save_settings(&self, settings: &Settings) -> Result<(), LayoutError> {
         write_json(&self.settings(), settings)
     }
@@ -426,7 +426,7 @@ impl Layout {
     /// The control password. The first call generates it.
     ///
     /// # Errors
-    /// If it cannot be read or written.
+    /// Fails if the password file cannot be read or written.
     pub fn make_control_password(&self) -> Result<String, LayoutError> {
         let path = self.control_password();
         if let Some(password) = read(&path)? {
@@ -440,7 +440,7 @@ impl Layout {
     /// The control password, if there is one.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the password file cannot be read.
     pub fn load_control_password(&self) -> Result<Option<String>, LayoutError> {
         Ok(read(&self.control_password())?.map(|text| text.trim().to_owned()))
     }

@@ -497,7 +497,7 @@ impl SecretStore for LocalProvider {
     }
 
     fn proxy_password(&self) -> Option<String> {
-        // The proxy's keeper reports an unreadable password.
+        // The proxy's supervisor reports an unreadable password.
         proxy::password(&self.layout).ok().flatten()
     }
 

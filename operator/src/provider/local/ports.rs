@@ -73,7 +73,7 @@ impl Ports {
     /// The ports of the node with this number.
     ///
     /// # Errors
-    /// If they would exceed 65535.
+    /// Fails if a port would exceed 65535.
     pub fn of(base: u16, index: u16) -> Result<Self, PortError> {
         let at = |offset: u16| base.checked_add(index)?.checked_add(offset);
         match (at(0), at(BUS_OFFSET), at(HEALTH_OFFSET), at(SENTINEL_OFFSET)) {

@@ -36,7 +36,7 @@ pub fn name(cluster: &str) -> String {
 /// The proxy's password, if there is one.
 ///
 /// # Errors
-/// If it cannot be read.
+/// Fails if the password file cannot be read.
 pub fn password(layout: &Layout) -> Result<Option<String>, LayoutError> {
     files::password(&layout.secret(SECRET, PROXY_PASSWORD_KEY))
 }

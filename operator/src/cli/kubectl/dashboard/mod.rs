@@ -37,7 +37,7 @@ pub(super) struct ApiServer {
     namespace: Option<String>,
 }
 
-/// Returns a cluster's ID on the board. It is unambiguous because namespaces cannot contain dots.
+/// Returns a cluster's ID in the dashboard. The ID is unambiguous because namespaces cannot contain dots.
 pub(super) fn id(cluster: &KvCluster) -> String {
     format!("{}.{}", cluster.namespace().unwrap_or_default(), cluster.name_any())
 }

@@ -1,4 +1,5 @@
-//! Keeps the board up to date by watching KvClusters and pods, and by polling the operators' Leases.
+//! Keeps the dashboard's cluster state up to date by watching KvClusters and pods, and by polling the
+//! operators' Leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -36,7 +37,7 @@ const SELDOM: Duration = Duration::from_mins(1);
 /// Delay before retrying a failed watch.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Minimum interval between board updates.
+/// Minimum interval between updates of the displayed cluster state.
 const CALM: Duration = Duration::from_millis(50);
 
 /// State that is tracked in addition to the reflector stores.
@@ -70,7 +71,7 @@ struct Stores {
     pods: [(&'static str, Store<Pod>); 2],
 }
 
-/// Keeps the board up to date. Never returns.
+/// Keeps the dashboard's cluster state up to date. Never returns.
 pub(super) async fn keep(client: Client, namespace: Option<String>, board: watch::Sender<Board>) {
     loop {
         let (shared, mut tasks) = (Arc::new(Shared::default()), JoinSet::new());

@@ -26,7 +26,7 @@ const PASSWORD_FILE: &str = "control/control-password";
 const SECRETS: &str = "/secrets";
 const CLAIMS: &str = "/claims";
 
-/// Name and mount point of the scratch volume for restores and drills.
+/// Name and mount point of the scratch volume for restores and restore tests.
 const SCRATCH: (&str, &str) = ("scratch", "/scratch");
 
 /// The taints on a failed Kubernetes node, and how many seconds the pod tolerates them. With the default

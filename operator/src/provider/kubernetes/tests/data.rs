@@ -122,7 +122,7 @@ async fn a_limit_below_the_data_reaches_no_pod() {
         // The data grows while the update is in progress.
         ("48Mi", ["256Mi", "48Mi"], 40, "48Mi"),
         ("48Mi", ["256Mi", "48Mi"], 59, "256Mi"),
-        // An increase is reverted before it reaches the master, which is full.
+        // A memory limit increase is reverted before it reaches the master, whose memory is full.
         ("64Gi", ["48Mi", "64Gi"], 40, "48Mi"),
         // A higher limit is never refused.
         ("32Mi", ["32Mi", "32Mi"], 59, "48Mi"),

@@ -3,7 +3,7 @@
 use super::*;
 use crate::api::KvCluster;
 
-/// Returns the `is_whole` value that `Cluster::of` derives from the spec's shard count and the status's
+/// Returns the `is_whole` value that `DesiredCluster::of` derives from the spec's shard count and the status's
 /// slots.
 fn whole(shards: u16, slots: &[&[&str]]) -> Option<bool> {
     let shown: Vec<_> = slots
