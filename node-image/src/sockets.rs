@@ -15,7 +15,7 @@ pub(crate) fn tune(socket: &SockRef<'_>, keepalive: Option<Duration>) {
     }
 }
 
-/// One in this many file descriptors is reserved for connections in a TLS handshake.
+/// Divisor of the open file limit that gives the number of file descriptors reserved for TLS handshakes.
 pub const GREETED: u64 = 16;
 
 /// Maximum number of concurrent TLS handshakes.

@@ -216,8 +216,8 @@ impl Attach {
 }
 
 impl Attach {
-    /// Starts an attempt. `report` is called with each outcome, on the attempt's thread. If a snapshot has a site
-    /// record, it is stored in `site_record` before [`Outcome::Loaded`] is reported.
+    /// Starts an attempt. `report` is called with each outcome, on the attempt's thread. If a snapshot has a cross-site
+    /// replication record, that record is stored in `site_record` before [`Outcome::Loaded`] is reported.
     pub(crate) fn start_into(
         target: Target,
         blank: Blank,
@@ -240,7 +240,7 @@ impl Attach {
         Ok(Self { shared: attempt, thread: Some(thread) })
     }
 
-    /// The active-active site metadata from the loaded snapshot, if present.
+    /// The cross-site replication record from the loaded snapshot, if present.
     pub(crate) fn site_record(&self) -> Option<Text> {
         self.shared.site_record.get().cloned()
     }

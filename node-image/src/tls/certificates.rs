@@ -71,7 +71,7 @@ pub enum TlsError {
     Bundle {
         /// The file path.
         path: String,
-        /// What is wrong with it.
+        /// Why the TLS bundle is unusable.
         why: String,
     },
     /// A thread cannot be spawned.
@@ -91,7 +91,7 @@ fn cause(error: &pem::Error) -> &dyn fmt::Display {
 pub enum Auth {
     /// Clients need no certificate.
     No,
-    /// Clients need no certificate, but if they have one, it must be valid.
+    /// Client certificates are optional, but are verified if presented.
     Optional,
     /// Clients need a certificate.
     Yes,

@@ -45,7 +45,7 @@ pub struct Guest {
 pub struct Greeter(UnboundedSender<Guest>);
 
 impl Greeter {
-    /// Spawns the thread. Once `most` handshakes are in progress, a new one evicts the oldest.
+    /// Spawns the thread. Once `most` handshakes are in progress, a new handshake aborts the oldest.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.

@@ -14,7 +14,7 @@ const REMEMBERED: usize = 32;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Echo {
     pub(super) revision: u64,
-    /// Whether the record includes `CLUSTER SETSLOT` marks. Nodes running an earlier release drop them.
+    /// Whether the record includes the MIGRATING and IMPORTING slot states. Nodes running an earlier release drop them.
     pub(super) has_marks: bool,
 }
 

@@ -154,8 +154,8 @@ impl Server {
         self.notify_neighbours();
     }
 
-    /// Updates the outgoing gossip message. Changes to this node's own record are sent immediately, and other
-    /// changes with the next exchange. `SETSLOT` marks are urgent only for replicas.
+    /// Updates the outgoing gossip message. Changes to this node's own record are sent immediately, and other changes
+    /// with the next exchange. `SETSLOT` state changes are urgent only for replicas.
     fn notify_neighbours(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let login = self.config.peer_login(&self.tunables);

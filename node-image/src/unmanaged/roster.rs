@@ -332,7 +332,7 @@ impl Roster {
         });
     }
 
-    /// Starts or withdraws this replica's switchover request. Either way, any pending bid is withdrawn.
+    /// Starts or withdraws this replica's switchover request. Either way, any pending vote request is withdrawn.
     pub fn ask(&mut self, asks: bool) {
         self.amend(|own| own.bids = None);
         self.amend(|own| own.asks = own.master.filter(|_| asks).map(|master| (master, own.revision + 1)));

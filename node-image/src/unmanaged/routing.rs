@@ -47,9 +47,9 @@ impl Routing {
         if roster == *present {
             return Ok(false);
         }
-        // Other nodes' state can be relearned through gossip, but this node's own state must be persisted
-        // before it is published. A master's marks are part of its record, while a replica's marks are copies
-        // of its master's.
+        // Other nodes' state can be relearned through gossip, but this node's own state must be persisted before it is
+        // published. A master's MIGRATING and IMPORTING states are part of its record, while a replica only copies them
+        // from its master.
         let later = roster.own() == present.own();
         if !later {
             self.store_roster(roster.clone())?;

@@ -102,8 +102,8 @@ impl Server {
         Ok(())
     }
 
-    /// Unmanaged `CLUSTER FAILOVER FORCE`: requests votes from the masters, and takes over once it has a
-    /// majority. Fails if too few masters are reachable, or if the bid cannot be persisted.
+    /// Unmanaged `CLUSTER FAILOVER FORCE`: requests votes from the masters, and takes over once it has a majority.
+    /// Fails if too few masters are reachable, or if the vote request cannot be persisted.
     pub(super) fn ask_voters(&mut self) -> CommandResult {
         let voters = self.routing.roster().map(Roster::voters).unwrap_or_default();
         let heard = voters.iter().filter(|id| !self.unmanaged.vigil.liveness().silent().contains(id)).count();

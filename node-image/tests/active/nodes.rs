@@ -12,7 +12,7 @@ use crate::support::shard::{Shard, accept, config, streaming, tell_map};
 use crate::support::wire::{Wire, blocked};
 use crate::support::{Process, until};
 
-/// Starts a site that has not heard from the other one yet.
+/// Starts a site that has not heard from the other site yet.
 fn new_site(name: &str, args: &[&str], replicas: usize) -> Shard {
     let shard = Shard::with(args, replicas, |_| ());
     shard.nodes.iter().for_each(|node| join(node, name));

@@ -173,7 +173,8 @@ impl Site {
         contents(&self.keyspace)
     }
 
-    /// The contexts and atoms. Payloads are omitted because equal values may serialize differently.
+    /// The CRDT state: causal contexts and individual writes (atoms). Payloads are omitted because equal values may
+    /// serialize differently.
     pub fn atoms(&self) -> BTreeSet<String> {
         let copies = self
             .slots()

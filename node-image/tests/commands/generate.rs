@@ -5,7 +5,7 @@ const TEMPLATES: &str = include_str!("commands.txt");
 /// The placeholders that stand for keys.
 const KEYS: &str = "shlezrkBcwgu";
 
-/// One in this many arguments is replaced with an unusual value, dropped or duplicated.
+/// Each argument has a `1 / ODD_ONE_IN` chance of being replaced with an unusual value, dropped or duplicated.
 const ODD_ONE_IN: usize = 150;
 
 const ODD: &[&str] = &[

@@ -36,7 +36,7 @@ const REPLIES: &[(Kind, &str, &str, &str, &str)] = &[
     (Redis7, "SCAN", "TYPE", "", "-ERR unknown type name"),
     (Redis7, "", "", "", "-ERR invalid cursor"),
     (Redis8, "SORT", "", "-ERR One or more scores can't be converted", ""),
-    // Valkey rejects a comparison option combined with these.
+    // Valkey rejects a comparison option combined with the options listed here.
     (Redis8, "SET", "NX", "", "-ERR syntax error"),
     (Redis8, "SET", "XX", "", "-ERR syntax error"),
     (Redis8, "SCAN", "TYPE", "", "-ERR unknown type name"),
@@ -78,7 +78,7 @@ pub fn is_left_out(server: Kind, name: &str, command: &[Vec<u8>]) -> bool {
 /// Whether newer servers misinterpret these arguments.
 fn is_misread(name: &str, command: &[Vec<u8>]) -> bool {
     match name {
-        // They mistake a key with this name for the option.
+        // Newer servers mistake a key with this name for the option.
         "HGETEX" | "HSETEX" => command.get(1).is_some_and(|key| key == b"FIELDS"),
         // Redis sends two replies when GET is combined with a digest of the wrong length.
         "SET" => command.windows(2).any(|pair| pair[0].starts_with(b"IFD") && pair[1].len() != 16),

@@ -77,7 +77,7 @@ impl Reply {
         matches!(self, Self::Array(_, items) if items.first() != Some(&Self::Bulk(b"0".to_vec())))
     }
 
-    /// Whether it is an error.
+    /// Whether the reply is an error.
     pub fn is_error(&self) -> bool {
         matches!(self, Self::Line(line) if line.starts_with('-'))
     }

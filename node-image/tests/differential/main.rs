@@ -280,8 +280,8 @@ fn read_whole<'k>(kind: &Reply, key: &'k str) -> Vec<&'k str> {
     }
 }
 
-/// Compares this many commands, unless `KV_DIFFERENTIAL_COMMANDS` overrides the count. Returns the subject in
-/// its final state.
+/// Compares the replies to the given number of commands, unless `KV_DIFFERENTIAL_COMMANDS` overrides the count. Returns
+/// the subject in its final state.
 fn compare(protocol: Protocol, commands: u64, subject: impl FnOnce(Protocol, u64) -> Subject) -> Subject {
     compare_but("", protocol, commands, subject)
 }

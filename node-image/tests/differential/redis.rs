@@ -28,7 +28,7 @@ impl Redis {
         let socket = dir.path().join("redis.sock");
         let mut process = Command::new(program)
             .args(["--port", "0", "--save", "", "--appendonly", "no", "--databases", &DATABASES.to_string()])
-            // Small blocks, so that streams have several.
+            // Use small blocks, so that each stream spans several blocks.
             .args(["--stream-node-max-entries", &BLOCK_ENTRIES.to_string()])
             .args(args)
             .arg("--unixsocket")

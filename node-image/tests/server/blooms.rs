@@ -164,8 +164,8 @@ fn filters_of_both_kinds_are_copied_in_chunks() {
     }
 }
 
-/// Creates a filter that has grown, a full one, and one large enough to be snapshotted incrementally. `name`
-/// is the key prefix.
+/// Creates a filter that has grown, a full filter, and a filter large enough to be snapshotted incrementally. `name` is
+/// the key prefix.
 fn fill(node: &Process, name: &str) {
     let mut client = Wire::connect(node);
     let items: String = (0..500).map(|n| format!(" item{n}")).collect();

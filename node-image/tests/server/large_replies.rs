@@ -20,7 +20,7 @@ impl Container {
     fn start(args: &[&str]) -> Option<Self> {
         let (group, node) = (Group::with_memory(LIMIT)?, Process::node(args));
         group.take(&node);
-        // The node caches its limit for this long, and had none when it started.
+        // Wait for the node's cached memory limit to expire. The node had no limit when it started.
         std::thread::sleep(std::time::Duration::from_millis(100));
         Some(Self { node, _group: group })
     }

@@ -101,7 +101,7 @@ fn a_node_of_a_shard_says_that_it_has_nothing_while_its_data_make_room() {
     assert_eq!(reader.run("READONLY"), "+OK");
     assert!(reader.run("GET key:1").starts_with("-MOVED "));
 
-    // When asked for a promise, the replica restores the data from its files and reports that.
+    // When asked for an election promise, the replica restores the data from its files and reports that.
     replica.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
     let report = replica.report();
     assert_eq!((report.data, report.keys), (DataState::Restored, OLD as u64 * 500));

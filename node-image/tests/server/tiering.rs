@@ -67,7 +67,7 @@ fn every_type_comes_back_as_it_was() {
     for node in [&plain, &node] {
         fill(&mut node.connect(), "all");
         fill_rare_types(node);
-        // Shrink values that have a large encoding. Rebuilding them would switch to the compact one.
+        // Shrink values that have a large encoding. Rebuilding them would switch to the compact encoding.
         transcript(node, "a SREM all:set:packed a b\na LTRIM all:list:plain 1 1\na HDEL all:hash:table f");
     }
     let keys: Vec<String> = plain.run(&["KEYS", "*"]).unwrap();

@@ -345,7 +345,7 @@ fn random_transactions_come_out_as_in_redis() {
             _ => generator.next(now()),
         };
         let name = name_of(&command);
-        // These two abort a transaction in Valkey, but not in Redis 7.0.
+        // These two commands abort a transaction in Valkey, but not in Redis 7.0.
         if LEFT_OUT.contains(&&*name)
             || (is_open[who] && ["MULTI", "WATCH"].contains(&&*name))
             || (name == "LPOS" && command.len() > 3)

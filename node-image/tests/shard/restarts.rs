@@ -74,7 +74,7 @@ fn the_more_data_there_are_the_more_a_replica_may_miss_as_far_as_it_is_fed_then(
             let () = redis::cmd("SET").arg(key).arg(&value).query(master).unwrap();
         }
     };
-    // A sixteenth of this is four megabytes: more than the hard limit.
+    // One sixteenth of this dataset is 4 MB, which exceeds the hard output buffer limit.
     write(&mut master, 64);
     for (missed, is_full) in [(2, false), (4, true)] {
         until("the master knows that the replica has everything on its disk", || {

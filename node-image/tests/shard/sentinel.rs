@@ -256,7 +256,7 @@ fn a_new_master_is_told_to_subscribers_of_every_node() {
 
 #[test]
 fn a_master_that_moves_is_another_one_to_clients_and_a_shard_among_several_has_a_name_of_its_own() {
-    // With all slots, it would count as the cluster's only master.
+    // With all slots, this master would count as the cluster's only master.
     let shard = shard_with(&[], 1, |config| config.slots = (0..8192).collect());
     let [a, b] = &shard.nodes[..] else { panic!() };
     let mut listener = listener(b);
@@ -272,7 +272,7 @@ fn a_master_that_moves_is_another_one_to_clients_and_a_shard_among_several_has_a
     tell(&map);
     let moved = format!("+switch-master s 127.0.0.1 {0} 127.0.0.2 {0}", a.port);
     assert_eq!(event(&mut listener), moved);
-    // A master that no longer has an address is reported at its last known one.
+    // A master that no longer has an address is reported at its last known address.
     map.addresses.remove(&a.report().id);
     tell(&map);
     let known = format!("*[\"127.0.0.2\" \"{}\"]", a.port);

@@ -64,7 +64,7 @@ impl Pair {
         until("all keys were sent", || self.nodes[0].report().export.is_some_and(|export| export.following));
     }
 
-    /// Waits until the target has received all writes up to the hold, and returns the hold's ID.
+    /// Waits until the target has received all writes made before the write pause, and returns the pause's ID.
     pub fn arrived(&self, held: &NodeReport) -> String {
         let id = held.export.as_ref().unwrap().held.clone().unwrap();
         until("everything has arrived", || {

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Every this many bytes of a key name count as one additional key, so that the key limit also bounds memory
-/// usage.
+/// Number of key name bytes that count as one additional key, so that the key limit also bounds memory usage.
 const BYTES_OF_A_KEY: usize = 1024;
 
 /// Reader IDs for each key. A tree grows without rehashing pauses and allows round-robin eviction.

@@ -11,7 +11,8 @@ use crate::server::write_log::Log;
 use crate::server::{Blocked, ClientKey, Clients, Server};
 
 impl Clients {
-    /// Replies if the mark has been reached or the wait has timed out (`over`). Returns whether it replied.
+    /// Replies if the requested replication offset has been reached or the wait has timed out (`over`). Returns whether
+    /// it replied.
     pub(super) fn answer_offset(
         &mut self,
         log: &Log,

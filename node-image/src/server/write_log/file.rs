@@ -198,7 +198,7 @@ impl LogFile {
         self.aof.as_ref()?.last_write_error()
     }
 
-    /// The AOF that a rewrite applies to: the open one, or else the one-off AOF.
+    /// The AOF that a rewrite applies to: the active AOF, or else the one-off AOF.
     fn rewritten(&self) -> Option<&Aof> {
         self.aof.as_ref().or(self.single.as_ref())
     }
@@ -441,7 +441,7 @@ impl Server {
         self.log.file.rewrite_due = due;
     }
 
-    /// Advances a running rewrite, or starts a due one once it can start without a long stall.
+    /// Advances a running rewrite, or starts a pending rewrite as soon as doing so would not cause a long stall.
     pub(in crate::server) fn step_rewrite(&mut self) {
         let (now, file) = (self.clock.instant, &mut self.log.file);
         let rewritten = file.aof.as_mut().or(file.single.as_mut());

@@ -159,7 +159,7 @@ fn node(server: &Server, args: Args<'_>, index: usize) -> Option<NodeId> {
 
 fn forget(server: &mut Server, args: Args<'_>) -> CommandResult {
     let known = roster(server)?;
-    // Tools send FORGET to every node, and this one may already have learned of it through gossip.
+    // Tools send FORGET to every node, and this node may already have learned of the removal through gossip.
     if args.text(2)?.parse().is_ok_and(|id| known.has_forgotten(id)) {
         return Ok(());
     }

@@ -46,7 +46,7 @@ pub(crate) struct Orders {
     keeps: bool,
 }
 
-/// Runtime state for one of this node's offers. An offer without this state predates a restart or was
+/// Runtime state for one of this node's slot migration offers. An offer without this state predates a restart or was
 /// inherited from a replaced master.
 #[derive(Debug)]
 struct Running {
@@ -100,8 +100,8 @@ impl Orders {
         self.keeps = keeps;
     }
 
-    /// Handles a failed gossip exchange with node `to`. If it refused the connection or the credentials,
-    /// migrations to it fail, unless their slots have already been released.
+    /// Handles a failed gossip exchange with node `to`. If that node refused the connection or the credentials,
+    /// migrations to that node fail, unless their slots have already been released.
     pub(in crate::unmanaged) fn note_unreachable(&mut self, to: NodeId, error: &OutsideError, now: Instant) {
         let why = match error {
             OutsideError::Unreachable(error) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -189,7 +189,7 @@ impl Server {
         Ok(())
     }
 
-    /// Advances this node's offers and creates new ones from the queue.
+    /// Advances this node's outgoing slot migrations and starts queued migrations.
     pub(super) fn step_source(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let offers = roster.offers().to_vec();
@@ -279,8 +279,8 @@ impl Server {
         let Some(export) = self.shard.moves.export_named(&offer.name) else { return Step::Wait };
         // A replica that is taking over from this master would miss the next step.
         let stays = self.replication.failover().is_none();
-        // All requests for released slots share one timeout. While a lost target is using it up, other
-        // migrations must not release their slots.
+        // All requests for released slots share one timeout. While that timeout is running for an unreachable target,
+        // other migrations must not release their slots.
         let is_stuck =
             self.shard.moves.between_since().is_some_and(|since| now.duration_since(since) > LETTER);
         let Orders { stalled, keeps, .. } = self.unmanaged.orders;

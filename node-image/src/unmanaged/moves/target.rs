@@ -27,7 +27,7 @@ impl Server {
         let Some(roster) = self.routing.roster() else { return };
         let open: Vec<Answer> = roster.taking().cloned().collect();
         let imports = self.shard.moves.imports().iter();
-        // An import without an answer is left over from before a CLUSTER RESET.
+        // An import with no recorded response to its migration offer is left over from before a CLUSTER RESET.
         let orphans = imports.filter(|import| open.iter().all(|answer| answer.name != import.name()));
         orphans.map(Import::id).collect::<Vec<_>>().into_iter().for_each(|id| self.importer().cancel(id));
         for answer in &open {
@@ -45,7 +45,7 @@ impl Server {
         }
     }
 
-    /// An offer that this node can answer now, with its source.
+    /// A slot migration offer that this node can respond to now, with the source node's ID.
     fn next_offer(&self) -> Option<(NodeId, Offer)> {
         let roster = self.routing.roster().filter(|roster| roster.taking().count() < MOST_RUNNING)?;
         let (from, offer) = roster
@@ -134,7 +134,7 @@ impl Server {
         false
     }
 
-    /// Removes answers whose offers no longer exist, once any leftover keys have been deleted.
+    /// Removes responses to slot migration offers that no longer exist, once any leftover keys have been deleted.
     pub(crate) fn forget_answers(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let is_over = |answer: &&Answer| {

@@ -141,19 +141,19 @@ impl NodeRecord {
 }
 
 impl Roster {
-    /// This node's offers.
+    /// This node's offers to migrate slots to other masters.
     #[must_use]
     pub fn offers(&self) -> &[Offer] {
         self.records.get(&self.me).map_or(&[], |record| &record.gives)
     }
 
-    /// This node's answers.
+    /// This node's responses to slot migration offers from other masters.
     #[must_use]
     pub fn answers(&self) -> &[Answer] {
         self.records.get(&self.me).map_or(&[], |record| &record.takes)
     }
 
-    /// This node's undecided answers.
+    /// This node's responses to migration offers whose slots it has neither claimed nor declined yet.
     pub fn taking(&self) -> impl Iterator<Item = &Answer> {
         self.answers().iter().filter(|answer| answer.is_open())
     }
@@ -188,7 +188,7 @@ impl Roster {
         self.all_offers().find(|(_, offer)| offer.name == name).map(|(id, _)| id)
     }
 
-    /// An offer to this node that it has not answered, with its source.
+    /// A slot migration offer that this node has not responded to yet, with the source node's ID.
     #[must_use]
     pub fn unanswered(&self) -> Option<(NodeId, &Offer)> {
         let is_new = |offer: &Offer| offer.to == self.me && self.answer_to(offer).is_none();
@@ -256,7 +256,7 @@ impl Roster {
         self.amend(|own| own.gives.retain(|offer| offer.name != name));
     }
 
-    /// Adds the first answer to an offer.
+    /// Records this node's initial response to a slot migration offer.
     pub fn add_answer(&mut self, answer: Answer) {
         self.amend(|own| {
             own.takes.push(answer);
@@ -278,8 +278,8 @@ impl Roster {
         });
     }
 
-    /// The next stage of an undecided answer, if the records determine it. The caller must have checked that
-    /// no keys are missing.
+    /// The next stage of an undecided incoming migration, if the node records determine that stage. The caller must
+    /// have checked that no keys are missing.
     #[must_use]
     pub fn verdict(&self, answer: &Answer) -> Option<Taking> {
         let failed = |why: &str| Some(Taking::Failed(why.to_owned()));

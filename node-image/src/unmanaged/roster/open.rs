@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeRecord, Open, Roster};
 
-/// A group of slots on one master that share the same mark.
+/// A group of slots on one master that share the same MIGRATING or IMPORTING state.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Opening {
-    /// The mark.
+    /// The MIGRATING or IMPORTING state.
     pub open: Open,
-    /// The slots with this mark.
+    /// The slots in this state.
     pub slots: SlotSet,
 }
 
 impl NodeRecord {
-    /// Whether two records for the same node are identical apart from their marks.
+    /// Whether two records for the same node are identical apart from their MIGRATING and IMPORTING states.
     #[must_use]
     pub fn is_same_but_for_marks(&self, other: &Self) -> bool {
         *other == Self { revision: other.revision, opens: other.opens.clone(), ..self.clone() }
@@ -38,12 +38,12 @@ impl Roster {
         self.records.get(&self.me).and_then(|own| own.master).unwrap_or(self.me)
     }
 
-    /// Removes all marks.
+    /// Clears the MIGRATING or IMPORTING state of every slot.
     pub fn close_all(&mut self) {
         self.open.clear();
     }
 
-    /// Updates the marks and this node's record. Must be called after every roster change.
+    /// Updates the MIGRATING and IMPORTING states and this node's record. Must be called after every roster change.
     pub fn settle_open(&mut self) {
         let leader = self.leader();
         let mut groups: BTreeMap<Open, SlotSet> = BTreeMap::new();

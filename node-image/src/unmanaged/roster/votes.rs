@@ -18,7 +18,7 @@ pub fn majority(masters: usize) -> usize {
 }
 
 impl NodeRecord {
-    /// This replica's bid number, if it is bidding to replace `master`.
+    /// The number of this replica's vote request, if the replica is seeking votes to replace `master`.
     fn bid_against(&self, master: NodeId) -> Option<u64> {
         let (against, number) = self.bids?;
         (against == master && self.master == Some(master)).then_some(number)
@@ -32,12 +32,12 @@ impl Roster {
         self.owners().into_iter().filter(|(_, slots)| !slots.is_empty()).map(|(id, _)| id).collect()
     }
 
-    /// Starts this replica's bid to replace its master. [`Roster::ask`] withdraws it.
+    /// Requests votes for this replica to replace its master. [`Roster::ask`] withdraws the request.
     pub fn bid(&mut self) {
         self.amend(|own| (own.asks, own.bids) = (None, own.master.map(|master| (master, own.revision + 1))));
     }
 
-    /// Votes on other nodes' bids, and takes over if this node's own bid has won.
+    /// Answers other nodes' vote requests, and promotes this replica if it has won a majority.
     pub(super) fn settle_votes(&mut self) {
         if self.records.values().all(|record| record.bids.is_none() && record.votes.is_empty()) {
             return;

@@ -46,7 +46,7 @@ const BEGINNING: &str = "
 /// Flags in the input's first byte.
 const WRITABLE_REPLICA: u8 = 1;
 const RESP3: u8 = 2;
-/// Requires all three bits, to keep it rare, because large values are slow.
+/// This flag requires all three bits so that it is rarely set, because large values are slow to test.
 const DEFAULT_LIMITS: u8 = 4 | 8 | 16;
 
 /// Encoding limits low enough for a few elements to exceed.

@@ -36,7 +36,7 @@ pub(super) struct Room {
     is_exhausted: bool,
     /// Lowest data memory usage since that sweep. Growth beyond it justifies another sweep.
     exhausted_at: u64,
-    /// More values need to be spilled and can be.
+    /// Whether more values need to be spilled and spilling can continue.
     pub(super) is_unfinished: bool,
     /// Memory is full until more pending data has been written to disk.
     pub(super) awaits_disk: bool,
@@ -95,8 +95,8 @@ impl Tiering {
         !room.is_exhausted && (may_write || room.is_unfinished)
     }
 
-    /// Evicts a value that is too large to spill, if memory is full of such values. Otherwise, thousands of
-    /// cold keys would be evicted for each one.
+    /// Evicts a value that is too large to spill, if memory is full of such values. Otherwise, thousands of cold keys
+    /// would be evicted for each oversized value.
     pub(super) fn evict_oversized(
         &mut self,
         keyspace: &mut Keyspace,

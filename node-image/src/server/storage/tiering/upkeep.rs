@@ -21,8 +21,8 @@ const LONGEST_SLICE: Duration = Duration::from_millis(1);
 /// Pause after each slice, if any clients are active.
 const REST: Duration = Duration::from_micros(300);
 
-/// The AOF is rewritten once the disk space that it alone retains exceeds `live / KEPT_PART`, or a quarter of
-/// that when there are no writes.
+/// Controls when the AOF is rewritten: once the disk space retained only by the AOF exceeds `live / KEPT_PART`, or a
+/// quarter of that threshold when there are no writes.
 const KEPT_PART: u64 = 8;
 
 #[derive(Debug, Default)]
@@ -52,8 +52,8 @@ pub(super) struct Look {
 pub(super) struct Snapshots {
     /// A snapshot or rewrite is scanning the keyspace.
     pub(super) is_walking: bool,
-    /// That snapshot is aborted when the volume runs low on space, and throttling writes would only delay the
-    /// abort.
+    /// Whether the running snapshot is aborted when the volume runs low on space. If so, throttling writes would only
+    /// delay the abort.
     pub(super) can_give_way: bool,
     /// The data has been freed in order to load the upstream's data.
     pub(super) is_away: bool,
