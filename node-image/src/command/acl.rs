@@ -13,23 +13,23 @@ use crate::server::{ClientKey, Clock, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
     "acl" -2 [LOADING STALE PLAIN NOSCRIPT] => run, keys: None, acl: [], proxy: Forward,
-        summary: "A container for commands that manage users and permissions.", usage: "", since: "6.0.0",
+        summary: "Manages ACL users and permissions.", usage: "", since: "6.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "acl|cat" -2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
-                summary: "Lists the categories, or the commands in a category.", usage: "[category]", since: "6.0.0",
-                complexity: "O(N) for N commands.";
+                summary: "Lists the ACL categories, or the commands in a category.", usage: "[category]", since: "6.0.0",
+                complexity: "O(N), where N is the number of commands.";
             "acl|deluser" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
                 summary: "Deletes users, and closes their connections.", usage: "username...", since: "6.0.0",
-                complexity: "O(N) for N users, with their rules and connections.",
+                complexity: "O(N), where N is the total number of users, ACL rules and connections.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
             "acl|dryrun" -4 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Returns whether a user may run a command.", usage: "username command [arg]...",
-                since: "7.0.0", complexity: "O(N) for N rules.";
+                since: "7.0.0", complexity: "O(N), where N is the number of ACL rules.";
             "acl|genpass" -2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
                 summary: "Returns a random password.", usage: "[bits]", since: "6.0.0", complexity: "O(1)";
             "acl|getuser" 3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Describes a user.", usage: "username", since: "6.0.0", complexity: "O(N) for N rules.",
+                summary: "Describes a user.", usage: "username", since: "6.0.0", complexity: "O(N), where N is the number of ACL rules.",
                 history: ["6.2.0" "Added channel permissions.",
                     "7.0.0" "The reply includes selectors and shows patterns as rules.",
                     "9.1.0" "Added database permissions."];
@@ -37,27 +37,27 @@ kv_data::commands! { ServerHandler, Server;
                 summary: "Lists the subcommands.", usage: "", since: "6.0.0", complexity: "O(1)";
             "acl|list" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Returns all users with their rules.", usage: "", since: "6.0.0",
-                complexity: "O(N) for N users, with their rules and connections.";
+                complexity: "O(N), where N is the total number of users, ACL rules and connections.";
             "acl|load" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
                 summary: "Replaces all users with those in the aclfile.", usage: "", since: "6.0.0",
-                complexity: "O(N) for N users, with their rules and connections.";
+                complexity: "O(N), where N is the total number of users, ACL rules and connections.";
             "acl|log" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Returns recently denied requests.", usage: "[count | RESET]", since: "6.0.0",
-                complexity: "O(N) for N log entries.",
+                complexity: "O(N), where N is the number of log entries.",
                 history: ["7.2.0" "Entries have an id, and the times of their first and last occurrence."];
             "acl|save" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
                 summary: "Writes all users to the aclfile.", usage: "", since: "6.0.0",
-                complexity: "O(N) for N users, with their rules and connections.",
+                complexity: "O(N), where N is the total number of users, ACL rules and connections.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
             "acl|setuser" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
                 summary: "Creates or modifies a user.", usage: "username [rule]...", since: "6.0.0",
-                complexity: "O(N) for N rules.", tips: "request_policy:all_nodes response_policy:all_succeeded",
+                complexity: "O(N), where N is the number of ACL rules.", tips: "request_policy:all_nodes response_policy:all_succeeded",
                 history: ["6.2.0" "Added channel permissions.",
                     "7.0.0" "Added selectors, and read-only and write-only key permissions.",
                     "9.1.0" "Added database permissions."];
             "acl|users" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Lists all usernames.", usage: "", since: "6.0.0",
-                complexity: "O(N) for N users, with their rules and connections.";
+                complexity: "O(N), where N is the total number of users, ACL rules and connections.";
             "acl|whoami" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
                 summary: "Returns the connection's username.", usage: "", since: "6.0.0", complexity: "O(1)";
         };

@@ -17,77 +17,77 @@ kv_data::commands! { ServerHandler, Server;
         complexity: "Depends on the subcommand.",
         subcommands: {
             "config|get" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns directives and their values.", usage: "parameter...", since: "2.0.0",
-                complexity: "O(N) for N directives.",
+                summary: "Returns configuration directives and their values.", usage: "parameter...", since: "2.0.0",
+                complexity: "O(N), where N is the number of configuration directives.",
                 history: ["7.0.0" "Accepts multiple directives."];
             "config|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "config|resetstat" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
                 summary: "Resets the statistics that INFO reports.", usage: "", since: "2.0.0",
-                complexity: "O(N) for N commands.", tips: "request_policy:all_nodes response_policy:all_succeeded";
+                complexity: "O(N), where N is the number of commands.", tips: "request_policy:all_nodes response_policy:all_succeeded";
             "config|rewrite" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
-                summary: "Writes the directives to the file that the server was started with.", usage: "",
-                since: "2.8.0", complexity: "O(N) for N directives.",
+                summary: "Rewrites the configuration file with the current settings.", usage: "",
+                since: "2.8.0", complexity: "O(N), where N is the number of configuration directives.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
             "config|set" -4 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Nodes,
-                summary: "Changes directives at run time.", usage: "<parameter value>...", since: "2.0.0",
-                complexity: "O(N) for N arguments.", tips: "request_policy:all_nodes response_policy:all_succeeded",
+                summary: "Sets configuration directives at run time.", usage: "<parameter value>...", since: "2.0.0",
+                complexity: "O(N), where N is the number of arguments.", tips: "request_policy:all_nodes response_policy:all_succeeded",
                 history: ["7.0.0" "Accepts multiple directives."];
         };
     "info" -1 [LOADING STALE PLAIN] => info::info, keys: None, acl: [DANGEROUS], proxy: Masters(Info),
-        summary: "Reports the node's state and counters, by section.", usage: "[section...]", since: "1.0.0",
-        complexity: "O(N) for N connections.",
+        summary: "Returns the node's state and statistics, by section.", usage: "[section...]", since: "1.0.0",
+        complexity: "O(N), where N is the number of connections.",
         tips: "nondeterministic_output request_policy:all_shards response_policy:special",
         history: ["7.0.0" "Accepts multiple sections."];
     "command" -1 [LOADING STALE PLAIN] => introspect::command, keys: None, acl: [CONNECTION], proxy: Forward,
         summary: "Describes the supported commands.", usage: "", since: "2.8.13",
-        complexity: "O(N) for N commands.", tips: "nondeterministic_output_order",
+        complexity: "O(N), where N is the number of commands.", tips: "nondeterministic_output_order",
         subcommands: {
             "command|count" 2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Returns the number of commands.", usage: "", since: "2.8.13", complexity: "O(1)";
             "command|docs" -2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Returns the description and syntax of commands.", usage: "[command-name...]",
-                since: "7.0.0", complexity: "O(N) for N commands.", tips: "nondeterministic_output_order";
+                since: "7.0.0", complexity: "O(N), where N is the number of commands.", tips: "nondeterministic_output_order";
             "command|getkeys" -3 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Returns the key arguments of a command.", usage: "command [arg...]", since: "2.8.13",
-                complexity: "O(N) for N arguments.";
+                complexity: "O(N), where N is the number of arguments.";
             "command|getkeysandflags" -3 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Returns the key arguments of a command with their access flags.",
-                usage: "command [arg...]", since: "7.0.0", complexity: "O(N) for N arguments.";
+                usage: "command [arg...]", since: "7.0.0", complexity: "O(N), where N is the number of arguments.";
             "command|help" 2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "command|info" -2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Returns arity, flags, keys and categories of commands.", usage: "[command-name...]",
-                since: "2.8.13", complexity: "O(N) for N commands.", tips: "nondeterministic_output_order",
+                since: "2.8.13", complexity: "O(N), where N is the number of commands.", tips: "nondeterministic_output_order",
                 history: ["7.0.0" "Returns all commands if no name is given."];
             "command|list" -2 [LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Returns the names of commands.",
                 usage: "[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]", since: "7.0.0",
-                complexity: "O(N) for N commands.", tips: "nondeterministic_output_order";
+                complexity: "O(N), where N is the number of commands.", tips: "nondeterministic_output_order";
         };
     "shutdown" -1 [ADMIN LOADING STALE NO_MULTI PLAIN] => shutdown, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "Stops the node, optionally writing a snapshot first.",
+        summary: "Shuts down the node, optionally saving a snapshot first.",
         usage: "[[NOSAVE | SAVE] [NOW] [FORCE] [SAFE] | ABORT]", since: "1.0.0",
-        complexity: "O(N) for N keys if a snapshot is saved; O(1) otherwise.",
+        complexity: "O(N), where N is the number of keys. O(1) if no snapshot is saved.",
         history: ["7.0.0" "New options: NOW, FORCE and ABORT.", "9.0.0" "New options: SAFE and FAILOVER."];
     // A transaction is written to the AOF atomically, so neither a new AOF nor a snapshot may start in the
     // middle of one. Inside a transaction, SAVE is rejected, and BGSAVE and BGREWRITEAOF are deferred until
     // it ends.
     "save" 1 [ADMIN NO_MULTI PLAIN] => save, keys: None, acl: [], proxy: Masters(First),
-        summary: "Writes an RDB snapshot before replying.", usage: "", since: "1.0.0",
-        complexity: "O(N) for N keys; blocks all clients.";
+        summary: "Saves an RDB snapshot synchronously.", usage: "", since: "1.0.0",
+        complexity: "O(N), where N is the number of keys. Blocks all clients.";
     "bgsave" -1 [ADMIN PLAIN] => bgsave, keys: None, acl: [], proxy: Masters(First),
         summary: "Starts an RDB snapshot in the background.", usage: "[SCHEDULE | CANCEL]", since: "1.0.0",
         complexity: "O(1); the keys are then processed incrementally.",
         history: ["3.2.2" "New option: SCHEDULE.", "8.1.0" "New option: CANCEL."];
     "bgrewriteaof" 1 [ADMIN PLAIN] => bgrewriteaof, keys: None, acl: [], proxy: Masters(First),
-        summary: "Starts compacting the AOF in the background.", usage: "", since: "1.0.0",
+        summary: "Starts an AOF rewrite in the background.", usage: "", since: "1.0.0",
         complexity: "O(1); the keys are then processed incrementally.";
     "lastsave" 1 [FAST LOADING STALE PLAIN] => lastsave, keys: None, acl: [ADMIN DANGEROUS], proxy: Masters(Info),
-        summary: "Reports when the latest snapshot was written, in Unix seconds.", usage: "", since: "1.0.0",
+        summary: "Returns when the latest snapshot was saved, as a Unix timestamp in seconds.", usage: "", since: "1.0.0",
         complexity: "O(1)", tips: "nondeterministic_output";
     "time" 1 [FAST LOADING STALE PLAIN] => time, keys: None, acl: [], proxy: Forward,
-        summary: "Reads the node's clock.", usage: "", since: "2.6.0", complexity: "O(1)",
+        summary: "Returns the node's current time.", usage: "", since: "2.6.0", complexity: "O(1)",
         tips: "nondeterministic_output";
     "lolwut" -1 [READONLY FAST PLAIN] => art::lolwut, keys: None, acl: [], proxy: Forward,
         summary: "Returns ASCII art and the version.", usage: "[VERSION version]", since: "5.0.0", complexity: "O(1)";

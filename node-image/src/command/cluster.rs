@@ -16,110 +16,110 @@ kv_data::commands! { ServerHandler, Cluster;
         subcommands: {
             "cluster|addslots" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Assigns slots to the node.", usage: "slot...", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|addslotsrange" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Assigns slot ranges to the node.", usage: "<start-slot end-slot>...", since: "7.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|bumpepoch" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Raises the node's config epoch above that of all other nodes.", usage: "", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.", tips: "nondeterministic_output";
             "cluster|cancelslotmigrations" 2 [ADMIN STALE PLAIN], keys: None, scope: AllDatabases, acl: [],
                 proxy: Refuse(NoCluster),
                 summary: "Cancels the node's outgoing slot migrations.", usage: "", since: "9.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|count-failure-reports" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Returns how many nodes report a node as failing.", usage: "node-id", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.", tips: "nondeterministic_output";
             "cluster|countkeysinslot" 3 [STALE], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Counts a slot's keys.", usage: "slot", since: "3.0.0", complexity: "O(1)";
             "cluster|delslots" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Unassigns slots from their current owners.", usage: "slot...", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|delslotsrange" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Unassigns slot ranges from their current owners.", usage: "<start-slot end-slot>...",
-                since: "7.0.0", complexity: "O(N + S) for N nodes and S slots.";
+                since: "7.0.0", complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|failover" -2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Makes the replica take over from its master.", usage: "[FORCE | TAKEOVER]", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                summary: "Starts a manual failover that promotes this replica to master.", usage: "[FORCE | TAKEOVER]", since: "3.0.0",
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|flushslot" -3 [WRITE ADMIN], keys: None, scope: AllDatabases, acl: [KEYSPACE],
                 proxy: Refuse(NoCluster), merge: Never(NO_KEYS),
                 summary: "Deletes all keys in a slot.", usage: "slot [ASYNC | SYNC]", since: "9.0.0",
-                complexity: "O(N) for N keys; with ASYNC another thread frees them.";
+                complexity: "O(N), where N is the number of keys. With ASYNC, memory is freed in the background.";
             "cluster|flushslots" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Unassigns all of the node's slots.", usage: "", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|forget" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Removes a node from the cluster.", usage: "node-id", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|getkeysinslot" 4 [STALE], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Lists a slot's keys.", usage: "slot count", since: "3.0.0",
-                complexity: "O(N) for N keys in the reply.", tips: "nondeterministic_output";
+                complexity: "O(N), where N is the number of keys in the reply.", tips: "nondeterministic_output";
             "cluster|getslotmigrations" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Describes slot migrations between shards.", usage: "", since: "9.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "cluster|info" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Describes the state of the cluster.", usage: "", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.", tips: "nondeterministic_output";
             "cluster|keyslot" 3 [STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Returns the slot of a key.", usage: "key", since: "3.0.0",
-                complexity: "O(N) for a key of N bytes.";
+                summary: "Returns a key's hash slot.", usage: "key", since: "3.0.0",
+                complexity: "O(N), where N is the length of the key in bytes.";
             "cluster|links" 2 [STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Describes the connections to other nodes.", usage: "", since: "7.0.0",
-                complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.", tips: "nondeterministic_output";
             "cluster|meet" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Connects the node to another node to form a cluster.", usage: "ip port [cluster-bus-port]", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.",
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.",
                 history: ["4.0.0" "New argument: the cluster bus port."];
             "cluster|migrateslots" -4 [ADMIN STALE PLAIN], keys: None, scope: AllDatabases, acl: [],
                 proxy: Refuse(NoCluster),
                 summary: "Migrates slots and their keys to other masters.",
                 usage: "<SLOTSRANGE <start-slot end-slot>... NODE node-id>...", since: "9.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|myid" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Returns the id of the node.", usage: "", since: "3.0.0", complexity: "O(1)";
+                summary: "Returns the ID of the node.", usage: "", since: "3.0.0", complexity: "O(1)";
             "cluster|myshardid" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Returns the id of the node's shard.", usage: "", since: "7.2.0", complexity: "O(1)",
+                summary: "Returns the ID of the node's shard.", usage: "", since: "7.2.0", complexity: "O(1)",
                 tips: "nondeterministic_output";
             "cluster|nodes" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Describes all nodes of the cluster.", usage: "", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.", tips: "nondeterministic_output";
             "cluster|replicas" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Describes the replicas of a master.", usage: "node-id", since: "5.0.0",
-                complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.", tips: "nondeterministic_output";
             "cluster|replicate" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Makes the node a replica of a master.", usage: "<node-id | NO ONE>", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.",
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.",
                 history: ["9.0.0" "NO ONE makes a replica a master without slots."];
             "cluster|reset" -2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Removes the node from its cluster.", usage: "[HARD | SOFT]", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|saveconfig" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
-                summary: "Writes the node's view of the cluster to disk.", usage: "", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                summary: "Saves the node's cluster configuration to disk.", usage: "", since: "3.0.0",
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|set-config-epoch" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Sets the config epoch of a new node.", usage: "config-epoch", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
             "cluster|setslot" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Sets the owner or migration state of a slot.",
                 usage: "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE> [TIMEOUT timeout]",
-                since: "3.0.0", complexity: "O(N + S) for N nodes and S slots.",
+                since: "3.0.0", complexity: "O(N + S), where N is the number of nodes and S is the number of slots.",
                 history: ["8.0.0" "New option: TIMEOUT."];
             "cluster|shards" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Returns the shards with their slots and nodes.", usage: "", since: "7.0.0",
-                complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output",
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.", tips: "nondeterministic_output",
                 history: ["9.1.0" "The reply includes shard ids.", "9.1.0" "The reply includes availability zones."];
             "cluster|slaves" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Describes the replicas of a master.", usage: "node-id", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output";
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.", tips: "nondeterministic_output";
             "cluster|slot-stats" -4 [LOADING STALE], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Returns resource usage for the node's slots.",
                 usage: "<SLOTSRANGE start-slot end-slot | ORDERBY metric [LIMIT limit] [ASC | DESC]>", since: "8.0.0",
-                complexity: "O(S log S) for S slots.", tips: "nondeterministic_output request_policy:all_shards";
+                complexity: "O(S log S), where S is the number of slots.", tips: "nondeterministic_output request_policy:all_shards";
             "cluster|slots" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Returns which nodes serve which slots.", usage: "", since: "3.0.0",
-                complexity: "O(N + S) for N nodes and S slots.", tips: "nondeterministic_output",
+                complexity: "O(N + S), where N is the number of nodes and S is the number of slots.", tips: "nondeterministic_output",
                 history: ["4.0.0" "The reply includes node ids.", "7.0.0" "The reply includes additional node addresses.",
                     "9.1.0" "The reply includes availability zones."];
             "cluster|syncslots" -3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
@@ -133,7 +133,7 @@ kv_data::commands! { ServerHandler, Cluster;
         proxy: Refuse(NoCluster),
         summary: "Iterates over the key names of all shards.",
         usage: "cursor [MATCH match-pattern] [COUNT count] [TYPE type] [SLOT slot]", since: "9.1.0",
-        complexity: "O(N) for a COUNT of N; a full iteration visits every element.",
+        complexity: "O(N), where N is the value of COUNT. A full iteration visits every element.",
         tips: "nondeterministic_output request_policy:special response_policy:special";
 }
 

@@ -16,8 +16,8 @@ kv_data::commands! { ServerHandler, Connection;
     "echo" 2 [FAST LOADING STALE PLAIN] => echo, keys: None, acl: [CONNECTION], proxy: Local(Echo),
         summary: "Replies with its argument.", usage: "message", since: "1.0.0", complexity: "O(1)";
     "auth" -2 [FAST LOADING STALE NO_AUTH PLAIN NOSCRIPT] => auth, keys: None, acl: [CONNECTION], proxy: Local(Auth),
-        summary: "Verifies a user's password.", usage: "[username] password", since: "1.0.0",
-        complexity: "O(N) for a user with N passwords.",
+        summary: "Authenticates the client with a password.", usage: "[username] password", since: "1.0.0",
+        complexity: "O(N), where N is the number of passwords that the user has.",
         history: ["6.0.0" "Accepts a username."];
     "hello" -1 [FAST LOADING STALE NO_AUTH PLAIN NOSCRIPT] => hello, keys: None, acl: [CONNECTION], proxy: Local(Hello),
         summary: "Negotiates the protocol version.", usage: "[protover [AUTH username password] [SETNAME clientname]]",
@@ -36,17 +36,17 @@ kv_data::commands! { ServerHandler, Connection;
                 complexity: "O(1)";
             "client|capa" -3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Declares the client's capabilities.", usage: "capability...", since: "8.0.0",
-                complexity: "O(N) for N arguments.";
+                complexity: "O(N), where N is the number of arguments.";
             "client|getname" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Returns the connection's name.", usage: "", since: "2.6.9",
                 complexity: "O(1)";
             "client|getredir" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Returns the id of the client that receives invalidation messages.", usage: "", since: "6.0.0",
+                summary: "Returns the ID of the client that receives invalidation messages.", usage: "", since: "6.0.0",
                 complexity: "O(1)";
             "client|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "client|id" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Returns the connection's unique id.", usage: "",
+                summary: "Returns the connection's unique ID.", usage: "",
                 since: "5.0.0", complexity: "O(1)";
             "client|import-source" 3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION],
                 proxy: Local(Client),
@@ -58,7 +58,7 @@ kv_data::commands! { ServerHandler, Connection;
             "client|kill" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Closes connections.",
                 usage: "<ip:port | <[ID client-id...] | [TYPE <NORMAL | MASTER | PRIMARY | SLAVE | REPLICA | PUBSUB>] | [USER username] | [ADDR ip:port] | [LADDR ip:port] | [SKIPME <YES | NO>] | [MAXAGE maxage] | [NAME name] | [IDLE idle] | [FLAGS flags] | [LIB-NAME lib-name] | [LIB-VER lib-ver] | [DB db] | [IP ip] | [CAPA capa] | [NOT-CAPA not-capa] | [NOT-TYPE <NORMAL | MASTER | PRIMARY | SLAVE | REPLICA | PUBSUB>] | [NOT-ID not-client-id...] | [NOT-USER not-username] | [NOT-ADDR ip:port] | [NOT-LADDR ip:port] | [NOT-NAME not-name] | [NOT-FLAGS not-flags] | [NOT-LIB-NAME not-lib-name] | [NOT-LIB-VER not-lib-ver] | [NOT-DB not-db] | [NOT-IP not-ip]>...>",
-                since: "2.4.0", complexity: "O(N) for N connections.",
+                since: "2.4.0", complexity: "O(N), where N is the number of connections.",
                 history: ["2.8.12" "Added filters, including ID.", "3.2.0" "TYPE can be master.",
                     "5.0.0" "TYPE replica means the same as slave.", "6.2.0" "New filter: LADDR.",
                     "8.0.0" "New filter: MAXAGE.", "8.0.0" "TYPE primary means the same as master.",
@@ -68,7 +68,7 @@ kv_data::commands! { ServerHandler, Connection;
             "client|list" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Describes the connections.",
                 usage: "[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id...] [USER username] [ADDR ip:port] [LADDR ip:port] [SKIPME <YES | NO>] [MAXAGE maxage] [NAME name] [IDLE idle] [FLAGS flags] [LIB-NAME lib-name] [LIB-VER lib-ver] [DB db] [IP ip] [CAPA capa] [NOT-CAPA not-capa] [NOT-TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [NOT-ID not-client-id...] [NOT-USER not-username] [NOT-ADDR ip:port] [NOT-LADDR ip:port] [NOT-NAME not-name] [NOT-FLAGS not-flags] [NOT-LIB-NAME not-lib-name] [NOT-LIB-VER not-lib-ver] [NOT-DB not-db] [NOT-IP not-ip]",
-                since: "2.4.0", complexity: "O(N) for N connections.", tips: "nondeterministic_output",
+                since: "2.4.0", complexity: "O(N), where N is the number of connections.", tips: "nondeterministic_output",
                 history: ["2.8.12" "New field: id.", "5.0.0" "New filter: TYPE.", "6.0.0" "New field: user.",
                     "6.2.0" "New filter: ID. New fields: argv-mem, tot-mem, laddr and redir.",
                     "7.0.0" "New fields: resp, multi-mem, rbs and rbp.", "7.0.3" "New field: ssub.",
@@ -93,29 +93,29 @@ kv_data::commands! { ServerHandler, Connection;
                 summary: "Sets the name or version of the client library.", usage: "<LIB-NAME libname | LIB-VER libver>",
                 since: "7.2.0", complexity: "O(1)", tips: "request_policy:all_nodes response_policy:all_succeeded";
             "client|setname" 3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
-                summary: "Names the connection.", usage: "connection-name", since: "2.6.9", complexity: "O(1)",
+                summary: "Sets the connection's name.", usage: "connection-name", since: "2.6.9", complexity: "O(1)",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
             "client|tracking" -3 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Turns invalidation messages for client-side caching on or off.",
                 usage: "<ON | OFF> [REDIRECT client-id] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
-                since: "6.0.0", complexity: "O(N * N) at most, for N prefixes.";
+                since: "6.0.0", complexity: "O(N * N) in the worst case, where N is the number of prefixes.";
             "client|trackinginfo" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Returns the connection's key tracking settings.", usage: "", since: "6.2.0",
-                complexity: "O(N) for N prefixes.";
+                complexity: "O(N), where N is the number of prefixes.";
             "client|unblock" -3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Local(Client),
                 summary: "Unblocks another client.", usage: "client-id [TIMEOUT | ERROR]", since: "5.0.0",
-                complexity: "O(N) for N connections.";
+                complexity: "O(N), where N is the number of connections.";
             "client|unpause" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [CONNECTION], proxy: Urgent(First),
                 summary: "Resumes clients paused by CLIENT PAUSE.", usage: "", since: "6.2.0",
-                complexity: "O(N) for N connections.";
+                complexity: "O(N), where N is the number of connections.";
         };
     "quit" -1 [FAST LOADING STALE NO_AUTH WHILE_SUBSCRIBED PLAIN NOSCRIPT] => quit, keys: None, acl: [CONNECTION],
         proxy: Local(Quit),
         summary: "Disconnects the client.", usage: "", since: "1.0.0", complexity: "O(1)";
     "reset" 1 [FAST LOADING STALE NO_AUTH WHILE_SUBSCRIBED PLAIN NOSCRIPT] => reset, keys: None, acl: [CONNECTION],
         proxy: Local(Reset),
-        summary: "Clears connection state.", usage: "", since: "6.2.0",
-        complexity: "O(N) for N queued commands, watched keys and subscriptions.";
+        summary: "Resets the connection's state.", usage: "", since: "6.2.0",
+        complexity: "O(N), where N is the number of queued commands, watched keys and subscriptions.";
     "readonly" 1 [FAST LOADING STALE PLAIN] => |server, key, _| set_readonly(&mut server.clients, &server.tunables, key, true),
         keys: None, acl: [CONNECTION], proxy: Local(Preference),
         summary: "Lets this connection read from a replica without being redirected.", usage: "",

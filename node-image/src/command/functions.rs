@@ -17,7 +17,7 @@ kv_data::commands! { ServerHandler, Scripting;
         complexity: "Depends on the script.";
     "fcall_ro" -3 [READONLY STALE MOVABLE_KEYS NOSCRIPT] => |server, key, args| fcall(server, key, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RO ACCESS)], acl: [SCRIPTING], proxy: AtMaster,
-        summary: "Like FCALL, but cannot write.", usage: "function numkeys [key...] [arg...]", since: "7.0.0",
+        summary: "Like FCALL, but read-only.", usage: "function numkeys [key...] [arg...]", since: "7.0.0",
         complexity: "Depends on the script.";
     "function" -2 [STALE NOSCRIPT] => function, keys: None, acl: [], proxy: Forward,
         summary: "Manages function libraries.", usage: "", since: "7.0.0",
@@ -25,14 +25,14 @@ kv_data::commands! { ServerHandler, Scripting;
         subcommands: {
             "function|delete" 3 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
                 summary: "Deletes a library.", usage: "library-name", since: "7.0.0",
-                complexity: "O(N) for N scripts or functions.",
+                complexity: "O(N), where N is the number of scripts or functions.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|dump" 2 [NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
                 summary: "Serializes all libraries for FUNCTION RESTORE.", usage: "", since: "7.0.0",
-                complexity: "O(N) for N bytes of source.";
+                complexity: "O(N), where N is the length of the source code in bytes.";
             "function|flush" -2 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
                 summary: "Deletes all libraries.", usage: "[ASYNC | SYNC]", since: "7.0.0",
-                complexity: "O(N) for N scripts or functions.",
+                complexity: "O(N), where N is the number of scripts or functions.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "7.0.0", complexity: "O(1)";
@@ -41,17 +41,17 @@ kv_data::commands! { ServerHandler, Scripting;
                 tips: "request_policy:all_shards response_policy:one_succeeded";
             "function|list" -2 [NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
                 summary: "Describes the libraries.", usage: "[LIBRARYNAME library-name-pattern] [WITHCODE]",
-                since: "7.0.0", complexity: "O(N) for N scripts or functions.", tips: "nondeterministic_output_order";
+                since: "7.0.0", complexity: "O(N), where N is the number of scripts or functions.", tips: "nondeterministic_output_order";
             "function|load" -3 [WRITE DENYOOM NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
                 merge: Primary,
-                summary: "Installs a library.", usage: "[REPLACE] function-code", since: "7.0.0",
-                complexity: "O(N) for N bytes of source.",
+                summary: "Loads a function library.", usage: "[REPLACE] function-code", since: "7.0.0",
+                complexity: "O(N), where N is the length of the source code in bytes.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|restore" -3 [WRITE DENYOOM NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
                 merge: Primary,
                 summary: "Restores the libraries serialized by FUNCTION DUMP.",
                 usage: "serialized-value [FLUSH | APPEND | REPLACE]", since: "7.0.0",
-                complexity: "O(N) for N bytes of source.",
+                complexity: "O(N), where N is the length of the source code in bytes.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|stats" 2 [NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(Info),
                 summary: "Describes the running function and the engines.", usage: "", since: "7.0.0",

@@ -12,7 +12,7 @@ kv_data::commands! { ServerHandler, Generic;
         acl: [KEYSPACE DANGEROUS], proxy: Forward, merge: Never("use DUMP and RESTORE"),
         summary: "Moves or copies keys to a different server.",
         usage: "host port <key | \"\"> destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key...]",
-        since: "2.6.0", complexity: "O(N) for N bytes in all values.", tips: "nondeterministic_output",
+        since: "2.6.0", complexity: "O(N), where N is the total size of the values in bytes.", tips: "nondeterministic_output",
         history: ["3.0.0" "New options: COPY and REPLACE.", "3.0.6" "New option: KEYS.", "4.0.7" "New option: AUTH.",
             "6.0.0" "New option: AUTH2."];
 }

@@ -15,24 +15,24 @@ kv_data::commands! { ServerHandler, Server;
         subcommands: {
             "slowlog|get" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Returns the most recent slow commands.", usage: "[count]", since: "2.2.12",
-                complexity: "O(N) for N log entries.", tips: "request_policy:all_nodes nondeterministic_output",
+                complexity: "O(N), where N is the number of log entries.", tips: "request_policy:all_nodes nondeterministic_output",
                 history: ["4.0.0" "Entries include the client's address and name."];
             "slowlog|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "6.2.0", complexity: "O(1)";
             "slowlog|len" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Sum),
-                summary: "Returns how many commands are in the log.", usage: "", since: "2.2.12", complexity: "O(1)",
+                summary: "Returns the length of the slow log.", usage: "", since: "2.2.12", complexity: "O(1)",
                 tips: "request_policy:all_nodes response_policy:agg_sum nondeterministic_output";
             "slowlog|reset" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(First),
-                summary: "Clears the log.", usage: "", since: "2.2.12", complexity: "O(N) for N log entries.",
+                summary: "Clears the slow log.", usage: "", since: "2.2.12", complexity: "O(N), where N is the number of log entries.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
         };
     "commandlog" -2 [ADMIN LOADING STALE PLAIN] => commandlog, keys: None, acl: [], proxy: Forward,
-        summary: "A container for the logs of slow commands, large requests and large replies.", usage: "", since: "8.1.0",
+        summary: "Inspects or clears the logs of slow commands, large requests and large replies.", usage: "", since: "8.1.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "commandlog|get" 4 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Returns the latest entries in a log.", usage: "count <SLOW | LARGE-REQUEST | LARGE-REPLY>",
-                since: "8.1.0", complexity: "O(N) for N log entries.",
+                since: "8.1.0", complexity: "O(N), where N is the number of log entries.",
                 tips: "request_policy:all_nodes nondeterministic_output";
             "commandlog|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "8.1.0", complexity: "O(1)";
@@ -42,7 +42,7 @@ kv_data::commands! { ServerHandler, Server;
                 tips: "request_policy:all_nodes response_policy:agg_sum nondeterministic_output";
             "commandlog|reset" 3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(First),
                 summary: "Clears a log.", usage: "<SLOW | LARGE-REQUEST | LARGE-REPLY>", since: "8.1.0",
-                complexity: "O(N) for N log entries.",
+                complexity: "O(N), where N is the number of log entries.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
         };
     "latency" -2 [ADMIN LOADING STALE PLAIN] => latency::latency, keys: None, acl: [], proxy: Forward,
@@ -51,29 +51,29 @@ kv_data::commands! { ServerHandler, Server;
         subcommands: {
             "latency|doctor" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Analyzes recent latency spikes.", usage: "", since: "2.8.13",
-                complexity: "O(N) for N kinds of events.",
+                complexity: "O(N), where N is the number of event types.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|graph" 3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Draws a graph of an event's recent latency.", usage: "event", since: "2.8.13",
-                complexity: "O(N) for N kinds of events.",
+                complexity: "O(N), where N is the number of event types.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "2.8.13", complexity: "O(1)";
             "latency|histogram" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Returns a latency histogram for each command.", usage: "[command...]", since: "7.0.0",
-                complexity: "O(N) for N commands.",
+                complexity: "O(N), where N is the number of commands.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|history" 3 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Returns the time and duration of an event's latency spikes.", usage: "event", since: "2.8.13",
-                complexity: "O(N) for N kinds of events.",
+                complexity: "O(N), where N is the number of event types.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|latest" 2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Returns each event's most recent latency spike.", usage: "", since: "2.8.13",
-                complexity: "O(N) for N kinds of events.",
+                complexity: "O(N), where N is the number of event types.",
                 tips: "nondeterministic_output request_policy:all_nodes response_policy:special";
             "latency|reset" -2 [ADMIN LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Sum),
                 summary: "Discards the recorded latency samples.", usage: "[event...]", since: "2.8.13",
-                complexity: "O(N) for N kinds of events.", tips: "request_policy:all_nodes response_policy:agg_sum";
+                complexity: "O(N), where N is the number of event types.", tips: "request_policy:all_nodes response_policy:agg_sum";
         };
     "monitor" 1 [ADMIN LOADING STALE NO_MULTI PLAIN] => monitor, keys: None, acl: [], proxy: Local(Monitor),
         summary: "Streams commands to this connection as the node runs them.", usage: "", since: "1.0.0",
@@ -84,7 +84,7 @@ kv_data::commands! { ServerHandler, Server;
         subcommands: {
             "memory|doctor" 2 [PLAIN], keys: None, acl: [], proxy: Masters(Info),
                 summary: "Reports anything unusual about memory usage.", usage: "", since: "4.0.0",
-                complexity: "O(N) for N connections.",
+                complexity: "O(N), where N is the number of connections.",
                 tips: "nondeterministic_output request_policy:all_shards response_policy:special";
             "memory|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: AtMaster,
                 summary: "Lists the subcommands.", usage: "", since: "4.0.0", complexity: "O(1)";
@@ -97,7 +97,8 @@ kv_data::commands! { ServerHandler, Server;
                 complexity: "Depends on the system allocator.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "memory|stats" 2 [PLAIN], keys: None, acl: [], proxy: Masters(Info),
-                summary: "Returns a breakdown of memory usage.", usage: "", since: "4.0.0", complexity: "O(N) for N connections.",
+                summary: "Returns a breakdown of memory usage.", usage: "", since: "4.0.0",
+                complexity: "O(N), where N is the number of connections.",
                 tips: "nondeterministic_output request_policy:all_shards response_policy:special";
             "memory|usage" -3 [READONLY], keys: SECOND [Value(RO)], acl: [], proxy: AtMaster,
                 summary: "Estimates how much memory a key uses.", usage: "key [SAMPLES count]", since: "4.0.0",

@@ -11,49 +11,49 @@ kv_data::commands! { ServerHandler, PubSub;
         |server, key, args| server.registrar().subscribe(key, Scope::Channel, args.from(1)),
         keys: None, scope: Channels, acl: [], proxy: Local(Subscribe),
         summary: "Subscribes to channels by name.", usage: "channel...", since: "2.0.0",
-        complexity: "O(N) for N arguments.";
+        complexity: "O(N), where N is the number of arguments.";
     "unsubscribe" -1 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| unsubscribe(server, key, args, Scope::Channel),
         keys: None, acl: [], proxy: Local(Unsubscribe),
-        summary: "Cancels channel subscriptions.", usage: "[channel...]", since: "2.0.0",
-        complexity: "O(N) for N channels or patterns.";
+        summary: "Unsubscribes from channels.", usage: "[channel...]", since: "2.0.0",
+        complexity: "O(N), where N is the number of channels or patterns.";
     "psubscribe" -2 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| server.registrar().subscribe(key, Scope::Pattern, args.from(1)),
         keys: None, scope: ChannelPatterns, acl: [], proxy: Local(Subscribe),
         summary: "Subscribes to channels by glob pattern.", usage: "pattern...",
-        since: "2.0.0", complexity: "O(N) for N arguments.";
+        since: "2.0.0", complexity: "O(N), where N is the number of arguments.";
     "punsubscribe" -1 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| unsubscribe(server, key, args, Scope::Pattern),
         keys: None, acl: [], proxy: Local(Unsubscribe),
-        summary: "Cancels pattern subscriptions.",
-        usage: "[pattern...]", since: "2.0.0", complexity: "O(N) for N channels or patterns.";
+        summary: "Unsubscribes from channel patterns.",
+        usage: "[pattern...]", since: "2.0.0", complexity: "O(N), where N is the number of channels or patterns.";
     "ssubscribe" -2 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| server.registrar().subscribe(key, Scope::Shard, args.from(1)),
         keys: ALL [Slot(NOT_KEY)], scope: Channels, acl: [], proxy: Local(Subscribe),
         summary: "Subscribes to shard channels.", usage: "shardchannel...", since: "7.0.0",
-        complexity: "O(N) for N arguments.";
+        complexity: "O(N), where N is the number of arguments.";
     "sunsubscribe" -1 [LOADING STALE PUBSUB WHILE_SUBSCRIBED PLAIN NOSCRIPT] =>
         |server, key, args| unsubscribe(server, key, args, Scope::Shard),
         keys: ALL [Slot(NOT_KEY)], acl: [], proxy: Local(Unsubscribe),
-        summary: "Cancels shard channel subscriptions.", usage: "[shardchannel...]", since: "7.0.0",
-        complexity: "O(N) for N channels or patterns.";
+        summary: "Unsubscribes from shard channels.", usage: "[shardchannel...]", since: "7.0.0",
+        complexity: "O(N), where N is the number of channels or patterns.";
     "publish" 3 [FAST LOADING STALE PUBSUB MAY_REPLICATE PLAIN] =>
         |server, key, args| publish(server, key, args, Scope::Channel),
         keys: None, scope: Channel, acl: [], proxy: Publish,
-        summary: "Notifies a channel's subscribers.", usage: "channel message", since: "2.0.0",
-        complexity: "O(N + P) for N subscribers of the channel, and P patterns.";
+        summary: "Publishes a message to a channel's subscribers.", usage: "channel message", since: "2.0.0",
+        complexity: "O(N + P), where N is the number of subscribers to the channel and P is the number of subscribed patterns.";
     "spublish" 3 [FAST LOADING STALE PUBSUB MAY_REPLICATE PLAIN] =>
         |server, key, args| publish(server, key, args, Scope::Shard),
         keys: FIRST [Slot(NOT_KEY)], scope: Channel, acl: [], proxy: Publish,
-        summary: "Notifies a shard channel's subscribers.", usage: "shardchannel message", since: "7.0.0",
-        complexity: "O(N) for N subscribers of the channel.";
+        summary: "Publishes a message to a shard channel's subscribers.", usage: "shardchannel message", since: "7.0.0",
+        complexity: "O(N), where N is the number of subscribers to the channel.";
     "pubsub" -2 [LOADING STALE PLAIN] => pubsub, keys: None, acl: [], proxy: Forward,
         summary: "Inspects channels and subscriptions.", usage: "", since: "2.8.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "pubsub|channels" -2 [PUBSUB LOADING STALE PLAIN], keys: None, acl: [], proxy: AtMaster,
                 summary: "Returns the channels that have subscribers.", usage: "[pattern]", since: "2.8.0",
-                complexity: "O(N) for N channels or patterns.";
+                complexity: "O(N), where N is the number of channels or patterns.";
             "pubsub|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "6.2.0", complexity: "O(1)";
             "pubsub|numpat" 2 [PUBSUB LOADING STALE PLAIN], keys: None, acl: [], proxy: AtMaster,
@@ -61,13 +61,13 @@ kv_data::commands! { ServerHandler, PubSub;
                 complexity: "O(1)";
             "pubsub|numsub" -2 [PUBSUB LOADING STALE PLAIN], keys: None, acl: [], proxy: AtMaster,
                 summary: "Returns the number of subscribers for each channel.", usage: "[channel...]", since: "2.8.0",
-                complexity: "O(N) for N arguments.";
+                complexity: "O(N), where N is the number of arguments.";
             "pubsub|shardchannels" -2 [PUBSUB LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(Concat),
                 summary: "Returns the shard channels that have subscribers.", usage: "[pattern]", since: "7.0.0",
-                complexity: "O(N) for N channels or patterns.";
+                complexity: "O(N), where N is the number of channels or patterns.";
             "pubsub|shardnumsub" -2 [PUBSUB LOADING STALE PLAIN], keys: None, acl: [], proxy: Masters(SumPairs),
                 summary: "Returns the number of subscribers for each shard channel.", usage: "[shardchannel...]",
-                since: "7.0.0", complexity: "O(N) for N arguments.";
+                since: "7.0.0", complexity: "O(N), where N is the number of arguments.";
         };
 }
 

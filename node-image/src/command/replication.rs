@@ -12,17 +12,17 @@ use crate::server::{Client, ClientKey, Server, ServerHandler, User};
 
 kv_data::commands! { ServerHandler, Server;
     "replicaof" 3 [ADMIN STALE PLAIN] => replicaof, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "Sets the node's upstream. With NO ONE, the node becomes a master.",
+        summary: "Makes the node a replica of another server, or a master with NO ONE.",
         usage: "<host port | NO ONE>", since: "5.0.0",
         complexity: "O(1); the keys are then processed incrementally.";
     "slaveof" 3 [ADMIN STALE PLAIN] => replicaof, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "An older name for REPLICAOF.",
+        summary: "An alias for REPLICAOF.",
         usage: "<host port | NO ONE>", since: "1.0.0",
         complexity: "O(1); the keys are then processed incrementally.";
     "failover" -1 [ADMIN STALE PLAIN] => failover, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "Hands the master role over to a replica.",
+        summary: "Performs a switchover from this master to a replica.",
         usage: "[TO host port [FORCE]] [ABORT] [TIMEOUT milliseconds]", since: "6.2.0",
-        complexity: "O(N) for N replicas.";
+        complexity: "O(N), where N is the number of replicas.";
     "psync" -3 [ADMIN STALE NO_MULTI PLAIN] => psync, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "Requests a partial or full resync.", usage: "replicationid offset", since: "2.8.0",
         complexity: "O(1); the keys are then processed incrementally.";
@@ -33,15 +33,15 @@ kv_data::commands! { ServerHandler, Server;
         summary: "Exchanges options and offsets between a replica and its upstream.", usage: "", since: "3.0.0",
         complexity: "O(1)";
     "role" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => role, keys: None, acl: [ADMIN DANGEROUS], proxy: Masters(Info),
-        summary: "Reports the node's replication state.",
-        usage: "", since: "2.8.12", complexity: "O(N) for N replicas.";
+        summary: "Returns the node's replication role and state.",
+        usage: "", since: "2.8.12", complexity: "O(N), where N is the number of replicas.";
     "wait" 3 [STALE BLOCKING PLAIN] => wait, keys: None, acl: [CONNECTION], proxy: Local(Wait),
         summary: "Waits for replicas to acknowledge this client's earlier writes.",
-        usage: "numreplicas timeout", since: "3.0.0", complexity: "O(N) for N replicas.",
+        usage: "numreplicas timeout", since: "3.0.0", complexity: "O(N), where N is the number of replicas.",
         tips: "request_policy:all_shards response_policy:agg_min";
     "waitaof" 4 [STALE BLOCKING PLAIN] => waitaof, keys: None, acl: [CONNECTION], proxy: Refuse(OneNode),
         summary: "Waits for this client's earlier writes to be fsynced, locally or on replicas.",
-        usage: "numlocal numreplicas timeout", since: "7.2.0", complexity: "O(N) for N replicas.",
+        usage: "numlocal numreplicas timeout", since: "7.2.0", complexity: "O(N), where N is the number of replicas.",
         tips: "request_policy:all_shards response_policy:agg_min";
     "waitoffset" 4 [STALE PLAIN] => waitoffset, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "Blocks until the replica has caught up to an offset in its master's replication stream.", usage: "",

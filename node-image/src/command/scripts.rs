@@ -9,19 +9,19 @@ kv_data::commands! { ServerHandler, Scripting;
     // Neither `WRITE` nor `READONLY`, because a script's effects are unknown until it runs.
     "eval" -3 [STALE MOVABLE_KEYS MAY_REPLICATE PLAIN NOSCRIPT] => |server, key, args| eval(server, key, args, false),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS UPDATE)], acl: [SCRIPTING], proxy: Script,
-        summary: "Runs the given Lua source code.", usage: "script numkeys [key...] [arg...]", since: "2.6.0",
+        summary: "Runs the specified Lua script.", usage: "script numkeys [key...] [arg...]", since: "2.6.0",
         complexity: "Depends on the script.";
     "evalsha" -3 [STALE MOVABLE_KEYS MAY_REPLICATE PLAIN NOSCRIPT] => |server, key, args| evalsha(server, key, args, false),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS UPDATE)], acl: [SCRIPTING], proxy: Script,
-        summary: "Runs a cached script, identified by its hash.", usage: "sha1 numkeys [key...] [arg...]",
+        summary: "Runs a cached script, identified by its SHA1 digest.", usage: "sha1 numkeys [key...] [arg...]",
         since: "2.6.0", complexity: "Depends on the script.";
     "eval_ro" -3 [READONLY STALE MOVABLE_KEYS PLAIN NOSCRIPT] => |server, key, args| eval(server, key, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RO ACCESS)], acl: [SCRIPTING], proxy: AtMaster,
-        summary: "Like EVAL, but cannot write.", usage: "script numkeys [key...] [arg...]",
+        summary: "Like EVAL, but read-only.", usage: "script numkeys [key...] [arg...]",
         since: "7.0.0", complexity: "Depends on the script.";
     "evalsha_ro" -3 [READONLY STALE MOVABLE_KEYS PLAIN NOSCRIPT] => |server, key, args| evalsha(server, key, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RO ACCESS)], acl: [SCRIPTING], proxy: AtMaster,
-        summary: "Like EVALSHA, but cannot write.", usage: "sha1 numkeys [key...] [arg...]",
+        summary: "Like EVALSHA, but read-only.", usage: "sha1 numkeys [key...] [arg...]",
         since: "7.0.0", complexity: "Depends on the script.";
     "script" -2 [STALE PLAIN NOSCRIPT] => script, keys: None, acl: [], proxy: Forward,
         summary: "Manages cached and running scripts.", usage: "", since: "2.6.0",
@@ -32,10 +32,10 @@ kv_data::commands! { ServerHandler, Scripting;
                 complexity: "O(1)";
             "script|exists" -3 [STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(And),
                 summary: "Returns whether each script is cached.", usage: "sha1...", since: "2.6.0",
-                complexity: "O(N) for N arguments.", tips: "request_policy:all_shards response_policy:agg_logical_and";
+                complexity: "O(N), where N is the number of arguments.", tips: "request_policy:all_shards response_policy:agg_logical_and";
             "script|flush" -2 [STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
                 summary: "Clears the script cache.", usage: "[ASYNC | SYNC]", since: "2.6.0",
-                complexity: "O(N) for N scripts or functions.",
+                complexity: "O(N), where N is the number of scripts or functions.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded",
                 history: ["6.2.0" "New options: ASYNC and SYNC."];
             "script|help" 2 [LOADING STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
@@ -45,11 +45,11 @@ kv_data::commands! { ServerHandler, Scripting;
                 tips: "request_policy:all_shards response_policy:one_succeeded";
             "script|load" 3 [STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
                 summary: "Caches a script for EVALSHA.", usage: "script", since: "2.6.0",
-                complexity: "O(N) for N bytes of source.",
+                complexity: "O(N), where N is the length of the source code in bytes.",
                 tips: "request_policy:all_nodes response_policy:all_succeeded";
             "script|show" 3 [STALE PLAIN NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: AtMaster,
                 summary: "Returns the source of a cached script.", usage: "sha1", since: "8.0.0",
-                complexity: "O(N) for N bytes of source.";
+                complexity: "O(N), where N is the length of the source code in bytes.";
         };
 }
 

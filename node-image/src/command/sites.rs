@@ -25,7 +25,7 @@ const UPDATES_LEVEL: i32 = -4;
 kv_data::commands! { ServerHandler, Server;
     "sitesync" -2 [ADMIN STALE NO_MULTI PLAIN] => sitesync, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "An internal command that another site uses to replicate from this one.", usage: "", since: "7.2.0",
-        complexity: "O(N) for N bytes, at most 256 kB at a time.";
+        complexity: "O(N), where N is the number of bytes transferred, at most 256 kB at a time.";
 }
 
 fn compressed(bytes: &[u8], level: i32) -> Result<Vec<u8>, CommandError> {

@@ -6,21 +6,21 @@ use crate::server::{ClientKey, Server, ServerHandler};
 kv_data::commands! { ServerHandler, Transactions;
     "multi" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => |server, key, _| server.clients.multi(&server.tunables, key),
         keys: None, acl: [TRANSACTION], proxy: Local(Multi),
-        summary: "Queues commands until EXEC.", usage: "", since: "1.2.0", complexity: "O(1)";
+        summary: "Begins a transaction, queuing commands until EXEC.", usage: "", since: "1.2.0", complexity: "O(1)";
     "exec" 1 [LOADING STALE BRIEF PLAIN NOSCRIPT] => |server, key, _| server.exec(key),
         keys: None, acl: [TRANSACTION], proxy: Local(Exec),
-        summary: "Runs the queued commands atomically.", usage: "", since: "1.2.0",
+        summary: "Executes the transaction's queued commands atomically.", usage: "", since: "1.2.0",
         complexity: "Depends on the queued commands.";
     "discard" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => discard, keys: None, acl: [TRANSACTION], proxy: Local(Discard),
-        summary: "Drops the queued commands.", usage: "", since: "2.0.0",
-        complexity: "O(N) for N queued commands, watched keys and subscriptions.";
+        summary: "Aborts the transaction and discards its queued commands.", usage: "", since: "2.0.0",
+        complexity: "O(N), where N is the number of queued commands, watched keys and subscriptions.";
     "watch" -2 [FAST LOADING STALE PLAIN NOSCRIPT] => watch, keys: ALL [Metadata(RO)], acl: [TRANSACTION],
         proxy: Local(Watch),
-        summary: "Makes the next EXEC abort if any of these keys is modified.", usage: "key...",
-        since: "2.2.0", complexity: "O(N) for N arguments.";
+        summary: "Watches keys, so that the next transaction aborts if any of them is modified.", usage: "key...",
+        since: "2.2.0", complexity: "O(N), where N is the number of arguments.";
     "unwatch" 1 [FAST LOADING STALE PLAIN NOSCRIPT] => unwatch, keys: None, acl: [TRANSACTION], proxy: Local(Unwatch),
         summary: "Cancels WATCH for all keys.", usage: "", since: "2.2.0",
-        complexity: "O(N) for N queued commands, watched keys and subscriptions.";
+        complexity: "O(N), where N is the number of queued commands, watched keys and subscriptions.";
 }
 
 fn discard(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {

@@ -11,7 +11,7 @@ kv_data::commands! { ServerHandler, Server;
         summary: "Serves Sentinel clients.", usage: "", since: "2.8.4", complexity: "",
         subcommands: {
             "sentinel|ckquorum" 3 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Returns whether enough nodes are reachable for an election.", usage: "", since: "2.8.4",
+                summary: "Returns whether enough nodes are reachable to form a quorum.", usage: "", since: "2.8.4",
                 complexity: "";
             "sentinel|config" -4 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Not supported: settings are managed through the KvCluster.", usage: "", since: "6.2.0",
@@ -44,7 +44,7 @@ kv_data::commands! { ServerHandler, Server;
             "sentinel|monitor" 6 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Not supported: a node monitors only its own shard.", usage: "", since: "2.8.4", complexity: "";
             "sentinel|myid" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Returns the id of the node.", usage: "", since: "6.2.0", complexity: "";
+                summary: "Returns the ID of the node.", usage: "", since: "6.2.0", complexity: "";
             "sentinel|pending-scripts" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Returns the list of pending scripts, which is always empty.", usage: "", since: "2.8.4",
                 complexity: "";
@@ -69,8 +69,8 @@ kv_data::commands! { ServerHandler, Server;
                 summary: "Describes the replicas of a master.", usage: "", since: "2.8.0", complexity: "";
         };
     "role" 1 [FAST STALE PLAIN NOSCRIPT] => role, keys: None, acl: [ADMIN DANGEROUS], proxy: Forward,
-        summary: "Reports the node's replication state.",
-        usage: "", since: "2.8.12", complexity: "O(N) for N replicas.";
+        summary: "Returns the node's replication role and state.",
+        usage: "", since: "2.8.12", complexity: "O(N), where N is the number of replicas.";
 }
 
 /// The reply to SENTINEL HELP.

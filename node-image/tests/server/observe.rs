@@ -262,6 +262,6 @@ fn errors_of_scripts_are_counted_under_their_bytes() {
 #[test]
 fn the_documentation_of_a_command_has_its_complexity_and_its_changes() {
     let docs = Wire::connect(&Process::node(&[])).run("COMMAND DOCS exists");
-    let part = r#""complexity" "O(N) for N arguments." "history" *[*["3.0.3" "Accepts multiple keys."]] "arguments""#;
+    let part = r#""complexity" "O(N), where N is the number of arguments." "history" *[*["3.0.3" "Accepts multiple keys."]] "arguments""#;
     assert!(docs.contains(part), "{docs}");
 }

@@ -8,13 +8,13 @@ use crate::value::Str;
 crate::commands! { DataHandler, Bitmap;
     "bitfield" -2 [WRITE DENYOOM] => bitfield, keys: FIRST [Value(RW ACCESS UPDATE VARIABLE_FLAGS)],
         variable: access_of_bitfield, acl: [BITMAP], proxy: Forward, merge: Edit,
-        summary: "Reads, writes and increments integers packed into a string.",
+        summary: "Gets, sets and increments integer bit fields in a string.",
         usage: "key [GET encoding offset | [OVERFLOW <WRAP | SAT | FAIL>] <SET encoding offset value | INCRBY encoding offset increment>]...",
-        since: "3.2.0", complexity: "O(N) for N operations, unless the string has to grow.";
+        since: "3.2.0", complexity: "O(N), where N is the number of operations. Extending the string takes additional time.";
     "bitfield_ro" -2 [READONLY FAST] => bitfield_ro, keys: FIRST [Value(RO ACCESS)], acl: [BITMAP], proxy: Forward,
-        summary: "Reads integers packed into a string.",
+        summary: "Returns the values of integer bit fields in a string.",
         usage: "key [GET encoding offset]...", since: "6.0.0",
-        complexity: "O(N) for N operations, unless the string has to grow.";
+        complexity: "O(N), where N is the number of operations. Extending the string takes additional time.";
 }
 
 /// What happens to a number that does not fit into its field.

@@ -10,24 +10,24 @@ use crate::resp::parse_i64;
 
 crate::commands! { DataHandler, Bitmap;
     "setbit" 4 [WRITE DENYOOM] => setbit, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [BITMAP], proxy: Forward, merge: Edit,
-        summary: "Writes one bit of a string, growing the string as needed.",
+        summary: "Sets the bit at an offset, extending the string as needed.",
         usage: "key offset value", since: "2.2.0", complexity: "O(1), unless the string has to grow.";
     "getbit" 3 [READONLY FAST] => getbit, keys: FIRST [Value(RO ACCESS)], acl: [BITMAP], proxy: Forward,
-        summary: "Reads one bit of a string.", usage: "key offset", since: "2.2.0", complexity: "O(1)";
+        summary: "Returns the bit at an offset in a string.", usage: "key offset", since: "2.2.0", complexity: "O(1)";
     "bitcount" -2 [READONLY] => bitcount, keys: FIRST [Value(RO ACCESS)], acl: [BITMAP], proxy: Forward,
-        summary: "Reports how many bits are 1 in a string or a range of it.",
-        usage: "key [start [end [BYTE | BIT]]]", since: "2.6.0", complexity: "O(N) for N bytes in the range.",
+        summary: "Returns the number of set bits in a string or a range of it.",
+        usage: "key [start [end [BYTE | BIT]]]", since: "2.6.0", complexity: "O(N), where N is the number of bytes in the range.",
         history: ["7.0.0" "New options: BYTE and BIT, which set the unit of the range.", "8.0.0" "The end of the range is optional."];
     "bitpos" -3 [READONLY] => bitpos, keys: FIRST [Value(RO ACCESS)], acl: [BITMAP], proxy: Forward,
-        summary: "Reports where a 0 or 1 bit first occurs.", usage: "key bit [start [end [BYTE | BIT]]]",
-        since: "2.8.7", complexity: "O(N) for N bytes in the range.",
+        summary: "Returns the position of the first 0 or 1 bit in a string.", usage: "key bit [start [end [BYTE | BIT]]]",
+        since: "2.8.7", complexity: "O(N), where N is the number of bytes in the range.",
         history: ["7.0.0" "New options: BYTE and BIT, which set the unit of the range."];
     "bitop" -4 [WRITE DENYOOM LOOKUP] => bitop,
         keys: Range { first: 2, last: -1, step: 1 } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [BITMAP],
         proxy: Forward, merge: Whole,
-        summary: "Combines bitmaps with a logical operator into a destination key.",
+        summary: "Applies a bitwise operation to bitmaps and stores the result in a key.",
         usage: "<AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE> destkey key...", since: "2.6.0",
-        complexity: "O(N) for N bytes in all strings.";
+        complexity: "O(N), where N is the total length of the strings in bytes.";
 }
 
 /// How many bytes are compared at a time.

@@ -8,7 +8,7 @@ use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
 crate::commands! { DataHandler, String;
     "digest" 2 [READONLY FAST] => digest, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
         summary: "Returns the XXH3 hash of a string value.", usage: "key", since: "8.4.0",
-        complexity: "O(N) for N bytes of the key or the string.";
+        complexity: "O(N), where N is the length of the string in bytes.";
 }
 
 /// The number of hexadecimal digits of a digest.

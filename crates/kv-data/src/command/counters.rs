@@ -8,23 +8,23 @@ use crate::resp::parse_i64;
 crate::commands! { DataHandler, String;
     "incr" 2 [WRITE DENYOOM FAST] => |ctx, args| add(ctx, args.at(1), 1),
         keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward, merge: Counter,
-        summary: "Adds 1 to a counter. A missing key counts as 0.",
+        summary: "Increments a counter by 1. A missing key is treated as 0.",
         usage: "key", since: "1.0.0", complexity: "O(1)";
     "decr" 2 [WRITE DENYOOM FAST] => |ctx, args| add(ctx, args.at(1), -1),
         keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward, merge: Counter,
-        summary: "Subtracts 1 from a counter. A missing key counts as 0.",
+        summary: "Decrements a counter by 1. A missing key is treated as 0.",
         usage: "key", since: "1.0.0", complexity: "O(1)";
     "incrby" 3 [WRITE DENYOOM FAST] => |ctx, args| add(ctx, args.at(1), args.integer(2)?),
         keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward, merge: Counter,
-        summary: "Adds an integer to a counter. A missing key counts as 0.",
+        summary: "Increments a counter by an integer. A missing key is treated as 0.",
         usage: "key increment", since: "1.0.0", complexity: "O(1)";
     "decrby" 3 [WRITE DENYOOM FAST] => decrby, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward,
         merge: Counter,
-        summary: "Subtracts an integer from a counter. A missing key counts as 0.",
+        summary: "Decrements a counter by an integer. A missing key is treated as 0.",
         usage: "key decrement", since: "1.0.0", complexity: "O(1)";
     "incrbyfloat" 3 [WRITE DENYOOM FAST] => incrbyfloat, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING],
         proxy: Forward, merge: Counter,
-        summary: "Adds a decimal number to a counter. A missing key counts as 0.",
+        summary: "Increments a counter by a floating-point number. A missing key is treated as 0.",
         usage: "key increment", since: "2.6.0", complexity: "O(1)";
 }
 

@@ -10,19 +10,19 @@ use crate::value::{Hash, ValueRef};
 
 crate::commands! { DataHandler, Generic;
     "dump" 2 [READONLY] => dump, keys: FIRST [Value(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
-        summary: "Exports a value as a payload for RESTORE.", usage: "key", since: "2.6.0",
-        complexity: "O(N) for a value of N bytes.", tips: "nondeterministic_output";
+        summary: "Serializes a key's value for RESTORE.", usage: "key", since: "2.6.0",
+        complexity: "O(N), where N is the size of the value in bytes.", tips: "nondeterministic_output";
     "restore" -4 [WRITE DENYOOM] => restore, keys: FIRST [Overwrite(OW UPDATE)], acl: [KEYSPACE DANGEROUS],
         proxy: Forward, merge: Payload,
-        summary: "Imports a DUMP payload under the given key.",
+        summary: "Deserializes a DUMP payload into the specified key.",
         usage: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]", since: "2.6.0",
-        complexity: "O(N) for a value of N bytes.",
+        complexity: "O(N), where N is the size of the value in bytes.",
         history: ["3.0.0" "New option: REPLACE.", "5.0.0" "New options: ABSTTL, IDLETIME and FREQ."];
     "restore-asking" -4 [WRITE DENYOOM ASKING] => restore, keys: FIRST [Overwrite(OW UPDATE)],
         acl: [KEYSPACE DANGEROUS], proxy: Forward, merge: Payload,
         summary: "Like RESTORE with an implicit ASKING. Used by MIGRATE.",
         usage: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]", since: "3.0.0",
-        complexity: "O(N) for a value of N bytes.",
+        complexity: "O(N), where N is the size of the value in bytes.",
         history: ["3.0.0" "New option: REPLACE.", "5.0.0" "New options: ABSTTL, IDLETIME and FREQ."];
 }
 

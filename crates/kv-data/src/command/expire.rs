@@ -6,43 +6,43 @@ use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 crate::commands! { DataHandler, Generic;
     "expire" -3 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, true, ctx.now),
         keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
-        summary: "Gives a key a TTL in seconds.", usage: "key seconds [NX | XX | GT | LT]",
+        summary: "Sets a key's TTL in seconds.", usage: "key seconds [NX | XX | GT | LT]",
         since: "1.0.0", complexity: "O(1)",
         history: ["7.0.0" "New options: NX, XX, GT and LT."];
     "pexpire" -3 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, false, ctx.now),
         keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
-        summary: "Gives a key a TTL in milliseconds.", usage: "key milliseconds [NX | XX | GT | LT]",
+        summary: "Sets a key's TTL in milliseconds.", usage: "key milliseconds [NX | XX | GT | LT]",
         since: "2.6.0", complexity: "O(1)",
         history: ["7.0.0" "New options: NX, XX, GT and LT."];
     "expireat" -3 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, true, 0),
         keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
-        summary: "Schedules a key to expire at a Unix time in seconds.",
+        summary: "Sets a key to expire at a Unix timestamp in seconds.",
         usage: "key unix-time-seconds [NX | XX | GT | LT]", since: "1.2.0", complexity: "O(1)",
         history: ["7.0.0" "New options: NX, XX, GT and LT."];
     "pexpireat" -3 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, false, 0),
         keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
-        summary: "Schedules a key to expire at a Unix time in milliseconds.",
+        summary: "Sets a key to expire at a Unix timestamp in milliseconds.",
         usage: "key unix-time-milliseconds [NX | XX | GT | LT]", since: "2.6.0", complexity: "O(1)",
         history: ["7.0.0" "New options: NX, XX, GT and LT."];
     "persist" 2 [WRITE FAST] => persist, keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
-        summary: "Clears a key's TTL.", usage: "key", since: "2.2.0", complexity: "O(1)";
+        summary: "Removes a key's TTL.", usage: "key", since: "2.2.0", complexity: "O(1)";
     "ttl" 2 [READONLY FAST] => ttl, keys: FIRST [Metadata(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
-        summary: "Reports the seconds left until a key expires.", usage: "key", since: "1.0.0", complexity: "O(1)",
+        summary: "Returns a key's remaining TTL in seconds.", usage: "key", since: "1.0.0", complexity: "O(1)",
         tips: "nondeterministic_output",
         history: ["2.8.0" "Returns -2 for a missing key."];
     "pttl" 2 [READONLY FAST] => |ctx, args| reply_expiry(ctx, args.at(1), u64::saturating_sub),
         keys: FIRST [Metadata(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
-        summary: "Reports the milliseconds left until a key expires.", usage: "key", since: "2.6.0",
+        summary: "Returns a key's remaining TTL in milliseconds.", usage: "key", since: "2.6.0",
         complexity: "O(1)", tips: "nondeterministic_output",
         history: ["2.8.0" "Returns -2 for a missing key."];
     "expiretime" 2 [READONLY FAST] =>
         |ctx, args| reply_expiry(ctx, args.at(1), |time, _| time.saturating_add(500) / 1000),
         keys: FIRST [Metadata(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
-        summary: "Reports when a key expires, in Unix seconds.", usage: "key", since: "7.0.0",
+        summary: "Returns the Unix timestamp in seconds at which a key expires.", usage: "key", since: "7.0.0",
         complexity: "O(1)";
     "pexpiretime" 2 [READONLY FAST] => |ctx, args| reply_expiry(ctx, args.at(1), |time, _| time),
         keys: FIRST [Metadata(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
-        summary: "Reports when a key expires, in Unix milliseconds.", usage: "key", since: "7.0.0",
+        summary: "Returns the Unix timestamp in milliseconds at which a key expires.", usage: "key", since: "7.0.0",
         complexity: "O(1)";
 }
 

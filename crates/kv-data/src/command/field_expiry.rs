@@ -15,52 +15,52 @@ crate::commands! { DataHandler, Hash;
         keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Sets the TTL of hash fields in seconds.",
         usage: "key seconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
+        complexity: "O(M log N), where M is the number of specified fields and N is the number of fields with a TTL.";
     "hpexpire" -6 [WRITE FAST LAST_MEMBER] => |ctx, args| set_expiry(ctx, args, Unit::Millis),
         keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Sets the TTL of hash fields in milliseconds.",
         usage: "key milliseconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
+        complexity: "O(M log N), where M is the number of specified fields and N is the number of fields with a TTL.";
     "hexpireat" -6 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, Unit::UnixSeconds),
         keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Sets hash fields to expire at a Unix timestamp in seconds.",
         usage: "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
+        complexity: "O(M log N), where M is the number of specified fields and N is the number of fields with a TTL.";
     "hpexpireat" -6 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, Unit::UnixMillis),
         keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Sets hash fields to expire at a Unix timestamp in milliseconds.",
         usage: "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
+        complexity: "O(M log N), where M is the number of specified fields and N is the number of fields with a TTL.";
     "hpersist" -5 [WRITE FAST] => hpersist, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Never(FIELD_EXPIRY),
         summary: "Removes the TTL of hash fields.", usage: "key FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
+        complexity: "O(M log N), where M is the number of specified fields and N is the number of fields with a TTL.";
     "httl" -5 [READONLY FAST LAST_MEMBER] => |ctx, args| reply_expiry(ctx, args, Unit::Seconds),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns the remaining TTL of hash fields in seconds.", usage: "key FIELDS numfields field...",
-        since: "7.4.0", complexity: "O(N) for N arguments.";
+        since: "7.4.0", complexity: "O(N), where N is the number of arguments.";
     "hpttl" -5 [READONLY FAST LAST_MEMBER] => |ctx, args| reply_expiry(ctx, args, Unit::Millis),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns the remaining TTL of hash fields in milliseconds.", usage: "key FIELDS numfields field...",
-        since: "7.4.0", complexity: "O(N) for N arguments.";
+        since: "7.4.0", complexity: "O(N), where N is the number of arguments.";
     "hexpiretime" -5 [READONLY FAST] => |ctx, args| reply_expiry(ctx, args, Unit::UnixSeconds),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns the Unix times in seconds at which fields of a hash expire.",
-        usage: "key FIELDS numfields field...", since: "7.4.0", complexity: "O(N) for N arguments.";
+        usage: "key FIELDS numfields field...", since: "7.4.0", complexity: "O(N), where N is the number of arguments.";
     "hpexpiretime" -5 [READONLY FAST] => |ctx, args| reply_expiry(ctx, args, Unit::UnixMillis),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns the Unix times in milliseconds at which fields of a hash expire.",
-        usage: "key FIELDS numfields field...", since: "7.4.0", complexity: "O(N) for N arguments.";
+        usage: "key FIELDS numfields field...", since: "7.4.0", complexity: "O(N), where N is the number of arguments.";
     "hgetex" -5 [WRITE FAST LOOKUP LAST_MEMBER] => hgetex, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [HASH],
         proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Returns the values of hash fields, and optionally changes their TTL.",
         usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field...",
-        since: "8.0.0", complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
+        since: "8.0.0", complexity: "O(M log N), where M is the number of specified fields and N is the number of fields with a TTL.";
     "hsetex" -6 [WRITE DENYOOM FAST] => hsetex, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Never(FIELD_EXPIRY),
         summary: "Sets the values of hash fields, and optionally their TTL.",
         usage: "key [NX | XX] [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields <field value>...",
-        since: "8.0.0", complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
+        since: "8.0.0", complexity: "O(M log N), where M is the number of specified fields and N is the number of fields with a TTL.";
 }
 
 /// Per-field reply codes.

@@ -15,64 +15,70 @@ use crate::value::{Text, ZSet};
 crate::commands! { DataHandler, Geo;
     "geoadd" -5 [WRITE DENYOOM LAST_MEMBER RANKED] => geoadd, keys: FIRST [Value(RW UPDATE)], acl: [GEO],
         proxy: Forward, merge: Elements(|args| Named::scored(args, 2)),
-        summary: "Stores named locations in a sorted set.",
+        summary: "Adds members with their coordinates to a geospatial index.",
         usage: "key [NX | XX] [CH] <longitude latitude member>...", since: "3.2.0",
-        complexity: "O(M log N) for M members added to a sorted set of N.",
+        complexity: "O(M log N), where M is the number of members added and N is the size of the sorted set.",
         history: ["6.2.0" "New options: NX, XX and CH."];
     "geodist" -4 [READONLY TWO_MEMBERS] => geodist, keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
-        summary: "Measures how far apart two stored locations are.",
+        summary: "Calculates the distance from one geospatial member to another.",
         usage: "key member1 member2 [M | KM | FT | MI]", since: "3.2.0", complexity: "O(1)";
     "geohash" -2 [READONLY] => geohash, keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
-        summary: "Encodes stored locations as geohashes.", usage: "key [member...]",
-        since: "3.2.0", complexity: "O(N) for N arguments.";
+        summary: "Returns the geohash of each specified member.", usage: "key [member...]",
+        since: "3.2.0", complexity: "O(N), where N is the number of arguments.";
     "geopos" -2 [READONLY MEMBER] => geopos, keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
-        summary: "Looks up the coordinates of stored locations.", usage: "key [member...]",
-        since: "3.2.0", complexity: "O(N) for N arguments.";
+        summary: "Returns the coordinates of each specified geospatial member.", usage: "key [member...]",
+        since: "3.2.0", complexity: "O(N), where N is the number of arguments.";
     "georadius" -6 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| search(ctx, args, Form::Radius { may_store: true }),
         keys: FirstAndStore { options_at: 6 } [Value(RO ACCESS), Overwrite(OW UPDATE VARIABLE_FLAGS)], acl: [GEO],
         proxy: Forward, merge: Whole,
-        summary: "Finds the locations in a circle around a point, and can save them to a key.",
+        summary: "Returns or stores the geospatial members within a radius of a point.",
         usage: "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]",
         since: "3.2.0",
-        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        complexity: "O(log N + C + M log M), where N is the size of the index, C is the number of members in the \
+            geohash cells searched, and M is the number of matches.",
         history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Accepts uppercase units."];
     "georadius_ro" -6 [READONLY] => |ctx, args| search(ctx, args, Form::Radius { may_store: false }),
         keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
         summary: "Like GEORADIUS, but read-only.",
         usage: "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]",
         since: "3.2.10",
-        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        complexity: "O(log N + C + M log M), where N is the size of the index, C is the number of members in the \
+            geohash cells searched, and M is the number of matches.",
         history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Accepts uppercase units."];
     "georadiusbymember" -5 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| search(ctx, args, Form::ByMember { may_store: true }),
         keys: FirstAndStore { options_at: 5 } [Value(RO ACCESS), Overwrite(OW UPDATE VARIABLE_FLAGS)], acl: [GEO],
         proxy: Forward, merge: Whole,
-        summary: "Like GEORADIUS, but centered on a stored location.",
+        summary: "Like GEORADIUS, but centered on a member of the index.",
         usage: "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]",
         since: "3.2.0",
-        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        complexity: "O(log N + C + M log M), where N is the size of the index, C is the number of members in the \
+            geohash cells searched, and M is the number of matches.",
         history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Accepts uppercase units."];
     "georadiusbymember_ro" -5 [READONLY] => |ctx, args| search(ctx, args, Form::ByMember { may_store: false }),
         keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
         summary: "Like GEORADIUSBYMEMBER, but read-only.",
         usage: "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]",
         since: "3.2.10",
-        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        complexity: "O(log N + C + M log M), where N is the size of the index, C is the number of members in the \
+            geohash cells searched, and M is the number of matches.",
         history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Accepts uppercase units."];
     "geosearch" -7 [READONLY] => |ctx, args| search(ctx, args, Form::Search),
         keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
-        summary: "Finds the stored locations that lie within a given shape.",
+        summary: "Returns the members of a geospatial index within the specified shape.",
         usage: "key [FROMMEMBER member | FROMLONLAT longitude latitude] <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI> | BYPOLYGON count <longitude latitude>...> [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
         since: "6.2.0",
-        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        complexity: "O(log N + C + M log M), where N is the size of the index, C is the number of members in the \
+            geohash cells searched, and M is the number of matches.",
         history: ["7.0.0" "Accepts uppercase units.", "9.0.0" "New option: BYPOLYGON."];
     "geosearchstore" -8 [WRITE DENYOOM LOOKUP] => |ctx, args| search(ctx, args, Form::SearchStore),
         keys: TWO [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [GEO], proxy: Forward, merge: Whole,
-        summary: "Like GEOSEARCH, but writes the matches to a key.",
+        summary: "Like GEOSEARCH, but stores the result in a key.",
         usage: "destination source [FROMMEMBER member | FROMLONLAT longitude latitude] <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI> | BYPOLYGON count <longitude latitude>...> [ASC | DESC] [COUNT count [ANY]] [STOREDIST]",
         since: "6.2.0",
-        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        complexity: "O(log N + C + M log M), where N is the size of the index, C is the number of members in the \
+            geohash cells searched, and M is the number of matches.",
         history: ["7.0.0" "Accepts uppercase units.", "9.0.0" "New option: BYPOLYGON."];
 }
 

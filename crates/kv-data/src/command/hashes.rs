@@ -13,64 +13,64 @@ use crate::value::{Hash, Text, Unexpired};
 crate::commands! { DataHandler, Hash;
     "hset" -4 [WRITE DENYOOM FAST MEMBER] => hset, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 2, Always)),
-        summary: "Writes hash fields, and reports how many are new.", usage: "key <field value>...", since: "2.0.0",
-        complexity: "O(N) for N arguments.",
+        summary: "Sets hash fields, and returns the number of fields added.", usage: "key <field value>...", since: "2.0.0",
+        complexity: "O(N), where N is the number of arguments.",
         history: ["4.0.0" "Accepts multiple elements."];
     "hmset" -4 [WRITE DENYOOM FAST] => hmset, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 2, Always)),
         summary: "Like HSET, but replies with OK.", usage: "key <field value>...", since: "2.0.0",
-        complexity: "O(N) for N arguments.";
+        complexity: "O(N), where N is the number of arguments.";
     "hsetnx" 4 [WRITE DENYOOM FAST MEMBER] => hsetnx, keys: FIRST [Value(RW INSERT)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 2, IfChanged)),
-        summary: "Writes a hash field unless it is already present.", usage: "key field value",
+        summary: "Sets a hash field if it does not exist.", usage: "key field value",
         since: "2.0.0", complexity: "O(1)";
     "hget" 3 [READONLY FAST MEMBER] => hget, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Reads one hash field.", usage: "key field", since: "2.0.0", complexity: "O(1)";
+        summary: "Returns a hash field's value.", usage: "key field", since: "2.0.0", complexity: "O(1)";
     "hmget" -3 [READONLY FAST MEMBER] => hmget, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns the values of the specified hash fields.", usage: "key field...", since: "2.0.0",
-        complexity: "O(N) for N arguments.";
+        complexity: "O(N), where N is the number of arguments.";
     "hgetall" 2 [READONLY] => |ctx, args| all_fields(ctx, args, true, true),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Reads a whole hash as field-value pairs.", usage: "key", since: "2.0.0",
-        complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
+        summary: "Returns an entire hash as field-value pairs.", usage: "key", since: "2.0.0",
+        complexity: "O(N), where N is the number of elements in the reply.", tips: "nondeterministic_output_order";
     "hkeys" 2 [READONLY] => |ctx, args| all_fields(ctx, args, true, false),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Lists a hash's field names.", usage: "key", since: "2.0.0",
-        complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
+        complexity: "O(N), where N is the number of elements in the reply.", tips: "nondeterministic_output_order";
     "hvals" 2 [READONLY] => |ctx, args| all_fields(ctx, args, false, true),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Lists a hash's values.", usage: "key", since: "2.0.0",
-        complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
+        complexity: "O(N), where N is the number of elements in the reply.", tips: "nondeterministic_output_order";
     "hdel" -3 [WRITE FAST MEMBER] => hdel, keys: FIRST [Value(RW DELETE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
-        summary: "Removes hash fields, and the key once the hash is empty.",
-        usage: "key field...", since: "2.0.0", complexity: "O(N) for N arguments.",
+        summary: "Deletes hash fields. Deletes the key if the hash becomes empty.",
+        usage: "key field...", since: "2.0.0", complexity: "O(N), where N is the number of arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "hgetdel" -5 [WRITE FAST] => hgetdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(4, 1, Always)),
         summary: "Returns the value of a field and deletes it from the hash.", usage: "key FIELDS numfields field...",
-        since: "8.0.0", complexity: "O(N) for N arguments.";
+        since: "8.0.0", complexity: "O(N), where N is the number of arguments.";
     "hlen" 2 [READONLY FAST] => hlen, keys: FIRST [Value(RO)], acl: [HASH], proxy: Forward,
         summary: "Counts a hash's fields.", usage: "key", since: "2.0.0", complexity: "O(1)";
     "hstrlen" 3 [READONLY FAST] => hstrlen, keys: FIRST [Value(RO)], acl: [HASH], proxy: Forward,
-        summary: "Reports a hash value's size in bytes.", usage: "key field", since: "3.2.0", complexity: "O(1)";
+        summary: "Returns the length of a hash field's value in bytes.", usage: "key field", since: "3.2.0", complexity: "O(1)";
     "hexists" 3 [READONLY FAST MEMBER] => hexists, keys: FIRST [Value(RO)], acl: [HASH], proxy: Forward,
-        summary: "Checks if a hash has the given field.", usage: "key field", since: "2.0.0", complexity: "O(1)";
+        summary: "Returns whether a hash field exists.", usage: "key field", since: "2.0.0", complexity: "O(1)";
     "hincrby" 4 [WRITE DENYOOM FAST MEMBER] => hincrby, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [HASH],
         proxy: Forward, merge: Elements(|_| Named::from(2, 2, Add(3))),
-        summary: "Adds an integer to a hash field. A missing field counts as 0.",
+        summary: "Increments a hash field by an integer. A missing field is treated as 0.",
         usage: "key field increment", since: "2.0.0", complexity: "O(1)";
     "hincrbyfloat" 4 [WRITE DENYOOM FAST] => hincrbyfloat, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [HASH],
         proxy: Forward, merge: Elements(|_| Named::from(2, 2, Add(3))),
-        summary: "Adds a decimal number to a hash field. A missing field counts as 0.",
+        summary: "Increments a hash field by a floating-point number. A missing field is treated as 0.",
         usage: "key field increment", since: "2.6.0", complexity: "O(1)";
     "hrandfield" -2 [READONLY] => hrandfield, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Samples hash fields at random.", usage: "key [count [WITHVALUES]]", since: "6.2.0",
-        complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output";
+        summary: "Returns randomly selected hash fields.", usage: "key [count [WITHVALUES]]", since: "6.2.0",
+        complexity: "O(N), where N is the number of elements in the reply.", tips: "nondeterministic_output";
     "hscan" -3 [READONLY] => hscan, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: AtMaster,
-        summary: "Pages through a hash with a cursor.",
+        summary: "Iterates over a hash with a cursor.",
         usage: "key cursor [MATCH pattern] [COUNT count] [NOVALUES]", since: "2.8.0",
-        complexity: "O(N) for a COUNT of N; a full iteration visits every element.", tips: "nondeterministic_output";
+        complexity: "O(N), where N is the value of COUNT. A full iteration visits every element.", tips: "nondeterministic_output";
 }
 
 /// Sets the fields of HSET and HMSET. Returns how many are new.

@@ -17,22 +17,22 @@ use crate::value::Str;
 crate::commands! { DataHandler, HyperLogLog;
     "pfadd" -2 [WRITE DENYOOM FAST] => pfadd, keys: FIRST [Value(RW INSERT)], acl: [HYPERLOGLOG], proxy: Forward,
         merge: Primary,
-        summary: "Records items in a HyperLogLog.", usage: "key [element...]",
-        since: "2.8.9", complexity: "O(N) for N arguments.";
+        summary: "Adds the specified elements to a HyperLogLog.", usage: "key [element...]",
+        since: "2.8.9", complexity: "O(N), where N is the number of arguments.";
     "pfcount" -2 [READONLY] => pfcount, keys: ALL [Value(RW ACCESS)], acl: [HYPERLOGLOG], proxy: Split(Compute),
-        summary: "Estimates how many distinct items the given HyperLogLogs have recorded together.",
-        usage: "key...", since: "2.8.9", complexity: "O(N) for N keys, each with 16,384 registers.";
+        summary: "Estimates the cardinality of the union of the specified HyperLogLogs.",
+        usage: "key...", since: "2.8.9", complexity: "O(N), where N is the number of keys. Each key has 16,384 registers.";
     "pfdebug" 3 [WRITE DENYOOM ADMIN] => pfdebug, keys: SECOND [ChangeByRead(RW ACCESS)], acl: [HYPERLOGLOG], proxy: Forward,
         merge: Primary,
         summary: "Shows the registers of a HyperLogLog, or converts it to the dense encoding.", usage: "subcommand key", since: "2.8.9",
-        complexity: "O(N) for N keys, each with 16,384 registers.";
+        complexity: "O(N), where N is the number of keys. Each key has 16,384 registers.";
     "pfselftest" 1 [ADMIN] => pfselftest, keys: None, acl: [HYPERLOGLOG], proxy: Forward,
         summary: "Tests the HyperLogLog encodings and estimator.", usage: "", since: "2.8.9",
         complexity: "O(1), but takes several seconds.";
     "pfmerge" -2 [WRITE DENYOOM] => pfmerge, keys: ALL [Value(RW ACCESS INSERT), Value(RO ACCESS)], acl: [HYPERLOGLOG],
         proxy: Forward, merge: Primary,
-        summary: "Adds the contents of HyperLogLogs to a destination HyperLogLog.", usage: "destkey [sourcekey...]",
-        since: "2.8.9", complexity: "O(N) for N keys, each with 16,384 registers.";
+        summary: "Merges the source HyperLogLogs into a destination HyperLogLog.", usage: "destkey [sourcekey...]",
+        since: "2.8.9", complexity: "O(N), where N is the number of keys. Each key has 16,384 registers.";
 }
 
 /// Number of hash bits that select the register.

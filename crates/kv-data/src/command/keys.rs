@@ -9,56 +9,56 @@ use crate::value::Value;
 crate::commands! { DataHandler, Generic;
     "del" -2 [WRITE] => |ctx, args| delete(ctx, args, ctx.keyspace.lazily().user_del),
         keys: ALL [Overwrite(RM DELETE)], acl: [KEYSPACE], proxy: Split(Count), merge: Whole,
-        summary: "Removes the given keys.", usage: "key...", since: "1.0.0",
-        complexity: "O(N) for N keys, plus the time to free their elements.",
+        summary: "Deletes the specified keys.", usage: "key...", since: "1.0.0",
+        complexity: "O(N), where N is the number of keys. Freeing their elements takes additional time.",
         tips: "request_policy:multi_shard response_policy:agg_sum";
     "unlink" -2 [WRITE FAST] => |ctx, args| delete(ctx, args, true),
         keys: ALL [Overwrite(RM DELETE)], acl: [KEYSPACE], proxy: Split(Count), merge: Whole,
-        summary: "Like DEL, but can free memory later.", usage: "key...", since: "4.0.0",
-        complexity: "O(N) for N keys; large values are freed by another thread.",
+        summary: "Like DEL, but can free memory asynchronously.", usage: "key...", since: "4.0.0",
+        complexity: "O(N), where N is the number of keys. Large values are freed in the background.",
         tips: "request_policy:multi_shard response_policy:agg_sum";
     "exists" -2 [READONLY FAST] => exists, keys: ALL [Metadata(RO)], acl: [KEYSPACE], proxy: Split(Count),
-        summary: "Counts how many of the given keys are present.", usage: "key...", since: "1.0.0",
-        complexity: "O(N) for N arguments.", tips: "request_policy:multi_shard response_policy:agg_sum",
+        summary: "Returns how many of the specified keys exist.", usage: "key...", since: "1.0.0",
+        complexity: "O(N), where N is the number of arguments.", tips: "request_policy:multi_shard response_policy:agg_sum",
         history: ["3.0.3" "Accepts multiple keys."];
     "touch" -2 [READONLY FAST] => touch, keys: ALL [Metadata(RO)], acl: [KEYSPACE], proxy: Split(Count),
-        summary: "Marks keys as recently used, and reports how many were found.",
-        usage: "key...", since: "3.2.1", complexity: "O(N) for N arguments.",
+        summary: "Updates the last access time of keys, and returns how many exist.",
+        usage: "key...", since: "3.2.1", complexity: "O(N), where N is the number of arguments.",
         tips: "request_policy:multi_shard response_policy:agg_sum";
     "type" 2 [READONLY FAST] => type_, keys: FIRST [Metadata(RO)], acl: [KEYSPACE], proxy: Forward,
-        summary: "Reports a key's data type.", usage: "key", since: "1.0.0", complexity: "O(1)";
+        summary: "Returns a key's data type.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "rename" 3 [WRITE] => rename, keys: TWO [Value(RW ACCESS DELETE), Overwrite(OW UPDATE)], acl: [KEYSPACE],
         proxy: Forward, merge: Whole,
-        summary: "Changes a key's name, replacing any key with the new name.", usage: "key newkey", since: "1.0.0",
-        complexity: "O(1) for a collection; O(N) for a string of N bytes.";
+        summary: "Renames a key, replacing any key that has the new name.", usage: "key newkey", since: "1.0.0",
+        complexity: "O(1) for a collection. O(N) for a string, where N is its length in bytes.";
     "renamenx" 3 [WRITE FAST] => renamenx, keys: TWO [Value(RW ACCESS DELETE), Overwrite(OW INSERT)], acl: [KEYSPACE],
         proxy: Forward, merge: Whole,
-        summary: "Changes a key's name unless the new name is taken.", usage: "key newkey", since: "1.0.0",
-        complexity: "O(1) for a collection; O(N) for a string of N bytes.",
+        summary: "Renames a key if no key has the new name.", usage: "key newkey", since: "1.0.0",
+        complexity: "O(1) for a collection. O(N) for a string, where N is its length in bytes.",
         history: ["3.2.0" "A key can be renamed to itself without an error."];
     "copy" -3 [WRITE DENYOOM] => copy, keys: TWO [Value(RO ACCESS), Overwrite(OW UPDATE)],
         scope: Databases(databases_of_copy), acl: [KEYSPACE], proxy: Forward, merge: Conditional,
-        summary: "Duplicates a key.", usage: "source destination [DB destination-db] [REPLACE]",
-        since: "6.2.0", complexity: "O(N) for a value of N bytes.";
+        summary: "Copies a key to a destination key.", usage: "source destination [DB destination-db] [REPLACE]",
+        since: "6.2.0", complexity: "O(N), where N is the size of the value in bytes.";
     "move" 3 [WRITE FAST] => move_, keys: FIRST [Value(RW ACCESS UPDATE)], scope: Databases(|_| vec![2]),
         acl: [KEYSPACE], proxy: Forward, merge: Conditional,
-        summary: "Transfers a key between databases.", usage: "key db", since: "1.0.0",
-        complexity: "O(1) for a collection; O(N) for a string of N bytes.";
+        summary: "Moves a key from the selected database to the specified one.", usage: "key db", since: "1.0.0",
+        complexity: "O(1) for a collection. O(N) for a string, where N is its length in bytes.";
     "flushdb" -1 [WRITE] => flushdb, keys: None, acl: [KEYSPACE DANGEROUS], proxy: Masters(First), merge: Never(NO_KEYS),
-        summary: "Empties the selected database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
-        complexity: "O(N) for N keys; with ASYNC another thread frees them.",
+        summary: "Deletes every key in the selected database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
+        complexity: "O(N), where N is the number of keys. With ASYNC, memory is freed in the background.",
         tips: "request_policy:all_shards response_policy:all_succeeded",
         history: ["4.0.0" "New option: ASYNC.", "6.2.0" "New option: SYNC."];
     "flushall" -1 [WRITE] => flushall, keys: None, scope: AllDatabases, acl: [KEYSPACE DANGEROUS],
         proxy: Masters(First), merge: Never(NO_KEYS),
-        summary: "Empties every database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
-        complexity: "O(N) for N keys; with ASYNC another thread frees them.",
+        summary: "Deletes every key in every database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
+        complexity: "O(N), where N is the number of keys. With ASYNC, memory is freed in the background.",
         tips: "request_policy:all_shards response_policy:all_succeeded",
         history: ["4.0.0" "New option: ASYNC.", "6.2.0" "New option: SYNC."];
     "swapdb" 3 [WRITE FAST] => swapdb, keys: None, scope: Databases(|_| vec![1, 2]), acl: [KEYSPACE DANGEROUS],
         proxy: Masters(First), merge: Never(NO_KEYS),
-        summary: "Exchanges the contents of two databases.", usage: "index1 index2", since: "4.0.0",
-        complexity: "O(N) for N keys that clients are watching or blocked on.";
+        summary: "Swaps the contents of two databases.", usage: "index1 index2", since: "4.0.0",
+        complexity: "O(N), where N is the number of keys that clients are watching or blocked on.";
     "object" -2 [READONLY NO_KEYMISS] => object, keys: SECOND, acl: [], proxy: AtMaster,
         summary: "Shows how the value of a key is stored.", usage: "", since: "2.2.3",
         complexity: "Depends on the subcommand.",
@@ -67,15 +67,15 @@ crate::commands! { DataHandler, Generic;
                 summary: "Returns the encoding used to store a value.", usage: "key", since: "2.2.3", complexity: "O(1)",
                 tips: "nondeterministic_output";
             "object|freq" 3 [READONLY NO_KEYMISS], keys: SECOND [Metadata(RO)], acl: [KEYSPACE], proxy: AtMaster,
-                summary: "Returns how often a key is used, on a logarithmic scale.", usage: "key", since: "4.0.0",
+                summary: "Returns a key's LFU access frequency, on a logarithmic scale.", usage: "key", since: "4.0.0",
                 complexity: "O(1)", tips: "nondeterministic_output";
             "object|help" 2 [LOADING STALE], keys: None, acl: [KEYSPACE], proxy: AtMaster,
                 summary: "Lists the subcommands.", usage: "", since: "6.2.0", complexity: "O(1)";
             "object|idletime" 3 [READONLY NO_KEYMISS], keys: SECOND [Metadata(RO)], acl: [KEYSPACE], proxy: AtMaster,
-                summary: "Returns the number of seconds since a key was last used.", usage: "key", since: "2.2.3",
+                summary: "Returns a key's idle time in seconds.", usage: "key", since: "2.2.3",
                 complexity: "O(1)", tips: "nondeterministic_output";
             "object|refcount" 3 [READONLY NO_KEYMISS], keys: SECOND [Metadata(RO)], acl: [KEYSPACE], proxy: AtMaster,
-                summary: "Returns how many references a value has.", usage: "key", since: "2.2.3", complexity: "O(1)",
+                summary: "Returns a value's reference count.", usage: "key", since: "2.2.3", complexity: "O(1)",
                 tips: "nondeterministic_output";
         };
 }

@@ -10,7 +10,7 @@ crate::commands! { DataHandler, String;
     "lcs" -3 [READONLY] => lcs, keys: TWO [Value(RO ACCESS)], acl: [STRING], proxy: Split(Compute),
         summary: "Finds the longest common subsequence of two strings.",
         usage: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", since: "7.0.0",
-        complexity: "O(N * M) for strings of N and M bytes.";
+        complexity: "O(N * M), where N and M are the lengths of the two strings in bytes.";
 }
 
 /// The options of LCS.

@@ -13,94 +13,94 @@ crate::commands! { DataHandler, List;
     "lpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, true),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pushes elements onto the head of a new or existing list.",
-        usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
+        usage: "key element...", since: "1.0.0", complexity: "O(N), where N is the number of arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "rpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, true),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pushes elements onto the tail of a new or existing list.",
-        usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
+        usage: "key element...", since: "1.0.0", complexity: "O(N), where N is the number of arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "lpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, false),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Like LPUSH, but never creates the list.", usage: "key element...",
-        since: "2.2.0", complexity: "O(N) for N arguments.",
+        since: "2.2.0", complexity: "O(N), where N is the number of arguments.",
         history: ["4.0.0" "Accepts multiple elements."];
     "rpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, false),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Like RPUSH, but never creates the list.", usage: "key element...", since: "2.2.0",
-        complexity: "O(N) for N arguments.",
+        complexity: "O(N), where N is the number of arguments.",
         history: ["4.0.0" "Accepts multiple elements."];
     "lpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Left),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Pops elements off a list's head.",
-        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.",
+        summary: "Pops elements from the head of a list.",
+        usage: "key [count]", since: "1.0.0", complexity: "O(N), where N is the number of elements popped.",
         history: ["6.2.0" "New argument: a count."];
     "rpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Right),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Pops elements off a list's tail.",
-        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.",
+        summary: "Pops elements from the tail of a list.",
+        usage: "key [count]", since: "1.0.0", complexity: "O(N), where N is the number of elements popped.",
         history: ["6.2.0" "New argument: a count."];
     "lmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
         keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Pops elements off the first of the given lists that is not empty.",
+        summary: "Pops elements from the first non-empty list.",
         usage: "numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
-        complexity: "O(K + N) for K keys, and N elements popped.";
+        complexity: "O(K + N), where K is the number of keys and N is the number of elements popped.";
     "llen" 2 [READONLY FAST] => |ctx, args| length(ctx, args, List::len), keys: FIRST [Value(RO)], acl: [LIST], proxy: Forward,
-        summary: "Counts a list's elements.", usage: "key", since: "1.0.0", complexity: "O(1)";
+        summary: "Returns a list's length.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "lrange" 4 [READONLY] => lrange, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
-        summary: "Reads a list between two positions.", usage: "key start stop", since: "1.0.0",
-        complexity: "O(N + M) for N elements before the range, and M within it.";
+        summary: "Returns the list elements in an index range.", usage: "key start stop", since: "1.0.0",
+        complexity: "O(N + M), where N is the number of elements before the range and M is the number of elements in the range.";
     "lindex" 3 [READONLY] => lindex, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
-        summary: "Reads the list element at a position.", usage: "key index", since: "1.0.0",
-        complexity: "O(N) for a list of N elements; O(1) near its ends.";
+        summary: "Returns the list element at an index.", usage: "key index", since: "1.0.0",
+        complexity: "O(N), where N is the length of the list. O(1) near the head or tail.";
     "lset" 4 [WRITE DENYOOM] => lset, keys: FIRST [Value(RW UPDATE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Replaces the list element at a position.", usage: "key index element", since: "1.0.0",
-        complexity: "O(N) for a list of N elements; O(1) near its ends.";
+        summary: "Sets the list element at an index.", usage: "key index element", since: "1.0.0",
+        complexity: "O(N), where N is the length of the list. O(1) near the head or tail.";
     "linsert" 5 [WRITE DENYOOM] => linsert, keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Adds a list element next to the first occurrence of a pivot.",
-        usage: "key <BEFORE | AFTER> pivot element", since: "2.2.0", complexity: "O(N) for a list of N elements.";
+        summary: "Inserts a list element before or after the first occurrence of a pivot.",
+        usage: "key <BEFORE | AFTER> pivot element", since: "2.2.0", complexity: "O(N), where N is the length of the list.";
     "lrem" 4 [WRITE] => lrem, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Deletes occurrences of a value in a list.",
-        usage: "key count element", since: "1.0.0", complexity: "O(N) for a list of N elements.";
+        usage: "key count element", since: "1.0.0", complexity: "O(N), where N is the length of the list.";
     "ltrim" 4 [WRITE] => ltrim, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Trims a list to a range. Deletes the list if no elements remain.",
-        usage: "key start stop", since: "1.0.0", complexity: "O(N) for N elements removed.";
+        usage: "key start stop", since: "1.0.0", complexity: "O(N), where N is the number of elements removed.";
     "lpos" -3 [READONLY] => lpos, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
-        summary: "Finds the positions at which a list contains a value.",
+        summary: "Returns the indexes at which a value occurs in a list.",
         usage: "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", since: "6.0.6",
-        complexity: "O(N) for a list of N elements.";
+        complexity: "O(N), where N is the length of the list.";
     "lmove" 5 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, end(args, 3)?, end(args, 4)?).map(drop),
         keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         per_key: |args, at, value| shift_per_key(args, at, value, end(args, at + 2).ok()?),
-        summary: "Transfers one element between the chosen ends of two lists.",
+        summary: "Moves an element from either end of one list to either end of another.",
         usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT>", since: "6.2.0", complexity: "O(1)";
     "rpoplpush" 3 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, End::Right, End::Left).map(drop),
         keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         per_key: |args, at, value| shift_per_key(args, at, value, if at == 1 { End::Right } else { End::Left }),
-        summary: "Transfers one element from the source list's tail to the destination's head.",
+        summary: "Moves an element from the tail of one list to the head of another.",
         usage: "source destination", since: "1.2.0", complexity: "O(1)";
     "blpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Left),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Pops the head of the first non-empty list, waiting for data if necessary.",
-        usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
+        summary: "Pops the head of the first non-empty list. Blocks if all lists are empty.",
+        usage: "key... timeout", since: "2.0.0", complexity: "O(N), where N is the number of keys.",
         history: ["6.0.0" "Accepts a fractional timeout."];
     "brpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Right),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Pops the tail of the first non-empty list, waiting for data if necessary.",
-        usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
+        summary: "Pops the tail of the first non-empty list. Blocks if all lists are empty.",
+        usage: "key... timeout", since: "2.0.0", complexity: "O(N), where N is the number of keys.",
         history: ["6.0.0" "Accepts a fractional timeout."];
     "blmpop" -5 [WRITE BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Like LMPOP, but waits for data if all the lists are empty.",
+        summary: "Like LMPOP, but blocks if all the lists are empty.",
         usage: "timeout numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
-        complexity: "O(K + N) for K keys, and N elements popped.";
+        complexity: "O(K + N), where K is the number of keys and N is the number of elements popped.";
     "blmove" 6 [WRITE DENYOOM BLOCKING] => blmove, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST],
         proxy: Forward, merge: Primary,
-        summary: "Like LMOVE, but waits for data if the source is empty.",
+        summary: "Like LMOVE, but blocks if the source is empty.",
         usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout", since: "6.2.0", complexity: "O(1)";
     "brpoplpush" 4 [WRITE DENYOOM BLOCKING] => brpoplpush, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)],
         acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Like RPOPLPUSH, but waits for data if the source is empty.",
+        summary: "Like RPOPLPUSH, but blocks if the source is empty.",
         usage: "source destination timeout", since: "2.2.0", complexity: "O(1)",
         history: ["6.0.0" "Accepts a fractional timeout."];
 }

@@ -8,16 +8,16 @@ use crate::types;
 
 crate::commands! { DataHandler, Generic;
     "scan" -2 [READONLY] => scan, keys: None, acl: [KEYSPACE], proxy: Scan,
-        summary: "Pages through the keyspace with a cursor.",
+        summary: "Iterates over the keyspace with a cursor.",
         usage: "cursor [MATCH pattern] [COUNT count] [TYPE type]", since: "2.8.0",
-        complexity: "O(N) for a COUNT of N; a full iteration visits every element.",
+        complexity: "O(N), where N is the value of COUNT. A full iteration visits every element.",
         tips: "nondeterministic_output request_policy:special response_policy:special",
         history: ["6.0.0" "New option: TYPE."];
     "keys" 2 [READONLY] => keys, keys: None, acl: [KEYSPACE DANGEROUS], proxy: Masters(Concat),
-        summary: "Searches the whole keyspace with a glob pattern.", usage: "pattern", since: "1.0.0",
-        complexity: "O(N) for N keys in the database.", tips: "request_policy:all_shards nondeterministic_output_order";
+        summary: "Returns the keys that match a glob pattern, scanning the entire keyspace.", usage: "pattern", since: "1.0.0",
+        complexity: "O(N), where N is the number of keys in the database.", tips: "request_policy:all_shards nondeterministic_output_order";
     "randomkey" 1 [READONLY] => randomkey, keys: None, acl: [KEYSPACE], proxy: Masters(Random),
-        summary: "Picks a key at random.", usage: "", since: "1.0.0",
+        summary: "Returns a randomly selected key.", usage: "", since: "1.0.0",
         complexity: "O(1), unless most keys have expired.",
         tips: "request_policy:all_shards response_policy:special nondeterministic_output";
     "dbsize" 1 [READONLY FAST] => dbsize, keys: None, acl: [KEYSPACE], proxy: Masters(Sum),

@@ -11,72 +11,73 @@ use crate::value::{Collection, Kind, Set, Text, ValueRef};
 crate::commands! { DataHandler, Set;
     "sadd" -3 [WRITE DENYOOM FAST MEMBER] => sadd, keys: FIRST [Value(RW INSERT)], acl: [SET], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
-        summary: "Inserts members into a new or existing set.", usage: "key member...",
-        since: "1.0.0", complexity: "O(N) for N arguments.",
+        summary: "Adds members to a new or existing set.", usage: "key member...",
+        since: "1.0.0", complexity: "O(N), where N is the number of arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "srem" -3 [WRITE FAST MEMBER] => srem, keys: FIRST [Value(RW DELETE)], acl: [SET], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
-        summary: "Deletes set members, and the key once the set is empty.",
-        usage: "key member...", since: "1.0.0", complexity: "O(N) for N arguments.",
+        summary: "Removes set members. Deletes the key if the set becomes empty.",
+        usage: "key member...", since: "1.0.0", complexity: "O(N), where N is the number of arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
     "smembers" 2 [READONLY] => smembers, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: Forward,
-        summary: "Reads a whole set.", usage: "key", since: "1.0.0",
-        complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
+        summary: "Returns every member of a set.", usage: "key", since: "1.0.0",
+        complexity: "O(N), where N is the number of elements in the reply.", tips: "nondeterministic_output_order";
     "sismember" 3 [READONLY FAST MEMBER] => sismember, keys: FIRST [Value(RO)], acl: [SET], proxy: Forward,
-        summary: "Checks if a set contains a value.", usage: "key member", since: "1.0.0",
+        summary: "Returns whether a value is a member of a set.", usage: "key member", since: "1.0.0",
         complexity: "O(1)";
     "smismember" -3 [READONLY FAST MEMBER] => smismember, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: Forward,
         summary: "Like SISMEMBER, for several values.", usage: "key member...", since: "6.2.0",
-        complexity: "O(N) for N arguments.";
+        complexity: "O(N), where N is the number of arguments.";
     "scard" 2 [READONLY FAST] => |ctx, args| length(ctx, args, Set::len), keys: FIRST [Value(RO)], acl: [SET], proxy: Forward,
-        summary: "Counts a set's members.", usage: "key", since: "1.0.0", complexity: "O(1)";
+        summary: "Returns a set's cardinality.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "spop" -2 [WRITE FAST] => spop, keys: FIRST [Value(RW ACCESS DELETE)], acl: [SET], proxy: Forward, merge: Taken,
-        summary: "Pops set members at random.",
-        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.", tips: "nondeterministic_output",
+        summary: "Removes and returns randomly selected set members.",
+        usage: "key [count]", since: "1.0.0", complexity: "O(N), where N is the number of elements popped.",
+        tips: "nondeterministic_output",
         history: ["3.2.0" "New argument: a count."];
     "srandmember" -2 [READONLY] => srandmember, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: Forward,
-        summary: "Samples set members at random.", usage: "key [count]", since: "1.0.0",
-        complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output",
+        summary: "Returns randomly selected set members.", usage: "key [count]", since: "1.0.0",
+        complexity: "O(N), where N is the number of elements in the reply.", tips: "nondeterministic_output",
         history: ["2.6.0" "New argument: a count."];
     "smove" 4 [WRITE FAST] => smove, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [SET], proxy: Forward,
         merge: Elements(|_| Named::from(3, 1, IfChanged)),
         per_key: |args, at, _| Some(vec![if at == 1 { b"SREM" } else { b"SADD" }.into(), args.at(at).into(), args.at(3).into()]),
-        summary: "Transfers a member between two sets.", usage: "source destination member", since: "1.0.0",
+        summary: "Moves a member from the source set to the destination set.", usage: "source destination member", since: "1.0.0",
         complexity: "O(1)";
     "sinter" -2 [READONLY] => sinter, keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),
-        summary: "Lists the members common to all given sets.", usage: "key...", since: "1.0.0",
-        complexity: "O(N * K) for K sets, of which the smallest has N members.", tips: "nondeterministic_output_order";
+        summary: "Returns the intersection of the specified sets.", usage: "key...", since: "1.0.0",
+        complexity: "O(N * K), where N is the size of the smallest set and K is the number of sets.", tips: "nondeterministic_output_order";
     "sinterstore" -3 [WRITE DENYOOM LOOKUP] =>
         |ctx, args| store(ctx, args, "sinterstore", |sets, meter| collect(common(sets), meter)),
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
-        summary: "Like SINTER, but writes the result to a key.", usage: "destination key...", since: "1.0.0",
-        complexity: "O(N * K) for K sets, of which the smallest has N members.";
+        summary: "Like SINTER, but stores the result in a key.", usage: "destination key...", since: "1.0.0",
+        complexity: "O(N * K), where N is the size of the smallest set and K is the number of sets.";
     "sintercard" -3 [READONLY MOVABLE_KEYS] => sintercard, keys: NUMBERED [Value(RO ACCESS)], acl: [SET],
         proxy: Split(Compute),
-        summary: "Counts the members common to all given sets.",
+        summary: "Returns the cardinality of the intersection of the specified sets.",
         usage: "numkeys key... [LIMIT limit]", since: "7.0.0",
-        complexity: "O(N * K) for K sets, of which the smallest has N members.";
+        complexity: "O(N * K), where N is the size of the smallest set and K is the number of sets.";
     "sunion" -2 [READONLY] => sunion,
         keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),
-        summary: "Lists the members found in any given set.", usage: "key...", since: "1.0.0",
-        complexity: "O(N) for N members in all sets.", tips: "nondeterministic_output_order";
+        summary: "Returns the union of the specified sets.", usage: "key...", since: "1.0.0",
+        complexity: "O(N), where N is the combined size of the sets.", tips: "nondeterministic_output_order";
     "sunionstore" -3 [WRITE DENYOOM LOOKUP] => |ctx, args| store(ctx, args, "sunionstore", union),
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
-        summary: "Like SUNION, but writes the result to a key.", usage: "destination key...", since: "1.0.0",
-        complexity: "O(N) for N members in all sets.";
+        summary: "Like SUNION, but stores the result in a key.", usage: "destination key...", since: "1.0.0",
+        complexity: "O(N), where N is the combined size of the sets.";
     "sdiff" -2 [READONLY] => sdiff,
         keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),
-        summary: "Lists the members found only in the first set.", usage: "key...", since: "1.0.0",
-        complexity: "O(N) for N members in all sets.", tips: "nondeterministic_output_order";
+        summary: "Returns the difference between the first set and the other sets.", usage: "key...", since: "1.0.0",
+        complexity: "O(N), where N is the combined size of the sets.", tips: "nondeterministic_output_order";
     "sdiffstore" -3 [WRITE DENYOOM LOOKUP] =>
         |ctx, args| store(ctx, args, "sdiffstore", |sets, meter| collect(difference(sets), meter)),
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
-        summary: "Like SDIFF, but writes the result to a key.", usage: "destination key...", since: "1.0.0",
-        complexity: "O(N) for N members in all sets.";
+        summary: "Like SDIFF, but stores the result in a key.", usage: "destination key...", since: "1.0.0",
+        complexity: "O(N), where N is the combined size of the sets.";
     "sscan" -3 [READONLY] => sscan, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: AtMaster,
-        summary: "Pages through a set with a cursor.",
+        summary: "Iterates over a set with a cursor.",
         usage: "key cursor [MATCH pattern] [COUNT count]", since: "2.8.0",
-        complexity: "O(N) for a COUNT of N; a full iteration visits every element.", tips: "nondeterministic_output";
+        complexity: "O(N), where N is the value of COUNT. A full iteration visits every element.", tips: "nondeterministic_output";
 }
 
 fn sadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {

@@ -15,15 +15,15 @@ crate::commands! { DataHandler, Generic;
     "sort" -2 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] => |ctx, args| run(ctx, args, true),
         keys: FirstAndStore { options_at: 2 } [Value(RO ACCESS), Value(RO ACCESS UNKNOWN), Overwrite(OW UPDATE UNKNOWN)],
         scope: KeyPatterns(pattern_option), acl: [SET SORTEDSET LIST DANGEROUS], proxy: Forward, merge: PrimaryResult,
-        summary: "Orders a collection's elements by value or by other keys, and can save them as a list.",
+        summary: "Sorts a collection by value or by external keys, and returns or stores the result.",
         usage: "key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC | DESC] [ALPHA] [STORE destination]",
-        since: "1.0.0", complexity: "O(N log N) for N elements; O(N) if they are not sorted.";
+        since: "1.0.0", complexity: "O(N log N), where N is the number of elements. O(N) if sorting is skipped.";
     "sort_ro" -2 [READONLY MOVABLE_KEYS] => |ctx, args| run(ctx, args, false),
         keys: FIRST [Value(RO ACCESS), Value(RO ACCESS UNKNOWN)],
         scope: KeyPatterns(pattern_option), acl: [SET SORTEDSET LIST DANGEROUS], proxy: AtMaster,
         summary: "Like SORT, but read-only.",
         usage: "key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC | DESC] [ALPHA]", since: "7.0.0",
-        complexity: "O(N log N) for N elements; O(N) if they are not sorted.";
+        complexity: "O(N log N), where N is the number of elements. O(N) if sorting is skipped.";
 }
 
 type Element = Box<[u8]>;

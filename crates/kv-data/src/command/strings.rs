@@ -8,10 +8,10 @@ use crate::keyspace::Expire;
 
 crate::commands! { DataHandler, String;
     "get" 2 [READONLY FAST] => get, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
-        summary: "Reads a string.", usage: "key", since: "1.0.0", complexity: "O(1)";
+        summary: "Returns a key's string value.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "set" -3 [WRITE DENYOOM BRIEF] => set, keys: FIRST [Value(RW ACCESS UPDATE VARIABLE_FLAGS)],
         variable: access_of_set, acl: [STRING], proxy: Forward, merge: Set,
-        summary: "Writes a string, replacing any existing value.",
+        summary: "Sets a key to a string, replacing any existing value.",
         usage: "key value [NX | XX | IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         since: "1.0.0", complexity: "O(1)",
         history: ["2.6.12" "New options: EX, PX, NX and XX.", "6.0.0" "New option: KEEPTTL.",
@@ -19,67 +19,68 @@ crate::commands! { DataHandler, String;
             "8.1.0" "New option: IFEQ."];
     "setnx" 3 [WRITE DENYOOM FAST] => setnx, keys: FIRST [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward,
         merge: Set,
-        summary: "Writes a string unless the key is already present.", usage: "key value", since: "1.0.0",
+        summary: "Sets a key to a string if the key does not exist.", usage: "key value", since: "1.0.0",
         complexity: "O(1)";
     "setex" 4 [WRITE DENYOOM] => |ctx, args| set_for(ctx, args, true),
         keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Set,
-        summary: "Writes a string with a TTL in seconds.",
+        summary: "Sets a key to a string with a TTL in seconds.",
         usage: "key seconds value", since: "2.0.0", complexity: "O(1)";
     "psetex" 4 [WRITE DENYOOM] => |ctx, args| set_for(ctx, args, false),
         keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Set,
-        summary: "Writes a string with a TTL in milliseconds.",
+        summary: "Sets a key to a string with a TTL in milliseconds.",
         usage: "key milliseconds value", since: "2.6.0", complexity: "O(1)";
     "getset" 3 [WRITE DENYOOM FAST LOOKUP] => getset, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING],
         proxy: Forward, merge: Set,
-        summary: "Replaces a string, and replies with the old one.", usage: "key value",
+        summary: "Sets a key to a string, and returns the previous value.", usage: "key value",
         since: "1.0.0", complexity: "O(1)";
     "getdel" 2 [WRITE FAST LOOKUP] => getdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [STRING], proxy: Forward,
         merge: Whole,
-        summary: "Reads a string and removes its key.", usage: "key", since: "6.2.0",
+        summary: "Deletes a key and returns its string value.", usage: "key", since: "6.2.0",
         complexity: "O(1)";
     "delifeq" 3 [WRITE FAST] => delifeq, keys: FIRST [Value(RM DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Deletes a key if its string value equals the given value.", usage: "key value", since: "8.4.0",
         complexity: "O(1)";
     "getex" -2 [WRITE FAST LOOKUP] => getex, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward,
         merge: Expiry,
-        summary: "Reads a string, and can change or clear its TTL.",
+        summary: "Returns a key's string value, and optionally sets or removes its TTL.",
         usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]",
         since: "6.2.0", complexity: "O(1)";
     "delex" -2 [WRITE FAST] => delex, keys: FIRST [Value(RW DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Deletes a key, optionally depending on its value.",
         usage: "key [IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest]", since: "8.4.0",
-        complexity: "O(N) for N bytes of the key or the string.";
+        complexity: "O(N), where N is the length of the string in bytes.";
     "mget" -2 [READONLY FAST] => mget, keys: ALL [Value(RO ACCESS)], acl: [STRING], proxy: Split(Values),
-        summary: "Reads several strings in one atomic step.", usage: "key...", since: "1.0.0",
-        complexity: "O(N) for N arguments.", tips: "request_policy:multi_shard";
+        summary: "Returns the string value of each specified key, atomically.", usage: "key...", since: "1.0.0",
+        complexity: "O(N), where N is the number of arguments.", tips: "request_policy:multi_shard";
     "mset" -3 [WRITE DENYOOM] => mset, keys: PAIRS [Overwrite(OW UPDATE)], acl: [STRING], proxy: Split(Pairs), merge: Whole,
-        summary: "Writes several strings in one atomic step.", usage: "<key value>...",
-        since: "1.0.1", complexity: "O(N) for N arguments.",
+        summary: "Sets multiple keys to string values atomically.", usage: "<key value>...",
+        since: "1.0.1", complexity: "O(N), where N is the number of arguments.",
         tips: "request_policy:multi_shard response_policy:all_succeeded";
     "msetnx" -3 [WRITE DENYOOM] => msetnx, keys: PAIRS [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward, merge: Conditional,
-        summary: "Like MSET, but writes nothing if any key is already present.",
-        usage: "<key value>...", since: "1.0.1", complexity: "O(N) for N arguments.";
+        summary: "Like MSET, but sets nothing if any of the keys exists.",
+        usage: "<key value>...", since: "1.0.1", complexity: "O(N), where N is the number of arguments.";
     "msetex" -4 [WRITE DENYOOM MOVABLE_KEYS] => msetex, keys: NumberedPairs { count_at: 1 } [Overwrite(OW UPDATE)],
         acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Atomically sets the string values of one or more keys, with a shared expiration time, if all or none of them exist.",
         usage: "numkeys <key value>... [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
-        since: "8.4.0", complexity: "O(N) for N arguments.",
+        since: "8.4.0", complexity: "O(N), where N is the number of arguments.",
         tips: "request_policy:multi_shard response_policy:all_succeeded";
     "append" 3 [WRITE DENYOOM FAST] => append, keys: FIRST [Value(RW INSERT)], acl: [STRING], proxy: Forward, merge: Edit,
-        summary: "Adds bytes to the end of a new or existing string.", usage: "key value",
-        since: "2.0.0", complexity: "O(N) for N bytes added; a string that is moved or being saved is copied first.";
+        summary: "Appends bytes to a new or existing string.", usage: "key value",
+        since: "2.0.0",
+        complexity: "O(N), where N is the number of bytes written. The string is copied first if it must be reallocated or is being saved.";
     "strlen" 2 [READONLY FAST] => strlen, keys: FIRST [Value(RO)], acl: [STRING], proxy: Forward,
-        summary: "Reports a string's size in bytes.", usage: "key", since: "2.2.0", complexity: "O(1)";
+        summary: "Returns a string's length in bytes.", usage: "key", since: "2.2.0", complexity: "O(1)";
     "getrange" 4 [READONLY] => getrange, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
-        summary: "Reads a string between two byte offsets.", usage: "key start end", since: "2.4.0",
-        complexity: "O(N) for N bytes in the range.";
+        summary: "Returns the substring between two byte offsets.", usage: "key start end", since: "2.4.0",
+        complexity: "O(N), where N is the number of bytes in the range.";
     "substr" 4 [READONLY] => getrange, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
-        summary: "An older name for GETRANGE.", usage: "key start end", since: "1.0.0",
-        complexity: "O(N) for N bytes in the range.";
+        summary: "An alias for GETRANGE.", usage: "key start end", since: "1.0.0",
+        complexity: "O(N), where N is the number of bytes in the range.";
     "setrange" 4 [WRITE DENYOOM] => setrange, keys: FIRST [Value(RW UPDATE)], acl: [STRING], proxy: Forward, merge: Edit,
-        summary: "Writes bytes at a position in a string, padding with zero bytes as needed.",
+        summary: "Overwrites a string starting at an offset, padding with zero bytes as needed.",
         usage: "key offset value", since: "2.2.0",
-        complexity: "O(N) for N bytes added; a string that is moved or being saved is copied first.";
+        complexity: "O(N), where N is the number of bytes written. The string is copied first if it must be reallocated or is being saved.";
 }
 
 /// How SET and GETEX change the TTL.

@@ -13,43 +13,46 @@ use crate::value::{ValueRef, ZSet};
 crate::commands! { DataHandler, SortedSet;
     "zunion" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Union, Purpose::Show),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
-        summary: "Lists the members found in any given sorted set.",
+        summary: "Returns the union of the specified sorted sets.",
         usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]", since: "6.2.0",
-        complexity: "O(N + M log M) for N members in all sets, and M in the result.";
+        complexity: "O(N + M log M), where N is the combined size of the sets and M is the size of the result.";
     "zinter" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Show),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
-        summary: "Lists the members common to all given sorted sets.",
+        summary: "Returns the intersection of the specified sorted sets.",
         usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]", since: "6.2.0",
-        complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
+        complexity: "O(N * K + M log M), where N is the size of the smallest set, K is the number of sets, and M is the \
+            size of the result.";
     "zdiff" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Difference, Purpose::Show),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
-        summary: "Lists the members found only in the first sorted set.", usage: "numkeys key... [WITHSCORES]",
-        since: "6.2.0", complexity: "O(N + M log M) for N members in all sets, and M in the result.";
+        summary: "Returns the difference between the first sorted set and the other sorted sets.", usage: "numkeys key... [WITHSCORES]",
+        since: "6.2.0", complexity: "O(N + M log M), where N is the combined size of the sets and M is the size of the result.";
     "zintercard" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Count),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
-        summary: "Counts the members common to all given sorted sets.",
+        summary: "Returns the cardinality of the intersection of the specified sorted sets.",
         usage: "numkeys key... [LIMIT limit]", since: "7.0.0",
-        complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
+        complexity: "O(N * K + M log M), where N is the size of the smallest set, K is the number of sets, and M is the \
+            size of the result.";
     "zunionstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Union, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
         proxy: Forward, merge: Whole,
-        summary: "Like ZUNION, but writes the result to a key.",
+        summary: "Like ZUNION, but stores the result in a key.",
         usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
-        complexity: "O(N + M log M) for N members in all sets, and M in the result.";
+        complexity: "O(N + M log M), where N is the combined size of the sets and M is the size of the result.";
     "zinterstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
         proxy: Forward, merge: Whole,
-        summary: "Like ZINTER, but writes the result to a key.",
+        summary: "Like ZINTER, but stores the result in a key.",
         usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
-        complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
+        complexity: "O(N * K + M log M), where N is the size of the smallest set, K is the number of sets, and M is the \
+            size of the result.";
     "zdiffstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Difference, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
         proxy: Forward, merge: Whole,
-        summary: "Like ZDIFF, but writes the result to a key.", usage: "destination numkeys key...",
-        since: "6.2.0", complexity: "O(N + M log M) for N members in all sets, and M in the result.";
+        summary: "Like ZDIFF, but stores the result in a key.", usage: "destination numkeys key...",
+        since: "6.2.0", complexity: "O(N + M log M), where N is the combined size of the sets and M is the size of the result.";
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,64 +12,64 @@ use crate::value::{Kind, Text, ZSet};
 crate::commands! { DataHandler, SortedSet;
     "zrange" -4 [READONLY] => |ctx, args| show(ctx, args, None, None),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reads part of a sorted set, selected by rank, score or name.",
+        summary: "Returns a range of sorted set members by rank, score or lexicographical order.",
         usage: "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", since: "1.2.0",
-        complexity: "O(log N + M) for a sorted set of N members, with M in the range.",
+        complexity: "O(log N + M), where N is the size of the sorted set and M is the number of members in the range.",
         history: ["6.2.0" "New options: BYSCORE, BYLEX, REV and LIMIT."];
     "zrangestore" -5 [WRITE DENYOOM LOOKUP] => zrangestore, keys: TWO [Overwrite(OW UPDATE), Value(RO ACCESS)],
         acl: [SORTEDSET], proxy: Forward, merge: Whole,
-        summary: "Like ZRANGE, but writes the result to a key.",
+        summary: "Like ZRANGE, but stores the result in a key.",
         usage: "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]", since: "6.2.0",
-        complexity: "O(log N + M log M) for a sorted set of N members, with M in the range.";
+        complexity: "O(log N + M log M), where N is the size of the sorted set and M is the number of members in the range.";
     "zrevrange" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Rank), Some(true)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reads a sorted set between two ranks, highest first.",
+        summary: "Returns the sorted set members in a rank range, in descending order.",
         usage: "key start stop [WITHSCORES]", since: "1.2.0",
-        complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
+        complexity: "O(log N + M), where N is the size of the sorted set and M is the number of members in the range.";
     "zrangebyscore" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Score), Some(false)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reads a sorted set between two scores, lowest first.",
+        summary: "Returns the sorted set members in a score range, in ascending order.",
         usage: "key min max [WITHSCORES] [LIMIT offset count]", since: "1.0.5",
-        complexity: "O(log N + M) for a sorted set of N members, with M in the range.",
+        complexity: "O(log N + M), where N is the size of the sorted set and M is the number of members in the range.",
         history: ["2.0.0" "New option: WITHSCORES."];
     "zrevrangebyscore" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Score), Some(true)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reads a sorted set between two scores, highest first.",
+        summary: "Returns the sorted set members in a score range, in descending order.",
         usage: "key max min [WITHSCORES] [LIMIT offset count]", since: "2.2.0",
-        complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
+        complexity: "O(log N + M), where N is the size of the sorted set and M is the number of members in the range.";
     "zrangebylex" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Lex), Some(false)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reads a lexicographical range of a sorted set, in ascending order.",
+        summary: "Returns a lexicographical range of a sorted set, in ascending order.",
         usage: "key min max [LIMIT offset count]", since: "2.8.9",
-        complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
+        complexity: "O(log N + M), where N is the size of the sorted set and M is the number of members in the range.";
     "zrevrangebylex" -4 [READONLY] => |ctx, args| show(ctx, args, Some(By::Lex), Some(true)),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reads a lexicographical range of a sorted set, in descending order.",
+        summary: "Returns a lexicographical range of a sorted set, in descending order.",
         usage: "key max min [LIMIT offset count]", since: "2.8.9",
-        complexity: "O(log N + M) for a sorted set of N members, with M in the range.";
+        complexity: "O(log N + M), where N is the size of the sorted set and M is the number of members in the range.";
     "zcount" 4 [READONLY FAST] => |ctx, args| count(ctx, args, By::Score),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Counts sorted set members between two scores.", usage: "key min max",
-        since: "2.0.0", complexity: "O(log N) for a sorted set of N members.";
+        summary: "Counts sorted set members in a score range.", usage: "key min max",
+        since: "2.0.0", complexity: "O(log N), where N is the size of the sorted set.";
     "zlexcount" 4 [READONLY FAST] => |ctx, args| count(ctx, args, By::Lex),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
         summary: "Counts sorted set members in a lexicographical range.", usage: "key min max",
-        since: "2.8.9", complexity: "O(log N) for a sorted set of N members.";
+        since: "2.8.9", complexity: "O(log N), where N is the size of the sorted set.";
     "zremrangebyrank" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Rank, "zremrangebyrank"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Deletes sorted set members between two ranks.",
+        summary: "Removes sorted set members in a rank range.",
         usage: "key start stop", since: "2.0.0",
-        complexity: "O(M log N) for M members removed from a sorted set of N.";
+        complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.";
     "zremrangebyscore" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Score, "zremrangebyscore"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Deletes sorted set members between two scores.",
+        summary: "Removes sorted set members in a score range.",
         usage: "key min max", since: "1.2.0",
-        complexity: "O(M log N) for M members removed from a sorted set of N.";
+        complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.";
     "zremrangebylex" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Lex, "zremrangebylex"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Deletes sorted set members in a lexicographical range.",
+        summary: "Removes sorted set members in a lexicographical range.",
         usage: "key min max", since: "2.8.9",
-        complexity: "O(M log N) for M members removed from a sorted set of N.";
+        complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.";
 }
 
 /// Members with their scores, in reply order.

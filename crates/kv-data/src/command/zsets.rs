@@ -10,78 +10,80 @@ use crate::value::{Text, ZSet};
 crate::commands! { DataHandler, SortedSet;
     "zadd" -4 [WRITE DENYOOM FAST LAST_MEMBER RANKED] => zadd, keys: FIRST [Value(RW UPDATE)], acl: [SORTEDSET],
         proxy: Forward, merge: Elements(|args| Named::scored(args, 1)),
-        summary: "Writes members and their scores to a new or existing sorted set.",
+        summary: "Adds or updates members and their scores in a new or existing sorted set.",
         usage: "key [NX | XX] [GT | LT] [CH] [INCR] <score member>...", since: "1.2.0",
-        complexity: "O(M log N) for M members added to a sorted set of N.",
+        complexity: "O(M log N), where M is the number of members added and N is the size of the sorted set.",
         history: ["2.4.0" "Accepts multiple elements.", "3.0.2" "New options: NX, XX, CH and INCR.",
             "6.2.0" "New options: GT and LT."];
     "zincrby" 4 [WRITE DENYOOM FAST LAST_MEMBER RANKED] => zincrby, keys: FIRST [Value(RW ACCESS UPDATE)],
         acl: [SORTEDSET], proxy: Forward, merge: Elements(|_| Named::from(3, 1, Add(2))),
-        summary: "Adds a number to a member's score.", usage: "key increment member", since: "1.2.0",
-        complexity: "O(log N) for a sorted set of N members.";
+        summary: "Increments a sorted set member's score.", usage: "key increment member", since: "1.2.0",
+        complexity: "O(log N), where N is the size of the sorted set.";
     "zrem" -3 [WRITE FAST MEMBER RANKED] => zrem, keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
-        summary: "Deletes sorted set members by name.",
+        summary: "Removes the specified members from a sorted set.",
         usage: "key member...", since: "1.2.0",
-        complexity: "O(M log N) for M members removed from a sorted set of N.",
+        complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.",
         history: ["2.4.0" "Accepts multiple elements."];
     "zcard" 2 [READONLY FAST] => |ctx, args| length(ctx, args, ZSet::len), keys: FIRST [Value(RO)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Counts a sorted set's members.", usage: "key", since: "1.2.0", complexity: "O(1)";
+        summary: "Returns a sorted set's cardinality.", usage: "key", since: "1.2.0", complexity: "O(1)";
     "zscore" 3 [READONLY FAST MEMBER] => zscore, keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Looks up a member's score.", usage: "key member", since: "1.2.0",
+        summary: "Returns a sorted set member's score.", usage: "key member", since: "1.2.0",
         complexity: "O(1)";
     "zmscore" -3 [READONLY FAST] => zmscore, keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
         summary: "Like ZSCORE, for several members.", usage: "key member...", since: "6.2.0",
-        complexity: "O(N) for N arguments.";
+        complexity: "O(N), where N is the number of arguments.";
     "zrank" -3 [READONLY FAST MEMBER RANKED] => |ctx, args| rank(ctx, args, false),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reports a member's position, counting from the lowest score.",
-        usage: "key member [WITHSCORE]", since: "2.0.0", complexity: "O(log N) for a sorted set of N members.",
+        summary: "Returns a member's rank, counting from the lowest score.",
+        usage: "key member [WITHSCORE]", since: "2.0.0", complexity: "O(log N), where N is the size of the sorted set.",
         history: ["7.2.0" "New option: WITHSCORE."];
     "zrevrank" -3 [READONLY FAST MEMBER RANKED] => |ctx, args| rank(ctx, args, true),
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Reports a member's position, counting from the highest score.",
-        usage: "key member [WITHSCORE]", since: "2.0.0", complexity: "O(log N) for a sorted set of N members.",
+        summary: "Returns a member's rank, counting from the highest score.",
+        usage: "key member [WITHSCORE]", since: "2.0.0", complexity: "O(log N), where N is the size of the sorted set.",
         history: ["7.2.0" "New option: WITHSCORE."];
     "zpopmin" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, false),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Pops the lowest-scoring members of a sorted set.",
         usage: "key [count]", since: "5.0.0",
-        complexity: "O(M log N) for M members removed from a sorted set of N.";
+        complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.";
     "zpopmax" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, true),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Pops the highest-scoring members of a sorted set.",
         usage: "key [count]", since: "5.0.0",
-        complexity: "O(M log N) for M members removed from a sorted set of N.";
+        complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.";
     "zmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
         keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Pops members off either end of the first non-empty sorted set.",
+        summary: "Pops the lowest- or highest-scoring members of the first non-empty sorted set.",
         usage: "numkeys key... <MIN | MAX> [COUNT count]", since: "7.0.0",
-        complexity: "O(M log N) for M members removed from a sorted set of N.";
+        complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.";
     "bzpopmin" -3 [WRITE FAST BLOCKING] => |ctx, args| blocking_pop(ctx, args, false),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Pops the minimum of the first non-empty sorted set, waiting for data if necessary.",
-        usage: "key... timeout", since: "5.0.0", complexity: "O(K + log N) for K keys, and a sorted set of N members.",
+        summary: "Pops the lowest-scoring member of the first non-empty sorted set. Blocks if all are empty.",
+        usage: "key... timeout", since: "5.0.0",
+        complexity: "O(K + log N), where K is the number of keys and N is the size of the sorted set.",
         history: ["6.0.0" "Accepts a fractional timeout."];
     "bzpopmax" -3 [WRITE FAST BLOCKING] => |ctx, args| blocking_pop(ctx, args, true),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
-        summary: "Pops the maximum of the first non-empty sorted set, waiting for data if necessary.",
-        usage: "key... timeout", since: "5.0.0", complexity: "O(K + log N) for K keys, and a sorted set of N members.",
+        summary: "Pops the highest-scoring member of the first non-empty sorted set. Blocks if all are empty.",
+        usage: "key... timeout", since: "5.0.0",
+        complexity: "O(K + log N), where K is the number of keys and N is the size of the sorted set.",
         history: ["6.0.0" "Accepts a fractional timeout."];
     "bzmpop" -5 [WRITE BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward,
         merge: Taken,
-        summary: "Like ZMPOP, but waits for data if all the sorted sets are empty.",
+        summary: "Like ZMPOP, but blocks if all the sorted sets are empty.",
         usage: "timeout numkeys key... <MIN | MAX> [COUNT count]", since: "7.0.0",
-        complexity: "O(M log N) for M members removed from a sorted set of N.";
+        complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.";
     "zrandmember" -2 [READONLY] => zrandmember, keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
-        summary: "Samples sorted set members at random.", usage: "key [count [WITHSCORES]]",
-        since: "6.2.0", complexity: "O(M log N) for M members sampled from a sorted set of N.",
+        summary: "Returns randomly selected sorted set members.", usage: "key [count [WITHSCORES]]",
+        since: "6.2.0", complexity: "O(M log N), where M is the number of members returned and N is the size of the sorted set.",
         tips: "nondeterministic_output";
     "zscan" -3 [READONLY] => zscan, keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: AtMaster,
-        summary: "Pages through a sorted set with a cursor.",
+        summary: "Iterates over a sorted set with a cursor.",
         usage: "key cursor [MATCH pattern] [COUNT count] [NOSCORES]", since: "2.8.0",
-        complexity: "O(N) for a COUNT of N; a full iteration visits every element.", tips: "nondeterministic_output",
+        complexity: "O(N), where N is the value of COUNT. A full iteration visits every element.", tips: "nondeterministic_output",
         history: ["8.0.0" "New option: NOSCORES."];
 }
 

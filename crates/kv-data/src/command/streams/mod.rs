@@ -17,85 +17,89 @@ use crate::value::stream::{Entry, Group, StreamId};
 crate::commands! { DataHandler, Stream;
     "xadd" -5 [WRITE DENYOOM FAST] => entries::xadd, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
-        summary: "Writes an entry at the end of a stream, and returns its ID.",
+        summary: "Appends an entry to a stream, and returns the entry's ID.",
         usage: "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> <field value>...",
-        since: "5.0.0", complexity: "O(log N) for a stream of N entries, plus the time to trim it.",
+        since: "5.0.0", complexity: "O(log N), where N is the length of the stream. Trimming takes additional time.",
         tips: "nondeterministic_output",
         history: ["6.2.0" "New options: NOMKSTREAM, MINID and LIMIT.",
             "7.0.0" "The server can generate the sequence number of an ID: ms-*."];
     "xtrim" -4 [WRITE] => entries::xtrim, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
-        summary: "Drops a stream's oldest entries.",
+        summary: "Trims a stream by deleting its oldest entries.",
         usage: "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]", since: "5.0.0",
-        complexity: "O(N) for N entries removed.", tips: "nondeterministic_output",
+        complexity: "O(N), where N is the number of entries removed.", tips: "nondeterministic_output",
         history: ["6.2.0" "New options: MINID and LIMIT."];
     "xdel" -3 [WRITE FAST] => entries::xdel, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
         summary: "Removes stream entries by ID.", usage: "key id...",
         since: "5.0.0",
-        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+        complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
+            group's pending entries list.";
     "xdelex" -5 [WRITE FAST] => references::xdelex, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
         summary: "Deletes stream entries, with a policy for entries that consumer groups still reference.",
         usage: "key [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
-        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+        complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
+            group's pending entries list.";
     "xackdel" -6 [WRITE FAST] => references::xackdel, keys: FIRST [Value(RW UPDATE DELETE)], acl: [STREAM],
         proxy: Forward, merge: Primary,
-        summary: "Acknowledges entries of a stream for a group, and deletes them.",
+        summary: "Acknowledges stream entries for a consumer group, and deletes them.",
         usage: "key group [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
-        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+        complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
+            group's pending entries list.";
     "xrange" -4 [READONLY] => |ctx, args| entries::range(ctx, args, false),
         keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
-        summary: "Reads stream entries between two IDs, oldest first.", usage: "key start end [COUNT count]",
-        since: "5.0.0", complexity: "O(log N + M) for a stream of N entries, with M in the reply.",
+        summary: "Returns the stream entries in an ID range, oldest first.", usage: "key start end [COUNT count]",
+        since: "5.0.0", complexity: "O(log N + M), where N is the length of the stream and M is the number of entries returned.",
         history: ["6.2.0" "Accepts exclusive bounds."];
     "xrevrange" -4 [READONLY] => |ctx, args| entries::range(ctx, args, true),
         keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
-        summary: "Reads stream entries between two IDs, newest first.",
+        summary: "Returns the stream entries in an ID range, newest first.",
         usage: "key end start [COUNT count]", since: "5.0.0",
-        complexity: "O(log N + M) for a stream of N entries, with M in the reply.",
+        complexity: "O(log N + M), where N is the length of the stream and M is the number of entries returned.",
         history: ["6.2.0" "Accepts exclusive bounds."];
     "xlen" 2 [READONLY FAST] => |ctx, args| length(ctx, args, Stream::len), keys: FIRST [Value(RO)], acl: [STREAM], proxy: Forward,
-        summary: "Counts a stream's entries.", usage: "key", since: "5.0.0", complexity: "O(1)";
+        summary: "Returns a stream's length.", usage: "key", since: "5.0.0", complexity: "O(1)";
     "xsetid" -3 [WRITE DENYOOM FAST] => entries::xsetid, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
-        summary: "Overwrites a stream's last ID and related metadata.",
+        summary: "Sets a stream's last ID and related metadata.",
         usage: "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", since: "5.0.0",
-        complexity: "O(log N) for N entries, groups or consumers.",
+        complexity: "O(log N), where N is the number of entries, groups or consumers.",
         history: ["7.0.0" "New options: ENTRIESADDED and MAXDELETEDID."];
     "xread" -4 [READONLY BLOCKING MOVABLE_KEYS] => read::xread, keys: Streams [Value(RO ACCESS)], acl: [STREAM],
         proxy: Split(Streams),
-        summary: "Reads the stream entries after the given IDs, and can wait for new ones.",
+        summary: "Returns the stream entries after the specified IDs, optionally blocking until entries arrive.",
         usage: "[COUNT count] [BLOCK milliseconds] STREAMS key... id...", since: "5.0.0",
-        complexity: "O(log N + M) for a stream of N entries, with M in the reply.";
+        complexity: "O(log N + M), where N is the length of the stream and M is the number of entries returned.";
     "xreadgroup" -7 [WRITE BLOCKING MOVABLE_KEYS LOOKUP] => read::xreadgroup, keys: Streams [ChangeByRead(RO ACCESS)],
         acl: [STREAM], proxy: Forward, merge: Primary,
-        summary: "Delivers new or pending entries to a group's consumer, and can wait for new ones.",
+        summary: "Reads new or pending entries for a consumer in a group, optionally blocking until entries arrive.",
         usage: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key... id...",
         since: "5.0.0",
-        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+        complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
+            group's pending entries list.";
     "xgroup" -2 [WRITE DENYOOM] => groups::xgroup, keys: SECOND, acl: [], proxy: Forward, merge: Primary,
         summary: "Manages consumer groups.", usage: "", since: "5.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "xgroup|create" -5 [WRITE DENYOOM], keys: SECOND [Value(RW INSERT)], acl: [STREAM], proxy: Forward,
                 merge: Primary,
-                summary: "Adds a group to a stream.", usage: "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
-                since: "5.0.0", complexity: "O(log N) for N entries, groups or consumers.",
+                summary: "Creates a consumer group for a stream.", usage: "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
+                since: "5.0.0", complexity: "O(log N), where N is the number of entries, groups or consumers.",
                 history: ["7.0.0" "New option: ENTRIESREAD."];
             "xgroup|createconsumer" 5 [WRITE DENYOOM], keys: SECOND [Value(RW INSERT)], acl: [STREAM], proxy: Forward,
                 merge: Primary,
                 summary: "Adds a consumer to a group.", usage: "key group consumer", since: "6.2.0",
-                complexity: "O(log N) for N entries, groups or consumers.";
+                complexity: "O(log N), where N is the number of entries, groups or consumers.";
             "xgroup|delconsumer" 5 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
                 summary: "Deletes a consumer of a group.", usage: "key group consumer", since: "5.0.0",
-                complexity: "O(N log N) for N pending entries.";
+                complexity: "O(N log N), where N is the number of pending entries.";
             "xgroup|destroy" 4 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
                 summary: "Deletes a consumer group.", usage: "key group", since: "5.0.0",
-                complexity: "O(N log N) for N pending entries.";
+                complexity: "O(N log N), where N is the number of pending entries.";
             "xgroup|help" 2 [LOADING STALE], keys: None, acl: [STREAM], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "xgroup|setid" -5 [WRITE], keys: SECOND [Value(RW UPDATE)], acl: [STREAM], proxy: Forward, merge: Primary,
-                summary: "Sets a consumer group's read position.", usage: "key group <id | $> [ENTRIESREAD entries-read]",
-                since: "5.0.0", complexity: "O(log N) for N entries, groups or consumers.",
+                summary: "Sets a consumer group's last delivered ID.", usage: "key group <id | $> [ENTRIESREAD entries-read]",
+                since: "5.0.0", complexity: "O(log N), where N is the number of entries, groups or consumers.",
                 history: ["7.0.0" "New option: ENTRIESREAD."];
         };
     "xinfo" -2 [READONLY] => info::xinfo, keys: SECOND, acl: [], proxy: Forward,
@@ -104,18 +108,18 @@ crate::commands! { DataHandler, Stream;
         subcommands: {
             "xinfo|consumers" 4 [READONLY], keys: SECOND [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
                 summary: "Describes the consumers of a group.", usage: "key group", since: "5.0.0",
-                complexity: "O(N) for N groups, consumers and entries in the reply.", tips: "nondeterministic_output",
+                complexity: "O(N), where N is the number of groups, consumers and entries in the reply.", tips: "nondeterministic_output",
                 history: ["7.2.0" "idle is now the time since the last read attempt. The new inactive field is the time \
                      since the last successful read."];
             "xinfo|groups" 3 [READONLY], keys: SECOND [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
-                summary: "Describes the groups of a stream.", usage: "key", since: "5.0.0",
-                complexity: "O(N) for N groups, consumers and entries in the reply.",
+                summary: "Describes the consumer groups of a stream.", usage: "key", since: "5.0.0",
+                complexity: "O(N), where N is the number of groups, consumers and entries in the reply.",
                 history: ["7.0.0" "New fields: entries-read and lag."];
             "xinfo|help" 2 [LOADING STALE], keys: None, acl: [STREAM], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "xinfo|stream" -3 [READONLY], keys: SECOND [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
                 summary: "Describes a stream.", usage: "key [FULL [COUNT count]]", since: "5.0.0",
-                complexity: "O(N) for N groups, consumers and entries in the reply.",
+                complexity: "O(N), where N is the number of groups, consumers and entries in the reply.",
                 history: ["6.0.0" "New option: FULL.",
                     "7.0.0" "New fields: max-deleted-entry-id, entries-added, recorded-first-entry-id, entries-read and lag.",
                     "7.2.0" "seen-time is now the time of the last read attempt. The new active-time field is \
@@ -123,27 +127,31 @@ crate::commands! { DataHandler, Stream;
         };
     "xack" -4 [WRITE FAST LOOKUP] => claims::xack, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
-        summary: "Marks a group's pending entries as processed.",
+        summary: "Acknowledges a consumer group's pending entries.",
         usage: "key group id...", since: "5.0.0",
-        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
+        complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
+            group's pending entries list.";
     "xpending" -3 [READONLY] => claims::xpending, keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
-        summary: "Summarizes or lists the entries that a group has not acknowledged yet.",
+        summary: "Summarizes or lists a consumer group's pending entries.",
         usage: "key group [[IDLE min-idle-time] start end count [consumer]]", since: "5.0.0",
-        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
+        complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
+            group's pending entries list.",
         tips: "nondeterministic_output",
         history: ["6.2.0" "New option: IDLE.", "6.2.0" "Accepts exclusive bounds."];
     "xclaim" -6 [WRITE FAST LOOKUP] => claims::xclaim, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
-        summary: "Reassigns the given pending entries to a consumer.",
+        summary: "Claims the specified pending entries for a consumer.",
         usage: "key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
         since: "5.0.0",
-        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
+        complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
+            group's pending entries list.",
         tips: "nondeterministic_output";
     "xautoclaim" -6 [WRITE FAST LOOKUP] => claims::xautoclaim, keys: FIRST [Value(RW DELETE)], acl: [STREAM],
         proxy: Forward, merge: Primary,
-        summary: "Scans for idle pending entries, and reassigns them to a consumer.",
+        summary: "Scans for idle pending entries, and claims them for a consumer.",
         usage: "key group consumer min-idle-time start [COUNT count] [JUSTID]", since: "6.2.0",
-        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
+        complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
+            group's pending entries list.",
         tips: "nondeterministic_output",
         history: ["7.0.0" "The reply also lists pending entries that were deleted."];
 }

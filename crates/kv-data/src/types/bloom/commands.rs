@@ -13,42 +13,45 @@ use crate::value::ModuleValue;
 crate::commands! { DataHandler, Bloom;
     "bf.add" 3 [WRITE DENYOOM FAST] => add, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
         summary: "Adds an item to a Bloom filter, which is created if it does not exist.", usage: "key item",
-        since: "8.0.0", complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
+        since: "8.0.0",
+        complexity: "O(N * L * K), where N is the number of items, L is the number of sub-filters, and K is the number of hash functions.";
     "bf.madd" -3 [WRITE DENYOOM FAST] => madd, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
         summary: "Adds items to a Bloom filter, which is created if it does not exist.", usage: "key item...",
-        since: "8.0.0", complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
+        since: "8.0.0",
+        complexity: "O(N * L * K), where N is the number of items, L is the number of sub-filters, and K is the number of hash functions.";
     "bf.insert" -2 [WRITE DENYOOM FAST] => insert, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
         merge: Primary,
         summary: "Adds items to a Bloom filter, which may be created with the given properties.",
         usage: "key [CAPACITY capacity] [ERROR error-rate] [EXPANSION factor] [SEED seed] [TIGHTENING ratio] [VALIDATESCALETO count] [NONSCALING] [NOCREATE] [ITEMS item...]",
-        since: "8.0.0", complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
+        since: "8.0.0",
+        complexity: "O(N * L * K), where N is the number of items, L is the number of sub-filters, and K is the number of hash functions.";
     "bf.reserve" -4 [WRITE DENYOOM FAST] => reserve, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
         merge: Primary,
         summary: "Creates an empty Bloom filter.", usage: "key error-rate capacity [EXPANSION factor | NONSCALING]",
-        since: "8.0.0", complexity: "O(N) for a value of N bytes.";
+        since: "8.0.0", complexity: "O(N), where N is the size of the value in bytes.";
     "bf.load" 3 [WRITE DENYOOM] => load, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
         summary: "Creates a Bloom filter from its valkey-bloom serialization.", usage: "key filter",
-        since: "8.0.0", complexity: "O(N) for a value of N bytes.";
+        since: "8.0.0", complexity: "O(N), where N is the size of the value in bytes.";
     "bf.loadchunk" 4 [WRITE DENYOOM] => loadchunk, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
         merge: Primary,
         summary: "Restores a Bloom filter chunk returned by BF.SCANDUMP.", usage: "key position chunk",
-        since: "8.0.0", complexity: "O(N) for a value of N bytes.";
+        since: "8.0.0", complexity: "O(N), where N is the size of the value in bytes.";
     "bf.scandump" 3 [READONLY] => scandump, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
         summary: "Dumps a Bloom filter incrementally, in chunks.", usage: "key position", since: "8.0.0",
-        complexity: "O(N) for a value of N bytes.";
+        complexity: "O(N), where N is the size of the value in bytes.";
     "bf.exists" 3 [READONLY FAST] => exists, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
         summary: "Returns whether an item may have been added to a Bloom filter.", usage: "key item", since: "8.0.0",
-        complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
+        complexity: "O(N * L * K), where N is the number of items, L is the number of sub-filters, and K is the number of hash functions.";
     "bf.mexists" -3 [READONLY FAST] => mexists, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
         summary: "Returns whether items may have been added to a Bloom filter.", usage: "key item...", since: "8.0.0",
-        complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
+        complexity: "O(N * L * K), where N is the number of items, L is the number of sub-filters, and K is the number of hash functions.";
     "bf.card" 2 [READONLY FAST] => card, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
         summary: "Returns the number of items that were added to a Bloom filter.", usage: "key", since: "8.0.0",
-        complexity: "O(L) for L sub-filters.";
+        complexity: "O(L), where L is the number of sub-filters.";
     "bf.info" -2 [READONLY FAST] => info, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
         summary: "Describes a Bloom filter.",
         usage: "key [CAPACITY | SIZE | FILTERS | ITEMS | ERROR | EXPANSION | TIGHTENING | MAXSCALEDCAPACITY]",
-        since: "8.0.0", complexity: "O(L) for L sub-filters.";
+        since: "8.0.0", complexity: "O(L), where L is the number of sub-filters.";
 }
 
 /// Maximum size in bytes of a filter replicated from a master, whose configured limit may differ from ours.
