@@ -168,9 +168,15 @@ fn a_transaction_that_has_written_continues_after_a_refused_read_and_stops_at_a_
     assert!(reply.contains("-ERR command skipped") && !reply.contains("-OOM"), "{reply}");
     assert_eq!([client.run("INCR n"), client.run("SCARD k")], [":3", ":4000"]);
 
-    ["MULTI", "INCR n", "SMEMBERS k", "DEL k"].iter().for_each(|line| _ = client.run(line));
-    assert!(client.run("EXEC").contains("-ERR command skipped"));
-    assert_eq!(client.run("SCARD k"), ":4000", "what was not delivered is not deleted");
+    for (read, write) in [
+        ("SMEMBERS k", "DEL k"),
+        ("EVAL_RO return(redis.call('SMEMBERS','k')) 0", "DEL k"),
+        ("SMEMBERS k", "EVAL redis.call('DEL','k') 1 n"),
+    ] {
+        ["MULTI", "INCR n", read, write].iter().for_each(|line| _ = client.run(line));
+        assert!(client.run("EXEC").contains("-ERR command skipped"));
+        assert_eq!(client.run("SCARD k"), ":4000", "what was not delivered is not deleted");
+    }
 }
 
 #[test]

@@ -77,7 +77,7 @@ impl PubSub {
             _ => self.receivers(channel),
         };
         // The extra quarter covers framing and allocator overhead, so that `send` disconnects nobody.
-        budget::check_incoming((message.len() / 4 * 5).saturating_mul(receivers), 0)
+        budget::check_incoming((message.len() / 4 * 5).saturating_mul(receivers + 1), 0)
     }
 
     /// How many subscribers get a message to this channel.
@@ -398,7 +398,7 @@ pub(in crate::server) fn send(
     }
     // A message from another node cannot be rejected, so disconnect the subscriber rather than drop the message
     // silently.
-    if frame.len() > LARGE_MESSAGE && budget::check(frame.len(), 0).is_err() {
+    if frame.len() > LARGE_MESSAGE && budget::check_incoming(frame.len(), 0).is_err() {
         crate::warning!(
             "Closing client {}: its pending messages would exceed the node's memory limit",
             client.peer

@@ -489,7 +489,8 @@ impl Run<'_> {
             if budget::is_check_due(self.written_bytes, total) {
                 // A replica buffers all of the script's writes before it applies them.
                 let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
-                budget::check_incoming(replicated + total - self.written_bytes, 0)?;
+                let copies = 1 + usize::from(server.log.file().is_open()); // the AOF's dirty pages count too
+                budget::check_incoming(copies * replicated + total - self.written_bytes, 0)?;
             }
             self.written_bytes = total;
         }

@@ -17,6 +17,11 @@ fn starts_with(error: &CommandError, prefix: &str) -> bool {
     matches!(error, CommandError::Text(text) if text.starts_with(prefix))
 }
 
+/// Whether a command may use keys that it does not name.
+fn has_unknown_keys(spec: &CommandSpec, args: Args<'_>) -> bool {
+    spec.runs_script() || spec.keys.indices(args).next().is_none()
+}
+
 fn may_write(spec: &CommandSpec) -> bool {
     spec.flags.contains(Flags::WRITE) || spec.runs_script() && !spec.name.ends_with("_ro")
 }
@@ -44,6 +49,9 @@ pub(super) enum Refusal {
 pub(super) struct Progress {
     has_effects: bool,
     is_stopped: bool,
+    has_refused_read: bool,
+    /// Whether a refused read may have used keys that are not in `unread`.
+    has_unknown_keys: bool,
     /// The keys of the read commands that were rejected for lack of memory.
     unread: BTreeSet<Box<[u8]>>,
 }
@@ -52,9 +60,11 @@ impl Progress {
     /// Rejects the first command that may depend on a rejected command, and all later commands. For example, `DEL` may
     /// depend on a preceding `COPY` or `LRANGE`.
     pub(super) fn check(&mut self, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
-        if !self.unread.is_empty() && may_write(spec) {
-            let mut keys = spec.keys.indices(args).map(|index| args.at(index)).peekable();
-            self.is_stopped |= keys.peek().is_none() || keys.any(|key| self.unread.contains(key));
+        if self.has_refused_read && may_write(spec) {
+            let mut keys = spec.keys.indices(args).map(|index| args.at(index));
+            self.is_stopped |= self.has_unknown_keys
+                || has_unknown_keys(spec, args)
+                || keys.any(|key| self.unread.contains(key));
         }
         if self.is_stopped {
             return Err(CommandError::text(
@@ -87,6 +97,8 @@ impl Progress {
         }
         // After a refused read the transaction continues if it can, so that its writes stay atomic.
         self.is_stopped = may_write(spec);
+        self.has_refused_read = true;
+        self.has_unknown_keys |= has_unknown_keys(spec, args);
         self.unread.extend(spec.keys.indices(args).map(|index| args.at(index).into()));
         let text = format!(
             "ERR this command failed, and the transaction's earlier commands remain in effect: {error}"
