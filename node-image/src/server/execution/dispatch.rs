@@ -29,6 +29,7 @@ impl Clients {
 
     /// Finishes the reply that begins at `start` and returns its length. A reply that reveals no data is marked as
     /// such.
+    #[inline(always)]
     fn end_reply(&mut self, key: ClientKey, start: usize) -> usize {
         let Some(client) = self.get_mut(key) else { return 0 };
         if !client.tells {

@@ -26,7 +26,7 @@ impl Log {
 
 impl Server {
     /// Replicates the changes of a client's command.
-    #[inline]
+    #[inline(always)]
     pub(super) fn replicate_effects(&mut self, db: usize, args: &[&[u8]]) {
         match self.execution.effects.take_instead() {
             Some(commands) if commands.len() > 1 => {
@@ -125,6 +125,7 @@ impl Server {
 
     /// Resets the scratch buffer and adds a SELECT if needed. Returns whether the command should be appended
     /// to the stream at all.
+    #[inline(always)]
     fn begin_effect(&mut self, db: usize, args: &[&[u8]]) -> bool {
         if self.replication.link().is_some() || !self.log.is_recorded(self.routing.is_managed()) {
             return false;

@@ -275,6 +275,7 @@ impl Server {
 
     /// Whether the node's state allows these commands. `any` is the union of their flags and `all` the
     /// intersection.
+    #[inline(always)]
     pub(in crate::server) fn check_state(&self, any: Flags, all: Flags) -> Verdict {
         // Administrative commands are still served while the old data is being replaced.
         let is_loading =

@@ -296,6 +296,7 @@ impl Storage {
     }
 
     /// The disk error that requires writes to be rejected, if any.
+    #[inline(always)]
     pub(crate) fn disk_error(&self, log: &Log, tunables: &Tunables) -> Option<String> {
         if let Some(error) = log.file().error() {
             return Some(format!(
