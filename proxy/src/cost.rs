@@ -1,5 +1,4 @@
-//! Recognises reads that touch few elements regardless of the data, and so are unlikely to have crashed a
-//! node.
+//! Estimates from its arguments how many elements a request reads.
 
 use kv_data::command::Args;
 use kv_data::resp::{Limits, Parsed, Request, RequestParser};
@@ -9,7 +8,34 @@ use crate::table::{Command, Table};
 /// Maximum number of elements that a cheap request reads.
 const MAX_ELEMENTS: u64 = 1000;
 
-/// Whether an encoded read, or a transaction of reads, is known to be cheap.
+/// Maximum number of elements in a reply that is expected to be short.
+const FEW_ELEMENTS: u64 = 100;
+
+/// The commands that can return many elements although they are flagged as fast or as writes.
+pub const OTHERS_THAT_RETURN_MANY: [&str; 13] = [
+    "mget",
+    "hmget",
+    "lpop",
+    "rpop",
+    "spop",
+    "zpopmin",
+    "zpopmax",
+    "lmpop",
+    "zmpop",
+    "sort",
+    "georadius",
+    "georadiusbymember",
+    "xreadgroup",
+];
+
+/// Whether the reply may be long even if all of its elements are short.
+#[inline]
+pub fn may_be_long(command: &Command, args: Args<'_>) -> bool {
+    command.returns_many && elements(command, args).is_none_or(|count| count > FEW_ELEMENTS)
+}
+
+/// Whether an encoded read, or a transaction of reads, touches so few elements that it is unlikely to have crashed a
+/// node.
 pub fn is_cheap(table: &Table, mut bytes: &[u8]) -> bool {
     let (mut total, limits) = (0_u64, Limits::trusted(usize::MAX));
     while !bytes.is_empty() {
@@ -41,7 +67,9 @@ fn elements(command: &Command, args: Args<'_>) -> Option<u64> {
         "scan" | "hscan" | "sscan" | "zscan" => option("COUNT").map_or(Some(10), |index| number(index + 1)),
         "xrange" | "xrevrange" => number(option("COUNT")? + 1),
         "xread" => number(2).filter(|count| args.is(1, "COUNT") && *count > 0),
-        "hrandfield" | "srandmember" | "zrandmember" => Some(args.integer(2).map_or(1, i64::unsigned_abs)),
+        "hrandfield" | "srandmember" | "zrandmember" | "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" => {
+            Some(args.integer(2).map_or(1, i64::unsigned_abs))
+        }
         "getrange" | "substr" | "lindex" | "bitcount" | "bitpos" | "geodist" | "geohash" | "geopos"
         | "pfcount" => Some(1),
         "keys" => None,

@@ -78,7 +78,7 @@ fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'sta
             "memory_budget",
             "memory_budget_bytes",
             "Memory limit for buffered requests and replies: maxMemory, or less in a small container.",
-            shared.memory_budget.load(Relaxed) as u64,
+            shared.budget.limit() as u64,
         ),
         (
             "total_connections_received",

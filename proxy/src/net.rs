@@ -19,6 +19,10 @@ const HANDSHAKE: u8 = 0x16;
 /// Idle time before TCP keepalive probes start.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
+/// The size of the kernel's queues for a streamed reply. They count toward the container's memory limit, and would
+/// otherwise grow to several megabytes for each slow reader.
+const STREAM_QUEUE: u32 = 192 << 10;
+
 /// A connection to a client or to a node.
 #[derive(Debug)]
 pub struct Socket {
@@ -160,6 +164,17 @@ impl Socket {
             tls.close(&mut self.tcp);
         }
         let _ = self.tcp.shutdown(Shutdown::Write);
+    }
+
+    /// Limits the unsent data that the kernel accepts.
+    pub fn limit_send_queue(&self) {
+        #[cfg(target_os = "linux")]
+        let _ = SockRef::from(&self.tcp).set_tcp_notsent_lowat(STREAM_QUEUE);
+    }
+
+    /// Limits the unread data that the kernel accepts.
+    pub fn limit_receive_queue(&self) {
+        let _ = SockRef::from(&self.tcp).set_recv_buffer_size(STREAM_QUEUE as usize);
     }
 
     /// Makes the kernel discard unsent data when the socket is closed.

@@ -17,8 +17,10 @@ pub type Sha = [u8; 40];
 /// Maximum number of cached scripts. For uncached scripts, clients get `NOSCRIPT` and resend the source.
 pub const MOST_SCRIPTS: usize = 4096;
 
-/// Maximum total size of cached scripts.
-const MOST_BYTES: usize = 32 << 20;
+/// Maximum total size of cached scripts, given the memory budget.
+fn max_bytes(budget: usize) -> usize {
+    (budget / 4).min(32 << 20)
+}
 
 /// Normalizes the SHA argument of a request.
 pub fn sha(word: &[u8]) -> Option<Sha> {
@@ -58,8 +60,9 @@ pub struct Scripts {
 impl Scripts {
     /// Caches a script. When the cache is full, evicts the scripts that were never called by SHA, because
     /// some applications generate a script per request.
-    pub fn keep(&mut self, sha: Sha, text: &[u8]) {
-        let is_full = |all: &Self| all.texts.len() >= MOST_SCRIPTS || all.bytes + text.len() > MOST_BYTES;
+    pub fn keep(&mut self, sha: Sha, text: &[u8], budget: usize) {
+        let is_full =
+            |all: &Self| all.texts.len() >= MOST_SCRIPTS || all.bytes + text.len() > max_bytes(budget);
         if self.texts.contains_key(&sha) {
             return;
         }
@@ -79,8 +82,8 @@ impl Scripts {
     }
 
     /// Whether there is space for another script of typical size.
-    pub fn has_room(&self) -> bool {
-        self.texts.len() < MOST_SCRIPTS && self.bytes < MOST_BYTES / 2
+    pub fn has_room(&self, budget: usize) -> bool {
+        self.texts.len() < MOST_SCRIPTS && self.bytes < max_bytes(budget) / 2
     }
 
     pub fn calls(&mut self, sha: &Sha) -> Option<Calls> {
@@ -103,11 +106,11 @@ mod tests {
     fn a_flood_of_scripts_pushes_out_none_that_is_used() {
         let (mut scripts, used) =
             (Scripts::default(), sha(b"E0E1F9FABFC9D4800C877A703B823AC0578FF8DB").unwrap());
-        scripts.keep(sha_of(b"return 1"), b"return 1");
+        scripts.keep(sha_of(b"return 1"), b"return 1", usize::MAX);
         assert!(scripts.text(&used).is_some());
         for n in 0..3 * MOST_SCRIPTS {
             let text = format!("return {n}.5");
-            scripts.keep(sha_of(text.as_bytes()), text.as_bytes());
+            scripts.keep(sha_of(text.as_bytes()), text.as_bytes(), usize::MAX);
         }
         assert!(scripts.texts.len() <= MOST_SCRIPTS);
         assert_eq!(scripts.text(&used).as_deref(), Some(&b"return 1"[..]));

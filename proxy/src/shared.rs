@@ -13,6 +13,7 @@ use kv_core::shard::ClusterMap;
 use serde::Deserialize;
 use tokio::sync::Notify;
 
+use crate::budget::{self, Budget};
 use crate::config::{Config, ReadFrom, Settings, TransactionsAcrossShards};
 use crate::freshness::{Micros, Reason, Written};
 use crate::scripts::Scripts;
@@ -102,8 +103,7 @@ pub struct Shared {
     /// Wakes the watcher when a map is pushed, or when requests are waiting for a newer one.
     pub alarm: Notify,
     pub is_ending: AtomicBool,
-    /// Maximum bytes of requests and replies buffered across all workers.
-    pub memory_budget: AtomicUsize,
+    pub budget: Arc<Budget>,
     pub clients: AtomicUsize,
     pub connections: AtomicU64,
     pub rejected_connections: AtomicU64,
@@ -120,7 +120,7 @@ impl Shared {
         let needs_writes = config.reads.from != ReadFrom::Master && config.reads.own_writes;
         let read_places = if config.reads.from == ReadFrom::Master { 0 } else { WRITTEN_PLACES };
         Self {
-            memory_budget: AtomicUsize::new(crate::budget::current(config.max_memory)),
+            budget: Budget::new(budget::current(config.max_memory)),
             config,
             splits_transactions: transactions_across_shards == TransactionsAcrossShards::Split,
             read_at_master: Written::new(read_places),

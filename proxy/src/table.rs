@@ -61,6 +61,8 @@ pub struct Command {
     pub reads_only: bool,
     /// Whether the command takes constant or logarithmic time for each argument.
     pub is_fast: bool,
+    /// Whether the reply may have many elements, depending on the arguments and the data.
+    pub returns_many: bool,
     /// Whether the command may block its connection.
     pub blocks: bool,
     /// Whether the command may use keys whose positions the node does not report, such as `SORT` with
@@ -156,6 +158,9 @@ impl Table {
             handling,
             reads_only: !may_write && (has("readonly") || (keys.is_empty() && !has("module"))),
             is_fast: has("fast"),
+            returns_many: runs_script
+                || (has("readonly") && !has("fast"))
+                || crate::cost::OTHERS_THAT_RETURN_MANY.contains(&name.as_str()),
             blocks,
             runs_script,
             is_special: blocks

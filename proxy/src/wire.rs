@@ -22,6 +22,20 @@ pub fn error_text(reply: &[u8]) -> Option<&[u8]> {
     reply.strip_prefix(b"-")?.strip_suffix(b"\r\n")
 }
 
+/// The number of items of an array reply, and the length of its header.
+pub fn array_header(reply: &[u8]) -> Option<(usize, usize)> {
+    let mut rest = reply;
+    let kv_wire::Token::Array(count) = kv_wire::Token::take(&mut rest).ok()? else { return None };
+    Some((count, reply.len() - rest.len()))
+}
+
+/// A lower bound on the length of the reply that begins with `start`.
+pub fn min_length(start: &[u8]) -> usize {
+    let digits = start.strip_prefix(b"$").and_then(|rest| rest.split(|byte| *byte == b'\r').next());
+    let declared = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
+    start.len().max(declared.unwrap_or(0))
+}
+
 /// Formats untrusted bytes for a message, truncated to 128 bytes.
 pub fn shown(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes.get(..128).unwrap_or(bytes)).into_owned()

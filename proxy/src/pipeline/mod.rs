@@ -10,12 +10,14 @@
 //! The caller must ensure that requests sent to the same master under the same slot map run in the order
 //! sent.
 
+mod moving;
 #[cfg(test)]
 mod tests;
 
 use std::collections::VecDeque;
 
 use foldhash::HashSet;
+pub use moving::Reordering;
 use smallvec::SmallVec;
 
 /// A request's sequence number in its pipeline.
@@ -69,6 +71,8 @@ pub struct Next<'a, J> {
     pub access: &'a Access,
     /// Whether the request is a read and the client has no write in flight.
     pub may_use_replica: bool,
+    /// Whether the client has no request in flight.
+    pub is_alone: bool,
 }
 
 /// A client's unanswered requests. `J` is the data that the caller needs to send a request.
@@ -84,8 +88,8 @@ pub struct Pipeline<J> {
     in_flight: usize,
     writes_in_flight: usize,
     at_replicas: usize,
-    /// A request was returned without running. Nothing more is sent until all in-flight requests have
-    /// completed.
+    /// Nothing more is sent until all in-flight requests have completed, usually because one was returned without
+    /// running.
     draining: bool,
     returns: u32,
     /// Number of entries that have an outcome.
@@ -180,12 +184,18 @@ impl<J> Pipeline<J> {
         self.entries.front().map(|entry| &entry.job)
     }
 
+    /// Whether requests may be sent under this slot map before those in flight have completed.
+    #[inline]
+    pub fn may_send(&self, map: u64) -> bool {
+        // Under a new map, a request could reach the new owner of a key while an earlier one is still at the old owner.
+        !self.draining && (self.in_flight == 0 || map == self.map)
+    }
+
     /// Returns the request that may be sent now. `map` identifies the current slot map. The caller must then
     /// call [`Self::sent`], [`Self::end_next`] or [`Self::replace_next`], or try again later.
     #[inline]
     pub fn next(&mut self, map: u64) -> Option<Next<'_, J>> {
-        // Under a new map, a request could reach the new owner of a key while an earlier one is still at the old owner.
-        if self.draining || (self.in_flight > 0 && map != self.map) {
+        if !self.may_send(map) {
             return None;
         }
         self.map = map;
@@ -194,12 +204,13 @@ impl<J> Pipeline<J> {
             self.next += 1;
         }
         let (ticket, writes_in_flight, at_replicas) = (self.next, self.writes_in_flight, self.at_replicas);
+        let is_alone = self.in_flight == 0;
         let Entry { job, access, .. } = self.entry(ticket)?;
         // A write could reach the replica before the earlier read does.
         if access.writes && at_replicas > 0 {
             return None;
         }
-        Some(Next { ticket, may_use_replica: !access.writes && writes_in_flight == 0, job, access })
+        Some(Next { ticket, may_use_replica: !access.writes && writes_in_flight == 0, is_alone, job, access })
     }
 
     /// Marks the next request as in flight.

@@ -1,10 +1,13 @@
 //! Merges the replies to the parts of a split request.
 
+use std::sync::Arc;
+
 use kv_data::resp::Protocol;
 use kv_data::types::bloom::info::Form;
 use kv_wire::Token;
 
 use super::{Combine, Cursor, Report, compute};
+use crate::budget::Budget;
 use crate::wire::{self, Scanner, Value};
 
 /// How to merge the replies to a split request.
@@ -31,7 +34,13 @@ pub enum Merge {
 
 impl Merge {
     /// Builds the reply for the client. `writes` means that the parts modify data.
-    pub fn apply(&self, parts: &[Vec<u8>], writes: bool, protocol: Protocol) -> Vec<u8> {
+    pub fn apply(
+        &self,
+        parts: &[Vec<u8>],
+        writes: bool,
+        protocol: Protocol,
+        budget: &Arc<Budget>,
+    ) -> Vec<u8> {
         let parts = match (self, parts) {
             (Self::Compute { .. }, [whole, dumps @ ..]) => match wire::error_text(whole) {
                 Some(error) if !error.starts_with(b"CROSSSLOT ") => return whole.clone(),
@@ -48,12 +57,12 @@ impl Merge {
             ),
             (Some(error), _) => wire::error(error),
             (None, _) => self
-                .join(parts, protocol)
+                .join(parts, protocol, budget)
                 .unwrap_or_else(|| wire::error("ERR the replies from the nodes cannot be merged")),
         }
     }
 
-    fn join(&self, parts: &[Vec<u8>], protocol: Protocol) -> Option<Vec<u8>> {
+    fn join(&self, parts: &[Vec<u8>], protocol: Protocol, budget: &Arc<Budget>) -> Option<Vec<u8>> {
         match self {
             Self::Combine(combine) => combine_all(*combine, parts, protocol),
             Self::Report(report) => report.join(parts, protocol),
@@ -67,7 +76,7 @@ impl Merge {
                 }
                 Some(joined)
             }
-            Self::Compute { words, keys } => Some(compute::run(words, keys, parts, protocol)),
+            Self::Compute { words, keys } => Some(compute::run(words, keys, parts, protocol, budget)),
             Self::BloomInfo(form) => {
                 parts.first().map(|reply| form.apply(reply, protocol).unwrap_or_else(|| reply.clone()))
             }
@@ -143,7 +152,9 @@ mod tests {
 
     fn merged(merge: Merge, writes: bool, parts: &[&str]) -> String {
         let parts: Vec<Vec<u8>> = parts.iter().map(|part| part.replace('|', "\r\n").into_bytes()).collect();
-        String::from_utf8(merge.apply(&parts, writes, Protocol::Resp2)).unwrap().replace("\r\n", "|")
+        String::from_utf8(merge.apply(&parts, writes, Protocol::Resp2, &Budget::new(0)))
+            .unwrap()
+            .replace("\r\n", "|")
     }
 
     #[test]

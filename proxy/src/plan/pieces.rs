@@ -1,6 +1,7 @@
 //! Splits a transaction across shards, and merges their replies.
 
 use std::hash::Hash;
+use std::sync::Arc;
 
 use foldhash::HashMap;
 use kv_core::slot::Slot;
@@ -8,6 +9,7 @@ use kv_data::resp::Protocol;
 
 use super::Merge;
 use super::merge::items;
+use crate::budget::Budget;
 use crate::pipeline::Access;
 use crate::scripts::Sha;
 use crate::wire::{self, Scanner};
@@ -86,7 +88,13 @@ impl Pieces {
     }
 
     /// Builds the `EXEC` reply from the replies to all parts.
-    pub fn join(&self, parts: &[Vec<usize>], replies: &[Vec<u8>], protocol: Protocol) -> Vec<u8> {
+    pub fn join(
+        &self,
+        parts: &[Vec<usize>],
+        replies: &[Vec<u8>],
+        protocol: Protocol,
+        budget: &Arc<Budget>,
+    ) -> Vec<u8> {
         let errors = || replies.iter().filter_map(|reply| wire::error_text(reply));
         let has_written = |(part, reply): (&Vec<usize>, &Vec<u8>)| {
             wire::error_text(reply).is_none() && self.of(part).any(|piece| piece.access.writes)
@@ -101,12 +109,18 @@ impl Pieces {
             }
             (None, Some(error)) => wire::error(error),
             (None, None) => self
-                .in_order(parts, replies, protocol)
+                .in_order(parts, replies, protocol, budget)
                 .unwrap_or_else(|| wire::error("UNCERTAIN the replies from the nodes cannot be merged")),
         }
     }
 
-    fn in_order(&self, parts: &[Vec<usize>], replies: &[Vec<u8>], protocol: Protocol) -> Option<Vec<u8>> {
+    fn in_order(
+        &self,
+        parts: &[Vec<usize>],
+        replies: &[Vec<u8>],
+        protocol: Protocol,
+        budget: &Arc<Budget>,
+    ) -> Option<Vec<u8>> {
         let mut found = vec![None; self.all.len()];
         for (part, reply) in parts.iter().zip(replies) {
             let (_, mut rest) = items(reply).filter(|(count, _)| *count == part.len())?;
@@ -123,7 +137,7 @@ impl Pieces {
                 writes |= piece.access.writes;
             }
             joined.extend(match merge {
-                Some(merge) => merge.apply(&own, writes, protocol),
+                Some(merge) => merge.apply(&own, writes, protocol, budget),
                 None => own.pop()?,
             });
         }
@@ -155,7 +169,9 @@ mod tests {
 
     fn joined(parts: &[Vec<usize>], replies: &[&str]) -> String {
         let replies: Vec<_> = replies.iter().map(|reply| reply.replace('|', "\r\n").into_bytes()).collect();
-        String::from_utf8(pieces().join(parts, &replies, Protocol::Resp2)).unwrap().replace("\r\n", "|")
+        String::from_utf8(pieces().join(parts, &replies, Protocol::Resp2, &Budget::new(0)))
+            .unwrap()
+            .replace("\r\n", "|")
     }
 
     #[test]

@@ -346,5 +346,5 @@ fn explain(command: &[u8], error: Error) -> io::Error {
 }
 
 fn silent() -> io::Error {
-    io::Error::other("the site is not responding")
+    io::Error::other("the node is not responding")
 }

@@ -6,9 +6,11 @@ use std::rc::Rc;
 use kv_data::resp::{Protocol, Request, RequestParser};
 
 use super::job::Job;
+use super::large_requests::Rejected;
 use super::link::LinkKey;
 use super::listening::Listening;
 use super::login::{Login, Profile};
+use super::sharing::Isolation;
 use super::tracking::Tracking;
 use super::transaction::{Transaction, Watch};
 use super::waiting::Wait;
@@ -23,7 +25,7 @@ const KEPT_BYTES: usize = 32 * 1024;
 const KEPT_ENTRIES: usize = 128;
 
 /// Identifies a client within its worker. Keys are reused, but IDs are not.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ClientRef {
     pub key: usize,
     pub id: u64,
@@ -62,6 +64,7 @@ pub(super) struct Client {
     pub busy: Option<Box<Busy>>,
     pub extras: Option<Box<Extras>>,
     pub names: Option<Box<Names>>,
+    pub isolation: Isolation,
     pub is_queued: bool,
     pub is_parked: bool,
     pub last_command: Option<u16>,
@@ -114,6 +117,7 @@ pub(super) struct Busy {
     pub taken: usize,
     pub parser: RequestParser,
     pub request: Request,
+    pub rejected: Option<Box<Rejected>>,
     pub pipeline: Pipeline<Job>,
     /// Request bytes that jobs hold on the heap, outside the pipeline.
     pub request_bytes: usize,
@@ -122,6 +126,12 @@ pub(super) struct Busy {
     pub output: Vec<u8>,
     /// The offset of the first unwritten byte in `output`.
     pub sent: usize,
+    /// When the socket last accepted output.
+    pub written_at: Micros,
+    /// Whether the output so far ends in the middle of a streamed reply.
+    pub is_mid_reply: bool,
+    /// The links that are not read until this client makes progress.
+    pub paused_links: Vec<usize>,
     /// The expected size of each outstanding reply.
     pub reply_estimate: usize,
     /// Whether the next request must wait until the pipeline is empty.
@@ -148,6 +158,7 @@ impl Client {
             busy: None,
             extras: None,
             names: None,
+            isolation: Isolation::default(),
             is_queued: false,
             is_parked: false,
             last_command: None,
@@ -215,7 +226,12 @@ impl Busy {
 
     #[inline]
     pub fn is_idle(&self) -> bool {
-        self.is_answered() && self.input.is_empty()
+        self.is_answered() && self.input.is_empty() && self.rejected.is_none()
+    }
+
+    /// The size of the replies that have been received but not written to the client's socket.
+    pub fn unread_replies(&self) -> usize {
+        self.output.len() - self.sent + self.pipeline.reply_bytes() + self.gathered.1
     }
 
     #[inline]
@@ -235,7 +251,7 @@ impl Busy {
         self.request.trim();
         self.request.inline.clear();
         self.pipeline.trim(KEPT_ENTRIES);
-        (self.awaits_empty, self.is_muted) = (false, false);
+        (self.awaits_empty, self.is_muted, self.is_mid_reply) = (false, false, false);
     }
 }
 

@@ -13,9 +13,11 @@ use super::job::{Finish, Job, Route, Then};
 use super::link::{Expect, Lane};
 use super::links::Unready;
 use super::login::{is_login_refused, log_out};
+use super::long_merges::ordered_parts;
 use super::resending;
 use super::script_errors::check_ahead;
 use super::serve::Serve;
+use super::sharing::Sharing;
 use super::split_transaction::smaller_jobs;
 use crate::freshness::Micros;
 use crate::pipeline::{Access, Next};
@@ -34,18 +36,28 @@ const LOGIN_PATIENCE: Micros = 1_000_000;
 /// resolution.
 const USE_LASTS: Micros = 1_000_000;
 
+/// How long a read that may be long waits for a new link to a replica, before it goes to the master.
+const REPLICA_PATIENCE: Micros = 100_000;
+
 /// The result of trying to send the next job.
 enum Step {
-    Sent { to_replica: bool },
+    Sent {
+        to_replica: bool,
+    },
     Waits,
     Ends(Vec<u8>),
     Splits,
+    /// The job must use the ordinary shared link.
+    Shares,
 }
 
 impl Serve<'_> {
     /// Sends jobs until one has to wait.
     #[inline]
     pub fn dispatch(&mut self) {
+        if self.client.isolation.is_active {
+            self.choose_sharing();
+        }
         if self.busy.pipeline.is_empty() {
             return;
         }
@@ -56,19 +68,22 @@ impl Serve<'_> {
                 Step::Sent { to_replica } => self.busy.pipeline.sent(to_replica),
                 Step::Ends(reply) => self.busy.pipeline.end_next(reply),
                 Step::Splits => self.split_next(&view),
+                Step::Shares => self.hub.leases.release(&mut self.client.isolation),
                 Step::Waits => return self.hub.park(self.client),
             }
         }
     }
 
-    /// Splits the next job after its node rejected it as cross-slot, or rejected part of a transaction.
+    /// Splits the next job after its node rejected it as cross-slot, or rejected part of a transaction, or after an
+    /// `MGET` was restarted.
     #[cold]
     fn split_next(&mut self, view: &View) {
         let Some(Next { job, .. }) = self.busy.pipeline.next(view.map) else { return };
-        let (traits, is_transaction) = (job.traits, job.is_transaction());
+        let ordered = ordered_parts(job, view, |key| self.hub.shared.hash(key));
+        let (traits, is_final) = (job.traits, job.is_transaction() || ordered.is_some());
         let owned: Vec<Vec<u8>> = job.words().into_iter().map(<[u8]>::to_vec).collect();
         let words: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
-        let parts = match (smaller_jobs(job, view), view.table.get(job.command)) {
+        let parts = match (ordered.or_else(|| smaller_jobs(job, view)), view.table.get(job.command)) {
             (Some(parts), _) => Ok(parts),
             (None, Some(command @ crate::table::Command { handling: Handling::Split(how), .. })) => {
                 self.parts(*how, command, Args::new(&words), traits)
@@ -77,8 +92,7 @@ impl Serve<'_> {
         };
         match parts {
             Ok(mut parts) => {
-                if let Some(Next { job, .. }) = self.busy.pipeline.next(view.map).filter(|_| !is_transaction)
-                {
+                if let Some(Next { job, .. }) = self.busy.pipeline.next(view.map).filter(|_| !is_final) {
                     hand_over(job, &mut parts);
                 }
                 self.busy.request_bytes += parts.iter().map(|(job, _)| job.spilled()).sum::<usize>();
@@ -106,7 +120,7 @@ impl Hub {
     #[inline]
     fn send(&mut self, client: &mut Client, view: &View, shared: Lane, mut next: Next<'_, Job>) -> Step {
         if next.job.more.is_some()
-            && let Some(step) = self.hold_back(client, view, next.job)
+            && let Some(step) = self.hold_back(client, view, next.job, next.is_alone)
         {
             return step;
         }
@@ -120,13 +134,20 @@ impl Hub {
                 };
                 if next.access.writes {
                     client.note_write(index, view.map, self.now);
-                } else if next.may_use_replica
-                    && next.job.traits.for_replicas
-                    && !is_own
-                    && let Some(link) = self.replica_link(client, shard, &next)
-                {
-                    self.write(link, client, &mut next);
-                    return Step::Sent { to_replica: true };
+                } else if next.may_use_replica && next.job.traits.for_replicas && !is_own {
+                    match self.replica_link(client, shard, &next) {
+                        Some(Ok(link)) => {
+                            self.write(link, client, &mut next);
+                            return Step::Sent { to_replica: true };
+                        }
+                        Some(Err(Unready::Soon))
+                            if client.isolation.sharing != Sharing::All
+                                && self.now.saturating_sub(next.job.since) < REPLICA_PATIENCE =>
+                        {
+                            return Step::Waits;
+                        }
+                        _ => {}
+                    }
                 }
                 &shard.master
             }
@@ -167,13 +188,24 @@ impl Hub {
             {
                 Step::Ends(error)
             }
+            // The node may refuse new connections, for example at `maxclients` or after a password change.
+            Err(Unready::Failed(_) | Unready::Denied(_))
+                if next.is_alone && client.isolation.sharing != Sharing::All =>
+            {
+                Step::Shares
+            }
             Err(why) => self.unready(client, next.job, why),
         }
     }
 
     /// Decides what to do with a job that came back without running. `None` means that the job is retried immediately.
     #[cold]
-    fn hold_back(&mut self, client: &Client, view: &View, job: &mut Job) -> Option<Step> {
+    fn hold_back(&mut self, client: &Client, view: &View, job: &mut Job, is_alone: bool) -> Option<Step> {
+        match job.more.as_deref()? {
+            more if more.restarts_mget => return Some(Step::Splits),
+            more if more.awaits_earlier && !is_alone => return Some(Step::Waits),
+            _ => {}
+        }
         let is_over = self.now.saturating_sub(job.since) >= self.max_wait;
         let more = job.more.as_deref_mut().filter(|more| more.returns > 0)?;
         if more.watched_on.is_some() {
@@ -199,7 +231,12 @@ impl Hub {
     }
 
     /// A connection to a replica that may serve this read. Until one is ready, the read goes to the master.
-    fn replica_link(&mut self, client: &mut Client, shard: &Shard, next: &Next<'_, Job>) -> Option<usize> {
+    fn replica_link(
+        &mut self,
+        client: &mut Client,
+        shard: &Shard,
+        next: &Next<'_, Job>,
+    ) -> Option<Result<usize, Unready>> {
         if next.job.more.as_ref().is_some_and(|more| more.returns > 0) {
             return None;
         }
@@ -212,7 +249,7 @@ impl Hub {
             return None;
         }
         let replica = shard.reader(reads.from, needed, |below| self.random.u32(..below))?;
-        self.link(client, None, replica, Lane::Replica).ok()
+        Some(self.link(client, None, replica, Lane::Replica))
     }
 
     /// Whether this read must go to the master to refresh the keys' LRU/LFU statistics.

@@ -85,7 +85,7 @@ impl Serve<'_> {
             Finish::Merge { merge, writes } => {
                 self.gather(reply);
                 let (parts, _) = std::mem::take(&mut self.busy.gathered);
-                let reply = merge.apply(&parts, writes, self.client.protocol());
+                let reply = merge.apply(&parts, writes, self.client.protocol(), &self.hub.shared.budget);
                 drop(parts);
                 let command = self.hub.view.table.get(job.command).filter(|_| reply.starts_with(b"+"));
                 match command.map(|command| command.name.as_str()) {
@@ -98,12 +98,20 @@ impl Serve<'_> {
                 }
                 self.emit(job, &reply);
             }
+            Finish::Values { origins, .. } => {
+                self.finish(job, Finish::Merge { merge: Merge::Values(origins), writes: false }, reply);
+            }
+            Finish::Items(items) => {
+                let start = self.begin_items(items, wire::array_header(reply), job.traits.is_muted);
+                let bytes = start.and_then(|start| reply.get(start..)).filter(|_| !job.traits.is_muted);
+                self.use_reply(job, items.then(), bytes.unwrap_or_default());
+            }
             Finish::Rejoin { count, merge, writes, then } => {
                 self.gather(reply);
                 let (all, bytes) = &mut self.busy.gathered;
                 let parts = all.split_off(all.len().saturating_sub(count));
                 *bytes -= parts.iter().map(Vec::len).sum::<usize>();
-                let reply = merge.apply(&parts, writes, self.client.protocol());
+                let reply = merge.apply(&parts, writes, self.client.protocol(), &self.hub.shared.budget);
                 self.use_reply(job, then, &reply);
             }
             Finish::Read(read) => {

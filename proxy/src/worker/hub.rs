@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use kv_core::slot::SlotSet;
 use mio::Registry;
@@ -13,6 +12,7 @@ use super::crew::Crew;
 use super::links::Links;
 use super::login::Profiles;
 use super::publishing::Publishing;
+use super::sharing::Leases;
 use crate::freshness::Micros;
 use crate::shared::{Shared, lock, micros};
 use crate::stats::Stats;
@@ -41,6 +41,7 @@ pub(super) struct Hub {
     pub given_up: SlotSet,
     pub slow_log_over: Micros,
     pub links: Links,
+    pub leases: Leases,
     pub profiles: Profiles,
     pub publishing: Publishing,
     pub stats: Stats,
@@ -57,10 +58,10 @@ pub(super) struct Hub {
     pub memory: usize,
     /// The part of `memory` used by in-flight requests.
     pub open_memory: usize,
-    /// This worker's share of the memory budget.
-    pub most_memory: usize,
-    /// When a reply was last discarded for lack of memory.
-    pub discarded_at: Option<Micros>,
+    /// The value of `memory` that the budget knows.
+    pub reported_memory: usize,
+    /// The budget divided by the number of workers. It sizes pipelines, and a worker may exceed it.
+    pub fair_share: usize,
     /// Until this time, the nodes are assumed to require a password.
     pub closed_until: Micros,
     /// Until this time, cross-slot commands are split even with a single shard, because that shard recently
@@ -91,6 +92,7 @@ impl Hub {
             given_up: SlotSet::default(),
             slow_log_over: micros(config.slow_log_over),
             links: Links::new(registry),
+            leases: Leases::default(),
             profiles: Profiles::default(),
             publishing: Publishing::default(),
             stats: Stats::default(),
@@ -101,8 +103,8 @@ impl Hub {
             scratch: vec![0; PIECE].into(),
             memory: 0,
             open_memory: 0,
-            most_memory: shared.memory_budget.load(Relaxed) / config.threads,
-            discarded_at: None,
+            reported_memory: 0,
+            fair_share: shared.budget.limit() / config.threads,
             closed_until: 0,
             splits_until: 0,
             ending: None,

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use super::blocking::{Blocking, Read};
 use super::flush::Flushed;
 use super::login::{Greeting, Profile};
+use super::long_merges::Items;
 use super::resending::Resend;
 use super::split_transaction::Subtransaction;
 use crate::freshness::Micros;
@@ -36,7 +37,7 @@ pub(super) enum Route {
 pub(super) enum Then {
     /// Send the reply to the client.
     Reply,
-    /// Send the reply to the client as an unsolicited message or invalidation.
+    /// Send the reply to the client without counting it: a message, an invalidation or part of a streamed array.
     Push,
     /// Store the reply until the last job of the request completes.
     Gather,
@@ -51,6 +52,13 @@ pub(super) enum Finish {
         merge: Merge,
         writes: bool,
     },
+    /// Merge the values of a cross-slot `MGET`. `request` is the client's request, as long as it may be restarted.
+    Values {
+        origins: Vec<usize>,
+        request: Option<Box<[u8]>>,
+    },
+    /// Append the reply's items to an array that is being streamed.
+    Items(Items),
     /// This is the last of `count` jobs that replaced one part of a request. Their merged replies become that
     /// part's reply.
     Rejoin {
@@ -97,6 +105,8 @@ pub(super) struct Traits {
     pub runs_script: bool,
     /// The job has several keys, and can be split if the node rejects it as cross-slot.
     pub can_split: bool,
+    /// The arguments do not limit the reply to a few elements.
+    pub may_be_long: bool,
     /// The client wants no reply.
     pub is_muted: bool,
 }
@@ -143,6 +153,12 @@ pub(super) struct More {
     pub profile: Option<Rc<Profile>>,
     /// Number of times that the job was returned without running.
     pub returns: u32,
+    /// Number of times that this read was moved off a shared link because of a long reply.
+    pub moves: u8,
+    /// Whether the job is sent only after all earlier jobs have completed.
+    pub awaits_earlier: bool,
+    /// Whether the job must be replaced by the parts of a streamed `MGET`.
+    pub restarts_mget: bool,
     /// When the job was last retried.
     pub resent: Micros,
     /// The retry time and a slot map ID. The job is retried earlier if the current slot map has a different ID.
@@ -184,9 +200,14 @@ impl Job {
 
     /// Parses the request's arguments. For a transaction, parses only the first request.
     pub fn words(&self) -> Vec<&[u8]> {
-        let mut request = kv_data::resp::Request::default();
-        let limits = kv_data::resp::Limits::trusted(usize::MAX);
-        let _ = kv_data::resp::RequestParser::default().parse(&self.request, 0, &limits, &mut request);
-        request.args.into_iter().filter_map(|range| self.request.get(range)).collect()
+        parse_words(&self.request)
     }
+}
+
+/// The arguments of the first request in `bytes`.
+pub(super) fn parse_words(bytes: &[u8]) -> Vec<&[u8]> {
+    let mut request = kv_data::resp::Request::default();
+    let limits = kv_data::resp::Limits::trusted(usize::MAX);
+    let _ = kv_data::resp::RequestParser::default().parse(bytes, 0, &limits, &mut request);
+    request.args.into_iter().filter_map(|range| bytes.get(range)).collect()
 }

@@ -8,7 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use foldhash::HashSet;
 
 use super::client::{ClientRef, consume};
-use super::memory::Discarding;
+use super::sharing::Sharing;
+use super::streaming::Transfer;
+use crate::budget::Reservation;
 use crate::freshness::Micros;
 use crate::net::Socket;
 use crate::pipeline::Ticket;
@@ -41,6 +43,14 @@ pub(super) enum Lane {
     Listener,
 }
 
+impl Lane {
+    /// Whether the lane has a separate link for each [`Sharing`].
+    #[inline]
+    pub fn is_pooled(self) -> bool {
+        matches!(self, Self::Master | Self::Publisher | Self::Replica)
+    }
+}
+
 /// A worker has at most one link for each key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct LinkKey {
@@ -48,6 +58,14 @@ pub(super) struct LinkKey {
     pub owner: u64,
     pub node: u64,
     pub lane: Lane,
+    pub sharing: Sharing,
+}
+
+impl LinkKey {
+    /// The key of a client's dedicated link.
+    pub fn dedicated(client: u64, node: u64, lane: Lane) -> Self {
+        Self { owner: client, node, lane, sharing: Sharing::default() }
+    }
 }
 
 /// The kind of in-flight request that a reply is expected for.
@@ -65,6 +83,8 @@ pub(super) enum Expect {
     Queuing { multi: bool, commands: u32 },
     /// A job.
     Job { client: ClientRef, ticket: Ticket, blocks: bool },
+    /// A job whose reply is no longer needed.
+    Abandoned,
     /// A subscription change, confirmed by `count` push messages of type `name`.
     Confirmations { name: &'static str, count: usize },
     /// `MONITOR`.
@@ -109,9 +129,13 @@ pub(super) struct Link {
     pub db: i64,
     pub input: Vec<u8>,
     pub scanner: Scanner,
-    /// The bytes charged to the memory budget for the incomplete reply in `input`.
-    pub charged: usize,
-    pub discarding: Option<Box<Discarding>>,
+    /// The memory for the incomplete reply in `input`.
+    pub reservation: Option<Reservation>,
+    /// The bytes received since the link was last checked for a long reply.
+    pub unreviewed: usize,
+    pub transfer: Option<Box<Transfer>>,
+    /// Whether reading has stopped until a client is ready for the next reply.
+    pub is_paused: bool,
     /// The scripts that were loaded on this link.
     pub scripts: HashSet<Sha>,
     /// Whether the node marks errors that come from scripts.
@@ -158,8 +182,10 @@ impl Link {
             db: 0,
             input: Vec::new(),
             scanner: Scanner::default(),
-            charged: 0,
-            discarding: None,
+            reservation: None,
+            unreviewed: 0,
+            transfer: None,
+            is_paused: false,
             scripts: HashSet::default(),
             marks_scripts: false,
             refuses_until: 0,
@@ -196,6 +222,40 @@ impl Link {
             (Expect::Job { client, ticket, .. }, _) => Some((*client, *ticket)),
             _ => None,
         }
+    }
+
+    /// Whether the next reply belongs to an abandoned job.
+    pub fn is_abandoned(&self) -> bool {
+        matches!(self.open.front(), Some((Expect::Abandoned, _)))
+    }
+
+    /// Whether several clients may send new requests on this link.
+    pub fn is_shared(&self) -> bool {
+        self.client.is_none() && matches!(self.key.sharing, Sharing::All | Sharing::Readers)
+    }
+
+    pub fn has_other_clients(&self, client: ClientRef) -> bool {
+        let is_private = self.client.is_some() || matches!(self.key.sharing, Sharing::Leased(_));
+        !is_private && self.jobs().any(|(other, ..)| other != client)
+    }
+
+    /// Whether the incomplete reply is data, which the proxy need not interpret, rather than an error.
+    pub fn receives_data(&self) -> bool {
+        self.queuing_error.is_none() && !matches!(self.input.first(), None | Some(b'-' | b'!' | b'|'))
+    }
+
+    /// Ignores the replies to the jobs that satisfy `filter`, and returns their tickets.
+    pub fn abandon(&mut self, filter: impl Fn(ClientRef, Ticket) -> bool) -> Vec<Ticket> {
+        let mut tickets = Vec::new();
+        for (expect, _) in &mut self.open {
+            if let Expect::Job { client, ticket, .. } = *expect
+                && filter(client, ticket)
+            {
+                *expect = Expect::Abandoned;
+                tickets.push(ticket);
+            }
+        }
+        tickets
     }
 
     pub fn has_unsent(&self) -> bool {
@@ -308,6 +368,10 @@ impl Link {
             }
             Expect::Check => {
                 self.checked = error.map(<[u8]>::to_vec);
+                Heard::Nothing
+            }
+            Expect::Abandoned => {
+                (self.checked, self.queuing_error) = (None, None);
                 Heard::Nothing
             }
             Expect::Ignored if error.is_some() => Heard::Failed,

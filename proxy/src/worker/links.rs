@@ -11,6 +11,8 @@ use super::client::Client;
 use super::hub::Hub;
 use super::link::{Expect, Lane, Link, LinkKey};
 use super::login::Profile;
+use super::long_replies::REVIEW_BYTES;
+use super::sharing::Sharing;
 use crate::freshness::Micros;
 use crate::net::Socket;
 use crate::shared::lock;
@@ -62,8 +64,6 @@ pub(super) struct Links {
     pub dirty: Vec<usize>,
     /// The links that still have data to read after this iteration.
     pub unread: Vec<usize>,
-    /// The sum of [`Link::charged`].
-    pub arriving: usize,
     by_key: HashMap<LinkKey, usize>,
     /// The last failure for each link key, and when its backoff ends.
     failures: HashMap<LinkKey, (Unready, Micros)>,
@@ -80,7 +80,6 @@ impl Links {
             all: Slab::new(),
             dirty: Vec::new(),
             unread: Vec::new(),
-            arriving: 0,
             by_key,
             failures,
             last_serial: 0,
@@ -122,7 +121,29 @@ impl Links {
     /// Removes a link. Its socket closes when the caller drops it.
     pub fn close(&mut self, key: &LinkKey) -> Option<Link> {
         self.failures.remove(key);
-        self.all.try_remove(self.by_key.remove(key)?).inspect(|link| self.arriving -= link.charged)
+        self.all.try_remove(self.by_key.remove(key)?)
+    }
+
+    /// Takes a link out of the pool, so that the next request opens a new one. Returns `None` if it is not in the pool.
+    pub fn retire(&mut self, index: usize) -> Option<&Link> {
+        let retired = Sharing::Retired(u32::try_from(index).ok()?);
+        let link = self
+            .all
+            .get_mut(index)
+            .filter(|link| link.key.lane.is_pooled() && link.key.sharing != retired)?;
+        self.by_key.remove(&link.key);
+        (link.key.sharing, link.unreviewed) = (retired, REVIEW_BYTES);
+        self.by_key.insert(link.key, index);
+        Some(link)
+    }
+
+    /// Closes a retired link once no client waits for its replies.
+    pub fn close_if_finished(&mut self, index: usize) {
+        let Some(link) = self.all.get(index) else { return };
+        let key = link.key;
+        if matches!(key.sharing, Sharing::Retired(_)) && link.jobs().next().is_none() {
+            self.close(&key);
+        }
     }
 
     /// Records a failure and starts the reconnect backoff for `key`.
@@ -173,7 +194,8 @@ impl Hub {
             Lane::Login => 0,
             Lane::Own | Lane::Listener => client.me.id,
         };
-        let key = LinkKey { owner, node: node.id, lane };
+        let sharing = if lane.is_pooled() { client.isolation.sharing } else { Sharing::All };
+        let key = LinkKey { owner, node: node.id, lane, sharing };
         let Some(index) = self.links.find(&key) else { return Err(self.open(client, profile, node, key)) };
         let is_usable = self.links.all.get(index).is_some_and(|link| link.is_ready && link.has_room());
         if is_usable {
@@ -223,6 +245,9 @@ impl Hub {
                 return why;
             }
         };
+        if key.sharing != Sharing::All {
+            socket.limit_receive_queue();
+        }
         let owner = matches!(key.lane, Lane::Own | Lane::Listener).then_some(client.me);
         if owner.is_some() && !client.extras().links.contains(&key) {
             client.extras().links.push(key);

@@ -398,7 +398,7 @@ impl Serve<'_> {
         let (owner, command) = (self.client.me.id, kind.commands().1);
         for (&node, asked) in &mut self.client.extras().listening.asked {
             if at(node) && asked.remove(kind, name) && kind != Kind::Monitor {
-                let index = self.hub.links.find(&LinkKey { owner, node, lane: Lane::Listener });
+                let index = self.hub.links.find(&LinkKey::dedicated(owner, node, Lane::Listener));
                 if let Some(link) = index.and_then(|index| self.hub.links.writable(index)) {
                     let expect = Expect::Confirmations { name: command, count: 1 };
                     link.send(&wire::request(&[command.as_bytes(), name]), expect, self.hub.now);
@@ -458,7 +458,7 @@ impl Serve<'_> {
     }
 
     fn drop_listener(&mut self, node: u64) {
-        let key = LinkKey { owner: self.client.me.id, node, lane: Lane::Listener };
+        let key = LinkKey::dedicated(self.client.me.id, node, Lane::Listener);
         self.hub.links.close(&key);
         self.client.extras().listening.forget(node, &self.hub.view);
         self.client.extras().needs_restoring = true;

@@ -1,123 +1,88 @@
-//! Keeps a worker within its share of the memory budget.
+//! Keeps a worker's clients within the process's memory budget.
 //!
-//! A large reply that does not fit is discarded as it arrives, so that only its request fails and the link stays usable.
-//! A client that exceeds the budget with requests or small replies is disconnected.
-
-use std::sync::atomic::Ordering::Relaxed;
-
-use kv_wire::Skipper;
+//! Large requests and replies are checked against the budget as they arrive. A client that exceeds the budget with
+//! many short ones is disconnected.
 
 use super::Worker;
-use super::client::{Client, ClientRef, consume};
-use super::job::Then;
-use super::link::Heard;
-use super::serve::Serve;
+use super::client::{Client, ClientRef};
+use super::hub::Hub;
+use super::long_replies::REVIEW_BYTES;
+use crate::budget::{self, Shortfall};
 use crate::freshness::Micros;
-use crate::pipeline::Ticket;
-use crate::plan::{Handling, Split};
-use crate::stats::Failure;
-use crate::{budget, wire};
 
-/// Replies up to this size are never discarded.
-pub(super) const LARGE_REPLY: usize = 64 << 10;
+/// Requests up to this size are never rejected, and smaller changes in a worker's memory use are not reported.
+pub(super) const UNCHECKED: usize = 64 << 10;
+
+/// The memory that each part of a split request needs in addition to its arguments.
+pub(super) const PART_OVERHEAD: usize = 320;
 
 /// A client that has read nothing for this long must not keep other clients from getting their replies.
 const STALLED: Micros = 3_000_000;
 
-/// A reply that is being discarded.
-#[derive(Default)]
-pub(super) struct Discarding {
-    skipper: Skipper,
-    /// The bytes of the reply so far.
-    length: usize,
-    /// The size at which the reply stopped fitting.
-    available: usize,
+impl Hub {
+    /// Makes this worker's memory use visible to the other workers.
+    pub fn report_memory(&mut self) {
+        self.shared.budget.report(std::mem::replace(&mut self.reported_memory, self.memory), self.memory);
+    }
+
+    /// Whether `bytes` more bytes fit in the budget.
+    pub fn fits(&mut self, bytes: usize) -> bool {
+        self.report_memory();
+        self.shared.budget.fits(bytes)
+    }
+
+    /// Whether more than half of the budget would be in use with `bytes` more bytes.
+    pub fn is_short_of_memory(&mut self, bytes: usize) -> bool {
+        self.report_memory();
+        self.shared.budget.used().saturating_add(bytes) > self.shared.budget.limit() / 2
+    }
+
+    /// Reserves memory for a link's incomplete reply until the link's next read. Returns whether it fits.
+    pub fn reserve_reply(&mut self, index: usize, bytes: usize) -> bool {
+        self.report_memory();
+        let Some(link) = self.links.all.get_mut(index) else { return false };
+        (link.reservation, link.unreviewed) = (self.shared.budget.reserve(bytes), REVIEW_BYTES);
+        link.reservation.is_some()
+    }
+
+    pub fn shortfall(&self, what: &'static str, bytes: usize) -> Shortfall {
+        self.shared.budget.refuse(what, bytes)
+    }
 }
 
 impl Worker {
-    /// Charges the incomplete reply of a link to the budget, and starts to discard it if it does not fit.
-    #[cold]
-    pub(super) fn admit_reply(&mut self, index: usize) {
-        let Some(link) = self.hub.links.all.get_mut(index) else { return };
-        self.hub.links.arriving -= std::mem::take(&mut link.charged);
-        let (length, owner) = (link.input.len(), link.client);
-        if length <= LARGE_REPLY {
-            return;
-        }
-        let job = link.awaited_job().filter(|_| !link.input.starts_with(b">"));
-        let cost = job
-            .and_then(|(client, ticket)| self.with_client(client, |serve| serve.reply_cost(ticket, length)));
-        let cost = cost.unwrap_or(length);
-        // Reserve an eighth of the budget for other traffic. Otherwise that traffic would exceed the budget, and the
-        // client that receives this reply would be disconnected.
-        let fits = self.hub.memory + self.hub.links.arriving + cost <= self.hub.most_memory / 8 * 7;
-        let Some(link) = self.hub.links.all.get_mut(index) else { return };
-        match (job, owner) {
-            (Some(_), _) if !fits => {
-                link.scanner = wire::Scanner::default();
-                link.discarding = Some(Box::new(Discarding { available: length, ..Discarding::default() }));
-                self.hub.discarded_at = Some(self.hub.now);
-                self.discard_reply(index);
-            }
-            // A Pub/Sub message has no request to report an error on, so disconnect the subscriber to signal the loss.
-            (None, Some(client)) if !fits => self.evict(client, length),
-            _ => {
-                link.charged = cost;
-                self.hub.links.arriving += cost;
-            }
-        }
-    }
-
-    /// Drops the received part of a discarded reply. At the end of the reply, fails its request and returns true.
-    #[cold]
-    pub(super) fn discard_reply(&mut self, index: usize) -> bool {
-        let Some(link) = self.hub.links.all.get_mut(index) else { return false };
-        let Some(mut reply) = link.discarding.take() else { return true };
-        let mut rest = link.input.as_slice();
-        let outcome = reply.skipper.skip(&mut rest);
-        let skipped = link.input.len() - rest.len();
-        reply.length += skipped;
-        consume(&mut link.input, skipped);
-        match outcome {
-            Ok(true) => {
-                if let Heard::Reply { client, ticket, .. } = link.hear(&[]) {
-                    self.wake(client, |serve| serve.fail_discarded(ticket, &reply));
-                }
-            }
-            Ok(false) => link.discarding = Some(reply),
-            Err(error) => self.fail_link(index, &error.to_string()),
-        }
-        outcome == Ok(true)
-    }
-
     /// Picks up changes to the container's memory limit, such as an in-place pod resize.
     pub(super) fn refresh_budget(&mut self) {
         let shared = &self.hub.shared;
         if self.hub.index == 0 {
-            shared.memory_budget.store(budget::current(shared.config.max_memory), Relaxed);
+            shared.budget.set_limit(budget::current(shared.config.max_memory));
         }
-        self.hub.most_memory = shared.memory_budget.load(Relaxed) / shared.config.threads;
+        self.hub.fair_share = shared.budget.limit() / shared.config.threads;
     }
 
-    /// Disconnects the clients that hold the most memory, until the rest fit into the budget.
+    /// Disconnects the clients that hold the most memory, until the process is within its budget or this worker is within
+    /// its fair share.
     #[inline]
     pub(super) fn limit_memory(&mut self) {
-        while self.hub.memory > self.hub.most_memory
+        if self.hub.memory.abs_diff(self.hub.reported_memory) > UNCHECKED {
+            self.hub.report_memory();
+        }
+        while self.hub.memory > self.hub.fair_share
+            && self.hub.shared.budget.buffered() > self.hub.shared.budget.limit()
             && let Some((client, bytes)) = self.largest_client(|_| true)
         {
             self.evict(client, bytes);
         }
     }
 
-    /// If replies were discarded recently while clients hold most of the budget, disconnects a client that does not read.
+    /// If requests fail while clients hold most of the budget, disconnects a client that does not read.
     pub(super) fn evict_stalled_client(&mut self) {
         let now = self.hub.now;
         let is_stalled = |client: &Client| {
             now.saturating_sub(client.active) > STALLED
-                && client.busy.as_ref().is_some_and(|busy| busy.output.len() > LARGE_REPLY)
+                && client.busy.as_ref().is_some_and(|busy| busy.output.len() > 4 * UNCHECKED)
         };
-        if self.hub.discarded_at.is_some_and(|then| now.saturating_sub(then) < 10 * STALLED)
-            && self.hub.memory > self.hub.most_memory / 2
+        if self.hub.shared.budget.is_contended()
             && let Some((client, bytes)) = self.largest_client(is_stalled)
         {
             self.evict(client, bytes);
@@ -129,7 +94,7 @@ impl Worker {
         clients.map(|(_, client)| (client.me, client.charged)).max_by_key(|(_, bytes)| *bytes)
     }
 
-    fn evict(&mut self, client: ClientRef, bytes: usize) {
+    pub(super) fn evict(&mut self, client: ClientRef, bytes: usize) {
         let peer = self.clients.get(client.key).and_then(|client| client.socket.tcp.peer_addr().ok());
         tracing::warn!(
             "Closing client {}: it is using {bytes} bytes, and the memory budget (maxMemory or the \
@@ -138,38 +103,6 @@ impl Worker {
         );
         self.hub.stats.evicted_clients += 1;
         self.close(client);
-    }
-}
-
-impl Serve<'_> {
-    /// The share of the budget that a reply of `length` bytes needs. Merging the replies of several nodes copies all of
-    /// them, and computing a result decodes them into collections.
-    fn reply_cost(&mut self, ticket: Ticket, length: usize) -> usize {
-        let other_parts = self.busy.open_memory();
-        let Some((job, _)) = self.busy.pipeline.get(ticket) else { return length };
-        let copies = match self.hub.view.table.get(job.command).map(|command| command.handling) {
-            _ if matches!(job.then, Then::Reply) => 0,
-            Some(Handling::Split(Split::Compute)) => 7,
-            _ => 1,
-        };
-        length + copies * (length + other_parts)
-    }
-
-    fn fail_discarded(&mut self, ticket: Ticket, reply: &Discarding) {
-        let Some((job, access)) = self.busy.pipeline.get(ticket) else { return };
-        job.failure = Failure::Refused;
-        // Clients take `OOM` to mean that a write was rejected and can be retried.
-        let prefix = if access.writes {
-            "UNCERTAIN the node executed this request, but its reply was discarded: "
-        } else {
-            ""
-        };
-        let Discarding { length, available, .. } = reply;
-        let error = format!(
-            "{prefix}OOM the reply is {length} bytes, but fewer than {available} are available in the \
-             proxy's memory budget. Request less data at a time, or raise the proxy's memory limit and \
-             maxMemory"
-        );
-        self.pass_on(ticket, &wire::error(error));
+        self.hub.report_memory();
     }
 }

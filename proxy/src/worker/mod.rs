@@ -1,7 +1,8 @@
 //! Worker threads. Each worker has its own clients and its own connections to nodes (*links*).
 //!
 //! A request flows through these modules: `serve` reads it, `requests` turns it into jobs, `dispatch` sends
-//! them, `replies` handles the nodes' replies, and `finish` writes the client's reply. The other modules
+//! them, `replies` handles the nodes' replies, and `finish` writes the client's reply. `sharing`,
+//! `long_replies`, `long_merges` and `streaming` handle replies that are too long to buffer. The other modules
 //! implement connection-level commands.
 
 mod admin;
@@ -15,11 +16,14 @@ mod finish;
 mod flush;
 mod hub;
 mod job;
+mod large_requests;
 mod link;
 mod links;
 mod listening;
 mod listing;
 mod login;
+mod long_merges;
+mod long_replies;
 mod memory;
 mod outage;
 mod popping;
@@ -32,7 +36,9 @@ mod rights;
 mod script_errors;
 mod scripting;
 mod serve;
+mod sharing;
 mod split_transaction;
+mod streaming;
 mod tracking;
 mod transaction;
 mod upkeep;
@@ -86,7 +92,7 @@ impl Worker {
                 _ => self.hub.now = self.hub.shared.now(),
             }
             for index in std::mem::take(&mut self.hub.links.unread) {
-                self.read_link(index);
+                self.resume_link(index);
             }
             for event in &events {
                 match Source::of(event.token()) {
@@ -175,7 +181,9 @@ impl Worker {
         if self.clients.get(which.key).is_none_or(|client| client.me != which) {
             return;
         }
-        let client = self.clients.remove(which.key);
+        let mut client = self.clients.remove(which.key);
+        self.end_lease(&mut client);
+        self.hub.links.unread.extend(client.busy.iter().flat_map(|busy| &busy.paused_links));
         for key in client.extras.iter().flat_map(|extras| &extras.links) {
             self.hub.links.close(key);
         }

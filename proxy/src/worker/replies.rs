@@ -11,10 +11,11 @@ use super::client::{Phase, consume};
 use super::job::Job;
 use super::link::{Heard, Lane, LinkKey};
 use super::links::Unready;
-use super::memory::LARGE_REPLY;
+use super::long_replies::REVIEW_BYTES;
 use super::resending::Resend;
 use super::script_errors::{Author, marked};
 use super::serve::Serve;
+use super::streaming::Sink;
 use crate::freshness::Micros;
 use crate::net::Got;
 use crate::pipeline::Ticket;
@@ -43,7 +44,8 @@ impl Worker {
     /// Reads and processes data from a node.
     pub(super) fn read_link(&mut self, index: usize) {
         for _ in 0..MOST_READS {
-            let Some(link) = self.hub.links.all.get_mut(index).filter(|link| link.socket.is_readable())
+            let Some(link) =
+                self.hub.links.all.get_mut(index).filter(|link| link.socket.is_readable() && !link.is_paused)
             else {
                 return;
             };
@@ -57,11 +59,14 @@ impl Worker {
             self.hub.now = self.hub.shared.now();
             link.heard = self.hub.now;
             link.input.extend_from_slice(self.hub.scratch.get(..count).unwrap_or_default());
-            if link.discarding.is_none() || self.discard_reply(index) {
+            link.unreviewed += count;
+            if link.transfer.is_none() || self.transfer(index) {
                 self.take_replies(index);
             }
         }
-        self.hub.links.unread.push(index);
+        if !self.hub.links.unread.contains(&index) {
+            self.hub.links.unread.push(index);
+        }
     }
 
     fn take_replies(&mut self, index: usize) {
@@ -78,8 +83,8 @@ impl Worker {
                 Ok(None) => {
                     consume(&mut input, taken);
                     link.input = input;
-                    if link.input.len() > LARGE_REPLY || link.charged > 0 {
-                        self.admit_reply(index);
+                    if link.unreviewed >= REVIEW_BYTES {
+                        self.review_link(index);
                     }
                     return;
                 }
@@ -98,7 +103,7 @@ impl Worker {
                         if marks_scripts || !serve.on_checked(ticket, reply, &node, index) {
                             serve.on_reply(ticket, reply, &node, index);
                         }
-                        if reply.len() > LARGE_REPLY {
+                        if reply.len() > REVIEW_BYTES {
                             serve.charge();
                         }
                     });
@@ -170,6 +175,9 @@ impl Worker {
             link.node.as_of.store(0, Relaxed);
         }
         self.hub.alarm();
+        if let Some(Sink::Client(client)) = link.transfer.as_ref().map(|transfer| transfer.sink) {
+            self.wake(client, |serve| serve.abort_reply(&cause));
+        }
         for (client, ticket, has_left) in link.jobs() {
             self.wake(client, |serve| serve.on_lost(ticket, has_left, &link.node, &cause));
         }

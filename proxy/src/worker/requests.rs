@@ -2,12 +2,14 @@
 
 use std::rc::Rc;
 
-use kv_core::slot::{Slot, key_slot};
+use kv_core::slot::{SLOT_COUNT, Slot, key_slot};
 use kv_data::command::Args;
 use kv_data::types::bloom::info::Form;
 
 use super::client::{Phase, Replies};
 use super::job::{Finish, Job, Route, Then, Traits};
+use super::long_merges::keep_request;
+use super::memory::PART_OVERHEAD;
 use super::script_errors::{may_split_error, needs_own_link};
 use super::serve::{Asked, Later, Serve};
 use crate::config::ReadFrom;
@@ -18,7 +20,7 @@ use crate::shared::lock;
 use crate::stats::SAMPLED;
 use crate::table::{Command, unknown_command};
 use crate::view::View;
-use crate::wire;
+use crate::{cost, wire};
 
 /// Larger requests use a dedicated link. They would delay other clients, and a node closes the connection if
 /// a request exceeds its `proto-max-bulk-len`, whose minimum is this value.
@@ -121,7 +123,7 @@ impl Serve<'_> {
                 self.ask_all(view, command, asked, combine)?
             }
             Handling::Nodes => self.ask_all(view, command, asked, Combine::First)?,
-            Handling::Scan => self.scan(view, args)?,
+            Handling::Scan => self.scan(view, command, args)?,
             Handling::Local(local) => self.run_local(local, command, asked)?,
             Handling::Refuse(why) => self.refuse(why.error()),
         }
@@ -206,6 +208,7 @@ impl Serve<'_> {
             _ => None,
         };
         let for_replicas = self.may_read_at_replica(command) && !blocks && keys.slot.is_some();
+        let may_be_long = cost::may_be_long(command, args);
         if !keys.are_together {
             if blocks && self.splits_pop(view, command) {
                 self.begin_pops(view, command, args);
@@ -219,10 +222,10 @@ impl Serve<'_> {
             let suits_replicas =
                 for_replicas && view.kind.is_cluster && matches!(split, Some(Split::Values | Split::Count));
             if !is_whole || suits_replicas {
-                let traits = Traits { for_replicas, on_own_link, ..self.job(&[], Route::Any).traits };
-                match split.map(|how| self.parts(how, command, args, traits)) {
-                    Some(Ok(parts)) => parts.into_iter().for_each(|(job, access)| self.submit(job, access)),
-                    Some(Err(error)) => self.refuse(error),
+                let traits =
+                    Traits { for_replicas, on_own_link, may_be_long, ..self.job(&[], Route::Any).traits };
+                match split {
+                    Some(how) => self.submit_split(how, command, asked, traits),
                     None => self.refuse_cross_slot(command, args),
                 }
                 self.take_caching();
@@ -234,6 +237,7 @@ impl Serve<'_> {
             for_replicas: for_replicas && (keys.are_together || !view.kind.is_cluster),
             on_own_link,
             blocks,
+            may_be_long,
             runs_script: command.handling == Handling::Script,
             // Keys that share a slot now may be in different slots after the key groups change.
             can_split: keys.access.keys.len() > 1
@@ -249,6 +253,24 @@ impl Serve<'_> {
             false => self.submit(job, keys.access),
         }
         Ok(())
+    }
+
+    /// Submits the parts of a cross-slot request.
+    fn submit_split(&mut self, how: Split, command: &Command, asked: Asked<'_>, traits: Traits) {
+        let most_parts = match how {
+            Split::Streams | Split::Compute => asked.args.len(),
+            _ => asked.args.len().min(SLOT_COUNT as usize),
+        };
+        if self.refuses_size(asked.bytes.len() + most_parts * PART_OVERHEAD) {
+            return;
+        }
+        match self.parts(how, command, asked.args, traits) {
+            Ok(mut parts) => {
+                keep_request(&mut parts, asked.bytes);
+                parts.into_iter().for_each(|(job, access)| self.submit(job, access));
+            }
+            Err(error) => self.refuse(error),
+        }
     }
 
     /// Submits a command that needs more than routing.
@@ -338,11 +360,15 @@ impl Serve<'_> {
             routes.push(Route::Slot(0));
         }
         let (writes, count) = (!command.reads_only, routes.len());
+        if self.refuses_size(count * asked.bytes.len()) {
+            return Ok(());
+        }
         for (index, route) in routes.into_iter().enumerate() {
             let mut job = self.job(asked.bytes, route);
             job.traits.on_own_link = matches!(command.handling, Handling::Urgent(_))
                 || needs_own_link(command)
                 || asked.bytes.len() > LARGE;
+            job.traits.may_be_long = command.returns_many;
             if !scripts.is_empty() {
                 job.more().scripts.clone_from(&scripts);
             }
@@ -358,7 +384,7 @@ impl Serve<'_> {
         Ok(())
     }
 
-    fn scan(&mut self, view: &View, args: Args<'_>) -> Result<(), Later> {
+    fn scan(&mut self, view: &View, command: &Command, args: Args<'_>) -> Result<(), Later> {
         self.alone()?;
         if self.refuses_partial_answer()? {
             return Ok(());
@@ -374,6 +400,7 @@ impl Serve<'_> {
         let request = wire::request(&[&[args.at(0), inner.as_bytes()], args.from(2)].concat());
         let mut job =
             self.job(&request, Route::Slot(view.shards.get(cursor.shard).map_or(0, |shard| shard.slot())));
+        job.traits.may_be_long = cost::may_be_long(command, args);
         job.then =
             Then::Finish(Box::new(Finish::Merge { merge: Merge::Scan { cursor, shards }, writes: false }));
         self.submit(job, Access::default());
@@ -402,7 +429,7 @@ impl Serve<'_> {
         };
         if text.len() <= LARGE {
             let sha = scripts::sha_of(text);
-            lock(&self.hub.shared.scripts).keep(sha, text);
+            lock(&self.hub.shared.scripts).keep(sha, text, self.hub.shared.budget.limit());
         }
         None
     }

@@ -51,7 +51,7 @@ impl Serve<'_> {
             let needs_text = command.name.starts_with("evalsha")
                 && keys.is_empty()
                 && !self.client.is_in_transaction()
-                && lock(&self.hub.shared.scripts).has_room();
+                && lock(&self.hub.shared.scripts).has_room(self.hub.shared.budget.limit());
             return needs_text.then(|| "NOSCRIPT No matching script. Please use EVAL.".into());
         };
         let name = calls.on_all_keys(keys, others)?;

@@ -8,6 +8,7 @@ use super::client::{Busy, Client, Phase, consume};
 use super::hub::{Ending, Hub};
 use super::job::{Job, Route, Then, Traits};
 use super::login::Login;
+use super::memory::UNCHECKED;
 use crate::freshness::Micros;
 use crate::net::Got;
 use crate::pipeline::Access;
@@ -74,6 +75,9 @@ impl Serve<'_> {
         if self.client.phase != Phase::Open || self.hub.ending.is_some() || self.client.socket.has_hung_up() {
             self.approach_end();
         }
+        if !self.busy.paused_links.is_empty() {
+            self.hub.links.unread.append(&mut self.busy.paused_links);
+        }
         self.charge();
         self.client.phase != Phase::Broken
     }
@@ -102,7 +106,8 @@ impl Serve<'_> {
                 continue;
             }
             // Many libraries send a whole pipeline before they read a reply, so not reading would deadlock.
-            let wants_input = wants_input || self.is_backlogged(&self.busy.input);
+            let wants_input =
+                wants_input || self.is_backlogged(&self.busy.input) || self.has_stopped_reading();
             if !wants_input || !self.client.socket.is_readable() || self.client.phase != Phase::Open {
                 return;
             }
@@ -129,14 +134,16 @@ impl Serve<'_> {
         }
     }
 
-    fn write(&mut self) {
-        let Busy { output, sent, .. } = self.busy;
+    pub fn write(&mut self) {
+        let Busy { output, sent, written_at, .. } = self.busy;
         if output.is_empty() && !self.client.socket.has_unsent() {
             return;
         }
         match self.client.socket.write(output.get(*sent..).unwrap_or_default()) {
             Ok(0) => {}
-            Ok(count) => (*sent, self.client.active) = (*sent + count, self.hub.now),
+            Ok(count) => {
+                (*sent, *written_at, self.client.active) = (*sent + count, self.hub.now, self.hub.now)
+            }
             Err(_) => self.client.reach(Phase::Broken),
         }
         if *sent * 2 >= output.len() {
@@ -149,8 +156,8 @@ impl Serve<'_> {
 
     /// The size limit for a client's unread replies. The same limit applies separately to its outstanding replies.
     #[inline]
-    fn reply_window(&self) -> usize {
-        (self.hub.most_memory / 8).max(2 * MOST_BEFORE_LOGIN)
+    pub fn reply_window(&self) -> usize {
+        (self.hub.fair_share / 8).max(2 * MOST_BEFORE_LOGIN)
     }
 
     /// Whether the client must read some replies before more of its requests are forwarded. Requests are
@@ -170,7 +177,7 @@ impl Serve<'_> {
             return false;
         }
         let is_few = pipeline.len() < FEW_OPEN && *request_bytes < FEW_BYTES;
-        let is_tight = self.hub.open_memory + *request_bytes > TIGHT.min(self.hub.most_memory / 4)
+        let is_tight = self.hub.open_memory + *request_bytes > TIGHT.min(self.hub.fair_share / 4)
             || pipeline.len() * self.busy.reply_estimate > self.reply_window();
         pipeline.is_empty() || (!awaits_empty && (is_few || (pipeline.len() < MOST_OPEN && !is_tight)))
     }
@@ -180,6 +187,9 @@ impl Serve<'_> {
         if self.busy.input.is_empty() {
             self.busy.awaits_empty &= !self.busy.pipeline.is_empty();
             return self.has_room(&self.busy.input);
+        }
+        if self.busy.rejected.is_some() && !self.discard_request() {
+            return true;
         }
         if self.busy.pipeline.is_empty() {
             self.busy.published_at = None;
@@ -221,6 +231,9 @@ impl Serve<'_> {
             self.busy.parser.dropped(taken, &mut request);
         }
         (self.busy.input, self.busy.request) = (input, request);
+        if wants_input && self.busy.input.len() > UNCHECKED {
+            self.admit_request();
+        }
         wants_input
     }
 
@@ -300,6 +313,7 @@ impl Serve<'_> {
     #[inline]
     pub fn submit(&mut self, job: Job, access: Access) {
         self.busy.request_bytes += job.spilled();
+        self.client.isolation.is_active |= job.traits.may_be_long;
         self.busy.pipeline.push(job, access);
     }
 
@@ -356,7 +370,9 @@ impl Serve<'_> {
             self.hub.stats.evicted_clients += 1;
             return self.client.reach(Phase::Broken);
         }
-        if is_behind {
+        // A long reply may be paused or partly sent.
+        let has_long_reply = self.busy.is_mid_reply || self.client.isolation.is_delayed;
+        if is_behind || has_long_reply {
             return self.append(bytes.to_vec());
         }
         self.busy.output.extend_from_slice(bytes);

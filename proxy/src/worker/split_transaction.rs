@@ -186,7 +186,7 @@ impl Serve<'_> {
         }
         let (replies, _) = std::mem::take(&mut self.busy.gathered);
         if !run.is_check.replace(false) {
-            return Some(run.pieces.join(&parts, &replies, self.client.protocol()));
+            return Some(run.pieces.join(&parts, &replies, self.client.protocol(), &self.hub.shared.budget));
         }
         let objection = replies.into_iter().find(|reply| is_objection(reply));
         if objection.is_none() {

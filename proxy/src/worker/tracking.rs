@@ -156,11 +156,7 @@ impl Serve<'_> {
             Err(Some(error)) => {
                 self.close_links(Lane::Own);
                 view.masters().for_each(|node| {
-                    self.hub.links.close(&LinkKey {
-                        owner: self.client.me.id,
-                        node: node.id,
-                        lane: Lane::Own,
-                    });
+                    self.hub.links.close(&LinkKey::dedicated(self.client.me.id, node.id, Lane::Own));
                 });
                 self.client.extras().tracking = earlier.take();
                 self.client.extras().needs_restoring = true;

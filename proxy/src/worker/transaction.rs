@@ -11,6 +11,7 @@ use kv_core::slot::Slot;
 
 use super::job::{Finish, Job, Route};
 use super::link::{Expect, Lane};
+use super::memory::UNCHECKED;
 use super::requests::LARGE;
 use super::script_errors::needs_own_link;
 use super::serve::{Asked, Later, Serve};
@@ -20,7 +21,7 @@ use crate::plan::{Handling, Local, Pieces};
 use crate::scripts::Sha;
 use crate::table::Command;
 use crate::view::{Node, View};
-use crate::wire;
+use crate::{cost, wire};
 
 /// How long a successful `MULTI` permission check is cached.
 const TRUSTED: Micros = 1_000_000;
@@ -42,6 +43,7 @@ pub(super) struct Transaction {
     runs_script: bool,
     needs_own_link: bool,
     publishes: bool,
+    may_be_long: bool,
     scripts: Vec<Sha>,
     /// The commands by slot, as long as the transaction may be split.
     pieces: Option<Pieces>,
@@ -49,6 +51,8 @@ pub(super) struct Transaction {
     is_across_slots: bool,
     /// Whether a `SELECT` made the transaction fail.
     selects: bool,
+    /// Whether the transaction failed for lack of memory, so that further commands are not kept.
+    is_oversized: bool,
 }
 
 impl Transaction {
@@ -194,12 +198,30 @@ impl Serve<'_> {
         match objection {
             Some(why) => self
                 .refuse(format!("ERR Command '{}' not allowed inside a transaction: it {why}", command.name)),
+            None if self.refuses_growth(asked.bytes.len()) => {}
             None => self.queue(view, command, asked),
         }
         true
     }
 
+    /// Fails the transaction and frees its commands if it has outgrown the memory budget. Returns whether it has.
+    fn refuses_growth(&mut self, bytes: usize) -> bool {
+        let Some(transaction) = &mut self.client.extras().transaction else { return false };
+        let size = transaction.memory() + bytes;
+        if size <= UNCHECKED || self.hub.fits(bytes.min(UNCHECKED)) {
+            return false;
+        }
+        let error = self.hub.shortfall("transaction", size).to_string();
+        let failure = format!("EXECABORT Transaction discarded because of: {error}").into_bytes();
+        *transaction = Transaction { failure: Some(failure), is_oversized: true, ..Transaction::default() };
+        self.refuse(error);
+        true
+    }
+
     fn queue(&mut self, view: &View, command: &Command, asked: Asked<'_>) {
+        if self.client.has(|extras| extras.transaction.as_ref().is_some_and(|it| it.is_oversized)) {
+            return self.answer(|reply| reply.simple("QUEUED"));
+        }
         let (keys, script) = (self.keys(command, asked.args), self.note_script(command, asked.args));
         let publishes = self.publishes(view, command, asked.args);
         let may_split =
@@ -231,6 +253,7 @@ impl Serve<'_> {
         transaction.runs_script |= command.runs_script;
         transaction.needs_own_link |= needs_own_link(command);
         transaction.publishes |= publishes;
+        transaction.may_be_long |= cost::may_be_long(command, asked.args);
         transaction.scripts.extend(script);
         self.answer(|reply| reply.simple("QUEUED"));
     }
@@ -276,6 +299,7 @@ impl Serve<'_> {
                 let mut job =
                     self.job(&transaction.requests, transaction.slot.map_or(Route::Any, Route::Slot));
                 (job.traits.on_own_link, job.traits.runs_script) = (on_own_link, transaction.runs_script);
+                job.traits.may_be_long = transaction.may_be_long;
                 let more = job.more();
                 (more.queued, more.scripts) = (Some(transaction.count), transaction.scripts);
                 if let Some(watch) = self.client.extras().watch.take() {

@@ -7,6 +7,7 @@ use foldhash::HashSet;
 use super::client::{Client, Phase};
 use super::link::{Lane, Link};
 use super::login::Login;
+use super::sharing::Sharing;
 use super::{CHECK, RETRY, Worker};
 use crate::freshness::Micros;
 use crate::shared::micros;
@@ -76,6 +77,7 @@ impl Worker {
         }
         if is_due(&mut self.timers.check, now, micros(CHECK)) {
             self.check_links();
+            self.check_paused_links();
             self.keep_links_open();
         }
         if is_due(&mut self.timers.sweep, now, SECOND) {
@@ -96,7 +98,7 @@ impl Worker {
         for (index, link) in &hub.links.all {
             let silence = hub.now.saturating_sub(link.heard);
             let is_expected = !link.is_idle() && !link.is_blocked();
-            if silence < SUSPECT || link.socket.is_readable() {
+            if silence < SUSPECT || link.socket.is_readable() || link.is_paused {
                 continue;
             }
             let is_replaced = !link.node.answers.load(Relaxed) && !hub.view.is_master(&link.node);
@@ -200,7 +202,10 @@ impl Worker {
             Some(client) => client.has(|extras| {
                 extras.watch.is_some() || extras.tracking.is_some() || extras.listening.is_active()
             }),
-            None => link.key.lane == Lane::Login || profiles.contains(&link.key.owner),
+            None => {
+                link.key.lane == Lane::Login
+                    || (link.key.sharing == Sharing::All && profiles.contains(&link.key.owner))
+            }
         };
         let is_unused = |link: &Link| {
             link.is_idle()

@@ -15,6 +15,8 @@ fn a_write_in_flight_is_never_sent_twice_and_a_read_is() {
     let (mut client, mut reader, mut worker, mut subscriber) =
         (proxy.client(), proxy.client(), proxy.client(), proxy.client());
     client.expect("SET n 1\nEVAL \"return 1\" 0\nWAIT 1 0", "OK, 1, 1");
+    // Open the shared link, which a pipeline with a script does not use.
+    client.expect("GET n", "1");
     subscriber.expect("SUBSCRIBE news", "[subscribe news 1]");
     worker.send("BLPOP jobs 0");
     reader.send("XREAD BLOCK 0 STREAMS events 0");
@@ -120,7 +122,7 @@ fn a_client_that_reads_no_replies_is_closed_at_the_limit() {
     let proxy = Proxy::start(&server, "maxMemory: 16Mi");
     let (mut greedy, mut other) = (proxy.client(), proxy.client());
     other.expect(&format!("SET large {}", "x".repeat(1 << 20)), "OK");
-    greedy.send(&["GET large"; 100].join("\n"));
+    greedy.send_bytes("GET large\r\n".repeat(3_000_000).as_bytes());
     until("the client is closed", || proxy.metric("evicted_clients_total", &[]) == Some(1.0));
     other.expect("STRLEN large", "1048576");
 }

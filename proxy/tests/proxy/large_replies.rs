@@ -1,4 +1,4 @@
-//! Replies that exceed the proxy's memory, and reads that may have crashed a node.
+//! Requests and replies that exceed the proxy's memory, and reads that may have crashed a node.
 
 use rustix::process::Signal;
 
@@ -20,24 +20,51 @@ fn set_megabytes(server: &Server, key: &str, megabytes: usize) {
 }
 
 #[test]
-fn an_oversized_reply_fails_only_its_own_request() {
-    let Some(group) = Group::with_memory(LIMIT) else { return };
+fn an_oversized_request_or_transaction_changes_nothing() {
     let server = Server::start("");
-    let proxy = limited_proxy(&group, &server);
-    set_megabytes(&server, "huge", 100);
-    set_megabytes(&server, "large", 25);
-    let (mut client, mut other) = (proxy.client(), proxy.client());
-    for (round, request) in (1..).zip(["GET huge", "MGET large large none large large"]) {
-        client.send(&format!("{request}\nINCR mine"));
-        other.expect("INCR theirs", &round.to_string());
-        let reply = client.next();
-        assert!(reply.starts_with("-OOM the reply is 1000000"), "{reply:.200}");
-        assert_eq!(client.next(), round.to_string());
+    let proxy = Proxy::start(&server, "threads: 4\nmaxMemory: 16Mi");
+    let set = |bytes: usize| kv_wire::request(&[b"SET", b"k", &vec![b'x'; bytes]]);
+    let mut client = proxy.client();
+    client.send_bytes(&[b"INCR n\r\n", set(60_000_000).as_slice(), b"INCR n\r\n"].concat());
+    assert_eq!(client.next(), "1");
+    assert!(client.next().starts_with("-OOM the request needs at least 60000033 bytes"));
+    assert_eq!(client.next(), "2");
+
+    client.send_bytes(&kv_wire::request(&vec![b"DEL".as_slice(); 1_000_000]));
+    assert!(client.next().starts_with("-OOM the request needs"));
+
+    for (bytes, count) in [(10_000, 4000), (30_000_000, 1)] {
+        client.expect("MULTI\nINCR n", "OK, QUEUED");
+        client.send_bytes(&set(bytes).repeat(count));
+        assert_eq!((0..count).filter(|_| client.next().starts_with("-OOM ")).count(), 1);
+        client.expect_part("EXEC", "-EXECABORT");
     }
-    client.expect_part("HELLO 3\nMULTI\nGET huge\nEXEC", "OOM the reply is");
-    client.expect_part("GETDEL huge", "-UNCERTAIN the node executed this request");
-    assert_eq!(client.ask("GET large").len(), 25_000_000);
-    assert_eq!(proxy.metric("retries_total", &[]), Some(0.0));
+    client.expect("GET n\nEXISTS k", "2, 0");
+    assert!(proxy.process.peak_memory() < 50 << 20);
+
+    // One thread may use more than its share of the budget.
+    client.send_bytes(&set(12_000_000));
+    assert_eq!(client.next(), "OK");
+}
+
+#[test]
+fn a_cross_shard_result_that_does_not_fit_fails_only_its_own_request() {
+    let cluster = Server::cluster(2);
+    let proxy = Proxy::start(&cluster[0], "maxMemory: 16Mi\nmaxWait: 1m");
+    let (mut client, [a, b]) = (proxy.client(), [0, 1].map(|shard| key_of(shard, 2)));
+    // These members compress well, so the payload of DUMP is small.
+    let fill = "for i = 1, 400 do redis.call('SADD', KEYS[1], i, i .. ('x'):rep(100000)) end";
+    client.expect(&format!("EVAL \"{fill}\" 1 {a}\nSADD {b} 7"), "nil, 1");
+    client.expect_part(&format!("SUNION {a} {b}"), "-OOM the cross-shard computation needs at least 120");
+
+    client.expect(&format!("DEL {a} {b}"), "2");
+    let fill = "for i = 1, 400 do redis.call('XADD', KEYS[1], '*', 'f', ('x'):rep(100000)) end";
+    client.expect(&format!("EVAL \"{fill}\" 1 {a}"), "nil");
+    client.expect_part(&format!("SUNION {a} {b}"), "-WRONGTYPE");
+    client.send(&format!("XREAD STREAMS {a} {b} 0 0\nXLEN {a}"));
+    assert!(client.next().starts_with("-OOM the reply needs at least 400"));
+    assert_eq!(client.next(), "400");
+    assert!(proxy.process.peak_memory() < 40 << 20);
 }
 
 #[test]
@@ -47,7 +74,7 @@ fn concurrent_and_merged_replies_share_the_budget() {
     let proxy = limited_proxy(&group, &cluster[0]);
     let [a, b] = [0, 1].map(|shard| key_of(shard, 2));
     let requests = [format!("GET {a}"), format!("GET {b}"), format!("MGET {a} {b}")];
-    for megabytes in [3, 7, 13, 28] {
+    for megabytes in [3, 28] {
         set_megabytes(&cluster[0], &a, megabytes);
         set_megabytes(&cluster[1], &b, megabytes);
         std::thread::scope(|scope| {
@@ -56,10 +83,7 @@ fn concurrent_and_merged_replies_share_the_budget() {
                 scope.spawn(move || {
                     for _ in 0..3 {
                         let reply = client.ask(request);
-                        assert!(
-                            reply.starts_with("-OOM ") || reply.len() >= megabytes * 1_000_000,
-                            "{reply:.200}"
-                        );
+                        assert!(reply.len() >= megabytes * 1_000_000, "{reply:.200}");
                     }
                 });
             }
@@ -94,6 +118,8 @@ fn replies_after_failover(replicas: usize, reads: &[&str]) -> Vec<String> {
     until("the proxy knows the replicas", || replicas.iter().all(|replica| sent_to(replica).is_some()));
     let (mut client, count) = (proxy.client(), replicas.len());
     client.expect(&format!("HSET h f v\nRPUSH l a\nWAIT {count} 0"), &format!("1, 1, {count}"));
+    // Open the link that the reads will use.
+    client.expect("HGETALL h", "[f v]");
 
     master.process.signal(Signal::STOP);
     let before = sent_to(&master).unwrap();

@@ -16,6 +16,7 @@ mod process;
 mod reads;
 mod reports;
 mod split_transactions;
+mod streaming;
 mod subscribers;
 mod support;
 mod transactions;

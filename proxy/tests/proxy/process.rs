@@ -121,6 +121,10 @@ fn both_sides_speak_tls_and_a_new_certificate_needs_no_restart() {
     let (mut client, value) = (connect(&trust), "x".repeat(5 << 20));
     client.expect(&format!("SET large {value}"), "OK");
     assert!(client.ask("GET large") == value);
+    let before = proxy.process.peak_memory();
+    client.expect("SETRANGE huge 49999999 x", "50000000");
+    assert_eq!(client.ask("GET huge").len(), 50_000_000);
+    assert!(proxy.process.peak_memory() < before + (10 << 20), "the reply is streamed");
     proxy.client().expect("PING", "-ERR this port accepts only TLS");
 
     let renewed = certificate(&own);

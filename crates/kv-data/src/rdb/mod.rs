@@ -6,6 +6,7 @@ mod batch;
 mod batches;
 pub(crate) mod chunked;
 mod cold;
+mod extent;
 mod fields;
 mod finish;
 mod load;
@@ -32,6 +33,8 @@ use kv_core::id::Epoch;
 #[doc(hidden)]
 pub use chunked::ChunkedValue;
 pub use cold::ColdValues;
+#[doc(hidden)]
+pub use extent::Extent;
 pub use fields::Layout;
 pub use finish::{Finisher, Format};
 pub use load::{LoadedSnapshot, load_matching, load_prepared, load_snapshot};

@@ -48,6 +48,11 @@ impl Client {
         String::from_utf8(bytes).unwrap()
     }
 
+    /// Waits for the first byte of the next reply, without consuming it.
+    pub fn await_reply(&mut self) {
+        assert!(!self.0.fill_buf().unwrap().is_empty(), "the connection was closed");
+    }
+
     /// The next reply, or `closed`.
     pub fn next(&mut self) -> String {
         let mut line = Vec::new();
