@@ -14,7 +14,8 @@ operator:
       cpu: 50m
       memory: 64Mi
     limits:
-      memory: 256Mi
+      # Sized for the largest allowed cluster: 9,216 nodes at about 155 kB each.
+      memory: 2Gi
   # Log filter, in RUST_LOG syntax.
   log: info
 
