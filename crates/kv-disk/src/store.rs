@@ -270,6 +270,12 @@ impl Store {
         self.0.lock().damage.as_ref().map(|(_, why, since)| (why.clone(), since.elapsed()))
     }
 
+    /// Replaces the text of [`Store::damage`], if there is damage, with one that says more.
+    #[doc(hidden)]
+    pub fn describe_damage(&self, text: &str) {
+        self.0.lock().damage.iter_mut().for_each(|(_, why, _)| text.clone_into(why));
+    }
+
     /// Free space on the file system in bytes, or `None` if it cannot be determined.
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {

@@ -67,6 +67,13 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"damage" if args.len() == 2 => {
             return tell_damage(&mut server.clients.reply(&server.tunables, key), &server.storage);
         }
+        b"tiering" if args.len() == 2 => {
+            let directives = crate::persist::tiering::export(&server.config.dir()).map_err(|error| {
+                CommandError::text(format!("ERR no tiering directives are stored: {error}"))
+            })?;
+            server.reply(key).bulk(&directives);
+            return Ok(());
+        }
         b"users" if args.len() == 3 => users(server, args),
         b"users" if args.len() == 2 || (args.len() == 4 && args.is(2, "check")) => {
             return tell_users(&mut server.clients.reply(&server.tunables, key), &server.accounts, args);
@@ -75,7 +82,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return Err(CommandError::text(
                 "ERR unknown subcommand or wrong number of arguments; try KV REPORT [run-id epoch clock] [SINCE digest] | PING uid shard id epoch | HEARTBEAT [id epoch] | PREPARE uid shard epoch [ENDED | RENEWAL epoch] | ACCEPT \
                  config | PAUSE uid shard epoch milliseconds | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
-                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | COMBINED | DAMAGE | USERS [[CHECK] table]",
+                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | COMBINED | DAMAGE | TIERING | USERS [[CHECK] table]",
             ));
         }
     };

@@ -159,9 +159,10 @@ fn tiering(server: &Server, text: &mut String) {
 fn persistence(server: &Server, text: &mut String) {
     line!(text, "loading:{}", u8::from(server.storage.loading().is_some()));
     line!(text, "async_loading:{}", u8::from(server.replication.loads_beside()));
-    // Snapshots do not fork, so there is no copy-on-write memory.
     line!(text, "current_cow_peak:0");
-    line!(text, "current_cow_size:0");
+    // Snapshots do not fork, but this memory serves the same purpose as copy-on-write pages.
+    let snapshot = server.keyspace.observer_memory();
+    line!(text, "current_cow_size:{}", snapshot.retained + snapshot.buffered);
     line!(text, "current_cow_size_age:0");
     line!(text, "current_fork_perc:0.00");
     line!(text, "current_save_keys_processed:0");

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use kv_core::slot::SLOT_COUNT;
 
-use super::fs::NewFile;
-use super::rdb::{AuxFields, ColdValues, Finisher, Format, Piece, RdbWriter};
+use super::fs::{NewFile, parent_dir};
+use super::rdb::{AuxFields, ColdValues, Finisher, Format, Piece, PieceSink, RdbWriter};
 use super::snapshot::{Aborted, Walker};
 #[allow(deprecated)]
 pub use crate::compat::snapshots::save::*;
@@ -94,7 +94,14 @@ pub(crate) fn save_in_background(
 ) -> Result<BackgroundSave, SaveError> {
     let writer = FileThread::start(path, options)
         .map_err(|source| SaveError::Io { path: path.to_path_buf(), source })?;
-    Ok(BackgroundSave { path: path.to_path_buf(), walker: Some(Walker::new(keyspace, aux)), writer })
+    let walker = Walker::new(keyspace, aux);
+    walker.overflow_to(&parent_dir(path), keyspace);
+    // As in Redis, an RDB file must not bring back the data that FLUSHALL has deleted. The other snapshots are
+    // followed by a stream that contains the FLUSHALL.
+    if !aux.aof_base && !options.nameless {
+        walker.end_at_flush_all();
+    }
+    Ok(BackgroundSave { path: path.to_path_buf(), walker: Some(walker), writer })
 }
 
 impl BackgroundSave {
@@ -107,21 +114,21 @@ impl BackgroundSave {
     /// Whether [`BackgroundSave::poll`] can serialise more data now, rather than just wait for the disk.
     #[must_use]
     pub fn can_step(&self) -> bool {
-        self.walker.as_ref().is_some_and(Walker::is_due) && self.writer.waiting() < AHEAD
+        self.walker.as_ref().is_some_and(Walker::is_ready) && self.writer.waiting() < AHEAD
     }
 
     /// Number of bytes queued for writing or buffered in the walker.
     fn unwritten(&self) -> usize {
-        self.writer.waiting() + self.walker.as_ref().map_or(0, Walker::aside)
+        self.writer.waiting() + self.walker.as_ref().map_or(0, Walker::queued)
     }
 
-    /// Approximate extra memory in use because clients are writing faster than the disk. It grows with
+    /// Approximate size of the output that is queued because clients are writing faster than the disk. It grows with
     /// further writes.
     pub(crate) fn excess(&self) -> usize {
         if self.walking() { self.unwritten().saturating_sub(AHEAD) } else { 0 }
     }
 
-    /// Blocks briefly if the write queue is far too long, which bounds the snapshot's memory usage when
+    /// Blocks briefly if the write queue is far too long, which slows its growth when
     /// clients outpace the disk. Must be called once per tick.
     pub fn hold_back(&self) {
         let beyond = self.unwritten() as f64 / MOST_AHEAD as f64 - 1.0;
@@ -136,10 +143,8 @@ impl BackgroundSave {
     /// the complete file or the error, and must not be called again. Unless it is `nameless`, the file is
     /// durable and has been renamed into place.
     pub fn poll(&mut self, keyspace: &mut Keyspace, budget: usize) -> Option<Result<File, SaveError>> {
-        if let Some(walker) = &mut self.walker {
-            let progress =
-                if self.writer.waiting() < AHEAD { walker.step(keyspace, budget) } else { Ok(false) };
-            match progress {
+        if let Some(walker) = self.walker.as_mut().filter(|_| self.writer.waiting() < AHEAD) {
+            match walker.next_piece(keyspace, budget) {
                 Err(why) => {
                     let (path, disk_error) = (self.path.clone(), walker.disk_error());
                     self.walker = None;
@@ -148,8 +153,8 @@ impl BackgroundSave {
                         None => SaveError::Aborted { path, why },
                     }));
                 }
-                Ok(done) => {
-                    self.writer.write(walker.take_output());
+                Ok((piece, done)) => {
+                    self.writer.write(piece, walker.queued() > COMPRESSED_AHEAD);
                     if done {
                         self.walker = None;
                         self.writer.finish();
@@ -196,19 +201,18 @@ pub(crate) fn save_blocking(
 }
 
 fn write_all(keyspace: &Keyspace, path: &Path, aux: &AuxFields, options: SaveOptions) -> io::Result<()> {
-    let mut file = SnapshotFile::create(path, options)?;
-    let mut writer = RdbWriter::for_keyspace(aux, keyspace);
+    let file = Arc::new(Mutex::new(FileSink(Ok(SnapshotFile::create(path, options)?))));
+    let mut writer = RdbWriter::for_keyspace(aux, keyspace).with_sink(file.clone());
     let mut cold = ColdValues::for_snapshot(keyspace, aux, &writer);
     for db in 0..keyspace.stored_databases() {
         let mut from = 0;
         while let Some(slot) = keyspace.next_occupied_slot(db, from).filter(|&slot| slot < SLOT_COUNT) {
             for entry in keyspace.iter_slot(db, slot) {
+                if writer.pending() >= PIECE {
+                    writer.flush();
+                }
                 if let Some(mut value) = cold.as_ref().and_then(|cold| cold.chunked(&writer, db, &entry)) {
-                    while !value.step(&mut writer).map_err(io::Error::other)? {
-                        if writer.pending() >= PIECE {
-                            file.write(writer.take(), false)?;
-                        }
-                    }
+                    while !value.step(&mut writer).map_err(io::Error::other)? {}
                     continue;
                 }
                 match entry.stub().zip(cold.as_mut()) {
@@ -218,23 +222,34 @@ fn write_all(keyspace: &Keyspace, path: &Path, aux: &AuxFields, options: SaveOpt
                         .map_err(io::Error::other)?,
                 }
             }
-            if writer.pending() >= PIECE {
-                file.write(writer.take(), false)?;
-            }
             from = slot + 1;
         }
     }
     while let Some(cold) = &mut cold
         && !cold.finish(&mut writer).map_err(io::Error::other)?
     {
-        file.write(writer.take(), false)?;
+        writer.flush();
         if cold.waits() {
             std::thread::sleep(HOLD_BACK[0]);
         }
     }
     writer.finish();
-    file.write(writer.take(), false)?;
+    writer.flush();
+    let sink = &mut *file.lock().unwrap_or_else(PoisonError::into_inner);
+    let file = std::mem::replace(&mut sink.0, Err(io::ErrorKind::BrokenPipe.into()))?;
     file.complete(&AtomicBool::new(false)).map(drop)
+}
+
+/// Writes pieces to a file on the calling thread, or contains the first error.
+#[derive(Debug)]
+struct FileSink(io::Result<SnapshotFile>);
+
+impl PieceSink for FileSink {
+    fn push(&mut self, piece: Piece) {
+        if let Ok(Err(error)) = self.0.as_mut().map(|file| file.write(piece, false)) {
+            self.0 = Err(error);
+        }
+    }
 }
 
 /// A snapshot file that is being written.
@@ -304,7 +319,8 @@ struct Shared {
 
 #[derive(Debug)]
 enum Message {
-    Piece(Piece),
+    /// A piece, and whether to skip its compression.
+    Piece(Piece, bool),
     End,
 }
 
@@ -336,11 +352,11 @@ impl FileThread {
         self.shared.waiting.load(Ordering::Relaxed)
     }
 
-    fn write(&self, piece: Piece) {
+    fn write(&self, piece: Piece, fast: bool) {
         if !piece.is_empty() {
             self.shared.waiting.fetch_add(piece.len(), Ordering::Relaxed);
             // If the thread has exited, its result gives the reason.
-            let _ = self.pieces.send(Message::Piece(piece));
+            let _ = self.pieces.send(Message::Piece(piece, fast));
         }
     }
 
@@ -388,9 +404,8 @@ fn write_pieces(
         }
         match message {
             Message::End => return Some(file.complete(&shared.given_up)),
-            Message::Piece(piece) => {
+            Message::Piece(piece, fast) => {
                 let len = piece.len();
-                let fast = shared.waiting.load(Ordering::Relaxed) > COMPRESSED_AHEAD;
                 if let Err(error) = file.write(piece, fast) {
                     return Some(Err(error));
                 }
@@ -513,7 +528,7 @@ mod tests {
         let mut writer = RdbWriter::new(&AuxFields::default(), filled().tracking());
         writer.finish();
         let (pieces, incoming) = channel();
-        pieces.send(Message::Piece(writer.take())).unwrap();
+        pieces.send(Message::Piece(writer.take(), false)).unwrap();
         pieces.send(Message::End).unwrap();
         let shared = Shared { given_up: AtomicBool::new(true), ..Shared::default() };
         assert!(write_pieces(file, &incoming, &shared).is_none());

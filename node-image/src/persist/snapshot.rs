@@ -6,33 +6,52 @@
 //! write is delayed by at most one page. Large collections and long strings are serialised incrementally, one
 //! value at a time. Each key must be contiguous in the output, so other pages go to a side buffer in the
 //! meantime. Cold values and chunked collections are written last.
+//!
+//! Output that the receiver is not ready for overflows to disk. Flushed databases and deleted values are *retained*
+//! until they have been serialised, which happens ahead of the receiver if the node needs their memory.
 
-use std::collections::VecDeque;
+mod incremental;
+mod queue;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use kv_core::slot::{Slot, SlotSet};
 
 use super::pace;
-use super::rdb::{AuxFields, ChunkedValue, ColdValues, Layout, Piece, RdbWriter};
-use crate::keyspace::{Keyspace, Page, ResidentEntry, WriteObserver};
-use crate::value::stream::StreamId;
-use crate::value::{Element, ElementCursor, ReadMode, Stream, Tap};
+use super::rdb::{AuxFields, ChunkedValue, ColdValues, Piece, RdbWriter};
+use crate::keyspace::{FlushedDb, Keyspace, ObserverMemory, Page, Urgency, WriteObserver};
+use crate::memory::budget;
+use crate::value::{LONG, ReadMode, Unreadable};
+use crate::warning;
+use incremental::IncrementalValue;
+use queue::{Buffers, Queue, SharedQueue};
 
 /// Time limit for one step, however little it has serialised. Data that is scattered in memory is slower to
 /// serialise.
 const STEP: Duration = Duration::from_millis(1);
 
-/// How many bytes of a long string are serialised at a time.
-const TEXT_PART: usize = 64 * 1024;
+/// Output is queued in pieces of about this many bytes.
+const PIECE: usize = 64 * 1024;
 
-/// How many bytes of a stream are serialised at a time.
-const BLOCKS_PART: usize = 8 * 1024;
+/// Maximum number of queued bytes that are delivered at a time.
+const DELIVERY: usize = 512 * 1024;
+
+/// While this many values are waiting to be serialised incrementally, values below [`LONG`] bytes are serialised at
+/// once.
+const MOST_WAITING: usize = 64;
+
+/// How many bytes of output may be queued in memory, given the memory used by the data and the container's limit.
+fn buffer_limit(data: usize, container: Option<usize>) -> usize {
+    (data / 16).min(container.map_or(usize::MAX, |limit| limit / 64)).clamp(2 << 20, 64 << 20)
+}
 
 /// Why a snapshot was aborted. A new one can be started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Aborted {
-    /// FLUSHALL, FLUSHDB, SWAPDB or a full resync from the upstream.
+    /// A full resync from the upstream, FLUSHALL during BGSAVE, or deleted data that fits neither in memory nor on disk.
     #[error("a database was emptied, swapped or replaced during the snapshot")]
     Flushed,
     /// Another snapshot began, or the keyspace was replaced.
@@ -48,18 +67,59 @@ pub enum Aborted {
 #[derive(Debug)]
 pub struct Walker(Arc<Mutex<Walk>>);
 
+/// A writer and the queue that it fills.
 #[derive(Debug)]
-struct Walk {
+struct Output {
     writer: RdbWriter,
+    queue: SharedQueue,
+}
+
+impl Output {
+    fn new(writer: RdbWriter, buffers: &Arc<Mutex<Buffers>>) -> Self {
+        let queue = Queue::shared(buffers);
+        Self { writer: writer.with_sink(queue.clone()), queue }
+    }
+
+    fn len(&self) -> usize {
+        self.writer.pending() + lock(&self.queue).len()
+    }
+
+    fn flush_if_full(&mut self) {
+        if self.writer.pending() >= PIECE {
+            self.writer.flush();
+        }
+    }
+
+    /// See [`Queue::take_from`].
+    fn take_from(&mut self, other: &SharedQueue, bytes: usize) {
+        self.writer.flush();
+        lock(&self.queue).take_from(&mut lock(other), bytes);
+    }
+}
+
+/// The progress through one database.
+#[derive(Clone, Copy, Debug)]
+struct Scan {
+    /// The database's number in the snapshot, which differs from its current number after SWAPDB.
+    number: usize,
     /// Position of the next page. All earlier pages have been visited.
-    db: usize,
     slot: Slot,
     page: usize,
+}
+
+#[derive(Debug)]
+struct Walk {
+    output: Output,
+    buffers: Arc<Mutex<Buffers>>,
+    /// The databases that have unvisited pages, by their current number.
+    scans: BTreeMap<usize, Scan>,
+    /// The databases that were flushed before their scan finished, with their numbers in the snapshot.
+    flushed: Vec<(usize, FlushedDb)>,
     /// Large values from visited pages, which are serialised incrementally.
     parts: VecDeque<IncrementalValue>,
     /// Side buffer for the output that must follow the first value in `parts`. `None` until that value's
     /// header has been written.
-    aside: Option<RdbWriter>,
+    aside: Option<Output>,
     state: Result<bool, Aborted>,
     began: Instant,
     /// Number of keys serialised so far, including those in progress.
@@ -68,72 +128,12 @@ struct Walk {
     cold: Option<ColdValues>,
     /// Copies of the chunked collections from visited pages. They are written after the last page, so they
     /// need no side buffer.
-    parted: VecDeque<ChunkedValue>,
-    /// The error encountered while reading cold values.
+    parted: VecDeque<(usize, ChunkedValue)>,
+    /// The error encountered while reading from disk.
     disk_error: Option<String>,
     /// The slots whose keys are serialised; `None` for all.
     only: Option<SlotSet>,
-}
-
-/// A value that is serialised incrementally.
-#[derive(Debug)]
-struct IncrementalValue {
-    head: RdbWriter,
-    rest: Rest,
-}
-
-/// The part of the value that is still to be serialised.
-#[derive(Debug)]
-enum Rest {
-    Elements { shown: Arc<Mutex<Piece>>, part: ElementCursor },
-    Bytes { bytes: Arc<Vec<u8>>, done: usize },
-    Stream { stream: Stream, done: Option<StreamId> },
-    Blocks(std::vec::IntoIter<Arc<Vec<u8>>>),
-}
-
-impl Rest {
-    /// Creates the state for a collection, along with the tap to install in that collection.
-    fn elements(db: usize, entry: &ResidentEntry<'_>, layout: Layout) -> (Self, Tap) {
-        let shown = Arc::new(Mutex::new(Piece::default()));
-        let sink = Arc::clone(&shown);
-        let sink = Box::new(move |elements: &mut dyn Iterator<Item = Element<'_>>| {
-            let mut piece = lock(&sink);
-            elements.for_each(|element| layout.write(&mut piece, element));
-        });
-        let (part, tap) = ElementCursor::new(db, entry.key, entry.value.elements(), sink);
-        (Self::Elements { shown, part }, tap)
-    }
-
-    /// Writes a part. Returns whether it was the last one.
-    fn step(&mut self, keyspace: &mut Keyspace, writer: &mut RdbWriter) -> Result<bool, Aborted> {
-        match self {
-            Self::Elements { shown, part } => {
-                let left = part.left();
-                let is_lost = !keyspace.advance_cursor(part) && left > 0;
-                writer.elements(&std::mem::take(&mut *lock(shown)));
-                if is_lost { Err(Aborted::Lost) } else { Ok(left == 0) }
-            }
-            Self::Bytes { bytes, done } => {
-                let rest = bytes.get(*done..).unwrap_or_default();
-                let part = rest.get(..TEXT_PART).unwrap_or(rest);
-                writer.text(part);
-                *done += part.len();
-                Ok(part.len() == rest.len())
-            }
-            Self::Blocks(blocks) => {
-                blocks.next().into_iter().for_each(|block| writer.text(&block));
-                Ok(blocks.len() == 0)
-            }
-            Self::Stream { stream, done } => {
-                *done = writer.stream_part(stream, *done, BLOCKS_PART);
-                if done.is_none() {
-                    // This may be the last copy of the stream, if the key was removed.
-                    keyspace.free_lazily(std::mem::take(stream).into());
-                }
-                Ok(done.is_none())
-            }
-        }
-    }
+    ends_at_flush_all: bool,
 }
 
 /// The write observer installed in the keyspace. It shares its state with the walker.
@@ -147,11 +147,13 @@ impl Walker {
         let (parts, aside) = (VecDeque::new(), None);
         let (began, state) = (Instant::now(), Ok(false));
         let (cold, disk_error) = (ColdValues::for_snapshot(keyspace, aux, &writer), None);
+        let occupied = (0..keyspace.stored_databases()).filter(|db| keyspace.len(*db) > 0);
+        let buffers = Arc::default();
         let walk = Walk {
-            writer,
-            db: 0,
-            slot: 0,
-            page: 0,
+            output: Output::new(writer, &buffers),
+            buffers,
+            scans: occupied.map(|number| (number, Scan { number, slot: 0, page: 0 })).collect(),
+            flushed: Vec::new(),
             parts,
             aside,
             state,
@@ -161,6 +163,7 @@ impl Walker {
             parted: VecDeque::new(),
             disk_error,
             only: None,
+            ends_at_flush_all: false,
         };
         let walk = Arc::new(Mutex::new(walk));
         // This drops the observer of an earlier snapshot, which aborts that snapshot.
@@ -173,13 +176,53 @@ impl Walker {
         lock(&self.0).only = Some(slots);
     }
 
+    /// Limits the memory for queued output. The rest goes to an unlinked file in `dir`.
+    pub(crate) fn overflow_to(&self, dir: &Path, keyspace: &Keyspace) {
+        let limit = buffer_limit(keyspace.used_memory(), budget::container_limit());
+        lock(&lock(&self.0).buffers).overflow_to(dir, limit);
+    }
+
+    /// Makes FLUSHALL abort the snapshot.
+    pub(crate) fn end_at_flush_all(&self) {
+        lock(&self.0).ends_at_flush_all = true;
+    }
+
+    /// Returns a bounded amount of output, and whether it is the last. Performs a [step](Walker::step) first, unless
+    /// `budget` bytes are already queued.
+    pub(crate) fn next_piece(
+        &mut self,
+        keyspace: &mut Keyspace,
+        budget: usize,
+    ) -> Result<(Piece, bool), Aborted> {
+        let is_short = lock(&self.0).output.len() < budget.clamp(1, DELIVERY);
+        if is_short {
+            self.step(keyspace, budget.min(DELIVERY))?;
+        }
+        let mut walk = lock(&self.0);
+        let piece = walk.pop(DELIVERY);
+        Ok((piece, walk.state? && walk.output.len() == 0))
+    }
+
+    /// Whether [`Walker::next_piece`] has anything to do now.
+    pub(crate) fn is_ready(&self) -> bool {
+        let walk = lock(&self.0);
+        walk.is_due() || walk.output.len() > 0
+    }
+
+    /// Number of bytes that are queued in memory or on disk.
+    pub(crate) fn queued(&self) -> usize {
+        let walk = lock(&self.0);
+        let buffers = lock(&walk.buffers);
+        buffers.in_memory + buffers.on_disk
+    }
+
     /// Serialises pages until `budget` bytes of output are pending, including pages serialised because
     /// clients modified them. Each call serialises at least one page, apart from its large values, and runs
     /// for at most [`STEP`]. A budget of `usize::MAX` serialises everything that is in memory. Returns true
     /// once all data has been serialised, at which point the observer is removed.
     ///
     /// # Errors
-    /// Fails if the keyspace was flushed or replaced, or has a different observer.
+    /// Fails if the keyspace was replaced, or has a different observer.
     pub fn step(&mut self, keyspace: &mut Keyspace, budget: usize) -> Result<bool, Aborted> {
         let before = lock(&self.0).state?;
         let done = lock(&self.0).step(keyspace, budget)?;
@@ -192,7 +235,7 @@ impl Walker {
     /// Takes the bytes serialised since the last call, in order. May be called at any time, since client
     /// writes can also produce output between steps.
     pub fn take_output(&mut self) -> Piece {
-        lock(&self.0).writer.take()
+        lock(&self.0).pop(usize::MAX)
     }
 
     /// Whether [`Walker::step`] would serialise data now. `rdb-key-save-delay` can make it wait.
@@ -201,7 +244,7 @@ impl Walker {
         lock(&self.0).is_due()
     }
 
-    /// The disk tier error that aborted the snapshot, if any.
+    /// The disk error that aborted the snapshot, if any.
     pub(crate) fn disk_error(&self) -> Option<String> {
         lock(&self.0).disk_error.clone()
     }
@@ -209,7 +252,7 @@ impl Walker {
     /// Number of bytes in the side buffer, waiting for a large value to complete.
     #[must_use]
     pub fn aside(&self) -> usize {
-        lock(&self.0).aside.as_ref().map_or(0, RdbWriter::pending)
+        lock(&self.0).aside.as_ref().map_or(0, Output::len)
     }
 
     /// Cancels the snapshot.
@@ -223,62 +266,121 @@ impl Walker {
 impl Drop for Walker {
     /// Frees the memory of a walker that was not cancelled properly. The next snapshot removes its observer.
     fn drop(&mut self) {
-        let mut walk = lock(&self.0);
-        walk.abort(Aborted::NotObserved);
-        drop(walk.writer.take());
+        lock(&self.0).abort(Aborted::NotObserved);
     }
 }
 
 impl Walk {
     fn step(&mut self, keyspace: &mut Keyspace, budget: usize) -> Result<bool, Aborted> {
-        let enough = budget.max(self.writer.pending().saturating_add(1));
+        let enough = budget.max(self.output.len().saturating_add(1));
         let began = Instant::now();
-        while self.state == Ok(false) && self.writer.pending() < enough {
+        while self.state == Ok(false) && self.output.len() < enough {
             if budget < usize::MAX && (began.elapsed() > STEP || !self.is_due()) {
                 break;
             }
             if !self.parts.is_empty() {
                 self.step_part(keyspace);
-                continue;
-            }
-            if self.db >= keyspace.stored_databases() && !self.parted.is_empty() {
+            } else if !self.flushed.is_empty() {
+                self.step_flushed(keyspace);
+            } else if !self.scans.is_empty() {
+                self.step_scan(keyspace);
+            } else if !self.parted.is_empty() {
                 self.step_chunked(keyspace);
-                continue;
-            }
-            if self.db >= keyspace.stored_databases() {
-                match self.cold.as_mut().map_or(Ok(true), |cold| cold.finish(&mut self.writer)) {
-                    Ok(false) if self.is_due() => continue,
-                    Ok(false) => {}
-                    Ok(true) => {
-                        self.writer.finish();
-                        (self.state, self.cold) = (Ok(true), None);
-                    }
-                    Err(error) => {
-                        self.disk_error = Some(error);
-                        self.abort(Aborted::Lost);
-                    }
-                }
-                break;
-            }
-            match keyspace.next_occupied_slot(self.db, self.slot) {
-                Some(slot) => {
-                    if slot != self.slot {
-                        (self.slot, self.page) = (slot, 0);
-                    }
-                    let (db, page) = (self.db, self.page);
-                    if self.has(slot) && keyspace.visit_page(db, slot, page, |page| self.visit(db, page)) {
-                        self.page += 1;
-                    } else {
-                        (self.slot, self.page) = (slot.saturating_add(1), 0);
-                    }
-                }
-                None => {
-                    self.db += 1;
-                    (self.slot, self.page) = (0, 0);
+            } else {
+                self.step_cold(keyspace);
+                if !self.is_due() {
+                    break;
                 }
             }
         }
         self.state
+    }
+
+    /// Visits the next page of the keyspace.
+    fn step_scan(&mut self, keyspace: &mut Keyspace) {
+        let Some((&db, &scan)) = self.scans.first_key_value() else { return };
+        let Some(slot) = keyspace.next_occupied_slot(db, scan.slot) else {
+            self.scans.remove(&db);
+            return;
+        };
+        let page = if slot == scan.slot { scan.page } else { 0 };
+        let exists =
+            self.has(slot) && keyspace.visit_page(db, slot, page, |page| self.visit(db, scan.number, page));
+        let (slot, page) = if exists { (slot, page + 1) } else { (slot.saturating_add(1), 0) };
+        self.scans.entry(db).and_modify(|scan| (scan.slot, scan.page) = (slot, page));
+    }
+
+    /// Serialises and frees the next page of a flushed database.
+    fn step_flushed(&mut self, keyspace: &mut Keyspace) {
+        let Some((number, mut db)) = self.flushed.pop() else { return };
+        let visit = |slot, page: &mut Page| {
+            if self.has(slot) {
+                self.visit(number, number, page);
+            }
+        };
+        if db.consume_page(keyspace, visit) && self.state.is_ok() {
+            self.flushed.push((number, db));
+        } else {
+            drop_in_background(db);
+        }
+    }
+
+    /// Appends the next cold values, or completes the snapshot if none remain.
+    fn step_cold(&mut self, keyspace: &Keyspace) {
+        match self.cold.as_mut().map_or(Ok(true), |cold| cold.finish(&mut self.output.writer)) {
+            Ok(false) => {}
+            Ok(true) => {
+                self.output.writer.finish();
+                (self.state, self.cold) = (Ok(true), None);
+            }
+            Err(error) => self.fail(keyspace, error),
+        }
+    }
+
+    /// Removes about `bytes` of output.
+    fn pop(&mut self, bytes: usize) -> Piece {
+        self.output.writer.flush();
+        let piece = lock(&self.output.queue).pop(bytes);
+        piece.unwrap_or_else(|error| {
+            self.disk_error = Some(format!("cannot read the snapshot's temporary file: {error}"));
+            self.abort(Aborted::Lost);
+            self.state = Err(Aborted::Lost); // even if all data had been serialised
+            Piece::default()
+        })
+    }
+
+    /// The memory retained by flushed databases, and by large values.
+    fn retained(&mut self) -> (usize, usize) {
+        let is_tiered = self.cold.is_some();
+        let values = self.parts.iter_mut().enumerate().map(|(index, part)| {
+            // A collection cannot be spilled while it waits for its turn.
+            let is_pinned = is_tiered && index > 0 && part.cursor().is_some();
+            part.retained().max(if is_pinned { part.size } else { 0 })
+        });
+        (self.flushed.iter().map(|(_, db)| db.memory()).sum(), values.sum())
+    }
+
+    /// See [`Keyspace::release_retained`].
+    fn release(&mut self, keyspace: &mut Keyspace, bytes: usize, urgency: Urgency) {
+        let (began, (mut databases, mut values)) = (Instant::now(), self.retained());
+        let target = (databases + values).saturating_sub(bytes);
+        while databases + values > target && (urgency == Urgency::Immediate || began.elapsed() < STEP) {
+            if lock(&self.buffers).excess() > 0 {
+                if urgency == Urgency::Immediate {
+                    warning!(
+                        "Neither memory nor the disk has space for the deleted data that a snapshot needs"
+                    );
+                    self.abort(Aborted::Flushed);
+                }
+                return;
+            }
+            if values < databases.min(LONG) {
+                self.step_flushed(keyspace)
+            } else {
+                self.step_part(keyspace)
+            }
+            (databases, values) = self.retained();
+        }
     }
 
     fn has(&self, slot: Slot) -> bool {
@@ -291,38 +393,35 @@ impl Walk {
             && !self.cold.as_ref().is_some_and(ColdValues::waits)
     }
 
-    /// Serialises the entries of a page. Large values are added to `parts`.
-    fn visit(&mut self, db: usize, page: &mut Page) {
-        let writer = self.aside.as_mut().unwrap_or(&mut self.writer);
-        let (parts, parted, keys, cold) = (&mut self.parts, &mut self.parted, &mut self.keys, &mut self.cold);
+    /// Serialises the entries of a page in database `db`, which is database `number` of the snapshot. Large values are
+    /// added to `parts`.
+    fn visit(&mut self, db: usize, number: usize, page: &mut Page) {
+        let Self { output, aside, parts, parted, keys, cold, buffers, .. } = self;
+        let output = aside.as_mut().unwrap_or(output);
         let mut is_lost = false;
-        page.visit(|entry, stub, read_mode| {
+        page.visit(|entry, stub, mode| {
             *keys += 1;
-            if stub.zip(cold.as_mut()).is_some_and(|(stub, cold)| cold.add_entry(writer, db, entry, stub)) {
+            output.flush_if_full();
+            let writer = &mut output.writer;
+            if stub.zip(cold.as_mut()).is_some_and(|(stub, cold)| cold.add_entry(writer, number, entry, stub))
+            {
                 return None;
             }
-            if let Some(value) = cold.as_ref().and_then(|cold| cold.chunked(writer, db, entry)) {
-                parted.push_back(value);
+            if let Some(value) = cold.as_ref().and_then(|cold| cold.chunked(writer, number, entry)) {
+                parted.push_back((number, value));
                 return None;
             }
             let Some(entry) = &entry.resident() else {
                 is_lost = true;
                 return None;
             };
-            let (rest, tap) = match read_mode {
-                ReadMode::Whole => {
-                    writer.write_entry(db, entry);
-                    return None;
-                }
-                ReadMode::Elements => {
-                    let (rest, tap) = Rest::elements(db, entry, writer.layout_for(entry.value));
-                    (rest, Some(tap))
-                }
-                ReadMode::Bytes(bytes) => (Rest::Bytes { bytes, done: 0 }, None),
-                ReadMode::Module(value) => (Rest::Blocks(value.rdb_blocks().into_iter()), None),
-                ReadMode::Stream(stream) => (Rest::Stream { stream, done: None }, None),
+            let may_wait = parts.len() < MOST_WAITING || entry.value.memory() >= LONG;
+            let mode = if may_wait { mode } else { ReadMode::Whole };
+            let Some((value, tap)) = IncrementalValue::of(writer, (db, number), entry, mode, buffers) else {
+                writer.write_entry(number, entry);
+                return None;
             };
-            parts.push_back(IncrementalValue { head: writer.header_for(db, entry), rest });
+            parts.push_back(value);
             tap
         });
         if is_lost {
@@ -333,41 +432,56 @@ impl Walk {
 
     /// Serialises the next part of the first queued large value.
     fn step_part(&mut self, keyspace: &mut Keyspace) {
-        let Some(IncrementalValue { head, rest }) = self.parts.front_mut() else { return };
+        let Some(part) = self.parts.front_mut() else { return };
         if self.aside.is_none() {
-            self.aside = Some(self.writer.aside());
-            self.writer.append(head);
+            self.aside = Some(Output::new(self.output.writer.aside(), &self.buffers));
+            self.output.writer.append(&part.head);
         }
-        match rest.step(keyspace, &mut self.writer) {
+        match part.step(keyspace, &mut self.output) {
             Ok(false) => {}
             Ok(true) => {
                 self.parts.pop_front();
-                self.aside.take().into_iter().for_each(|aside| self.writer.append(&aside));
+                if let Some(aside) = self.aside.take() {
+                    self.output.take_from(&aside.queue, usize::MAX);
+                    self.output.writer.append(&aside.writer);
+                }
             }
             Err(why) => self.abort(why),
         }
+        self.output.flush_if_full();
     }
 
     /// Serialises the next part of the first queued chunked collection.
     fn step_chunked(&mut self, keyspace: &mut Keyspace) {
-        match self.parted.front_mut().map(|value| value.step(&mut self.writer)) {
-            Some(Ok(true)) => {
-                self.parted.pop_front().into_iter().for_each(|value| keyspace.free_lazily(value.into_copy()))
-            }
-            Some(Err(error)) => {
-                self.disk_error = Some(error.to_string());
-                self.abort(Aborted::Lost);
-            }
+        match self.parted.front_mut().map(|(db, value)| (*db, value.step(&mut self.output.writer))) {
+            Some((_, Ok(true))) => self
+                .parted
+                .pop_front()
+                .into_iter()
+                .for_each(|(_, value)| keyspace.free_lazily(value.into_copy())),
+            Some((db, Err(error))) => self.fail(keyspace, Unreadable::snapshot_error(&[(db, error)])),
             _ => {}
         }
+    }
+
+    /// Aborts the snapshot because of an error in the disk tier. The node's report then names the damaged keys.
+    fn fail(&mut self, keyspace: &Keyspace, error: String) {
+        keyspace.store().into_iter().for_each(|store| store.describe_damage(&error));
+        self.disk_error = Some(error);
+        self.abort(Aborted::Lost);
     }
 
     fn abort(&mut self, why: Aborted) {
         if self.state == Ok(false) {
             self.state = Err(why);
+            self.scans.clear();
             self.parts.clear();
             self.parted.clear();
-            (self.aside, self.cold) = (None, None);
+            if !self.flushed.is_empty() {
+                drop_in_background(std::mem::take(&mut self.flushed));
+            }
+            (self.aside, self.cold, self.buffers) = (None, None, Arc::default());
+            self.output = Output::new(self.output.writer.aside(), &self.buffers);
         }
     }
 }
@@ -375,13 +489,56 @@ impl Walk {
 impl WriteObserver for Observer {
     fn before_write(&mut self, db: usize, slot: Slot, page: &mut Page) {
         let mut walk = lock(&self.0);
-        if walk.state == Ok(false) && walk.has(slot) {
-            walk.visit(db, page);
+        if let Some(&Scan { number, .. }) = walk.scans.get(&db)
+            && walk.has(slot)
+        {
+            walk.visit(db, number, page);
         }
     }
 
     fn before_flush(&mut self, _dbs: &[usize]) {
         lock(&self.0).abort(Aborted::Flushed);
+    }
+
+    fn adopt(&mut self, db: usize, mut flushed: FlushedDb) -> Option<FlushedDb> {
+        let mut walk = lock(&self.0);
+        walk.parts
+            .iter()
+            .filter_map(IncrementalValue::cursor)
+            .for_each(|cursor| flushed.hand_over(db, cursor));
+        let Some(scan) = walk.scans.remove(&db) else { return Some(flushed) };
+        walk.flushed.push((scan.number, flushed));
+        None
+    }
+
+    fn before_flush_all(&mut self) {
+        let mut walk = lock(&self.0);
+        if walk.ends_at_flush_all {
+            walk.abort(Aborted::Flushed);
+        }
+    }
+
+    fn before_swap(&mut self, a: usize, b: usize) {
+        let Walk { scans, parts, .. } = &mut *lock(&self.0);
+        let swapped = [(a, b), (b, a)].map(|(from, to)| Some((to, scans.remove(&from)?)));
+        scans.extend(swapped.into_iter().flatten());
+        parts.iter().filter_map(IncrementalValue::cursor).for_each(|cursor| cursor.follow_swap(a, b));
+    }
+
+    fn before_edit(&mut self, string: &[u8]) {
+        let Walk { parts, buffers, .. } = &mut *lock(&self.0);
+        parts.iter_mut().for_each(|part| part.release_string(string, buffers));
+    }
+
+    fn memory(&self) -> ObserverMemory {
+        let mut walk = lock(&self.0);
+        let (databases, values) = walk.retained();
+        let buffers = lock(&walk.buffers);
+        ObserverMemory { retained: databases + values, buffered: buffers.in_memory, excess: buffers.excess() }
+    }
+
+    fn release(&mut self, keyspace: &mut Keyspace, bytes: usize, urgency: Urgency) {
+        lock(&self.0).release(keyspace, bytes, urgency);
     }
 }
 
@@ -394,6 +551,11 @@ impl Drop for Observer {
 /// Only the data thread takes this lock. It exists so that a keyspace can be sent to another thread.
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Frees something that is slow to free. If no thread can be started, it is freed here.
+pub(crate) fn drop_in_background(garbage: impl Send + 'static) {
+    let _ = std::thread::Builder::new().name("snapshot-close".into()).spawn(move || drop(garbage));
 }
 
 #[cfg(test)]

@@ -34,6 +34,17 @@ pub(crate) fn store(dir: &Path, settings: &Settings) -> io::Result<()> {
     fs::write_atomically(&path, content.as_bytes())
 }
 
+/// Returns the saved directives for another node to [`import`]. Fails if tiering is off.
+pub(crate) fn export(dir: &Path) -> io::Result<Vec<u8>> {
+    std::fs::read(dir.join(FILE))
+}
+
+/// Saves the directives of another node, unless they are damaged.
+pub(crate) fn import(dir: &Path, content: &[u8]) -> io::Result<()> {
+    checksum::open(content).ok_or(io::ErrorKind::InvalidData)?;
+    fs::write_atomically(&dir.join(FILE), content)
+}
+
 /// Applies the saved directives and returns their previous values. On failure, none are applied.
 ///
 /// The container's memory limit may have been lowered since the last startup, so `maxmemory` is capped below

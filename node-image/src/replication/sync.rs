@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::keyspace::{Keyspace, Tracking};
 use crate::persist::rdb::{AuxFields, Finisher, Format, RdbWriter};
 use crate::persist::save::{self, BackgroundSave, SaveError, SaveOptions};
-use crate::persist::snapshot::Walker;
+use crate::persist::snapshot::{Walker, drop_in_background};
 use crate::server::ClientKey;
 
 /// Bytes serialised per step. Clients are blocked during a step, and larger steps do not improve throughput.
@@ -59,9 +59,7 @@ impl SentFile {
 
 impl Drop for SentFile {
     fn drop(&mut self) {
-        let file = self.0.take();
-        // If the thread cannot be started, the file is closed here.
-        let _ = std::thread::Builder::new().name("snapshot-close".into()).spawn(move || drop(file));
+        drop_in_background(self.0.take());
     }
 }
 
@@ -104,6 +102,14 @@ impl SyncJob {
         Ok(Self { sinks: Vec::new(), way: Way::File { save } })
     }
 
+    /// Makes a diskless snapshot buffer its output in `dir` when the receivers fall behind.
+    pub(crate) fn overflowing_to(self, dir: &Path, keyspace: &Keyspace) -> Self {
+        if let Way::Stream { walker, .. } = &self.way {
+            walker.overflow_to(dir, keyspace);
+        }
+        self
+    }
+
     /// Restricts a newly started diskless snapshot to the keys in `slots`.
     pub(crate) fn restrict(&self, slots: kv_core::slot::SlotSet) {
         if let Way::Stream { walker, .. } = &self.way {
@@ -115,27 +121,23 @@ impl SyncJob {
     #[must_use]
     pub fn can_step(&self) -> bool {
         match &self.way {
-            Way::Stream { walker, .. } => walker.is_due(),
+            Way::Stream { walker, .. } => walker.is_ready(),
             Way::File { save } => save.can_step(),
         }
     }
 
-    /// Advances the snapshot. `room` indicates whether the receivers are keeping up. If not, only pages
-    /// modified by clients are emitted.
+    /// Advances the snapshot. `room` indicates whether the receivers are keeping up. If not, a diskless snapshot
+    /// emits nothing.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the keyspace has been replaced or flushed. The job must then be dropped.
+    /// Fails on an I/O error, or if the keyspace has been replaced. The job must then be dropped.
     pub fn step(&mut self, keyspace: &mut Keyspace, room: bool) -> Result<Progress, String> {
         match &mut self.way {
+            Way::Stream { .. } if !room => Ok(Progress::Bytes(Vec::new())),
             Way::Stream { walker, finisher, mark } => {
-                let done = if room {
-                    walker
-                        .step(keyspace, STEP_BYTES)
-                        .map_err(|why| walker.disk_error().unwrap_or_else(|| why.to_string()))?
-                } else {
-                    false
-                };
-                let piece = walker.take_output();
+                let (piece, done) = walker
+                    .next_piece(keyspace, STEP_BYTES)
+                    .map_err(|why| walker.disk_error().unwrap_or_else(|| why.to_string()))?;
                 let mut bytes = match finisher {
                     Some(finisher) if !piece.is_empty() => finisher.finish(piece, true),
                     _ => Vec::new(),

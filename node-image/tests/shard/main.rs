@@ -30,6 +30,7 @@ mod sentinel;
 #[path = "../peers/servers.rs"]
 #[allow(dead_code, reason = "shared with the tests of replication")]
 mod servers;
+mod snapshots;
 mod staleness;
 mod stream;
 #[path = "../support/mod.rs"]

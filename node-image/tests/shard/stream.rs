@@ -9,20 +9,20 @@ use crate::support::shard::Shard;
 use crate::support::wire::Wire;
 use crate::support::{Process, eventually, until};
 
-struct Reader(Connection);
+pub struct Reader(Connection);
 
 impl Reader {
-    fn of(node: &Process) -> Self {
+    pub fn of(node: &Process) -> Self {
         let client =
             redis::Client::open(format!("redis://kv-operator:secret@127.0.0.1:{}/", node.port_text()));
         Self(client.unwrap().get_connection().unwrap())
     }
 
-    fn ask<T: FromRedisValue>(&mut self, word: &str, args: impl redis::ToRedisArgs) -> RedisResult<T> {
+    pub fn ask<T: FromRedisValue>(&mut self, word: &str, args: impl redis::ToRedisArgs) -> RedisResult<T> {
         redis::cmd("KV").arg(&["STREAM", word, "uid", "0"]).arg(args).query(&mut self.0)
     }
 
-    fn json<T: serde::de::DeserializeOwned>(&mut self, word: &str, args: &[u64]) -> T {
+    pub fn json<T: serde::de::DeserializeOwned>(&mut self, word: &str, args: &[u64]) -> T {
         let text: String = eventually(word, || self.ask(word, args).ok());
         serde_json::from_str(&text).unwrap()
     }

@@ -15,7 +15,7 @@ use crate::page::{NewValue, Page, Room};
 use crate::prefetch;
 use crate::value::compaction::{Cursor, Mover, Progress};
 use crate::value::deadlines::Deadlines;
-use crate::value::{Kind, Str, Value, ValueRef};
+use crate::value::{Kind, LONG, Str, Value, ValueRef};
 
 /// The slot and hash of a key. The key need not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,12 +172,15 @@ impl Db {
     /// Modifies the out-of-line value of the entry at `place`.
     pub(super) fn change_object<R>(
         &mut self,
-        seen: Seen<'_>,
+        mut seen: Seen<'_>,
         address: Address,
         place: Place,
         key: &[u8],
         change: impl FnOnce(&mut Value) -> R,
     ) -> Option<R> {
+        if seen.observer.is_some() {
+            self.announce_edit(seen.again(), address.slot, place);
+        }
         let has_accounts = self.accounts.is_some();
         if has_accounts {
             self.make_dirty(address.slot, place);
@@ -191,6 +194,18 @@ impl Db {
             self.count_chunks(address.slot, place, 1);
         }
         Some(result)
+    }
+
+    /// Notifies the observer of a change in place. The value must still have its disk record, so that a snapshot can
+    /// refer to the record instead of copying the value.
+    #[cold]
+    fn announce_edit(&mut self, mut seen: Seen<'_>, slot: Slot, place: Place) {
+        let value = self.seen_page(seen.again(), slot, place).and_then(|page| page.value(place.index));
+        if let (Some(Value::Str(text)), Some(observer)) = (value, seen.observer)
+            && text.len() >= LONG
+        {
+            observer.before_edit(text.bytes());
+        }
     }
 
     /// Sets the value of a key. `found` is the key's location if it exists. Returns the previous value.
@@ -252,13 +267,14 @@ impl Db {
     /// not a long string, or if anything other than its bytes would change.
     pub(super) fn refill(
         &mut self,
-        seen: Seen<'_>,
+        mut seen: Seen<'_>,
         slot: Slot,
         place: Place,
         bytes: &[u8],
         meta: Meta,
     ) -> bool {
         if self.accounts.is_some() {
+            self.seen_page(seen.again(), slot, place); // while the value still has its disk record
             self.make_dirty(slot, place);
         }
         let entry = self.slot(slot).and_then(|table| table.entry(place));

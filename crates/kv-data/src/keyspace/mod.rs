@@ -13,6 +13,7 @@ mod db;
 mod edit;
 mod eviction;
 mod expiry;
+mod flushed;
 mod groups;
 mod lapse;
 mod lazy;
@@ -41,12 +42,13 @@ use db::{Address, Db, Seen};
 pub use eviction::{Policy, Pool};
 use expiry::ExpiryCursor;
 pub use expiry::{ExpiryMode, ExpirySearch};
+pub use flushed::FlushedDb;
 pub use lapse::{Lapse, Lapsed};
 pub use lazy::LazyFree;
 pub(crate) use load::Coming;
 pub use lookup::Lookups;
 use memo::Memo;
-pub use observe::WriteObserver;
+pub use observe::{ObserverMemory, Urgency, WriteObserver};
 pub use sizes::SlotSizes;
 use table::Place;
 pub use tuning::Tuning;
@@ -488,26 +490,14 @@ impl Keyspace {
 
     /// Flushes a database. If `lazily` is set, its memory is freed in the background.
     pub fn flush(&mut self, db: usize, lazily: bool) {
-        /// During a snapshot, a database up to this size is flushed key by key, so that the snapshot does not
-        /// have to restart. Pages that the snapshot has not yet visited are copied first.
-        const FEW: usize = 10_000;
-        const LITTLE: usize = 4 * 1024 * 1024;
-        let is_small = self.len(db) <= FEW && self.db(db).map_or(0, Db::memory) <= LITTLE;
-        if self.observer.is_some() && is_small {
-            self.watches.mark_all();
-            let slots: Vec<Slot> = self.db(db).into_iter().flat_map(Db::occupied).collect();
-            let entries = slots.iter().flat_map(|slot| self.iter_slot(db, *slot));
-            let keys: Vec<Box<[u8]>> = entries.map(|entry| entry.key.into()).collect();
-            keys.iter().for_each(|key| _ = self.delete(At { db, now: 0 }, key, lazily));
-            return;
-        }
         self.memo.forget();
         self.touch_all(db, |_, _| false);
+        let mut flushed = self.dbs.get_mut(db).and_then(Option::take).map(FlushedDb::new);
         if let Some(observer) = &mut self.observer {
-            observer.before_flush(&[db]);
+            flushed = flushed.and_then(|flushed| observer.adopt(db, flushed));
         }
-        if let Some(flushed) = self.dbs.get_mut(db).and_then(Option::take) {
-            self.freer.db(flushed, lazily);
+        if let Some(flushed) = flushed {
+            self.freer.db(flushed.db, lazily);
         }
     }
 
@@ -519,7 +509,11 @@ impl Keyspace {
     /// Flushes all databases. If `lazily` is set, their memory is freed in the background.
     pub fn flush_all(&mut self, lazily: bool) {
         self.flushed = true;
-        self.take_all().dbs.into_iter().flatten().for_each(|db| self.freer.db(db, lazily));
+        self.observer.iter_mut().for_each(|observer| observer.before_flush_all());
+        (0..self.dbs.len()).for_each(|db| self.flush(db, lazily));
+        if let Some(active) = &mut self.active {
+            **active = active::Active::default();
+        }
     }
 
     /// Takes the data out of every database, so that another thread can free it.
@@ -552,7 +546,7 @@ impl Keyspace {
             return true;
         }
         if let Some(observer) = &mut self.observer {
-            observer.before_flush(&[a, b]);
+            observer.before_swap(a, b);
         }
         self.touch_all(a, |all, key| all.is_alive(At { db: b, now }, key));
         self.touch_all(b, |all, key| all.is_alive(At { db: a, now }, key));
@@ -566,7 +560,9 @@ impl Keyspace {
         let databases =
             if loaded.is_active() { loaded.databases } else { self.databases.max(loaded.databases) };
         (0..databases).for_each(|db| self.touch_all(db, |_, key| loaded.locate(db, key).is_some()));
-        self.flush_all(self.freer.lazily.replica_flush); // also clears the address cache
+        self.flushed = true;
+        let (old, lazily) = (self.take_all(), self.freer.lazily.replica_flush);
+        old.dbs.into_iter().flatten().for_each(|db| self.freer.db(db, lazily));
         (self.dbs, self.databases, self.active) = (loaded.dbs, databases, loaded.active);
         self.dbs.resize_with(databases.max(self.dbs.len()), || None);
         self.set_groups(self.groups.clone());

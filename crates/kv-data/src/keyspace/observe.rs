@@ -2,7 +2,7 @@
 
 use kv_core::slot::Slot;
 
-use super::{Keyspace, Page};
+use super::{FlushedDb, Keyspace, Page};
 use crate::value::{ElementCursor, Location, ReadMode, Reader, Sink, Value};
 
 /// Receives a notification before the keyspace changes.
@@ -12,9 +12,79 @@ pub trait WriteObserver: Send {
 
     /// Called before whole databases are flushed or swapped.
     fn before_flush(&mut self, dbs: &[usize]);
+
+    /// Offers the contents of a database that is being flushed. The observer returns them if it does not need them.
+    #[doc(hidden)]
+    fn adopt(&mut self, db: usize, flushed: FlushedDb) -> Option<FlushedDb> {
+        self.before_flush(&[db]);
+        Some(flushed)
+    }
+
+    /// Called before `FLUSHALL` offers each database to [`WriteObserver::adopt`].
+    #[doc(hidden)]
+    fn before_flush_all(&mut self) {}
+
+    /// Called before two databases are swapped.
+    #[doc(hidden)]
+    fn before_swap(&mut self, a: usize, b: usize) {
+        self.before_flush(&[a, b]);
+    }
+
+    /// Called before a long string is modified in place. The string is copied unless the observer drops its reference.
+    #[doc(hidden)]
+    fn before_edit(&mut self, _string: &[u8]) {}
+
+    /// See [`Keyspace::observer_memory`].
+    #[doc(hidden)]
+    fn memory(&self) -> ObserverMemory {
+        ObserverMemory::default()
+    }
+
+    /// See [`Keyspace::release_retained`].
+    #[doc(hidden)]
+    fn release(&mut self, _keyspace: &mut Keyspace, _bytes: usize, _urgency: Urgency) {}
+}
+
+/// The memory that a snapshot uses, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+#[doc(hidden)]
+pub struct ObserverMemory {
+    /// Values and databases that are in memory only because they have not been serialised yet.
+    pub retained: usize,
+    /// Serialised output that is waiting for the receiver.
+    pub buffered: usize,
+    /// The part of `buffered` that exceeds the buffer limit, because it could not be written to disk.
+    pub excess: usize,
+}
+
+/// How soon retained memory must be released.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Urgency {
+    /// Work for one short time slice.
+    Background,
+    /// Block until the memory is released, and abort the snapshot if that is the only way.
+    Immediate,
 }
 
 impl Keyspace {
+    /// The memory that the running snapshot uses.
+    #[inline]
+    #[must_use]
+    #[doc(hidden)]
+    pub fn observer_memory(&self) -> ObserverMemory {
+        self.observer.as_ref().map(|observer| observer.memory()).unwrap_or_default()
+    }
+
+    /// Makes the running snapshot free `bytes` of its retained memory, without waiting for its receiver.
+    #[doc(hidden)]
+    pub fn release_retained(&mut self, bytes: usize, urgency: Urgency) {
+        if let Some(mut observer) = self.observer.take() {
+            observer.release(self, bytes, urgency);
+            self.observer = Some(observer);
+        }
+    }
+
     /// Sets the observer, and returns the previous one. For a new observer all pages count as unseen.
     pub fn observe(&mut self, observer: Option<Box<dyn WriteObserver>>) -> Option<Box<dyn WriteObserver>> {
         if observer.is_some() {

@@ -98,6 +98,7 @@ pub(super) struct Batches<'scope, 'env> {
     count: usize,
     memory: usize,
     largest: usize,
+    spills: bool,
 }
 
 impl<'scope, 'env> Batches<'scope, 'env> {
@@ -106,7 +107,17 @@ impl<'scope, 'env> Batches<'scope, 'env> {
         let budget = keyspace.tier().and_then(|tier| tier.budget);
         let largest = budget.map_or(BATCH, |budget| BATCH.min(budget / BATCH_DIVISOR));
         let (threads, groups) = (VecDeque::new(), keyspace.groups().clone());
-        Self { shared, scope, threads, groups, filling: Batch::default(), count: 0, memory: 0, largest }
+        Self {
+            shared,
+            scope,
+            threads,
+            groups,
+            filling: Batch::default(),
+            count: 0,
+            memory: 0,
+            largest,
+            spills: budget.is_some(),
+        }
     }
 
     /// Waits until all full batches have been inserted, then returns the inserter.
@@ -130,6 +141,20 @@ impl<'scope, 'env> Batches<'scope, 'env> {
             self.pass_on()?;
         }
         Ok(Room { batch: &mut self.filling, slot, key, properties })
+    }
+
+    /// Called after a large value was added. With tiering, inserts the value now, and from then on leaves memory free
+    /// for reading another such value and for the two copies that spilling it takes.
+    #[cold]
+    pub(super) fn after_large_value(&mut self, bytes: usize) -> Result<(), RdbErrorKind> {
+        if !self.spills {
+            return Ok(());
+        }
+        {
+            let spilling = &mut lock(&self.shared.inserter).spilling;
+            spilling.headroom = spilling.headroom.max(3 * bytes);
+        }
+        self.finish()
     }
 
     /// Blocks until all keys are in the keyspace.

@@ -11,8 +11,9 @@ use super::batch::Properties;
 use super::batches::{Batches, Shared};
 use super::pace;
 use super::reader::{Found, NO_DISK, Packing, read_all};
-use super::{AuxFields, RdbError, RdbErrorKind, SnapshotKey};
+use super::{AuxFields, RdbError, RdbErrorKind, SnapshotKey, SnapshotValue};
 use crate::keyspace::{Keyspace, StoredSlots};
+use crate::value::LONG;
 
 /// A loaded snapshot.
 #[derive(Debug)]
@@ -158,8 +159,9 @@ impl Loader<'_, '_> {
     fn add(&mut self, item: SnapshotKey<'_>, packing: Option<Packing>) -> Result<(), RdbErrorKind> {
         let SnapshotKey { db, key, content, expire_at, usage, .. } = item;
         let properties = Properties { db: self.begin_key(db)?, expire_at, usage, dot: self.dot.take() };
+        let bytes = if let SnapshotValue::Collection(value) = &content { value.memory() } else { 0 };
         self.batches.room_for(key, properties)?.add(content, packing);
-        Ok(())
+        if bytes >= LONG { self.batches.after_large_value(bytes) } else { Ok(()) }
     }
 
     fn set_contexts(&mut self, (contexts, caught_up): StoredSlots) -> Result<(), RdbErrorKind> {

@@ -36,7 +36,7 @@ pub use fields::Layout;
 pub use finish::{Finisher, Format};
 pub use load::{LoadedSnapshot, load_matching, load_prepared, load_snapshot};
 pub use reader::{SnapshotKey, SnapshotValue, read_keys};
-pub use writer::{Piece, RdbWriter};
+pub use writer::{Piece, PieceSink, RdbWriter};
 
 #[allow(deprecated)]
 pub use crate::compat::rdb::*;

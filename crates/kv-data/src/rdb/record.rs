@@ -24,7 +24,7 @@ pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> Option<u8> {
         Shape::Grown => out.push(1),
         Shape::Table(Seed(seed)) => out.extend(std::iter::once(2).chain(seed.to_le_bytes())),
     }
-    let mut piece = Piece { bytes: std::mem::take(out), strings: Vec::new() };
+    let mut piece = Piece { bytes: std::mem::take(out), ..Piece::default() };
     let layout = Layout::for_value(value, Dialect::Valkey);
     match value {
         ValueRef::Str { bytes, .. } => piece.bytes.extend_from_slice(bytes),
@@ -48,6 +48,11 @@ pub(crate) fn visit<R>(locator: Locator, record: &[u8], visit: impl FnOnce(Value
         (0, (shape, bytes)) => Some(visit(ValueRef::Str { bytes, edited: *shape != 0 })),
         _ => decode(locator, record).map(|value| visit((&value).into())),
     }
+}
+
+/// Returns a record's value in RDB format, without its type, if it is a module value.
+pub(super) fn module_body(locator: Locator, record: &[u8]) -> Option<&[u8]> {
+    record.strip_prefix(&[0, kind::MODULE]).filter(|_| locator.tag() != 0)
 }
 
 /// Decodes a record. Returns `None` if it is invalid.

@@ -8,16 +8,16 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel, sync_channel};
+use std::sync::{Arc, Mutex};
 
 use kv_disk::{Locator, Pin, Store};
 
-use super::{RdbWriter, record};
+use super::{Piece, PieceSink, RdbWriter, kind, record};
 use crate::keyspace::Entry;
 use crate::page::Stub;
-use crate::value::Unreadable;
+use crate::value::{Unreadable, ValueRef};
 
 const BUCKETS: usize = 64;
 /// A bucket is flushed when it reaches this many bytes.
@@ -25,12 +25,14 @@ const KEYS: usize = 16 * 1024;
 /// Size of the snapshot pieces that the thread produces, and the maximum number of queued pieces.
 const PIECE: usize = 128 * 1024;
 const AHEAD: usize = 4;
+/// Maximum number of unreadable keys that an error lists.
+const LISTED: usize = 20;
 
 /// A bucket index and a batch of its keys, or `None` after the last batch.
 type Input = Option<(usize, Vec<u8>)>;
 
 /// A piece of the snapshot, or `None` after the last one.
-type Output = Result<Option<RdbWriter>, String>;
+type Output = Result<Option<Piece>, String>;
 
 #[derive(Debug)]
 pub(super) struct Spool {
@@ -48,7 +50,9 @@ impl Spool {
     pub(super) fn new(pin: Pin, blank: RdbWriter) -> Self {
         let ((keys, incoming), (sender, output)) = (channel(), sync_channel(AHEAD));
         let ready = Arc::new(AtomicUsize::new(0));
-        let reader = Reader { pin, blank, sender, ready: Arc::clone(&ready) };
+        let store = Arc::clone(pin.store());
+        let outlet = Outlet { store, sender, ready: Arc::clone(&ready), is_closed: Arc::default() };
+        let reader = Reader { pin, blank, outlet };
         if std::thread::Builder::new()
             .name("kv-snapshot-read".into())
             .spawn(move || reader.run(&incoming))
@@ -76,7 +80,8 @@ impl Spool {
         }
     }
 
-    /// Appends the next piece to `writer`, if one is ready. Returns whether all pieces have been appended.
+    /// Appends the next piece to `writer`, if one is ready. Returns whether all pieces have been appended. No other
+    /// keys may be written after the first call.
     pub(super) fn finish(&mut self, writer: &mut RdbWriter) -> Result<bool, String> {
         if let Some(keys) = self.keys.take() {
             let rest = self.buckets.drain(..).enumerate().map(Some).chain([None]);
@@ -85,7 +90,7 @@ impl Spool {
         match self.output.try_recv() {
             Ok(output) => {
                 self.ready.fetch_sub(1, Ordering::SeqCst);
-                Ok(output?.map(|piece| writer.append(&piece)).is_none())
+                Ok(output?.map(|piece| writer.elements(&piece)).is_none())
             }
             Err(TryRecvError::Empty) => Ok(false),
             Err(TryRecvError::Disconnected) => {
@@ -170,24 +175,55 @@ impl Spooled {
     }
 }
 
+/// Sends the reader thread's output to the snapshot, blocking while the queue is full.
+#[derive(Clone, Debug)]
+struct Outlet {
+    store: Arc<Store>,
+    sender: SyncSender<Output>,
+    ready: Arc<AtomicUsize>,
+    /// Whether the snapshot has been cancelled.
+    is_closed: Arc<AtomicBool>,
+}
+
+impl Outlet {
+    fn send(&self, output: Output) {
+        self.ready.fetch_add(1, Ordering::SeqCst);
+        self.is_closed.store(self.sender.send(output).is_err(), Ordering::Relaxed);
+        self.store.notify();
+    }
+}
+
+impl PieceSink for Outlet {
+    fn push(&mut self, piece: Piece) {
+        self.send(Ok(Some(piece)));
+    }
+}
+
+/// Writes a key with the value in `bytes`. Returns `None` if the record is invalid.
+fn write_record(writer: &mut RdbWriter, key: &Key<'_>, bytes: &[u8]) -> Option<()> {
+    let Some(body) = record::module_body(key.locator, bytes) else {
+        return record::visit(key.locator, bytes, |value| {
+            writer.write_entry(key.db, &Entry::new(key.name, value, key.expire_at, key.access));
+        });
+    };
+    // A module value can be large, and decoding it would make a second copy.
+    let no_value = ValueRef::Str { bytes: &[], edited: false };
+    writer.before_key(key.db, &Entry::new(key.name, no_value, key.expire_at, key.access));
+    writer.out.bytes.push(kind::MODULE);
+    writer.out.string(key.name);
+    writer.out.raw(body);
+    Some(())
+}
+
 struct Reader {
     pin: Pin,
     blank: RdbWriter,
-    sender: SyncSender<Output>,
-    ready: Arc<AtomicUsize>,
+    outlet: Outlet,
 }
 
 impl Reader {
     fn run(&self, incoming: &Receiver<Input>) {
-        // If the snapshot was cancelled, the result is no longer needed.
-        let _ = self.send(self.read_all(incoming).map(|()| None));
-    }
-
-    fn send(&self, output: Output) -> Result<(), String> {
-        self.ready.fetch_add(1, Ordering::SeqCst);
-        self.sender.send(output).map_err(|error| error.to_string())?;
-        self.pin.store().notify();
-        Ok(())
+        self.outlet.send(self.read_all(incoming).map(|()| None));
     }
 
     fn read_all(&self, incoming: &Receiver<Input>) -> Result<(), String> {
@@ -196,7 +232,9 @@ impl Reader {
         while let Some((bucket, keys)) = incoming.recv().map_err(|error| error.to_string())? {
             spooled.add(store, bucket, keys).map_err(failed)?;
         }
-        let mut piece = self.blank.aside();
+        let mut writer = self.blank.aside().with_sink(Arc::new(Mutex::new(self.outlet.clone())));
+        // Reading continues after a failure, so that one attempt finds all the keys that must be replaced.
+        let mut damaged = Vec::new();
         for bucket in 0..BUCKETS {
             let bytes = spooled.bucket(bucket).map_err(failed)?;
             let mut rest = bytes.as_slice();
@@ -207,20 +245,18 @@ impl Reader {
                 |key| key.locator,
                 |key, read| {
                     let written = read.and_then(|bytes| {
-                        let shown = record::visit(key.locator, bytes, |value| {
-                            piece
-                                .write_entry(key.db, &Entry::new(key.name, value, key.expire_at, key.access));
-                        });
-                        shown.ok_or_else(|| store.invalid(key.locator))
+                        write_record(&mut writer, key, bytes).ok_or_else(|| store.invalid(key.locator))
                     });
-                    written.map_err(|cause| Unreadable::new(key.name, cause).to_string())?;
-                    if piece.pending() < PIECE {
-                        return Ok(());
+                    damaged.extend(written.err().map(|cause| (key.db, Unreadable::new(key.name, cause))));
+                    if writer.pending() >= PIECE {
+                        writer.flush();
                     }
-                    self.send(Ok(Some(std::mem::replace(&mut piece, self.blank.aside()))))
+                    let stops = damaged.len() == LISTED || self.outlet.is_closed.load(Ordering::Relaxed);
+                    if stops { Err(Unreadable::snapshot_error(&damaged)) } else { Ok(()) }
                 },
             )?;
         }
-        self.send(Ok(Some(piece)))
+        writer.flush();
+        if damaged.is_empty() { Ok(()) } else { Err(Unreadable::snapshot_error(&damaged)) }
     }
 }

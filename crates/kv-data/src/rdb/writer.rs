@@ -4,12 +4,24 @@
 //! cheap to write as a copy. Compression and checksumming are slower, so they are left to a
 //! [`Finisher`](super::Finisher), which can run on another thread.
 
+use std::sync::{Arc, Mutex, PoisonError};
+
 use kv_crdt::Wire;
 
 use super::{AuxFields, Dialect, Layout, Text, WRITTEN_VERSION, kind, lzf, opcode};
 use crate::keyspace::{Entry, Keyspace, ResidentEntry, Tracking, Usage};
 use crate::value::stream::StreamId;
-use crate::value::{Element, Stream, ValueRef};
+use crate::value::{Element, LONG, Stream, ValueRef};
+
+/// A long string is passed to a sink in parts of this many bytes.
+const TEXT_PART: usize = 64 * 1024;
+
+/// Receives snapshot output as it is produced, so that no value has to be buffered whole.
+#[doc(hidden)]
+pub trait PieceSink: Send + std::fmt::Debug {
+    /// Receives the next piece.
+    fn push(&mut self, piece: Piece);
+}
 
 /// A piece of snapshot output, ready for a [`Finisher`](super::Finisher).
 #[derive(Debug, Default)]
@@ -17,9 +29,58 @@ pub struct Piece {
     pub(super) bytes: Vec<u8>,
     /// Offsets of the length prefixes of strings that may be worth compressing.
     pub(super) strings: Vec<usize>,
+    pub(super) sink: Option<Arc<Mutex<dyn PieceSink>>>,
 }
 
 impl Piece {
+    /// Creates a buffer that is [flushed](Piece::flush) to `sink` before it grows beyond about [`LONG`] bytes.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_sink(sink: Arc<Mutex<dyn PieceSink>>) -> Self {
+        Self { sink: Some(sink), ..Self::default() }
+    }
+
+    /// Creates a piece from serialised bytes, which will not be compressed.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn from_bytes(bytes: Vec<u8>) -> Self {
+        Self { bytes, ..Self::default() }
+    }
+
+    /// The serialised bytes.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Moves the contents to the sink, if there is one.
+    #[doc(hidden)]
+    pub fn flush(&mut self) {
+        if let Some(sink) = self.sink.as_ref().filter(|_| !self.bytes.is_empty()) {
+            let (bytes, strings) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.strings));
+            sink.lock().unwrap_or_else(PoisonError::into_inner).push(Self { bytes, strings, sink: None });
+        }
+    }
+
+    /// Appends bytes that may be too long for one piece.
+    #[inline]
+    pub(super) fn raw(&mut self, bytes: &[u8]) {
+        if self.bytes.len() + bytes.len() >= LONG && self.sink.is_some() {
+            return self.raw_in_parts(bytes);
+        }
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    #[cold]
+    fn raw_in_parts(&mut self, bytes: &[u8]) {
+        // A string can only be compressed if it is in one piece.
+        for part in bytes.chunks(if bytes.len() < LONG { LONG } else { TEXT_PART }) {
+            self.bytes.extend_from_slice(part);
+            self.flush();
+        }
+    }
+
     /// Memory used by the piece, in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -33,7 +94,8 @@ impl Piece {
     }
 
     /// Appends the contents of `other`.
-    fn append(&mut self, other: &Self) {
+    #[doc(hidden)]
+    pub fn append(&mut self, other: &Self) {
         let at = self.bytes.len();
         self.bytes.extend_from_slice(&other.bytes);
         self.strings.extend(other.strings.iter().map(|string| at + string));
@@ -57,7 +119,7 @@ impl Piece {
     #[inline]
     pub(super) fn plain_string(&mut self, text: &[u8]) {
         self.length(text.len());
-        self.bytes.extend_from_slice(text);
+        self.raw(text);
     }
 
     /// Writes function libraries.
@@ -129,7 +191,7 @@ impl Piece {
             ValueRef::Stream(value) => self.stream(value, kind::STREAM_2),
             ValueRef::Module(value) => {
                 self.number(value.rdb_id());
-                value.rdb_blocks().iter().for_each(|block| self.bytes.extend_from_slice(block));
+                value.rdb_blocks().iter().for_each(|block| self.raw(block));
             }
         }
     }
@@ -328,7 +390,7 @@ impl RdbWriter {
         let enough = self.pending() + budget;
         for (id, node) in stream.nodes_after(done) {
             self.out.stream_node(id, node);
-            if self.pending() >= enough {
+            if self.pending() >= enough || self.out.is_empty() {
                 return Some(id);
             }
         }
@@ -345,6 +407,20 @@ impl RdbWriter {
     #[must_use]
     pub fn pending(&self) -> usize {
         self.out.bytes.len()
+    }
+
+    /// Sends the output to `sink`. Use [`RdbWriter::flush`] instead of [`RdbWriter::take`] from then on.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_sink(mut self, sink: Arc<Mutex<dyn PieceSink>>) -> Self {
+        self.out.sink = Some(sink);
+        self
+    }
+
+    /// Moves the buffered bytes to the sink.
+    #[doc(hidden)]
+    pub fn flush(&mut self) {
+        self.out.flush();
     }
 
     /// Returns all bytes written since the last call.

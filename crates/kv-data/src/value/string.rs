@@ -78,6 +78,12 @@ impl Str {
         Self { bytes: bytes.to_vec().into(), edited, counted: Counted::default() }
     }
 
+    /// Creates a string that takes over a buffer instead of copying it.
+    pub(crate) fn from_buffer(mut bytes: Vec<u8>) -> Self {
+        bytes.shrink_to_fit();
+        Self { bytes: bytes.into(), ..Self::default() }
+    }
+
     /// Whether the string was modified in place.
     #[must_use]
     pub fn is_edited(&self) -> bool {

@@ -78,6 +78,8 @@ struct Traversal {
     key: Box<[u8]>,
     /// The collection, if it was removed from the keyspace.
     removed: Option<Value>,
+    /// Bytes that the collection keeps only for this traversal.
+    saved: usize,
     failure: Option<Unreadable>,
 }
 
@@ -102,8 +104,16 @@ impl ElementCursor {
     }
 
     pub(crate) fn of(reader: Reader, db: usize, key: &[u8], left: usize, sink: Sink) -> (Self, Tap) {
-        let traversal =
-            Traversal { sink, left, over: false, db, key: key.into(), removed: None, failure: None };
+        let traversal = Traversal {
+            sink,
+            left,
+            over: false,
+            db,
+            key: key.into(),
+            removed: None,
+            saved: 0,
+            failure: None,
+        };
         let tap = Tap(Arc::new(Mutex::new(traversal)), reader);
         (Self(tap.clone()), tap)
     }
@@ -122,6 +132,30 @@ impl ElementCursor {
     #[must_use]
     pub fn failure(&self) -> Option<Unreadable> {
         self.0.lock().failure.clone()
+    }
+
+    /// Memory that would be freed if the traversal ended, in bytes.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn retained(&self) -> usize {
+        let traversal = self.0.lock();
+        traversal.saved + traversal.removed.as_ref().map_or(0, Value::memory)
+    }
+
+    /// Keeps track of the collection when two databases are swapped.
+    #[doc(hidden)]
+    pub fn follow_swap(&self, a: usize, b: usize) {
+        let db = &mut self.0.lock().db;
+        if [a, b].contains(db) {
+            *db = a + b - *db;
+        }
+    }
+
+    /// The collection's key, if the collection is in database `db` and is still needed.
+    pub(crate) fn key_in(&self, db: usize) -> Option<Box<[u8]>> {
+        let traversal = self.0.lock();
+        (traversal.db == db && traversal.left > 0 && traversal.removed.is_none())
+            .then(|| traversal.key.clone())
     }
 
     pub(crate) fn location(&self) -> Location {
@@ -343,6 +377,7 @@ impl ListCursor {
     pub(super) fn before(&mut self, index: usize, chunk: &Packed) {
         if let Some(mark) = self.marks.get_mut(index).filter(|mark| **mark > 0) {
             self.saved.insert(*mark - 1, chunk.clone());
+            self.tap.lock().saved += chunk.size();
             *mark = 0;
         }
     }
@@ -367,6 +402,8 @@ impl ListCursor {
         };
         if let Some(chunk) = self.saved.remove(&self.next) {
             visit(&chunk);
+            let saved = &mut self.tap.lock().saved;
+            *saved = saved.saturating_sub(chunk.size());
         } else {
             self.clear += self.marks.iter().skip(self.clear).take_while(|mark| **mark == 0).count();
             let Some((chunk, mark)) = chunks.get(self.clear).zip(self.marks.get_mut(self.clear)) else {
@@ -402,6 +439,7 @@ impl ScoreCursor {
             return;
         }
         self.changed.insert(member.into());
+        self.tap.lock().saved += member.len() + 2 * size_of::<Box<[u8]>>();
         let is_ahead = |score: f64| {
             let last = self.last.as_ref().map(|(score, member)| (*score, &**member));
             last.is_none_or(|last| super::ZSet::order((score, member), last).is_gt())

@@ -178,7 +178,7 @@ fn an_aborted_rewrite_is_begun_anew() {
     let (mut node, mut aof) = start(dir.path());
     (0..200).for_each(|n| node.set(&mut aof, &format!("k{n}"), "old"));
     node.rewrite(&mut aof, 1).unwrap();
-    node.keyspace.flush_all(true);
+    drop(node.keyspace.take_all());
     let error = node.finish_rewrite(&mut aof).unwrap_err();
     assert!(matches!(error, AofError::Base(SaveError::Aborted { .. })), "{error}");
     node.rewrite(&mut aof, 1).unwrap();
@@ -202,8 +202,8 @@ fn a_reset_shows_the_old_data_until_the_new_is_whole() {
     node.set(&mut aof, "streamed", "1");
     aof.flush(Instant::now()).unwrap();
     assert_eq!(reload(dir.path()).0.content(), old);
-    // A FLUSHALL in the stream aborts the rewrite, so another rewrite is needed to persist the data.
-    node.keyspace.flush_all(true);
+    // Replacing the data aborts the rewrite, so another rewrite is needed to persist the data.
+    drop(node.keyspace.take_all());
     assert!(node.finish_rewrite(&mut aof).is_err());
     assert!(aof.rewrite_wanted(Instant::now(), 0, 0));
     node.rewrite(&mut aof, 9).unwrap();

@@ -15,6 +15,7 @@ enum Write {
     Delete(usize, u8),
     Expire(usize, u8),
     Flush(usize),
+    Swap,
     Step,
 }
 
@@ -26,6 +27,7 @@ fn write() -> impl Strategy<Value = Write> {
         20 => place().prop_map(|(db, key)| Write::Delete(db, key)),
         20 => place().prop_map(|(db, key)| Write::Expire(db, key)),
         1 => (0..2_usize).prop_map(Write::Flush),
+        2 => Just(Write::Swap),
         20 => Just(Write::Step),
     ]
 }
@@ -46,6 +48,7 @@ fn apply(keyspace: &mut Keyspace, write: &Write, number: usize) {
             keyspace.set_expire(At { db, now: 0 }, &name(key), 1000 + number as u64);
         }
         Write::Flush(db) => keyspace.flush(db, true),
+        Write::Swap => assert!(keyspace.swap_databases(0, 1)),
         Write::Step => {}
     }
 }
@@ -100,17 +103,8 @@ fn filled() -> Keyspace {
 
 #[test]
 fn what_replaces_the_data_aborts_the_snapshot() {
-    let flushes: [fn(&mut Keyspace); 4] = [
-        |keyspace| {
-            let at = At { db: 1, now: 0 };
-            (0..=10_000_u32)
-                .for_each(|key| keyspace.set_str(at, &key.to_be_bytes(), b"one of many", Expire::Never));
-            keyspace.flush(1, true);
-        },
-        |keyspace| keyspace.flush_all(true),
-        |keyspace| assert!(keyspace.swap_databases(0, 1)),
-        |keyspace| keyspace.replace_all(Keyspace::new(2)),
-    ];
+    let flushes: [fn(&mut Keyspace); 2] =
+        [|keyspace| drop(keyspace.take_all()), |keyspace| keyspace.replace_all(Keyspace::new(2))];
     for flush in flushes {
         let mut keyspace = filled();
         let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
@@ -204,6 +198,10 @@ mod collections {
         Move(Key),
         Overwrite(Key),
         Expire(Key),
+        Flush(usize),
+        FlushAll,
+        Swap,
+        Release,
         Step,
     }
 
@@ -223,6 +221,9 @@ mod collections {
             1 => key().prop_map(Change::Move),
             1 => key().prop_map(Change::Overwrite),
             1 => key().prop_map(Change::Expire),
+            1 => prop_oneof![(0..2_usize).prop_map(Change::Flush), Just(Change::FlushAll)],
+            2 => Just(Change::Swap),
+            1 => Just(Change::Release),
             20 => Just(Change::Step),
         ]
     }
@@ -320,6 +321,10 @@ mod collections {
                 keyspace.set_expire(AT, &name(key), 1000);
                 keyspace.expire_if_due(At { now: 2000, ..AT }, &name(key));
             }
+            Change::Flush(db) => keyspace.flush(db, true),
+            Change::FlushAll => keyspace.flush_all(false),
+            Change::Swap => assert!(keyspace.swap_databases(0, 1)),
+            Change::Release => keyspace.release_retained(50_000, Urgency::Immediate),
             Change::Step => {}
         }
     }
@@ -361,10 +366,11 @@ mod collections {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(24))]
+        #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
         fn large_ones_are_saved_as_they_were_when_the_snapshot_began(
             during in prop::collection::vec(change(), 0..100),
+            buffer_limit in 0..100_000_usize,
         ) {
             let mut keyspace = Keyspace::new(2);
             for key in (0..5).flat_map(|kind| [(kind, 0), (kind, 1)]) {
@@ -372,6 +378,8 @@ mod collections {
             }
             let expected = all(&keyspace);
             let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
+            let dir = tempfile::tempdir().unwrap();
+            lock(&lock(&walker.0).buffers).overflow_to(dir.path(), buffer_limit);
             let mut finisher = rdb::Finisher::new(rdb::Format::default());
             let mut output = Vec::new();
             for (n, change) in during.iter().enumerate() {
@@ -379,6 +387,7 @@ mod collections {
                     Change::Step => drop(walker.step(&mut keyspace, 1).unwrap()),
                     other => apply(&mut keyspace, other, n + 1),
                 }
+                prop_assert!(keyspace.observer_memory().buffered <= buffer_limit);
                 output.append(&mut finisher.finish(walker.take_output(), false));
             }
             let now = all(&keyspace);
@@ -388,6 +397,24 @@ mod collections {
             output.extend(finisher.end());
             let loaded = rdb::load_snapshot(output.as_slice(), Keyspace::new(2)).unwrap();
             prop_assert_eq!(all(&loaded.keyspace), expected);
+        }
+    }
+
+    #[test]
+    fn deleted_values_are_counted_until_they_are_released_even_if_the_disk_fails() {
+        let dir = tempfile::tempdir().unwrap();
+        for (kind, has_disk) in (0..5).flat_map(|kind| [(kind, true), (kind, false)]) {
+            let mut keyspace = Keyspace::new(1);
+            put(&mut keyspace, (kind, 0), 0..2000, 0);
+            let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
+            lock(&lock(&walker.0).buffers)
+                .overflow_to(&dir.path().join(if has_disk { "" } else { "missing" }), 0);
+            assert!(keyspace.delete(AT, &name((kind, 0)), false));
+            assert!(keyspace.observer_memory().retained > 200_000, "type {kind}");
+            keyspace.release_retained(usize::MAX, Urgency::Immediate);
+            let memory = keyspace.observer_memory();
+            assert_eq!((memory.retained, memory.buffered), (0, 0));
+            assert_eq!(walker.step(&mut keyspace, usize::MAX).is_ok(), has_disk);
         }
     }
 

@@ -374,7 +374,9 @@ impl Server {
             Prospect::Isolated => return Verdict::Refuse(isolated()),
             Prospect::Bad => return refuse("NOREPLICAS Not enough good replicas to write."),
         }
-        if let Some(error) = self.storage.disk_error(&self.log, &self.tunables) {
+        if let Some(error) = self.storage.disk_error(&self.log, &self.tunables)
+            && (flags.contains(Flags::DENYOOM) || !self.storage.is_healed_by_deletion(&self.log))
+        {
             return Verdict::Refuse(CommandError::text(format!("MISCONF {error}")));
         }
         if self

@@ -13,7 +13,7 @@ use kv_core::slot::{Slot, SlotSet};
 pub(crate) enum PauseReason {
     /// The disk cannot keep up with tiering.
     DiskBacklog,
-    /// A running snapshot prevents eviction from freeing memory.
+    /// A running snapshot holds memory that writes need.
     SnapshotMemory,
     /// A replica is far behind while memory is low.
     ReplicaLag,

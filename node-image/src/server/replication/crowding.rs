@@ -1,17 +1,39 @@
 //! Frees the old data before a full resync if it does not fit in memory alongside the upstream's data. The
 //! files on disk keep the old data until the new data is complete, and are reloaded if the resync fails. They
-//! are deleted up front only if a tiering volume has no space for both datasets.
+//! are deleted up front only if a tiering volume has no space for both datasets, and the data is either a cache or
+//! up to date on two other nodes.
 
-use kv_core::control::DataState;
+use kv_core::control::{DataState, LinkState, NodeReport};
 
 use crate::keyspace::Keyspace;
 use crate::server::{Ending, Server};
 use crate::{memory, notice, warning};
 
+/// Why a full resync was refused. The old data is unchanged.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "The volume has no space for the upstream's {0} bytes in addition to this node's files, and deleting them would \
+     leave only one copy of the data: expand the volume, or rebuild this node to discard its data"
+)]
+pub(super) struct NoDiskSpace(u64);
+
+fn is_replica_in_sync(report: &NodeReport) -> bool {
+    let is_streaming = report.link.as_ref().is_some_and(|link| link.state == LinkState::Streaming);
+    is_streaming && report.data == DataState::Live && report.disk_error.is_none()
+}
+
 impl Server {
     /// Detaches the keyspace so that it can be freed. Saving is suspended until new data has been loaded,
     /// because it would overwrite the files that hold the old data.
-    pub(super) fn give_way(&mut self, needed: u64, free: u64) -> Keyspace {
+    pub(super) fn give_way(&mut self, needed: u64, free: u64) -> Result<Keyspace, NoDiskSpace> {
+        let lacks_disk = self.storage.spills()
+            && self.log.file().is_open()
+            && !self.storage.has_disk_for(&self.log, needed);
+        let is_cache = self.tunables.eviction_policy.is_some_and(|policy| !policy.volatile);
+        let has_other_copy = |config| self.gather_reports(config).iter().any(is_replica_in_sync);
+        if lacks_disk && !is_cache && !self.routing.config().is_some_and(has_other_copy) {
+            return Err(NoDiskSpace(needed));
+        }
         notice!(
             "The upstream's data needs {needed} bytes, but only {free} are free: freeing the old data \
              before loading"
@@ -20,11 +42,10 @@ impl Server {
         self.storage.persistence.abort_saving(&mut self.keyspace, &mut self.log, self.clock.instant);
         self.routing.lose_data();
         self.replication.is_away = true;
-        if self.storage.spills() && self.log.file().is_open() && !self.storage.has_disk_for(&self.log, needed)
-        {
+        if lacks_disk {
             self.storage.discard_files(&mut self.keyspace, &mut self.log, &self.config);
         }
-        self.keyspace.take_all()
+        Ok(self.keyspace.take_all())
     }
 
     /// Called after a failed full resync. If the old data was freed for the resync, reloads it from disk. No

@@ -9,14 +9,13 @@ use smallvec::SmallVec;
 
 use super::Replication;
 use crate::config::{Config, Tunables};
-use crate::keyspace::Keyspace;
+use crate::keyspace::{Keyspace, Urgency};
 use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, SyncJob, keyless_snapshot};
 use crate::server::write_log::Log;
 use crate::server::{ClientKey, Clients, Clock, Kind, PauseReason, Routing, Server};
 use crate::{notice, warning};
 
 /// Number of snapshot bytes that may be buffered for a replica without counting towards its output limit.
-/// Client writes add to the buffer even while the snapshot is paused.
 const SNAPSHOT_AHEAD: usize = 4 * 1024 * 1024;
 
 /// How long writes stay paused for a stalled replica when memory is low.
@@ -33,6 +32,17 @@ const PART_KEPT: u64 = 16;
 
 fn is_node_without_snapshot((_, feed): (&crate::server::Client, &Feed)) -> bool {
     feed.node.is_some() && matches!(feed.state, FeedState::WaitingForSnapshot { .. })
+}
+
+fn is_node_in_resync(feed: &Feed) -> bool {
+    feed.node.is_some() && feed.is_filled() && feed.needs_backlog()
+}
+
+/// Whether further writes would soon abort the full resync of one of this shard's nodes. Every retry would fail in the
+/// same way, so the writes must wait. `least` is the lag that is allowed regardless of the output limit.
+fn nears_output_limit(log: &Log, tunables: &Tunables, least: u64, feed: &Feed) -> bool {
+    let hard = tunables.replica_output.hard;
+    hard > 0 && log.offset().saturating_sub(feed.position) > hard.max(least) / 4 * 3
 }
 
 impl Clients {
@@ -449,9 +459,12 @@ impl Server {
             return; // the history may have changed since the replica attached
         }
         let Kind::Replica(feed) = &mut client.kind else { return };
-        // Pages modified by clients are added to the snapshot even if the replica is not reading, so unsent
-        // snapshot bytes also count.
-        let unread = (client.output.len() - client.written).saturating_sub(SNAPSHOT_AHEAD) as u64;
+        let limit = if is_node_in_resync(feed) { OutputLimit { soft: 0, ..limit } } else { limit };
+        // Pages modified by clients are added to the snapshot even if the replica is not reading, so they count if they
+        // cannot overflow to disk.
+        let copied =
+            if feed.state == FeedState::Snapshot { self.keyspace.observer_memory().excess } else { 0 };
+        let unread = (client.output.len() - client.written + copied).saturating_sub(SNAPSHOT_AHEAD) as u64;
         let behind = self.log.history().backlog.end().saturating_sub(feed.position) + unread;
         if feed.needs_backlog() && client.slowness.exceeds(&limit, behind, self.clock.instant) {
             warning!(
@@ -550,7 +563,8 @@ impl Server {
             self.feeder().announce_snapshot(key, FeedState::Snapshot, &format!("$EOF:{mark}\r\n"));
         }
         let aux = self.snapshot_aux();
-        self.replication.sync_job = Some(SyncJob::diskless(&mut self.keyspace, &aux, sinks, mark));
+        let job = SyncJob::diskless(&mut self.keyspace, &aux, sinks, mark);
+        self.replication.sync_job = Some(job.overflowing_to(&self.config.dir(), &self.keyspace));
     }
 
     /// Starts a disk-based snapshot.
@@ -574,8 +588,8 @@ impl Server {
 
     /// Advances the snapshot for replicas and applies backpressure. Writes are paused if memory is low while
     /// a replica is far behind, because each write would grow the replica's buffers and copy any page that
-    /// the snapshot has not reached yet. Writes are also paused while a snapshot prevents eviction from
-    /// freeing memory, and while the disk cannot keep up with spilling.
+    /// the snapshot has not reached yet. Writes are also paused while a snapshot holds memory that
+    /// they need, and while the disk cannot keep up with spilling.
     pub(in crate::server) fn tend_sync(&mut self) {
         self.feeder().step_sync_job();
         if self.replication.reader_snapshots.step(&mut self.keyspace, self.clock.instant)
@@ -589,8 +603,16 @@ impl Server {
             self.clients.feeds().any(|(client, feed)| lacks_much(&self.log, &self.tunables, client, feed))
                 && (self.storage.shortage.is_low(&self.log, self.clock)
                     || self.do_replicas_displace_values());
-        let awaits_snapshot = self.eviction_awaits_snapshot();
-        if replica_lags || awaits_snapshot {
+        let replica_lags = replica_lags
+            || self.clients.feeds().filter(|(_, feed)| is_node_in_resync(feed)).any(|(_, feed)| {
+                let least = self.tunables.backlog as u64 + self.storage.room_for_replicas(&self.tunables);
+                nears_output_limit(&self.log, &self.tunables, least, feed)
+            });
+        let buffers = (&self.clients, &self.log);
+        let awaits_snapshot =
+            self.storage.limit_retained(&mut self.keyspace, buffers, &self.tunables, Urgency::Background)
+                || self.eviction_awaits_snapshot();
+        if replica_lags || (awaits_snapshot && self.keyspace.observer_memory().excess > 0) {
             self.feeder().drop_stuck_replicas();
         }
         let causes = [

@@ -268,10 +268,18 @@ impl Server {
                 self.routing.begin_sync();
                 notice!("Starting a full resync with the upstream");
             }
-            Outcome::Crowded { needed, free, taker } => {
-                let old = self.give_way(needed, free);
-                drop(taker.send(old)); // if the receiver is gone, the data is freed here
-            }
+            Outcome::Crowded { needed, free, taker } => match self.give_way(needed, free) {
+                Ok(old) => drop(taker.send(old)), // if the receiver is gone, the data is freed here
+                Err(error) => {
+                    self.drop_link();
+                    self.replication.reject_upstream(
+                        &mut self.stats,
+                        error.to_string(),
+                        false,
+                        self.clock.instant,
+                    );
+                }
+            },
             Outcome::Unfit(text) => {
                 self.routing.end_sync();
                 link.stage = Stage::Idle { retry_at: self.clock.instant + RETRY };

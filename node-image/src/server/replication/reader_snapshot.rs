@@ -1,5 +1,5 @@
 //! A diskless snapshot that a stream reader fetches piece by piece. It is aborted rather than allowed to
-//! pause writes or delay a replica.
+//! delay a replica or to pause writes for long.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,14 +15,15 @@ use crate::replication::{Progress, SyncJob, random_hex};
 use crate::server::Server;
 use crate::{notice, warning};
 
-/// Once this many bytes are buffered for the reader, only pages modified by clients are added.
+/// The snapshot waits while this many bytes are ready for the reader.
 const AHEAD: usize = 2 * 1024 * 1024;
 
 /// Maximum number of bytes per reply. Clients are blocked while the bytes are copied.
 const PIECE: usize = 256 * 1024;
 
-/// The snapshot is aborted if more bytes than this are buffered while memory is low.
-const MOST_WHEN_SHORT: usize = 4 * AHEAD;
+/// How long writes may wait for the snapshot because the volume is full, and how long the reader may be idle meanwhile.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const IDLE_IN_PAUSE: Duration = Duration::from_secs(10);
 
 /// The snapshot is aborted if the reader is idle for this long.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -36,6 +37,8 @@ struct ReaderSnapshot {
     job: Result<Option<SyncJob>, String>,
     bytes: VecDeque<u8>,
     asked_at: Instant,
+    /// When the volume became too full for further writes.
+    crowded_since: Option<Instant>,
 }
 
 impl ReaderSnapshot {
@@ -141,7 +144,16 @@ impl ReaderSnapshots {
             return false;
         }
         snapshot.step(keyspace);
-        snapshot.bytes.len() > MOST_WHEN_SHORT
+        keyspace.observer_memory().excess > 0
+    }
+
+    /// Called while writes are waiting for disk space that cannot be reclaimed during a snapshot. Returns whether they
+    /// have waited too long for this one.
+    pub(in crate::server) fn is_overdue(&mut self, now: Instant) -> bool {
+        self.current.as_mut().is_some_and(|snapshot| {
+            now > *snapshot.crowded_since.get_or_insert(now) + LONGEST_PAUSE
+                || now > snapshot.asked_at + IDLE_IN_PAUSE
+        })
     }
 
     /// Aborts the snapshot unless it is complete. The reader receives the reason on its next request.
@@ -171,11 +183,18 @@ impl Server {
         // Omit the site record, which is of no use to the other clusters that load this data.
         let (id, aux) =
             (random_hex(&mut self.random), AuxFields { site_record: None, ..self.snapshot_aux() });
-        let job = SyncJob::diskless(&mut self.keyspace, &aux, Vec::new(), String::new());
+        let job = SyncJob::diskless(&mut self.keyspace, &aux, Vec::new(), String::new())
+            .overflowing_to(&self.config.dir(), &self.keyspace);
         slots.into_iter().for_each(|slots| job.restrict(slots));
         let (bytes, asked_at) = (VecDeque::new(), self.clock.instant);
-        self.replication.reader_snapshots.current =
-            Some(Box::new(ReaderSnapshot { id: id.clone(), purpose, job: Ok(Some(job)), bytes, asked_at }));
+        self.replication.reader_snapshots.current = Some(Box::new(ReaderSnapshot {
+            id: id.clone(),
+            purpose,
+            job: Ok(Some(job)),
+            bytes,
+            asked_at,
+            crowded_since: None,
+        }));
         notice!("Starting a snapshot for {purpose} at offset {}", self.log.offset());
         Ok(SnapshotStart {
             id,

@@ -159,6 +159,7 @@ impl Compaction {
         let (used, maxmemory) = (
             node.footprint().used()
                 + node.tiering.map_or(0, |tiering| tiering.buffers(node.log.file()))
+                + node.keyspace.observer_memory().retained as u64
                 + spare,
             node.tunables.maxmemory,
         );
@@ -306,6 +307,8 @@ impl Server {
     /// See [`Compaction::check`].
     #[cold]
     pub(in crate::server) fn tend_memory(&mut self) {
+        let urgency = keyspace::Urgency::Immediate;
+        self.storage.limit_retained(&mut self.keyspace, (&self.clients, &self.log), &self.tunables, urgency);
         self.with_compaction(Compaction::check);
     }
 

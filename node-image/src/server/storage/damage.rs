@@ -10,18 +10,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use kv_core::control::{DataState, NodeReport};
+use kv_core::id::NodeId;
 use kv_core::shard::ShardConfig;
 use rustix::io::Errno;
 
+use super::missed_tiering::MissedTiering;
 use crate::outside::connect;
 use crate::persist::aof::{self, LoadOptions, ReplayError};
-use crate::persist::aside;
 use crate::persist::rdb::{RdbError, RdbErrorKind};
-use crate::server::{LoadError, Server, StartError};
-use crate::warning;
+use crate::persist::{aside, tiering};
+use crate::server::{LoadError, Routing, Server, StartError};
+use crate::{memory, warning};
 
 /// Timeout for requests to other nodes.
-const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
 /// What a load error indicates about a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +86,13 @@ fn master_with_data<'a>(own: &ShardConfig, reports: &'a [NodeReport]) -> Option<
     })
 }
 
+/// The other nodes that vote in `config` or in the newest known configuration of this shard.
+pub(super) fn other_voters(routing: &Routing, config: &ShardConfig) -> impl Iterator<Item = NodeId> {
+    let configs = std::iter::once(config).chain(routing.newest_own());
+    let ids: BTreeSet<_> = configs.flat_map(ShardConfig::voters).map(|voter| voter.id).collect();
+    ids.into_iter().filter(|id| *id != routing.id())
+}
+
 impl Server {
     /// Loads the data files. A cluster node sets damaged files aside if doing so loses no data.
     pub(in crate::server) fn load_or_set_aside(&mut self) -> Result<(), StartError> {
@@ -94,6 +103,20 @@ impl Server {
             aside::expire(&self.config.dir());
             return Ok(());
         };
+        if self.storage.missed_tiering == MissedTiering::Yes && !matches!(error, LoadError::Stopped) {
+            self.storage.missed_tiering = MissedTiering::No;
+            drop(self.keyspace.take_all());
+            self.load_aux(&[], None);
+            memory::give_back();
+            self.given =
+                tiering::restore(&self.config.dir(), &mut self.config.settings, memory::free_in_container)?;
+            self.tunables.maxmemory = self.config.settings.number("maxmemory");
+            match self.storage.is_tiered() {
+                true => self.retune_tiering(),
+                false => self.start_tiering().map_err(io::Error::other)?,
+            }
+            return self.load_or_set_aside();
+        }
         let Some((path, finding)) = finding(&error) else { return Err(error.into()) };
         let state = if finding == Finding::Missing { "missing" } else { "damaged" };
         let what = format!("{} is {state}", path.display());
@@ -152,14 +175,12 @@ impl Server {
     }
 
     /// Collects reports from the other reachable nodes in the shard.
-    fn gather_reports(&self, config: &ShardConfig) -> Vec<NodeReport> {
-        let configs = std::iter::once(config).chain(self.routing.newest_own());
-        let ids: BTreeSet<_> = configs.flat_map(ShardConfig::voters).map(|voter| voter.id).collect();
+    pub(in crate::server) fn gather_reports(&self, config: &ShardConfig) -> Vec<NodeReport> {
         let ask = |id| -> Option<NodeReport> {
             self.shared.beat();
             connect(&self.address(id), PATIENCE).ok()?.call_json(&["KV", "REPORT"]).ok()
         };
-        ids.into_iter().filter(|id| *id != self.routing.id()).filter_map(ask).collect()
+        other_voters(&self.routing, config).filter_map(ask).collect()
     }
 }
 

@@ -90,7 +90,8 @@ impl Server {
     }
 
     /// Whether eviction, and therefore writes, must wait for a snapshot. During a snapshot, the first change
-    /// to a page copies the whole page, so evicting a key can use far more memory than it frees.
+    /// to a page copies the whole page, so evicting a key uses more memory than it frees if the copies
+    /// cannot overflow to disk.
     pub(in crate::server) fn eviction_awaits_snapshot(&self) -> bool {
         let evicts = || {
             self.replication.link().is_none()
@@ -99,7 +100,7 @@ impl Server {
                 && self.is_over_maxmemory()
                 && !self.storage.can_spill()
         };
-        self.storage.compaction.is_crowded && self.is_walking() && evicts()
+        self.storage.compaction.is_crowded && self.keyspace.observer_memory().excess > 0 && evicts()
     }
 
     /// Evicts keys if the data takes too much memory and the policy allows it. Replicas leave this to their master.

@@ -11,6 +11,7 @@ use mio::Events;
 
 use super::Storage;
 use super::hibernation::loads_aof;
+use super::missed_tiering::MissedTiering;
 use super::persistence::Persistence;
 use crate::command::Args;
 use crate::config::{Config, Tunables};
@@ -418,6 +419,10 @@ impl Server {
         self.shared.beat();
         let Some(loading) = &mut self.storage.loading else { return Ok(()) }; // not at startup: another operation is in progress
         loading.loaded_bytes += bytes as u64;
+        self.storage.missed_tiering = MissedTiering::check(self);
+        if self.storage.missed_tiering == MissedTiering::Yes {
+            return Err("the data must be loaded with tiering".into());
+        }
         self.clock = Clock::now();
         let mut ready = Events::with_capacity(64);
         if self.poll.poll(&mut ready, Some(Duration::ZERO)).is_ok() {

@@ -10,8 +10,10 @@ mod hibernation;
 mod import;
 pub(super) mod loading;
 mod local_keys;
+mod missed_tiering;
 pub mod persistence;
 mod rest;
+mod retention;
 pub(super) mod shortage;
 pub(super) mod tiering;
 
@@ -31,6 +33,7 @@ pub(crate) struct Storage {
     restored_db: usize,
     /// Describes the file found damaged at startup, and what was done with the old files.
     damage: Option<String>,
+    missed_tiering: missed_tiering::MissedTiering,
     pub(crate) hibernation: hibernation::Hibernation,
     pub(crate) eviction: eviction::Eviction,
     pub(crate) expiry: expiry::Pace,
@@ -48,6 +51,7 @@ impl Storage {
             loading: None,
             restored_db: 0,
             damage: None,
+            missed_tiering: missed_tiering::MissedTiering::default(),
             hibernation: hibernation::Hibernation::default(),
             eviction: eviction::Eviction::default(),
             expiry: expiry::Pace::default(),

@@ -13,6 +13,7 @@ use crate::persist::rdb::{AuxFields, Format};
 use crate::persist::save::{self, BackgroundSave, SaveError, SaveOptions};
 use crate::server::write_log::Log;
 use crate::server::{Clock, Routing, Server, Stats};
+use crate::value::Unreadable;
 use crate::{notice, warning};
 
 /// How many bytes of a snapshot are serialised at a time.
@@ -293,6 +294,13 @@ impl Storage {
             || self.persistence.save_error.is_some()
             || routing.disk_error().is_some()
             || self.tiering_write_error().is_some()
+    }
+
+    /// Whether snapshots fail only because of a damaged value, in which case clients must be able to delete it.
+    #[cold]
+    pub(in crate::server) fn is_healed_by_deletion(&self, log: &Log) -> bool {
+        let is_writable = log.file().error().is_none() && self.tiering_write_error().is_none();
+        is_writable && self.persistence.error().is_some_and(Unreadable::is_snapshot_error)
     }
 
     /// The disk error that requires writes to be rejected, if any.

@@ -74,7 +74,6 @@ struct Snapshot {
     finisher: Finisher,
     at_start: Contents,
     out: Vec<u8>,
-    flushed: bool,
 }
 
 /// A watched key.
@@ -172,10 +171,6 @@ impl World<'_> {
         if *TRACE {
             eprintln!("{} [{}] {}", self.now, self.node.db, words(command));
         }
-        let name = command[0].to_ascii_lowercase();
-        if let Some(snapshot) = &mut self.snapshot {
-            snapshot.flushed |= [&b"flushall"[..], b"flushdb", b"swapdb"].contains(&&*name);
-        }
         let (reply, effects) = self.node.execute(command, self.now);
         if *TRACE {
             eprintln!("    {reply:?}");
@@ -221,7 +216,7 @@ impl World<'_> {
             let at_start = contents(&self.node.keyspace);
             let walker = Walker::new(&mut self.node.keyspace, &AuxFields::default());
             let finisher = Finisher::new(Format::default());
-            self.snapshot = Some(Snapshot { walker, at_start, finisher, out: Vec::new(), flushed: false });
+            self.snapshot = Some(Snapshot { walker, at_start, finisher, out: Vec::new() });
             return;
         };
         let outcome = snapshot.walker.step(&mut self.node.keyspace, budget);
@@ -234,7 +229,7 @@ impl World<'_> {
                 let loaded = load_snapshot(snapshot.out.as_slice(), empty).expect("a snapshot is read");
                 assert_eq!(contents(&loaded.keyspace), snapshot.at_start, "the moment that it began");
             }
-            Err(error) => assert!(snapshot.flushed, "{error}"),
+            Err(error) => panic!("no command aborts a snapshot: {error}"),
         }
     }
 

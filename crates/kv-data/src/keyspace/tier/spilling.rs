@@ -42,6 +42,8 @@ pub struct Spilling {
     oversized: Oversized,
     evictable: Oversized,
     record: Vec<u8>,
+    /// Bytes of the memory budget that stay free while a snapshot is loading.
+    pub(crate) headroom: usize,
 }
 
 /// Values that are too large to spill. Because of their size, there are only a few.
@@ -214,7 +216,8 @@ impl Keyspace {
     ) -> Result<(), String> {
         let Some(budget) = self.tier.as_ref().and_then(|tier| tier.budget) else { return Ok(()) };
         self.chunks().into_iter().for_each(|chunks| chunks.forget_growth());
-        while self.used_memory() > budget.max(*floor) {
+        let target = budget - state.headroom.min(budget / 2);
+        while self.used_memory() > target.max(*floor) {
             if let Some(Err(error)) = self.store().map(|store| store.wait(budget as u64 / 32)) {
                 return if self.used_memory() > budget + budget / 8 { Err(error) } else { Ok(()) };
             }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::scheme::{Hashes, Scheme};
+use crate::value::LONG;
 use crate::value::compaction::{Mover, Progress};
 
 /// Block size in bytes. Clones of a filter share unmodified blocks.
@@ -39,8 +40,20 @@ impl Layer {
     /// Creates a layer from `bits`. Returns `None` if the parameters are invalid.
     #[must_use]
     pub fn of(bits: &[u8], probes: u32, capacity: u64) -> Option<Self> {
-        let blocks = bits.chunks(BLOCK).map(|block| Arc::new(block.to_vec())).collect();
-        Some(Self { blocks, ..Self::empty(bits.len(), probes, capacity)? })
+        Self::from_buffer(bits.to_vec(), probes, capacity)
+    }
+
+    /// Like [`Layer::of`], but frees the buffer as it is copied, so that the bits are never in memory twice.
+    pub(super) fn from_buffer(mut bits: Vec<u8>, probes: u32, capacity: u64) -> Option<Self> {
+        let mut layer = Self::empty(bits.len(), probes, capacity)?;
+        for (index, block) in layer.blocks.iter_mut().enumerate().rev() {
+            *block = Arc::new(bits.get(index * BLOCK..)?.to_vec());
+            bits.truncate(index * BLOCK);
+            if bits.capacity() - bits.len() >= LONG {
+                bits.shrink_to_fit();
+            }
+        }
+        Some(layer)
     }
 
     /// Reads up to `most` bytes starting at `offset`.

@@ -50,7 +50,7 @@ pub(super) fn read(source: &mut dyn ModuleReader) -> Result<Option<Bloom>, RdbEr
     source.unsigned()?;
     let (mut plan, mut layers) = (None, Vec::new());
     for _ in 0..count {
-        let text = &source.bytes()?;
+        let text = source.bytes()?;
         let capacity = source.unsigned()?;
         let Some((seed, layer)) = layer(text, capacity) else { return Ok(None) };
         if plan
@@ -68,12 +68,15 @@ pub(super) fn read(source: &mut dyn ModuleReader) -> Result<Option<Bloom>, RdbEr
 }
 
 /// Decodes a seed and a layer from a string item.
-fn layer(text: &[u8], capacity: u64) -> Option<([u8; 32], Layer)> {
+fn layer(mut text: Vec<u8>, capacity: u64) -> Option<([u8; 32], Layer)> {
     let (bytes, rest) = text.strip_prefix(&[HEAD_VERSION])?.split_first_chunk()?;
     let (probes, rest) = rest.split_first_chunk()?;
     let (seed, bits) = rest.split_first_chunk()?;
-    let layer = Layer::of(bits, u32::from_le_bytes(*probes), capacity)?;
-    (u64::from_le_bytes(*bytes) == bits.len() as u64).then_some((*seed, layer))
+    let (bytes, probes, seed) = (u64::from_le_bytes(*bytes), u32::from_le_bytes(*probes), *seed);
+    let header = text.len() - bits.len();
+    text.drain(..header);
+    let layer = Layer::from_buffer(text, probes, capacity)?;
+    (bytes == layer.bytes() as u64).then_some((seed, layer))
 }
 
 /// Decodes a filter in the `BF.LOAD` format, which valkey-bloom writes to the AOF. Returns `None` if it
@@ -94,7 +97,7 @@ pub(super) fn decode_bloom(bytes: &[u8]) -> Option<Bloom> {
         let text = rest.split_off(..len)?;
         in_last = u64::from_le_bytes(take(rest)?);
         let capacity = u64::from_le_bytes(take(rest)?);
-        let (seed, layer) = layer(text, capacity)?;
+        let (seed, layer) = layer(text.to_vec(), capacity)?;
         if plan
             .get_or_insert(Plan { capacity, error_rate, expansion, tightening, seed, scheme: Scheme::Valkey })
             .seed

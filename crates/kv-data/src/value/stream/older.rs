@@ -2,6 +2,7 @@
 //! entries stay in memory.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use super::{Body, Marks, NODE_BYTES, Node, Stream, StreamId};
@@ -94,6 +95,19 @@ impl Body {
 }
 
 impl Stream {
+    /// For a copy of a stream, returns the size of the leading blocks after `checked` that the original has dropped,
+    /// and advances `checked` past them.
+    #[doc(hidden)]
+    pub fn newly_unshared(&self, checked: &mut Option<StreamId>) -> usize {
+        let later = self.0.nodes.range((checked.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let mut bytes = 0;
+        for (id, node) in later.take_while(|(_, node)| Arc::strong_count(node) == 1) {
+            bytes += NODE_BYTES + node.bytes().len();
+            *checked = Some(*id);
+        }
+        bytes
+    }
+
     pub(crate) fn chunked(&self) -> Option<&Chunked> {
         self.0.older.as_deref()
     }

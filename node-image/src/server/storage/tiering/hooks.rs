@@ -259,7 +259,7 @@ impl Server {
         {
             self.keyspace.set_tier(tier);
         }
-        let is_saving = self.storage.persistence.is_saving();
+        let is_saving = self.storage.persistence.is_saving() || self.is_walking();
         self.with_tiering(|tiering, node| tiering.measure_disk(node, is_saving));
     }
 }
@@ -396,7 +396,7 @@ impl Server {
             self.log.file_mut().schedule_rewrite();
             self.time_rewrite();
         }
-        let can_give_way = self.storage.persistence.walking() || self.replication.walks_for_reader();
+        let can_give_way = self.storage.persistence.walking();
         let snapshots = Snapshots { is_walking: self.is_walking(), can_give_way, is_away };
         self.with_tiering(|tiering, node| tiering.free_space(node, &look, snapshots));
     }
@@ -404,7 +404,9 @@ impl Server {
     fn give_up_snapshots(&mut self) {
         const WHY: &str = "writes have filled the volume, and space cannot be reclaimed during a snapshot: expand the \
              volume";
-        self.replication.reader_snapshots.abort(&mut self.keyspace, WHY);
+        if self.replication.reader_snapshots.is_overdue(self.clock.instant) {
+            self.replication.reader_snapshots.abort(&mut self.keyspace, WHY);
+        }
         if self.storage.persistence.walking() {
             warning!("The snapshot will be retried later: {WHY}");
             self.storage.persistence.postpone_bgsave(&mut self.keyspace, self.clock.instant);
