@@ -18,6 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 
+use super::containers::Containers;
 use super::truth::Said;
 use super::view::View;
 use super::{Cluster, Error, Ledger, POLL, Programs, Result, ledger_pace};
@@ -47,11 +48,18 @@ pub struct Local {
     master: watch::Receiver<Option<u16>>,
     watcher: JoinHandle<()>,
     variables: Vec<(String, String)>,
-    alone: Arc<OwnedSemaphorePermit>,
+    alone: Option<Arc<OwnedSemaphorePermit>>,
+    containers: Option<Arc<Containers>>,
+    _port_reservation: TcpListener,
 }
 
 /// Allows only one cluster at a time, because `cargo test` runs tests concurrently and cores are scarce.
 static ALONE: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(1)));
+
+async fn alone() -> Result<Arc<OwnedSemaphorePermit>> {
+    let permit = ALONE.clone().acquire_owned().await;
+    permit.map(Arc::new).map_err(|error| Error::Unexpected(error.to_string()))
+}
 
 /// What `kv-operator local status -o json` prints.
 #[derive(Deserialize)]
@@ -92,34 +100,62 @@ impl Local {
     /// # Errors
     /// If a binary is missing or cannot be started.
     pub async fn up_with(manifest: &Value, variables: Vec<(String, String)>) -> Result<Self> {
-        let alone = ALONE.clone().acquire_owned().await;
-        let alone = alone.map_err(|error| Error::Unexpected(error.to_string()))?;
-        Self::start(manifest, variables, Arc::new(alone))
+        Self::start(manifest, variables, Some(alone().await?), None)
     }
 
-    /// Starts a second cluster. This cluster's nodes must already be running, so that their ports are not
-    /// reused.
+    /// Like [`Local::up`], with a memory limit on each node, proxy and `kv-backup`.
+    ///
+    /// # Errors
+    /// If a binary cannot be started.
+    pub async fn up_in(manifest: &Value, containers: &Arc<Containers>) -> Result<Self> {
+        Self::start(manifest, Vec::new(), Some(alone().await?), Some(Arc::clone(containers)))
+    }
+
+    /// Like [`Local::up_in`], but runs concurrently with other clusters. To save CPU time, the status is not
+    /// polled, so [`Cluster::said`] and [`Local::master_port`] stay empty.
+    ///
+    /// # Errors
+    /// If a binary cannot be started.
+    pub fn up_unwatched(manifest: &Value, containers: &Arc<Containers>) -> Result<Self> {
+        let local = Self::start(manifest, Vec::new(), None, Some(Arc::clone(containers)))?;
+        local.watcher.abort();
+        Ok(local)
+    }
+
+    /// Starts a second cluster with the same environment variables and memory limits.
     ///
     /// # Errors
     /// If a binary cannot be started.
     pub fn beside(&self, manifest: &Value) -> Result<Self> {
-        Self::start(manifest, self.variables.clone(), Arc::clone(&self.alone))
+        Self::start(manifest, self.variables.clone(), self.alone.clone(), self.containers.clone())
     }
 
     fn start(
         manifest: &Value,
         variables: Vec<(String, String)>,
-        alone: Arc<OwnedSemaphorePermit>,
+        alone: Option<Arc<OwnedSemaphorePermit>>,
+        containers: Option<Arc<Containers>>,
     ) -> Result<Self> {
-        let programs = Programs::find()?;
+        let programs = containers.as_ref().map_or_else(Programs::find, |all| Ok(all.programs()))?;
         let folder = tempfile::Builder::new().prefix("kv-e2e-").tempdir()?;
-        let base_port = free_base_port()?;
+        let (base_port, _port_reservation) = reserve_ports()?;
         let said = Arc::new(Mutex::new(Vec::new()));
         let (tell, master) = watch::channel(None);
         let watcher =
             tokio::spawn(look_on(programs.clone(), folder.path().join("cluster"), said.clone(), tell));
-        let mut local =
-            Self { programs, folder, base_port, operator: None, said, master, watcher, variables, alone };
+        let mut local = Self {
+            programs,
+            folder,
+            base_port,
+            operator: None,
+            said,
+            master,
+            watcher,
+            variables,
+            alone,
+            containers,
+            _port_reservation,
+        };
         std::fs::write(local.manifest_file(), manifest.to_string())?;
         local.start_operator()?;
         Ok(local)
@@ -129,6 +165,12 @@ impl Local {
     #[must_use]
     pub fn dir(&self) -> PathBuf {
         self.folder.path().join("cluster")
+    }
+
+    /// The data port of the first node.
+    #[must_use]
+    pub fn base_port(&self) -> u16 {
+        self.base_port
     }
 
     fn manifest_file(&self) -> PathBuf {
@@ -528,16 +570,20 @@ async fn look_on(
     }
 }
 
-/// Finds the start of a free port range. Another process could take the ports before they are bound, so each
+/// Returns the start of a free port range, and a listener on its last port that keeps other tests away. Each
 /// concurrent nextest slot has its own range. The fallback is a random range that, with all offsets, lies
 /// below those ranges and above the ports of the operator's tests.
-fn free_base_port() -> Result<u16> {
+fn reserve_ports() -> Result<(u16, TcpListener)> {
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
     let own = slot.map(|slot| 26_000 + slot % 32 * PORTS);
-    for base in own.into_iter().chain(std::iter::repeat_with(|| fastrand::u16(20_300..21_400)).take(200)) {
-        let mut ports = (base..base + PORTS).flat_map(|port| OFFSETS.map(|offset| port + offset));
+    for base in
+        own.into_iter().chain(std::iter::repeat_with(|| 20_300 + fastrand::u16(..28) * PORTS).take(200))
+    {
+        let last = base + PORTS - 1;
+        let Ok(reservation) = TcpListener::bind(("127.0.0.1", last)) else { continue };
+        let mut ports = (base..last).flat_map(|port| OFFSETS.map(|offset| port + offset));
         if ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
-            return Ok(base);
+            return Ok((base, reservation));
         }
     }
     Err(Error::Unexpected(format!("no {PORTS} free ports in a row between 20300 and 21400")))

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+pub mod containers;
 pub mod kind;
 mod ledger;
 pub mod local;

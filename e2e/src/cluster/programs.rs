@@ -6,7 +6,7 @@ use super::{Error, Result};
 
 /// The directory that contains `kv-operator` and `kv-node`.
 #[derive(Clone, Debug)]
-pub struct Programs(PathBuf);
+pub struct Programs(pub(super) PathBuf);
 
 impl Programs {
     /// Uses `KV_BIN_DIR` if set, or else the build directory of the running binary.
