@@ -68,7 +68,7 @@ impl Layout {
 }
 
 /// Whether `kind` denotes a hash with expiring fields in this RDB version.
-pub(super) fn is_expiring(kind: u8, version: u16) -> bool {
+pub(crate) fn is_expiring(kind: u8, version: u16) -> bool {
     match kind {
         kind::HASH_2 => Dialect::of(version) == Dialect::Valkey,
         kind::HASH_METADATA | kind::HASH_LISTPACK_EX => Dialect::of(version) == Dialect::Redis,

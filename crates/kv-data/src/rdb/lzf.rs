@@ -162,6 +162,59 @@ pub(super) fn decompress(data: &[u8], len: usize, out: &mut Vec<u8>) -> Option<(
     (at == len).then_some(())
 }
 
+/// Decompresses a string incrementally, keeping only the output that back-references can reach.
+pub(super) struct Decompressor {
+    /// An incomplete literal run or back-reference.
+    input: Vec<u8>,
+    window: Vec<u8>,
+    /// Number of output bytes that are still expected.
+    missing: usize,
+}
+
+impl Decompressor {
+    /// The input size that expands to at most 88 kB.
+    pub const INPUT: usize = 1024;
+
+    pub fn new(len: usize) -> Self {
+        Self { input: Vec::new(), window: Vec::new(), missing: len }
+    }
+
+    /// Returns the output that `data` completes, or `None` if the data is invalid.
+    pub fn feed(&mut self, data: &[u8]) -> Option<&[u8]> {
+        let Self { input, window, missing } = self;
+        window.drain(..window.len().saturating_sub(DISTANCE_MAX));
+        input.extend_from_slice(data);
+        let (start, mut rest) = (window.len(), input.as_slice());
+        loop {
+            let (first, more, low, after) = match *rest {
+                [first @ ..0x20, ref after @ ..] => {
+                    let Some((run, after)) = after.split_at_checked(usize::from(first) + 1) else { break };
+                    window.extend_from_slice(run);
+                    rest = after;
+                    continue;
+                }
+                [first @ 0x20..0xe0, low, ref after @ ..] => (first, 0, low, after),
+                [first @ 0xe0..=0xff, more, low, ref after @ ..] => (first, more, low, after),
+                _ => break,
+            };
+            let from = window.len().checked_sub((usize::from(first & 0x1f) << 8 | usize::from(low)) + 1)?;
+            let end = window.len() + usize::from(first >> 5) + usize::from(more) + 2;
+            while window.len() < end {
+                window.extend_from_within(from..window.len().min(from + end - window.len()));
+            }
+            rest = after;
+        }
+        let used = input.len() - rest.len();
+        input.drain(..used);
+        *missing = missing.checked_sub(window.len() - start)?;
+        window.get(start..)
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.missing == 0 && self.input.is_empty()
+    }
+}
+
 /// Copies `len` bytes forwards. If source and destination overlap, the data is a repeating pattern, and each
 /// step can copy more than the last.
 #[inline]

@@ -6,7 +6,7 @@ mod batch;
 mod batches;
 pub(crate) mod chunked;
 mod cold;
-mod fields;
+pub(crate) mod fields;
 mod finish;
 mod load;
 mod lzf;
@@ -14,11 +14,12 @@ pub(crate) mod module;
 pub mod pace;
 mod packed;
 pub mod payload;
-mod reader;
+pub(crate) mod raw;
+pub(crate) mod reader;
 pub(crate) mod record;
-mod source;
+pub(crate) mod source;
 mod spool;
-mod streams;
+pub(crate) mod streams;
 mod writer;
 
 #[cfg(test)]
@@ -115,7 +116,7 @@ mod opcode {
 }
 
 /// Value type codes.
-mod kind {
+pub(crate) mod kind {
     pub const STRING: u8 = 0;
     pub const LIST: u8 = 1;
     pub const SET: u8 = 2;

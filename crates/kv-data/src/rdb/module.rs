@@ -4,6 +4,7 @@ use std::io::BufRead;
 use std::sync::Arc;
 
 use super::RdbError;
+use super::raw::Sink;
 use super::source::Source;
 use super::writer::push_length;
 
@@ -18,6 +19,47 @@ pub(crate) trait ModuleReader {
     fn double(&mut self) -> Result<f64, RdbError>;
     fn bytes(&mut self) -> Result<Vec<u8>, RdbError>;
     fn end(&mut self) -> Result<(), RdbError>;
+
+    /// Reads a string that has bulk data after `prefix` bytes of metadata. A reader may omit the bulk data.
+    /// Returns the bytes, and the number of bytes omitted.
+    fn bulk_data(&mut self, _prefix: usize) -> Result<(Vec<u8>, usize), RdbError> {
+        Ok((self.bytes()?, 0))
+    }
+}
+
+/// A reader that passes bulk data to `visit` in parts instead of returning it.
+pub(crate) struct WithoutBulkData<'a, R> {
+    pub source: &'a mut Source<R>,
+    pub visit: Sink<'a>,
+}
+
+impl<R: BufRead> ModuleReader for WithoutBulkData<'_, R> {
+    fn unsigned(&mut self) -> Result<u64, RdbError> {
+        self.source.unsigned()
+    }
+
+    fn double(&mut self) -> Result<f64, RdbError> {
+        self.source.double()
+    }
+
+    fn bytes(&mut self) -> Result<Vec<u8>, RdbError> {
+        self.source.bytes()
+    }
+
+    fn end(&mut self) -> Result<(), RdbError> {
+        self.source.end()
+    }
+
+    fn bulk_data(&mut self, prefix: usize) -> Result<(Vec<u8>, usize), RdbError> {
+        let (mut kept, mut omitted) = (Vec::new(), 0);
+        expect(self.source, STRING)?.string_in_parts(|_, part| {
+            let (metadata, data) = part.split_at(part.len().min(prefix - kept.len()));
+            kept.extend_from_slice(metadata);
+            omitted += data.len();
+            if data.is_empty() { Ok(()) } else { (self.visit)(data) }
+        })?;
+        Ok((kept, omitted))
+    }
 }
 
 impl<R: BufRead> ModuleReader for Source<R> {

@@ -81,7 +81,7 @@ pub fn dump_libraries(texts: &[Text]) -> Vec<u8> {
 }
 
 /// Appends the footer: the RDB version and the checksum.
-fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
+pub(crate) fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
     payload.extend_from_slice(&version.to_le_bytes());
     let checksum = crc_fast::checksum(CRC, &payload);
     payload.extend_from_slice(&checksum.to_le_bytes());

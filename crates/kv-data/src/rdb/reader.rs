@@ -1,12 +1,14 @@
 //! Reads a snapshot item by item. All input is validated, and errors report the offset of the first invalid
 //! byte.
 
+use std::cell::Cell;
 use std::io::BufRead;
 use std::sync::Arc;
 
 use kv_core::id::Epoch;
 use kv_crdt::{Dot, Wire};
 
+use super::raw::skip_value;
 use super::source::{Source, split_plain, split_string};
 use super::{
     AuxFields, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, chunked, fields, kind,
@@ -149,6 +151,58 @@ pub(super) fn read_all(
     input: impl BufRead,
     chunks: Option<&Arc<ChunkTable>>,
     takes_packed: impl Fn(&[u8]) -> bool,
+    visit: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<AuxFields, RdbError> {
+    read_items(input, chunks, takes_packed, None, visit)
+}
+
+/// Everything that precedes a value in a snapshot.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyHeader<'a> {
+    pub db: u64,
+    pub key: &'a [u8],
+    pub expire_at: u64,
+    pub usage: Option<Usage>,
+    pub aux: &'a AuxFields,
+    pub kind: u8,
+    pub version: u16,
+}
+
+impl KeyHeader<'_> {
+    pub(crate) fn corrupt(&self, what: &'static str) -> RdbErrorKind {
+        RdbErrorKind::CorruptValue { key: shown(self.key), what }
+    }
+
+    pub(crate) fn unsupported(&self) -> RdbErrorKind {
+        RdbErrorKind::UnsupportedType { key: shown(self.key), kind: self.kind }
+    }
+}
+
+/// Consumes the value that follows a header.
+type ValueReader<'a, R> = &'a mut dyn FnMut(&mut Source<R>, KeyHeader<'_>) -> Result<(), RdbError>;
+
+/// Like [`read_keys`], but leaves the reading of each value to the caller.
+pub(crate) fn read_headers<R: BufRead>(input: R, read: ValueReader<'_, R>) -> Result<AuxFields, RdbError> {
+    let visible = Cell::new(u64::MAX);
+    let mut read = |source: &mut Source<R>, header: KeyHeader<'_>| {
+        if header.db < visible.get() { read(source, header) } else { skip_value(source, header).map(drop) }
+    };
+    let visit = |found: Found<'_>| {
+        match found {
+            Found::Contexts(databases, _) => visible.set(databases as u64),
+            Found::Dot(_) | Found::End => {}
+            _ => return Err(NO_DISK),
+        }
+        Ok(())
+    };
+    read_items(input, None, |_| false, Some(&mut read), visit)
+}
+
+fn read_items<R: BufRead>(
+    input: R,
+    chunks: Option<&Arc<ChunkTable>>,
+    takes_packed: impl Fn(&[u8]) -> bool,
+    mut values: Option<ValueReader<'_, R>>,
     mut visit: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<AuxFields, RdbError> {
     let mut source = Source::new(input);
@@ -213,6 +267,14 @@ pub(super) fn read_all(
             }
             kind => {
                 let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
+                if let Some(read) = &mut values {
+                    source.string(&mut key)?;
+                    read(
+                        &mut source,
+                        KeyHeader { db, key: &key, expire_at, usage, aux: &aux, kind, version },
+                    )?;
+                    continue;
+                }
                 // Fast path: pass a fully buffered string without copying it.
                 let (start, ready) = (source.offset(), source.peek());
                 if kind == kind::STRING
@@ -336,14 +398,14 @@ pub(super) fn skip_key_meta<R: BufRead>(source: &mut Source<R>) -> Result<(), Rd
     (0..source.length()?).try_for_each(|_| source.array::<4>().and_then(|_| skip_module_data(source)))
 }
 
-fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
+pub(super) fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
     loop {
         match source.length()? {
             0 => return Ok(()),
             1 | 2 => source.length().map(drop)?,
             3 => source.array::<4>().map(drop)?,
             4 => source.array::<8>().map(drop)?,
-            5 => source.short_string().map(drop)?,
+            5 => source.skip_string().map(drop)?,
             _ => return Err(source.corrupt("unknown type in module data")),
         }
     }
@@ -355,7 +417,7 @@ fn shown(key: &[u8]) -> String {
 
 /// Builds a collection from its entries.
 #[derive(Default)]
-pub(super) struct Builder {
+pub(crate) struct Builder {
     /// The first half of a pair, until the second half arrives.
     first: Vec<u8>,
     half: bool,
@@ -409,7 +471,7 @@ impl Builder {
 }
 
 /// Reads any value but a string. It may be an empty collection.
-pub(super) fn collection<R: BufRead>(
+pub(crate) fn collection<R: BufRead>(
     source: &mut Source<R>,
     (kind, version): (u8, u16),
     key: &[u8],
@@ -430,9 +492,7 @@ pub(super) fn collection<R: BufRead>(
                 .map(Value::from)
                 .ok_or_else(|| corrupt(source, "the hash fields or their expiry times are invalid"));
         }
-        kind::STREAM | kind::STREAM_2 | kind::STREAM_3 | kind::STREAM_4 | kind::STREAM_5
-            if kind <= kind::STREAM_3 || Dialect::of(version) == Dialect::Redis =>
-        {
+        _ if streams::is_stream(kind, version) => {
             let stream = streams::stream(source, kind, text, growth)?;
             return stream.map(Value::from).ok_or_else(|| corrupt(source, "the stream is inconsistent"));
         }
@@ -514,7 +574,7 @@ fn zset<R: BufRead>(
 
 /// Reads a score in the original sorted set format: either a special-value marker, or a length followed by
 /// decimal digits.
-fn text_score<R: BufRead>(source: &mut Source<R>) -> Result<Option<f64>, RdbError> {
+pub(super) fn text_score<R: BufRead>(source: &mut Source<R>) -> Result<Option<f64>, RdbError> {
     Ok(match source.byte()? {
         253 => None,
         254 => Some(f64::INFINITY),

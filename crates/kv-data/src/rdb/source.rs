@@ -17,7 +17,7 @@ pub(super) enum Length {
 /// A reader that tracks its offset and a running checksum. It reads directly from the input's buffer, and
 /// defers `consume` until [`Source::settle`] is called or the buffer is exhausted. It never consumes more
 /// than was requested.
-pub(super) struct Source<R> {
+pub(crate) struct Source<R> {
     input: R,
     /// Number of bytes consumed and included in the checksum.
     consumed: u64,
@@ -90,7 +90,7 @@ impl<R: BufRead> Source<R> {
 
     /// Returns the unread buffered bytes, blocking until there is at least one.
     #[inline]
-    fn ready(&mut self) -> Result<&[u8], RdbError> {
+    pub(super) fn ready(&mut self) -> Result<&[u8], RdbError> {
         if self.peek().is_empty() {
             self.settle();
             self.wait()?;
@@ -120,14 +120,24 @@ impl<R: BufRead> Source<R> {
     /// Appends exactly `len` bytes to `out`. The buffer grows only as data arrives, so a bogus length cannot
     /// exhaust memory.
     pub fn append(&mut self, len: u64, out: &mut Vec<u8>) -> Result<(), RdbError> {
-        let mut missing = len;
         out.reserve(usize::try_from(len).unwrap_or(CHUNK).min(CHUNK));
+        self.bytes_in_parts(len, |part| {
+            out.extend_from_slice(part);
+            Ok(())
+        })
+    }
+
+    fn bytes_in_parts(
+        &mut self,
+        mut missing: u64,
+        mut visit: impl FnMut(&[u8]) -> Result<(), RdbErrorKind>,
+    ) -> Result<(), RdbError> {
         while missing > 0 {
             let most = usize::try_from(missing).unwrap_or(usize::MAX);
             let ready = self.ready()?;
             let piece = ready.get(..most).unwrap_or(ready);
             let count = piece.len();
-            out.extend_from_slice(piece);
+            visit(piece).map_err(|kind| self.error(kind))?;
             self.taken += count;
             missing -= count as u64;
         }
@@ -135,7 +145,7 @@ impl<R: BufRead> Source<R> {
     }
 
     #[inline]
-    pub fn length_or_encoding(&mut self) -> Result<Length, RdbError> {
+    pub(super) fn length_or_encoding(&mut self) -> Result<Length, RdbError> {
         let first = self.byte()?;
         Ok(match first >> 6 {
             0 => Length::Plain(u64::from(first & 0x3f)),
@@ -166,7 +176,14 @@ impl<R: BufRead> Source<R> {
             self.taken += ready.len() - rest.len();
             return Ok(());
         }
-        let number = match self.length_or_encoding()? {
+        let length = self.length_or_encoding()?;
+        self.string_after(length, out)
+    }
+
+    /// Appends the string that follows its length or encoding marker.
+    #[inline]
+    fn string_after(&mut self, length: Length, out: &mut Vec<u8>) -> Result<(), RdbError> {
+        let number = match length {
             Length::Plain(length) => return self.append(length, out),
             Length::Encoded(0) => i8::from_le_bytes(self.array()?).into(),
             Length::Encoded(1) => i16::from_le_bytes(self.array()?).into(),
@@ -177,6 +194,44 @@ impl<R: BufRead> Source<R> {
         // Redis stores small integers in binary. Convert them back to strings.
         out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
         Ok(())
+    }
+
+    /// Reads a string in constant memory. `visit` receives the total length and each part, and is called at
+    /// least once.
+    pub fn string_in_parts(
+        &mut self,
+        mut visit: impl FnMut(usize, &[u8]) -> Result<(), RdbErrorKind>,
+    ) -> Result<(), RdbError> {
+        match self.length_or_encoding()? {
+            Length::Plain(len @ 1..) => self.bytes_in_parts(len, |bytes| {
+                bytes.chunks(CHUNK).try_for_each(|part| visit(len as usize, part))
+            }),
+            Length::Encoded(3) => {
+                let (packed, len) = (self.length()?, self.length()? as usize);
+                let mut decompressor = lzf::Decompressor::new(len);
+                self.bytes_in_parts(packed, |bytes| {
+                    let mut parts = bytes.chunks(lzf::Decompressor::INPUT);
+                    parts.try_for_each(|part| visit(len, decompressor.feed(part).ok_or(NOT_LZF)?))
+                })?;
+                if packed > 0 && decompressor.is_complete() { Ok(()) } else { Err(self.error(NOT_LZF)) }
+            }
+            short => {
+                let mut text = Vec::new();
+                self.string_after(short, &mut text)?;
+                visit(text.len(), &text).map_err(|kind| self.error(kind))
+            }
+        }
+    }
+
+    /// Skips a string without decompressing it. Returns its uncompressed length.
+    pub fn skip_string(&mut self) -> Result<u64, RdbError> {
+        let (stored, len) = match self.length_or_encoding()? {
+            Length::Plain(len) => (len, len),
+            Length::Encoded(width @ 0..3) => (1 << width, 1 << width),
+            Length::Encoded(3) => (self.length()?, self.length()?),
+            Length::Encoded(_) => return Err(self.corrupt("unknown string encoding")),
+        };
+        self.bytes_in_parts(stored, |_| Ok(())).map(|()| len)
     }
 
     /// Reads a string into a new buffer.

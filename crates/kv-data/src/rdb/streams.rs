@@ -10,7 +10,7 @@ use std::io::BufRead;
 use super::reader::{Growth, tell_growth};
 use super::source::Source;
 use super::writer::Piece;
-use super::{RdbError, kind};
+use super::{Dialect, RdbError, RdbErrorKind, kind};
 use crate::value::Stream;
 use crate::value::stream::{Group, Marks, Node, StreamId};
 
@@ -75,6 +75,15 @@ impl Piece {
 /// Sentinel value for an unknown number.
 const UNKNOWN: u64 = u64::MAX;
 
+/// Whether `kind` denotes a stream in this RDB version.
+pub(crate) fn is_stream(kind: u8, version: u16) -> bool {
+    match kind {
+        kind::STREAM | kind::STREAM_2 | kind::STREAM_3 => true,
+        kind::STREAM_4 | kind::STREAM_5 => Dialect::of(version) == Dialect::Redis,
+        _ => false,
+    }
+}
+
 /// Reads a stream. Returns `None` if it is not valid.
 pub(super) fn stream<R: BufRead>(
     source: &mut Source<R>,
@@ -93,28 +102,105 @@ pub(super) fn stream<R: BufRead>(
         }
         tell_growth(growth, &mut stream);
     }
+    let marks = marks(source, kind)?;
+    if stream.len() != marks.len || stream.marks().last > marks.last {
+        return Ok(None);
+    }
+    stream.set_marks(|own| *own = marks);
+    let (mut pending, mut is_valid) = (BTreeMap::new(), true);
+    groups(source, kind, |name, item| {
+        match item {
+            GroupItem::Begin { last, read } => {
+                let read = if kind == kind::STREAM { stream.added_until(last) } else { read };
+                is_valid &= pending.is_empty() && stream.add_group(name, Group::new(last, read));
+            }
+            GroupItem::Pending(id, delivery) => _ = pending.insert(id, delivery),
+            GroupItem::Consumer { consumer, seen_at, active_at } => {
+                stream.change_group(name, |group| {
+                    group.see(consumer, active_at, active_at != UNKNOWN);
+                    group.see(consumer, seen_at, false);
+                });
+            }
+            GroupItem::Owner(id, consumer) => {
+                let claimed = pending.remove(&id).and_then(|(delivered_at, deliveries)| {
+                    stream.change_group(name, |group| {
+                        if consumer.is_none() {
+                            group.see(b"", delivered_at, false);
+                        }
+                        group.give(id, consumer.unwrap_or_default(), delivered_at, deliveries);
+                    })
+                });
+                is_valid &= claimed.is_some();
+            }
+        }
+        Ok(())
+    })?;
+    // Every pending entry must belong to a consumer.
+    Ok((is_valid && pending.is_empty()).then_some(stream))
+}
+
+/// Reads the metadata that follows a stream's blocks. The first ID is left at its default.
+pub(crate) fn marks<R: BufRead>(source: &mut Source<R>, kind: u8) -> Result<Marks, RdbError> {
     let (len, last) = (source.length()?, id(source)?);
-    let mut marks = Marks { last, added: len, ..Marks::default() };
+    let mut marks = Marks { len: len as usize, last, added: len, ..Marks::default() };
     if kind != kind::STREAM {
         id(source)?;
         marks.deleted = id(source)?;
         marks.added = source.length()?;
     }
-    if stream.len() as u64 != len || stream.marks().last > last {
-        return Ok(None);
-    }
-    stream.set_marks(|own| *own = marks);
+    Ok(marks)
+}
+
+/// An item of a consumer group. The variants are in file order.
+pub(crate) enum GroupItem<'a> {
+    Begin {
+        last: StreamId,
+        read: Option<u64>,
+    },
+    /// A pending entry, with its delivery time and delivery count.
+    Pending(StreamId, (u64, u64)),
+    Consumer {
+        consumer: &'a [u8],
+        seen_at: u64,
+        active_at: u64,
+    },
+    /// The consumer of a pending entry. In Redis, entries released with `XNACK` have none. Callers assign those
+    /// to a consumer with an empty name, so that they can still be claimed immediately.
+    Owner(StreamId, Option<&'a [u8]>),
+}
+
+/// Reads the rest of a stream after its [`marks`]. `visit` receives each item with the name of its group.
+pub(crate) fn groups<R: BufRead>(
+    source: &mut Source<R>,
+    kind: u8,
+    mut visit: impl FnMut(&[u8], GroupItem<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<(), RdbError> {
     for _ in 0..source.length()? {
-        let name = source.short_string()?;
-        let Some(group) = group(source, kind, &stream)? else { return Ok(None) };
-        if !stream.add_group(&name, group) {
-            return Ok(None);
+        let (name, last) = (source.short_string()?, id(source)?);
+        let mut visit =
+            |item: GroupItem<'_>, source: &Source<R>| visit(&name, item).map_err(|kind| source.error(kind));
+        let read = if kind == kind::STREAM { UNKNOWN } else { source.length()? };
+        visit(GroupItem::Begin { last, read: (read != UNKNOWN).then_some(read) }, source)?;
+        for _ in 0..source.length()? {
+            let id = StreamId::from_bytes(source.array()?);
+            visit(GroupItem::Pending(id, (u64::from_le_bytes(source.array()?), source.length()?)), source)?;
+        }
+        for _ in 0..source.length()? {
+            let consumer = &source.short_string()?;
+            let seen_at = u64::from_le_bytes(source.array()?);
+            // Older formats lack the active time, so fall back to the last-seen time.
+            let active_at =
+                if kind >= kind::STREAM_3 { u64::from_le_bytes(source.array()?) } else { seen_at };
+            visit(GroupItem::Consumer { consumer, seen_at, active_at }, source)?;
+            for _ in 0..source.length()? {
+                visit(GroupItem::Owner(StreamId::from_bytes(source.array()?), Some(consumer)), source)?;
+            }
+        }
+        for _ in 0..if kind >= kind::STREAM_5 { source.length()? } else { 0 } {
+            visit(GroupItem::Owner(StreamId::from_bytes(source.array()?), None), source)?;
         }
     }
-    if kind >= kind::STREAM_4 {
-        skip_producers(source, text)?;
-    }
-    Ok(Some(stream))
+    if kind >= kind::STREAM_4 { skip_producers(source, &mut Vec::new()) } else { Ok(()) }
 }
 
 /// Skips the state that Redis keeps for `XADD ... IDMP`: two limits, each producer's recent entries, and two
@@ -133,41 +219,4 @@ fn skip_producers<R: BufRead>(source: &mut Source<R>, text: &mut Vec<u8>) -> Res
 
 fn id<R: BufRead>(source: &mut Source<R>) -> Result<StreamId, RdbError> {
     Ok(StreamId { ms: source.length()?, seq: source.length()? })
-}
-
-fn group<R: BufRead>(source: &mut Source<R>, kind: u8, stream: &Stream) -> Result<Option<Group>, RdbError> {
-    let last = id(source)?;
-    let read = match kind {
-        kind::STREAM => stream.added_until(last),
-        _ => Some(source.length()?).filter(|read| *read != UNKNOWN),
-    };
-    let mut group = Group::new(last, read);
-    let mut pending = BTreeMap::new();
-    for _ in 0..source.length()? {
-        let id = StreamId::from_bytes(source.array()?);
-        pending.insert(id, (u64::from_le_bytes(source.array()?), source.length()?));
-    }
-    for _ in 0..source.length()? {
-        let name = source.short_string()?;
-        let seen_at = u64::from_le_bytes(source.array()?);
-        // Older formats lack the active time, so fall back to the last-seen time.
-        let active_at = if kind >= kind::STREAM_3 { u64::from_le_bytes(source.array()?) } else { seen_at };
-        group.see(&name, active_at, active_at != UNKNOWN);
-        group.see(&name, seen_at, false);
-        for _ in 0..source.length()? {
-            let id = StreamId::from_bytes(source.array()?);
-            let Some((delivered_at, deliveries)) = pending.remove(&id) else { return Ok(None) };
-            group.give(id, &name, delivered_at, deliveries);
-        }
-    }
-    // In Redis, entries released with `XNACK` have no consumer. Assign them to a consumer with an empty name,
-    // so that they can still be claimed immediately.
-    for _ in 0..if kind >= kind::STREAM_5 { source.length()? } else { 0 } {
-        let id = StreamId::from_bytes(source.array()?);
-        let Some((delivered_at, deliveries)) = pending.remove(&id) else { return Ok(None) };
-        group.see(b"", delivered_at, false);
-        group.give(id, b"", delivered_at, deliveries);
-    }
-    // Every pending entry must belong to a consumer.
-    Ok(pending.is_empty().then_some(group))
 }

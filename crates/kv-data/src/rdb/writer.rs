@@ -243,6 +243,18 @@ impl RdbWriter {
         self.out.value(entry.value, self.layout_for(entry.value));
     }
 
+    /// Writes a part of a key from another snapshot. Nothing else may be written between the parts of a key.
+    #[doc(hidden)]
+    pub fn write_raw(&mut self, chunk: &super::raw::RawChunk<'_>) {
+        if chunk.is_first {
+            let value = ValueRef::Str { bytes: &[], edited: false };
+            self.before_key(chunk.db as usize, &ResidentEntry::new(chunk.key, value, chunk.expire_at, None));
+            self.out.bytes.push(chunk.kind);
+            self.out.string(chunk.key);
+        }
+        self.text(chunk.bytes);
+    }
+
     /// Writes an entry without its value.
     fn head(&mut self, db: usize, entry: &ResidentEntry<'_>) {
         self.before_key(db, entry);

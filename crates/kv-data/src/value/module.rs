@@ -45,6 +45,10 @@ pub trait MigrationChunks: Debug + Send + Sync + UnwindSafe + RefUnwindSafe {
     /// Passes the commands for the next chunk to `send`. Returns false if no chunk remained.
     fn send_next(&mut self, send: &mut dyn FnMut(&[&[u8]])) -> bool;
 
+    /// Like `send_next`, for a value that was read from a snapshot without its bulk data. The caller supplies
+    /// that data in order.
+    fn send_bulk_data(&mut self, data: &[u8], send: &mut dyn FnMut(&[&[u8]]));
+
     /// Returns the copy, which may be the last reference to the data and therefore slow to free.
     fn into_copy(self: Box<Self>) -> Value;
 }

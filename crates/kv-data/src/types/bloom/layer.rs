@@ -43,6 +43,11 @@ impl Layer {
         Some(Self { blocks, ..Self::empty(bits.len(), probes, capacity)? })
     }
 
+    /// Like [`Layer::of`], but creates an empty layer of `omitted` bytes if the reader omitted the bits.
+    pub(super) fn loaded(bits: &[u8], omitted: usize, probes: u32, capacity: u64) -> Option<Self> {
+        if omitted == 0 { Self::of(bits, probes, capacity) } else { Self::empty(omitted, probes, capacity) }
+    }
+
     /// Reads up to `most` bytes starting at `offset`.
     pub(super) fn read(&self, offset: usize, most: usize) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(most.min(self.bytes));

@@ -25,13 +25,17 @@ pub(super) fn chunks(bloom: &Bloom, key: &[u8], chunk_bytes: usize) -> Option<Bo
 
 impl MigrationChunks for Cursor {
     fn send_next(&mut self, send: &mut dyn FnMut(&[&[u8]])) -> bool {
+        let Some(bits) = self.bloom.read(self.offset, self.chunk_bytes) else { return false };
+        self.send_bulk_data(&bits, send);
+        true
+    }
+
+    fn send_bulk_data(&mut self, bits: &[u8], send: &mut dyn FnMut(&[&[u8]])) {
         if self.offset == 0 {
             send(&[b"BF.LOADCHUNK", &self.key, b"1", &bloom_header(&self.bloom)]);
         }
-        let Some(bits) = self.bloom.read(self.offset, self.chunk_bytes) else { return false };
         self.offset += bits.len();
-        send(&[b"BF.LOADCHUNK", &self.key, itoa::Buffer::new().format(self.offset + 1).as_bytes(), &bits]);
-        true
+        send(&[b"BF.LOADCHUNK", &self.key, itoa::Buffer::new().format(self.offset + 1).as_bytes(), bits]);
     }
 
     fn into_copy(self: Box<Self>) -> Value {

@@ -73,11 +73,12 @@ pub(super) fn read(source: &mut dyn ModuleReader) -> Result<Option<Bloom>, RdbEr
     for _ in 0..count {
         let (capacity, error_rate, probes) = (source.unsigned()?, source.double()?, source.unsigned()?);
         let (_, bits, power) = (source.double()?, source.unsigned()?, source.unsigned()?);
-        let text = &source.bytes()?;
+        let (text, omitted) = source.bulk_data(0)?;
         in_last = source.unsigned()?;
         plan.get_or_insert(plan_of([options, expansion], capacity, error_rate));
-        let probes = u32::try_from(probes).ok().filter(|_| bits == text.len() as u64 * 8 && power == 0);
-        let Some(layer) = probes.and_then(|probes| Layer::of(text, probes, capacity)) else {
+        let probes =
+            u32::try_from(probes).ok().filter(|_| bits == (text.len() + omitted) as u64 * 8 && power == 0);
+        let Some(layer) = probes.and_then(|probes| Layer::loaded(&text, omitted, probes, capacity)) else {
             return Ok(None);
         };
         layers.push(layer);

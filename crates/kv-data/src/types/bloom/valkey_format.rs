@@ -17,6 +17,7 @@ pub(super) const ID: u64 = 0x6e5a_2899_f96d_ac01;
 
 /// A layer header consists of this version, an 8-byte length, a 4-byte probe count and the seed.
 const HEAD_VERSION: u8 = 1;
+const HEAD_BYTES: usize = 1 + 8 + 4 + 32;
 
 /// Consumes `N` bytes from the front of `rest`.
 pub(super) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
@@ -50,9 +51,9 @@ pub(super) fn read(source: &mut dyn ModuleReader) -> Result<Option<Bloom>, RdbEr
     source.unsigned()?;
     let (mut plan, mut layers) = (None, Vec::new());
     for _ in 0..count {
-        let text = &source.bytes()?;
+        let (text, omitted) = source.bulk_data(HEAD_BYTES)?;
         let capacity = source.unsigned()?;
-        let Some((seed, layer)) = layer(text, capacity) else { return Ok(None) };
+        let Some((seed, layer)) = layer(&text, omitted, capacity) else { return Ok(None) };
         if plan
             .get_or_insert(Plan { capacity, error_rate, expansion, tightening, seed, scheme: Scheme::Valkey })
             .seed
@@ -68,12 +69,12 @@ pub(super) fn read(source: &mut dyn ModuleReader) -> Result<Option<Bloom>, RdbEr
 }
 
 /// Decodes a seed and a layer from a string item.
-fn layer(text: &[u8], capacity: u64) -> Option<([u8; 32], Layer)> {
+fn layer(text: &[u8], omitted: usize, capacity: u64) -> Option<([u8; 32], Layer)> {
     let (bytes, rest) = text.strip_prefix(&[HEAD_VERSION])?.split_first_chunk()?;
     let (probes, rest) = rest.split_first_chunk()?;
     let (seed, bits) = rest.split_first_chunk()?;
-    let layer = Layer::of(bits, u32::from_le_bytes(*probes), capacity)?;
-    (u64::from_le_bytes(*bytes) == bits.len() as u64).then_some((*seed, layer))
+    let layer = Layer::loaded(bits, omitted, u32::from_le_bytes(*probes), capacity)?;
+    (u64::from_le_bytes(*bytes) == layer.bytes() as u64).then_some((*seed, layer))
 }
 
 /// Decodes a filter in the `BF.LOAD` format, which valkey-bloom writes to the AOF. Returns `None` if it
@@ -94,7 +95,7 @@ pub(super) fn decode_bloom(bytes: &[u8]) -> Option<Bloom> {
         let text = rest.split_off(..len)?;
         in_last = u64::from_le_bytes(take(rest)?);
         let capacity = u64::from_le_bytes(take(rest)?);
-        let (seed, layer) = layer(text, capacity)?;
+        let (seed, layer) = layer(text, 0, capacity)?;
         if plan
             .get_or_insert(Plan { capacity, error_rate, expansion, tightening, seed, scheme: Scheme::Valkey })
             .seed

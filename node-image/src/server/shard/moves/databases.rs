@@ -5,6 +5,7 @@
 //! and can still receive slots that use only database 0.
 
 use kv_data::command::row::Scope;
+use kv_data::transfer::{in_database, push_select};
 
 use crate::command::{Args, CommandSpec, table};
 use crate::resp::encode;
@@ -13,27 +14,6 @@ use crate::resp::encode;
 /// transfer certificate, so the target knows not to accept these slots from a new source master that sends only
 /// database 0.
 const WITH_DATABASES: &str = "-databases";
-
-/// Appends the commands produced by `write`, wrapped in `SELECT`s for `db` if necessary.
-pub(super) fn in_database<R>(db: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
-    if db == 0 {
-        return write(out);
-    }
-    let before = out.len();
-    push_select(out, db);
-    let selected = out.len();
-    let result = write(out);
-    if out.len() == selected {
-        out.truncate(before);
-    } else {
-        push_select(out, 0);
-    }
-    result
-}
-
-fn push_select(out: &mut Vec<u8>, db: usize) {
-    encode(out, &[b"SELECT", itoa::Buffer::new().format(db).as_bytes()]);
-}
 
 /// Appends a command that was executed in database `db`.
 pub(super) fn push_change(out: &mut Vec<u8>, db: usize, args: Args<'_>) {

@@ -10,10 +10,9 @@ use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::Update;
 use kv_crdt::protocol::COMMAND;
 use kv_data::active::Walk;
+use kv_data::transfer::{Batch, Large, push_updates};
 
 use super::databases::{hold_id, push_change, push_mark};
-use super::entries::{Batch, push_demand, push_updates};
-use super::large::Large;
 use super::pace::Pace;
 use super::slot::SlotCopy;
 use super::watchers::Watchers;
@@ -587,6 +586,17 @@ impl Server {
             self.shard.moves.update_pause(&mut self.pauses, self.clock.instant);
             self.retry_held();
         }
+    }
+}
+
+/// Appends the command rate (per minute) of each slot whose rate is not zero.
+fn push_demand(out: &mut Vec<u8>, slots: impl Iterator<Item = (Slot, u64)>) {
+    let used = slots.filter(|(_, rate)| *rate > 0);
+    let numbers: Vec<_> = used.flat_map(|(slot, rate)| [slot.to_string(), rate.to_string()]).collect();
+    if !numbers.is_empty() {
+        let mut words: Vec<&[u8]> = vec![b"KV", b"DEMAND"];
+        words.extend(numbers.iter().map(String::as_bytes));
+        encode(out, &words);
     }
 }
 

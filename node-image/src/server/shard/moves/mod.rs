@@ -5,7 +5,7 @@
 //! files. The keys stay hidden from clients until the target's shard configuration includes the slots.
 //!
 //! The source sends one slot at a time, covering all databases (`databases.rs`). Changes to slots that have
-//! not been sent yet need not be forwarded. Large values are sent in parts (`large.rs`). At the operator's
+//! not been sent yet need not be forwarded. Large values are sent in chunks (`kv_data::transfer`). At the operator's
 //! request, the source lets watched transactions finish (`watchers.rs`), pauses writes to the slots (a
 //! "hold") and sends a mark. Once the target has received the mark, it has all the data.
 //!
@@ -13,15 +13,12 @@
 //! masters coordinate these steps themselves (`unmanaged/moves/`), and each may run several migrations.
 
 mod databases;
-mod entries;
 mod export;
 mod import;
 mod journal;
-mod large;
 mod pace;
 mod purge;
 mod slot;
-mod streams;
 mod watchers;
 
 use std::fmt;

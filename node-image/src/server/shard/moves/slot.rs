@@ -12,11 +12,10 @@ use std::ops::Bound;
 
 use kv_core::slot::Slot;
 use kv_data::command::row::{Access, KeyFlags};
+use kv_data::transfer::{Batch, Large, Sent, any_time, in_database, push_removal};
 
-use super::databases::{in_database, other_database, push_change};
-use super::entries::{Batch, push_removal};
+use super::databases::{other_database, push_change};
 use super::export::MOST;
-use super::large::{Large, Sent, any_time};
 use crate::command::{Args, CommandSpec, table};
 use crate::keyspace::tier::ReadAhead;
 use crate::keyspace::{Keyspace, Stored};

@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::entries::{Elements, PART, is_indivisible, push_expiry, push_removal};
+use super::CHUNK;
+use super::entries::{Elements, is_indivisible, push_expiry, push_removal};
 use super::streams::StreamCursor;
 use crate::keyspace::tier::Unreadable;
 use crate::keyspace::{At, Keyspace};
@@ -12,7 +13,7 @@ use crate::value::{Element, ElementCursor, MigrationChunks, ReadMode, Stream};
 
 /// A lookup context that also finds expired keys. They are migrated too, because otherwise neither node might
 /// ever emit their expiry notification.
-pub(super) fn any_time(db: usize) -> At {
+pub fn any_time(db: usize) -> At {
     At { db, now: 0 }
 }
 
@@ -21,7 +22,7 @@ const MANY_CHANGES: usize = 16 * 1024 * 1024;
 
 /// A value that is being sent.
 #[derive(Debug)]
-pub(super) struct Large {
+pub struct Large {
     db: usize,
     key: Box<[u8]>,
     expire_at: u64,
@@ -32,7 +33,7 @@ pub(super) struct Large {
 
 /// The result of a step.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Sent {
+pub enum Sent {
     /// There is more to send.
     Part,
     /// The target has the current value.
@@ -60,7 +61,7 @@ struct Shown {
     commands: Queue,
 }
 
-/// Complete commands waiting to be sent, in pieces of about [`PART`] bytes.
+/// Complete commands waiting to be sent, in pieces of about [`CHUNK`] bytes.
 #[derive(Debug, Default)]
 struct Queue {
     pieces: VecDeque<Vec<u8>>,
@@ -69,7 +70,7 @@ struct Queue {
 
 impl Queue {
     fn push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.pieces.back().is_none_or(|last| last.len() >= PART) {
+        if self.pieces.back().is_none_or(|last| last.len() >= CHUNK) {
             self.pieces.back_mut().into_iter().for_each(Vec::shrink_to_fit);
             self.pieces.push_back(Vec::new());
         }
@@ -92,13 +93,13 @@ impl Queue {
 impl Large {
     /// Starts sending a key in parts. Returns `None` without appending anything if the key should be sent
     /// whole.
-    pub(super) fn begin(keyspace: &mut Keyspace, db: usize, key: &[u8], out: &mut Vec<u8>) -> Option<Self> {
+    pub fn begin(keyspace: &mut Keyspace, db: usize, key: &[u8], out: &mut Vec<u8>) -> Option<Self> {
         let entry =
             keyspace.peek_entry(any_time(db), key)?.resident().filter(|entry| !is_indivisible(entry))?;
         let expire_at = entry.expire_at;
         let rest = match keyspace.read_mode(db, key) {
             ReadMode::Whole => return None,
-            ReadMode::Module(value) => Rest::Module(value.migration_chunks(key, PART)?),
+            ReadMode::Module(value) => Rest::Module(value.migration_chunks(key, CHUNK)?),
             ReadMode::Bytes(bytes) => Rest::Bytes { bytes, done: 0 },
             ReadMode::Stream(stream) => Rest::Stream { stream, cursor: StreamCursor::default() },
             ReadMode::Elements => {
@@ -116,27 +117,27 @@ impl Large {
         Some(Self { db, key: key.into(), expire_at, rest: Some(rest), changes: Queue::default() })
     }
 
-    pub(super) fn db(&self) -> usize {
+    pub fn db(&self) -> usize {
         self.db
     }
 
-    pub(super) fn key(&self) -> &[u8] {
+    pub fn key(&self) -> &[u8] {
         &self.key
     }
 
     /// Queues a change that affects only this key until the value has been sent.
-    pub(super) fn keep(&mut self, args: &[&[u8]]) {
+    pub fn keep(&mut self, args: &[&[u8]]) {
         self.changes.push(|out| encode(out, args));
     }
 
     /// Size of the queued changes in bytes.
-    pub(super) fn kept(&self) -> usize {
+    pub fn kept(&self) -> usize {
         self.changes.bytes
     }
 
     /// Size in bytes of the elements waiting to be sent. A write adds the elements that it modifies or
     /// removes.
-    pub(super) fn copied(&self) -> usize {
+    pub fn copied(&self) -> usize {
         match &self.rest {
             Some(Rest::Elements { shown, .. }) => lock(shown).commands.bytes,
             _ => 0,
@@ -144,12 +145,12 @@ impl Large {
     }
 
     /// Whether delaying the next steps would let changes pile up.
-    pub(super) fn is_urgent(&self) -> bool {
+    pub fn is_urgent(&self) -> bool {
         self.rest.is_none() || self.kept() > MANY_CHANGES
     }
 
     /// Appends the next commands.
-    pub(super) fn step(&mut self, keyspace: &mut Keyspace, out: &mut Vec<u8>) -> Sent {
+    pub fn step(&mut self, keyspace: &mut Keyspace, out: &mut Vec<u8>) -> Sent {
         let Some(rest) = &mut self.rest else {
             return if self.changes.pop(out) { Sent::All } else { Sent::Part };
         };
@@ -164,7 +165,7 @@ impl Large {
     }
 
     /// Frees this copy of the value in the background. If the key was deleted, it is the last copy.
-    pub(super) fn release(&mut self, keyspace: &mut Keyspace) {
+    pub fn release(&mut self, keyspace: &mut Keyspace) {
         match self.rest.take() {
             Some(Rest::Stream { stream, .. }) => keyspace.free_lazily(stream.into()),
             Some(Rest::Module(chunks)) => keyspace.free_lazily(chunks.into_copy()),
@@ -207,8 +208,8 @@ impl Rest {
 
 /// Part size for a string of `len` bytes. The target doubles a string's capacity as it grows, and this size
 /// leaves almost none of it unused.
-fn string_part(len: usize) -> usize {
-    len.div_ceil(len.div_ceil(PART).next_power_of_two())
+pub(super) fn string_part(len: usize) -> usize {
+    len.div_ceil(len.div_ceil(CHUNK).next_power_of_two())
 }
 
 /// Only the data thread takes this lock. It exists so that a keyspace can be sent to another thread.

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::entries::PART;
+use super::CHUNK;
 use crate::resp::encode;
 use crate::value::Stream;
-use crate::value::stream::{Group, Marks, Pending, StreamId};
+use crate::value::stream::{Entry, Group, Marks, Pending, StreamId};
 
 /// Maximum number of entries per step.
 const TOGETHER: usize = 256;
@@ -54,7 +54,7 @@ impl StreamCursor {
                 Some(next) => *from = next,
                 None => {
                     if stream.len() + self.gone.len() == 0 {
-                        encode(out, &[b"XADD", key, b"MAXLEN", b"=", b"0", b"0-1", b"x", b""]);
+                        push_empty(out, key);
                     }
                     self.stage = Stage::Groups(names(stream.groups()), None);
                 }
@@ -103,18 +103,12 @@ fn push_entries(
     let entries = stream.entries(from, StreamId::MAX).take(TOGETHER);
     let pending = stream.groups().flat_map(|(_, group)| group.pending().range(from..).take(TOGETHER));
     let ids: BTreeSet<_> = entries.clone().map(|entry| entry.id).chain(pending.map(|(id, _)| *id)).collect();
-    let (mut entries, enough, mut next) = (entries.peekable(), out.len() + PART, None);
+    let (mut entries, enough, mut next) = (entries.peekable(), out.len() + CHUNK, None);
     for id in ids.into_iter().take(TOGETHER) {
-        let text = id.text();
         match entries.next_if(|entry| entry.id == id) {
-            Some(entry) => {
-                let fields: Vec<_> = entry.fields().flat_map(|(field, value)| [field, value]).collect();
-                let mut argv: Vec<&[u8]> = vec![b"XADD", key, &text];
-                argv.extend(fields.iter().map(|text| &**text));
-                encode(out, &argv);
-            }
+            Some(entry) => push_stream_entry(out, key, &entry),
             None => {
-                encode(out, &[b"XADD", key, &text, b"x", b""]);
+                push_placeholder(out, key, id);
                 gone.push(id);
             }
         }
@@ -142,7 +136,39 @@ fn remove_some(out: &mut Vec<u8>, key: &[u8], stream: &Stream, gone: &mut Vec<St
     encode(out, &argv);
 }
 
-fn push_marks(out: &mut Vec<u8>, key: &[u8], Marks { last, deleted, added, .. }: Marks) {
+pub(super) fn push_stream_entry(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
+    let id = entry.id.text();
+    let fields: Vec<_> = entry.fields().flat_map(|(field, value)| [field, value]).collect();
+    let mut argv: Vec<&[u8]> = vec![b"XADD", key, &id];
+    argv.extend(fields.iter().map(|text| &**text));
+    encode(out, &argv);
+}
+
+pub(super) fn push_placeholder(out: &mut Vec<u8>, key: &[u8], id: StreamId) {
+    encode(out, &[b"XADD", key, &id.text(), b"x", b""]);
+}
+
+/// Appends a command that creates a stream without entries.
+pub(super) fn push_empty(out: &mut Vec<u8>, key: &[u8]) {
+    encode(out, &[b"XADD", key, b"MAXLEN", b"=", b"0", b"0-1", b"x", b""]);
+}
+
+/// Appends a command that makes entries pending for a consumer.
+pub(super) fn push_claim<'a>(
+    out: &mut Vec<u8>,
+    [key, group, consumer]: [&[u8]; 3],
+    ids: impl IntoIterator<Item = &'a [u8]>,
+    (delivered_at, deliveries): (u64, u64),
+) {
+    let mut digits = (itoa::Buffer::new(), itoa::Buffer::new());
+    let (time, count) = (digits.0.format(delivered_at), digits.1.format(deliveries));
+    let mut argv: Vec<&[u8]> = vec![b"XCLAIM", key, group, consumer, b"0"];
+    ids.into_iter().for_each(|id| argv.push(id));
+    argv.extend([b"TIME", time.as_bytes(), b"RETRYCOUNT", count.as_bytes(), b"FORCE", b"JUSTID"]);
+    encode(out, &argv);
+}
+
+pub(super) fn push_marks(out: &mut Vec<u8>, key: &[u8], Marks { last, deleted, added, .. }: Marks) {
     let mut digits = itoa::Buffer::new();
     let added = digits.format(added).as_bytes();
     // The stream's last ID may be lower than its maximum deleted ID. A single command cannot set that state, so two
@@ -154,7 +180,7 @@ fn push_marks(out: &mut Vec<u8>, key: &[u8], Marks { last, deleted, added, .. }:
     }
 }
 
-fn push_group(out: &mut Vec<u8>, key: &[u8], name: &[u8], group: &Group) {
+pub(super) fn push_group(out: &mut Vec<u8>, key: &[u8], name: &[u8], group: &Group) {
     let read = group.read.map_or(-1, |read| i64::try_from(read).unwrap_or(i64::MAX));
     let mut digits = itoa::Buffer::new();
     let read = digits.format(read).as_bytes();
@@ -180,12 +206,8 @@ impl Consumers {
         };
         for some in pending.chunk_by(|(_, one), (_, other)| alike(one, other)) {
             let Some((_, first)) = some.first() else { continue };
-            let mut digits = (itoa::Buffer::new(), itoa::Buffer::new());
-            let (time, count) = (digits.0.format(first.delivered_at), digits.1.format(first.deliveries));
-            let mut argv: Vec<&[u8]> = vec![b"XCLAIM", key, name, consumer, b"0"];
-            argv.extend(some.iter().map(|(id, _)| &**id));
-            argv.extend([b"TIME", time.as_bytes(), b"RETRYCOUNT", count.as_bytes(), b"FORCE", b"JUSTID"]);
-            encode(out, &argv);
+            let ids = some.iter().map(|(id, _)| &**id);
+            push_claim(out, [key, name, consumer], ids, (first.delivered_at, first.deliveries));
         }
         let next = ids.next().copied();
         self.from = next.unwrap_or(StreamId::MIN);

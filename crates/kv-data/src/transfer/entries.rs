@@ -1,19 +1,15 @@
 //! Serialises keys as the commands that recreate them.
 
-use kv_core::slot::Slot;
 use kv_crdt::protocol::COMMAND;
-use kv_data::active::Updates;
 
-use super::databases::in_database;
+use super::CHUNK;
+use crate::active::Updates;
 use super::streams::StreamCursor;
 use crate::keyspace::tier::Unreadable;
 use crate::keyspace::{Entry, ResidentEntry, Tracking, Usage};
-use crate::persist::rdb::payload::{LONGEST_REPEATED_KEY, dump};
+use crate::rdb::payload::{LONGEST_REPEATED_KEY, dump};
 use crate::resp::{Protocol, Reply, encode, format_float};
 use crate::value::{Element, ValueRef};
-
-/// Approximate number of collection bytes per command.
-pub(super) const PART: usize = 64 * 1024;
 
 /// Approximate number of string bytes per command, small enough for the target to receive in one read.
 const STRINGS: usize = 12 * 1024;
@@ -21,14 +17,14 @@ const STRINGS: usize = 12 * 1024;
 /// A batch of keys from one slot. Strings without a TTL are combined into one command, and LRU/LFU metadata
 /// into another.
 #[derive(Debug)]
-pub(super) struct Batch {
+pub struct Batch {
     /// The kind of access metadata (LRU or LFU) that is tracked.
     tracking: Tracking,
     now: u64,
     strings: Words,
     usages: Words,
     /// Set if a cold value could not be read, in which case the migration must fail.
-    pub(super) failure: Option<Unreadable>,
+    pub failure: Option<Unreadable>,
 }
 
 /// RESP-encoded command arguments.
@@ -60,13 +56,13 @@ impl Words {
 
 impl Batch {
     /// An empty batch.
-    pub(super) fn new(tracking: Tracking, now: u64) -> Self {
+    pub fn new(tracking: Tracking, now: u64) -> Self {
         Self { tracking, now, strings: Words::default(), usages: Words::default(), failure: None }
     }
 
     /// Adds a key. Only strings without a TTL are batched; the commands for other keys are appended
     /// immediately.
-    pub(super) fn add(&mut self, out: &mut Vec<u8>, entry: &ResidentEntry<'_>) {
+    pub fn add(&mut self, out: &mut Vec<u8>, entry: &ResidentEntry<'_>) {
         match entry.value.string().filter(|_| entry.expire_at == 0) {
             Some(bytes) => self.strings.add(&[entry.key, bytes]),
             None => push_entry(out, entry),
@@ -75,7 +71,7 @@ impl Batch {
     }
 
     /// Adds the LRU/LFU metadata for a key that has been sent.
-    pub(super) fn add_usage<V>(&mut self, out: &mut Vec<u8>, entry: &Entry<'_, V>) {
+    pub fn add_usage<V>(&mut self, out: &mut Vec<u8>, entry: &Entry<'_, V>) {
         if let Some(usage) = entry.usage(self.tracking, self.now) {
             let number = match usage {
                 Usage::Idle(seconds) => seconds,
@@ -89,7 +85,7 @@ impl Batch {
     }
 
     /// Runs `add` for keys in `db`. The batch is flushed unless `db` is 0.
-    pub(super) fn in_database<R>(
+    pub fn in_database<R>(
         &mut self,
         db: usize,
         out: &mut Vec<u8>,
@@ -107,7 +103,7 @@ impl Batch {
     }
 
     /// Appends the commands for the collected keys.
-    pub(super) fn end(&mut self, out: &mut Vec<u8>) {
+    pub fn end(&mut self, out: &mut Vec<u8>) {
         self.strings.end(out, &[b"MSET"]);
         let kind: &[u8] = if self.tracking == Tracking::Recency { b"IDLETIME" } else { b"FREQ" };
         self.usages.end(out, &[b"KV", b"USED", kind]);
@@ -115,7 +111,7 @@ impl Batch {
 }
 
 /// Appends the commands that recreate a key, replacing any existing value.
-pub(super) fn push_entry(out: &mut Vec<u8>, entry: &ResidentEntry<'_>) {
+pub fn push_entry(out: &mut Vec<u8>, entry: &ResidentEntry<'_>) {
     let key = entry.key;
     if let Some(bytes) = entry.value.string() {
         return match entry.expire_at {
@@ -124,6 +120,13 @@ pub(super) fn push_entry(out: &mut Vec<u8>, entry: &ResidentEntry<'_>) {
         };
     }
     push_removal(out, key);
+    push_elements(out, entry);
+    push_expiry(out, key, entry.expire_at);
+}
+
+/// Appends the commands that add the contents of a collection to its key.
+pub(super) fn push_elements(out: &mut Vec<u8>, entry: &ResidentEntry<'_>) {
+    let key = entry.key;
     let mut elements = Elements::new(key, entry.value);
     match entry.value {
         ValueRef::Str { .. } => {}
@@ -144,50 +147,61 @@ pub(super) fn push_entry(out: &mut Vec<u8>, entry: &ResidentEntry<'_>) {
         ValueRef::Hash(_) | ValueRef::Module(_) => encode(out, &[b"RESTORE", key, b"0", &dump(entry.value)]),
     }
     elements.end(out);
-    push_expiry(out, key, entry.expire_at);
 }
 
 /// Whether a value is sent as a single payload regardless of size, because its key is too long to repeat for
 /// every field with a TTL. Chunked values are excluded, since they may not fit in one payload.
-pub(super) fn is_indivisible(entry: &ResidentEntry<'_>) -> bool {
+pub fn is_indivisible(entry: &ResidentEntry<'_>) -> bool {
     entry.key.len() > LONGEST_REPEATED_KEY
         && matches!(entry.value, ValueRef::Hash(hash) if hash.first_expiry() != 0)
         && !entry.value.is_chunked()
 }
 
 /// Appends a command that sets the key's expiry, unless `expire_at` is 0.
-pub(super) fn push_expiry(out: &mut Vec<u8>, key: &[u8], expire_at: u64) {
+pub fn push_expiry(out: &mut Vec<u8>, key: &[u8], expire_at: u64) {
     if expire_at != 0 {
         encode(out, &[b"PEXPIREAT", key, itoa::Buffer::new().format(expire_at).as_bytes()]);
     }
 }
 
-/// Appends the command rate (per minute) of each slot whose rate is not zero.
-pub(super) fn push_demand(out: &mut Vec<u8>, slots: impl Iterator<Item = (Slot, u64)>) {
-    let mut words = Words::default();
-    for (slot, rate) in slots.filter(|(_, rate)| *rate > 0) {
-        words
-            .add(&[itoa::Buffer::new().format(slot).as_bytes(), itoa::Buffer::new().format(rate).as_bytes()]);
-    }
-    words.end(out, &[b"KV", b"DEMAND"]);
-}
-
 /// Appends a command for each active-active update that `make` produces.
-pub(super) fn push_updates<R>(out: &mut Vec<u8>, make: impl FnOnce(&mut Updates) -> R) -> R {
+pub fn push_updates<R>(out: &mut Vec<u8>, make: impl FnOnce(&mut Updates) -> R) -> R {
     let mut updates = Updates::default();
     let result = make(&mut updates);
     updates.iter().for_each(|(key, update)| encode(out, &[COMMAND.as_bytes(), key, update]));
     result
 }
 
+/// Appends the commands produced by `write`, wrapped in `SELECT`s for `db` if necessary.
+pub fn in_database<R>(db: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+    if db == 0 {
+        return write(out);
+    }
+    let before = out.len();
+    push_select(out, db);
+    let selected = out.len();
+    let result = write(out);
+    if out.len() == selected {
+        out.truncate(before);
+    } else {
+        push_select(out, 0);
+    }
+    result
+}
+
+/// Appends a `SELECT`.
+pub fn push_select(out: &mut Vec<u8>, db: usize) {
+    encode(out, &[b"SELECT", itoa::Buffer::new().format(db).as_bytes()]);
+}
+
 /// Appends an UNLINK, so that the target frees a large value in the background regardless of its settings.
-pub(super) fn push_removal(out: &mut Vec<u8>, key: &[u8]) {
+pub fn push_removal(out: &mut Vec<u8>, key: &[u8]) {
     encode(out, &[b"UNLINK", key]);
 }
 
-/// Splits a collection's elements into commands of about [`PART`] bytes.
+/// Splits a collection's elements into commands of about [`CHUNK`] bytes.
 #[derive(Debug)]
-pub(super) struct Elements<K> {
+pub struct Elements<K> {
     name: &'static [u8],
     key: K,
     words: Words,
@@ -196,7 +210,7 @@ pub(super) struct Elements<K> {
 }
 
 impl<K: AsRef<[u8]>> Elements<K> {
-    pub(super) fn new(key: K, value: ValueRef<'_>) -> Self {
+    pub fn new(key: K, value: ValueRef<'_>) -> Self {
         let name: &[u8] = match value {
             ValueRef::List(_) => b"RPUSH",
             ValueRef::Hash(_) => b"HSET",
@@ -207,7 +221,7 @@ impl<K: AsRef<[u8]>> Elements<K> {
     }
 
     /// Adds an element, and flushes to `out` once enough have accumulated.
-    pub(super) fn add(&mut self, out: &mut Vec<u8>, element: Element<'_>) {
+    pub fn add(&mut self, out: &mut Vec<u8>, element: Element<'_>) {
         match element {
             Element::One(item) => self.words.add(&[item]),
             Element::Scored(member, score) => self.words.add(&[format_float(score).as_bytes(), member]),
@@ -221,13 +235,13 @@ impl<K: AsRef<[u8]>> Elements<K> {
                 encode(&mut self.times, &[b"HPEXPIREAT", self.key.as_ref(), time, b"FIELDS", b"1", field]);
             }
         }
-        if self.words.body.len() + self.times.len() >= PART {
+        if self.words.body.len() + self.times.len() >= CHUNK {
             self.end(out);
         }
     }
 
     /// Appends the commands for the remaining elements.
-    pub(super) fn end(&mut self, out: &mut Vec<u8>) {
+    pub fn end(&mut self, out: &mut Vec<u8>) {
         self.words.end(out, &[self.name, self.key.as_ref()]);
         out.append(&mut self.times);
     }

@@ -1,0 +1,165 @@
+//! Copies or skips the values of a snapshot in constant memory, without decoding them.
+
+use std::io::{self, BufRead, Read};
+
+use super::reader::{KeyHeader, read_headers, skip_module_data, text_score};
+use super::source::Source;
+use super::{AuxFields, Dialect, RdbError, RdbErrorKind, fields, kind, streams};
+use crate::keyspace::Usage;
+
+/// Approximate size of a chunk in bytes.
+pub const CHUNK: usize = 64 * 1024;
+
+/// Receives bytes in parts.
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), RdbErrorKind>;
+
+/// A part of a value in its RDB encoding.
+#[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
+pub struct RawChunk<'a> {
+    pub db: u64,
+    pub key: &'a [u8],
+    /// Expiry time in Unix milliseconds, or 0 for no expiry.
+    pub expire_at: u64,
+    pub usage: Option<Usage>,
+    pub aux: &'a AuxFields,
+    /// The RDB type code.
+    pub kind: u8,
+    /// For a hash with expiring fields, the dialect that a snapshot containing it must have.
+    pub dialect: Option<Dialect>,
+    pub bytes: &'a [u8],
+    pub is_first: bool,
+    pub is_last: bool,
+}
+
+/// Like [`read_keys`](super::read_keys), but passes each value in undecoded parts. Only the structure of the
+/// values and the checksum are verified.
+///
+/// # Errors
+/// If the snapshot is invalid or `visit` fails. The caller must then discard the chunks already received.
+pub fn read_raw(
+    input: impl BufRead,
+    mut visit: impl FnMut(RawChunk<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<AuxFields, RdbError> {
+    let mut buffer = Vec::new();
+    read_headers(input, &mut |source, header| {
+        let KeyHeader { db, key, expire_at, usage, aux, kind, version } = header;
+        let dialect = fields::is_expiring(kind, version).then(|| Dialect::of(version));
+        let mut is_first = true;
+        let mut send = |bytes: &mut Vec<u8>, is_last| {
+            visit(RawChunk { db, key, expire_at, usage, aux, kind, dialect, bytes, is_first, is_last })?;
+            is_first = false;
+            bytes.clear();
+            Ok(())
+        };
+        copy_value(source, header, &mut |bytes| {
+            if buffer.len() >= CHUNK {
+                send(&mut buffer, false)?;
+            }
+            buffer.extend_from_slice(bytes);
+            Ok(())
+        })?;
+        send(&mut buffer, true).map_err(|kind| source.error(kind))
+    })
+}
+
+/// Passes the bytes of a value to `sink`. Returns the value's approximate uncompressed size.
+pub(crate) fn copy_value<R: BufRead>(
+    source: &mut Source<R>,
+    header: KeyHeader<'_>,
+    sink: Sink<'_>,
+) -> Result<u64, RdbError> {
+    let mut tee = Tee { source, sink, failure: None };
+    let mut inner = Source::new(&mut tee);
+    let size = skip_value(&mut inner, header).map(|strings| strings.max(inner.offset()));
+    inner.settle();
+    tee.failure.map_or(size.map_err(|error| error.kind), Err).map_err(|kind| source.error(kind))
+}
+
+/// An input that passes all consumed bytes to a sink.
+struct Tee<'a, R> {
+    source: &'a mut Source<R>,
+    sink: Sink<'a>,
+    /// After a failure, the input appears to end.
+    failure: Option<RdbErrorKind>,
+}
+
+impl<R: BufRead> Read for Tee<'_, R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let count = self.fill_buf()?.read(out)?;
+        self.consume(count);
+        Ok(count)
+    }
+}
+
+impl<R: BufRead> BufRead for Tee<'_, R> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.failure.is_none() {
+            match self.source.ready() {
+                Ok(ready) => return Ok(ready.get(..CHUNK).unwrap_or(ready)),
+                Err(error) => self.failure = Some(error.kind),
+            }
+        }
+        Ok(&[])
+    }
+
+    fn consume(&mut self, count: usize) {
+        if let Some(bytes) = self.source.ready().ok().and_then(|ready| ready.get(..count)) {
+            self.failure = self.failure.take().or((self.sink)(bytes).err());
+            self.source.skip(count);
+        }
+    }
+}
+
+/// Skips a value. Returns the uncompressed size of its elements, or 0 for a module value.
+pub(super) fn skip_value<R: BufRead>(source: &mut Source<R>, header: KeyHeader<'_>) -> Result<u64, RdbError> {
+    let KeyHeader { kind, version, .. } = header;
+    let is_expiring = fields::is_expiring(kind, version);
+    if is_expiring && kind != kind::HASH_2 {
+        source.array::<8>()?;
+    }
+    match kind {
+        kind::STRING
+        | kind::HASH_ZIPMAP..=kind::HASH_ZIPLIST
+        | kind::HASH_LISTPACK
+        | kind::ZSET_LISTPACK
+        | kind::SET_LISTPACK => source.skip_string(),
+        kind::HASH_LISTPACK_EX if is_expiring => source.skip_string(),
+        kind::MODULE => source.length().and_then(|_| skip_module_data(source)).map(|()| 0),
+        kind::LIST..=kind::ZSET_2 | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
+            skip_elements(source, kind)
+        }
+        _ if is_expiring => skip_elements(source, kind),
+        _ if streams::is_stream(kind, version) => {
+            let size = skip_to_groups(source, kind)?;
+            streams::groups(source, kind, |_, _| Ok(())).map(|()| size)
+        }
+        _ => Err(source.error(header.unsupported())),
+    }
+}
+
+/// Skips the blocks and metadata of a stream. Returns the uncompressed size of the blocks.
+pub(crate) fn skip_to_groups<R: BufRead>(source: &mut Source<R>, kind: u8) -> Result<u64, RdbError> {
+    // Like the fields of a hash, the blocks are pairs of strings.
+    let size = skip_elements(source, kind::HASH)?;
+    streams::marks(source, kind).map(|_| size)
+}
+
+fn skip_elements<R: BufRead>(source: &mut Source<R>, kind: u8) -> Result<u64, RdbError> {
+    let mut size = 0_u64;
+    for _ in 0..source.length()? {
+        if matches!(kind, kind::HASH_METADATA | kind::LIST_QUICKLIST_2) {
+            source.length()?;
+        }
+        size = size.saturating_add(source.skip_string()?);
+        if matches!(kind, kind::HASH | kind::HASH_2 | kind::HASH_METADATA) {
+            size = size.saturating_add(source.skip_string()?);
+        }
+        match kind {
+            kind::ZSET_2 | kind::HASH_2 => _ = source.array::<8>()?,
+            kind::ZSET => _ = text_score(source)?,
+            _ => {}
+        }
+    }
+    Ok(size)
+}
