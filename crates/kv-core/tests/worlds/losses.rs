@@ -47,9 +47,9 @@ impl LossOracle {
 
     /// A shard whose keys have all expired or been deleted has nothing to lose.
     pub fn forget_if_empty(&mut self, node: &Node) {
-        if node.data.keys.is_empty()
-            && self.served.last().is_some_and(|(last, _)| node.term.as_ref() == Some(last))
-        {
+        let has_served = self.served.last().is_some_and(|(last, _)| node.term.as_ref() == Some(last));
+        let is_complete = || node.term.is_some() && self.acknowledged.iter().all(|write| node.has(write));
+        if node.data.keys.is_empty() && (has_served || is_complete()) {
             self.acknowledged.clear();
         }
     }
