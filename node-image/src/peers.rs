@@ -171,7 +171,7 @@ type Pong = (Box<NodeReport>, TermHistory);
 fn ping(connection: &mut Connection, target: &Target) -> Result<Pong, OutsideError> {
     let (shard, me, epoch) = (target.shard.to_string(), target.me.to_string(), target.epoch.to_string());
     let json = connection.call(&["KV", "PING", &target.uid.0, &shard, &me, &epoch])?;
-    Ok((serde_json::from_slice(&json)?, TermHistory::in_report(&json)))
+    Ok((serde_json::from_slice(&json)?, kv_core::pulse::ReportExtension::read(&json).terms))
 }
 
 /// Whether the node replied, but with an error or something unexpected.

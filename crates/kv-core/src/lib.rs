@@ -7,6 +7,8 @@
 //! a hash map. Times and random values are passed in, so that every decision can be replayed.
 
 pub mod backup;
+#[doc(hidden)]
+pub mod capacity;
 pub mod commit;
 #[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
 mod compat;

@@ -100,6 +100,11 @@ impl SlotLoads {
         self.0.iter().map(|run| run.1).fold(0, u64::saturating_add)
     }
 
+    /// A run with a higher load than this has all of its load in its last slot.
+    pub(crate) fn largest_shared_run(&self) -> u64 {
+        self.total() / PARTS
+    }
+
     /// Splits `slots`, which must be all of the shard's slots, into one piece per run.
     #[must_use]
     pub fn of(&self, slots: &SlotSet) -> Vec<Piece> {

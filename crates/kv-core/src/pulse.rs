@@ -3,8 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::capacity::PinnedMemory;
 use crate::control::{NodeReport, Usage, digest};
-use crate::terms::{ReportWithTerms, TermHistory};
+use crate::terms::TermHistory;
 
 /// The numbers of a report that change with traffic and time. No decision depends on whether they have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,11 +81,41 @@ pub enum Answer {
     Pulse(String, Pulse),
 }
 
+/// The fields of a node's report that were added after [`NodeReport`] was released. Older readers ignore them.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReportExtension {
+    #[serde(skip_serializing_if = "TermHistory::is_empty")]
+    pub terms: TermHistory,
+    /// Reported by masters that use tiering.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pinned: Option<PinnedMemory>,
+}
+
+impl ReportExtension {
+    /// Extracts the fields from a JSON report. Those that the node's release does not send are empty.
+    #[must_use]
+    pub fn read(json: &[u8]) -> Self {
+        serde_json::from_slice(json).unwrap_or_default()
+    }
+}
+
+/// A report as a node sends it.
+#[doc(hidden)]
+#[derive(Serialize)]
+pub struct ExtendedReport<'a> {
+    #[serde(flatten)]
+    pub report: &'a NodeReport,
+    #[serde(flatten)]
+    pub extension: &'a ReportExtension,
+}
+
 #[derive(Serialize)]
 struct Whole<'a> {
     digest: &'a str,
     #[serde(flatten)]
-    report: ReportWithTerms<'a>,
+    report: ExtendedReport<'a>,
 }
 
 /// The digest of a report, if the node sends one.
@@ -107,23 +138,23 @@ const SHORT: &[u8] = br#"{"since":"#;
 /// # Errors
 /// If the report cannot be serialized as JSON.
 pub fn answer(report: NodeReport, since: Option<&str>) -> Result<Vec<u8>, serde_json::Error> {
-    answer_with_terms(report, &TermHistory::default(), since)
+    extended_answer(report, &ReportExtension::default(), since)
 }
 
-/// Like [`answer`], with the node's term history. Not part of the public API.
+/// Like [`answer`], with the newer fields. Not part of the public API.
 #[doc(hidden)]
-pub fn answer_with_terms(
+pub fn extended_answer(
     mut report: NodeReport,
-    terms: &TermHistory,
+    extension: &ReportExtension,
     since: Option<&str>,
 ) -> Result<Vec<u8>, serde_json::Error> {
     let pulse = Pulse::take(&mut report);
-    let digest = digest(&serde_json::to_vec(&ReportWithTerms { report: &report, terms })?);
+    let digest = digest(&serde_json::to_vec(&ExtendedReport { report: &report, extension })?);
     if since == Some(&digest) {
         return serde_json::to_vec(&Short { since: digest, pulse });
     }
     pulse.put(&mut report);
-    serde_json::to_vec(&Whole { digest: &digest, report: ReportWithTerms { report: &report, terms } })
+    serde_json::to_vec(&Whole { digest: &digest, report: ExtendedReport { report: &report, extension } })
 }
 
 impl Answer {

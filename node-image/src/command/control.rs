@@ -9,7 +9,7 @@ use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::pulse;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::SlotSet;
-use kv_core::terms::{Predecessor, ReportWithTerms};
+use kv_core::terms::Predecessor;
 use kv_core::users::Table;
 
 use super::admin::shared;
@@ -398,16 +398,26 @@ fn report_since(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandR
         5 => grant(server, args)?,
         _ => return Err(CommandError::Syntax),
     }
-    let report = server.report().ok_or(Refusal::Unmanaged)?;
-    let text = pulse::answer_with_terms(report, server.shard.terms(), since)
+    let (report, extension) = current_report(server)?;
+    let text = pulse::extended_answer(report, &extension, since)
         .map_err(|error| CommandError::text(format!("ERR {error}")))?;
     server.reply(key).bulk(&text);
     Ok(())
 }
 
+fn current_report(server: &mut Server) -> Result<(NodeReport, pulse::ReportExtension), Refusal> {
+    let Server { counters, keyspace, routing, tunables, clock, .. } = server;
+    counters.measure_slots(keyspace, routing, tunables.maxmemory, clock.instant);
+    let extension = pulse::ReportExtension {
+        terms: server.shard.terms().clone(),
+        pinned: server.counters.pinned_memory(),
+    };
+    Ok((server.report().ok_or(Refusal::Unmanaged)?, extension))
+}
+
 fn report(server: &mut Server, key: ClientKey) -> CommandResult {
-    let report: NodeReport = server.report().ok_or(Refusal::Unmanaged)?;
-    let text = serde_json::to_vec(&ReportWithTerms { report: &report, terms: server.shard.terms() })
+    let (report, extension) = current_report(server)?;
+    let text = serde_json::to_vec(&pulse::ExtendedReport { report: &report, extension: &extension })
         .map_err(|error| CommandError::text(format!("ERR {error}")))?;
     server.reply(key).bulk(&text);
     Ok(())

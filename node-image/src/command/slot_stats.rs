@@ -1,6 +1,7 @@
 //! CLUSTER SLOT-STATS: the key count, command rate and resource usage of each of this node's slots.
 //!
-//! Modeled on the same command in Valkey 8. `commands-per-minute` and `memory-bytes` are extensions.
+//! Modeled on the same command in Valkey 8. `commands-per-minute`, `memory-bytes` and `pinned-bytes` are
+//! extensions.
 
 use std::cmp::Reverse;
 
@@ -43,8 +44,11 @@ const METRICS: &[Metric] = &[
     ("commands-per-minute", |server, _, slot| server.counters.commands_per_minute(slot), false),
 ];
 
-/// Included only when the reply is ordered by this metric, because Valkey clients do not expect extra fields.
-const MEMORY: Metric = ("memory-bytes", |_, sizes, slot| sizes.memory(slot) as u64, false);
+/// Each is included only when the reply is ordered by it, because Valkey clients do not expect extra fields.
+const SIZES: &[Metric] = &[
+    ("memory-bytes", |_, sizes, slot| sizes.memory(slot) as u64, false),
+    ("pinned-bytes", |_, sizes, slot| sizes.pinned(slot), false),
+];
 
 fn parse(args: Args<'_>, metrics: &[&Metric]) -> Result<Filter, CommandError> {
     if args.is(2, "SLOTSRANGE") && args.len() == 5 {
@@ -85,7 +89,7 @@ fn parse(args: Args<'_>, metrics: &[&Metric]) -> Result<Filter, CommandError> {
 pub(super) fn reply(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let shown = |(_, _, is_cost): &&Metric| !is_cost || !server.counters.slot_costs().is_empty();
     let metrics: Vec<&Metric> =
-        METRICS.iter().filter(shown).chain(args.is(3, MEMORY.0).then_some(&MEMORY)).collect();
+        METRICS.iter().filter(shown).chain(SIZES.iter().filter(|(name, ..)| args.is(3, name))).collect();
     let mut slots: Vec<Slot> = server.routing.shard_slots().iter().collect();
     let sizes = server.keyspace.slot_sizes();
     match parse(args, &metrics)? {

@@ -267,7 +267,9 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
         Command::Backups { name, backups } => backups.run(&Forwarded::of(reach(name)).await?).await,
         Command::Conflicts { name, conflicts } => conflicts.run(&reach(name)).await,
         Command::Slots { name } => slots::print_slots(&of(name).get().await?),
-        Command::Plan { name, shards } => slots::print_plan(&of(name).get().await?, shards),
+        Command::Plan { name, shards } => {
+            slots::print_plan(&reach(name.clone()), &of(name).get().await?, shards).await
+        }
         Command::Gameday { name, day } => day.run(Pods::of(&client, of(name), &namespace).await?).await,
         Command::Receipts { name, output } => {
             let (_, status) = of(name).look().await?;

@@ -282,7 +282,10 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Command::Rebuild(rebuild) => rebuild.run(&layout).await,
         Command::StartEmpty(consent) => consent.run(&layout).await,
         Command::Slots => slots::print_slots(&status::look_at(&layout).await?.0),
-        Command::Plan { shards } => slots::print_plan(&status::look_at(&layout).await?.0, shards),
+        Command::Plan { shards } => {
+            let (cluster, _) = status::look_at(&layout).await?;
+            slots::print_plan(&Folder::of(layout)?, &cluster, shards).await
+        }
         Command::Gameday(day) => gameday::gameday(layout, day).await,
         Command::Receipts { output } => receipts(&layout, output),
         Command::Down { purge } => down::down(&layout, purge).await,

@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use kv_core::load::{self, Measure, Piece};
+use kv_core::capacity::{Capacity, Resource, Shortfall, SlotBytes};
+use kv_core::load::{self, Measure, Piece, SlotLoads};
 use kv_core::plan::Reason;
 use kv_core::rebalance::{self, Move};
 use kv_core::slot::SlotSet;
 use serde::Serialize;
 
 use super::Failure;
+use super::client::{SlotSizes, Who};
 use super::overview::{before_growth, shardable};
+use super::reach::Reach;
 use super::show::{columns, size, words};
 use crate::api::{
     HIBERNATED, KvCluster, KvClusterStatus, NodeHealth, ShardStatus, ShardUsage, WantedState, quantity,
@@ -25,8 +28,13 @@ pub(crate) fn print_slots(cluster: &KvCluster) -> Result<ExitCode, Failure> {
 
 /// Prints the slot migrations needed to reach `shards` shards, without changing anything. Fails if the count
 /// is invalid, some slots have no known owner, or the output cannot be written.
-pub(crate) fn print_plan(cluster: &KvCluster, shards: u16) -> Result<ExitCode, Failure> {
-    super::print(&plan(cluster, shards)?.join("\n"))?;
+pub(super) async fn print_plan(
+    reach: &impl Reach,
+    cluster: &KvCluster,
+    shards: u16,
+) -> Result<ExitCode, Failure> {
+    let sizes = SlotSizes::measure(reach, &Who::default(), cluster).await;
+    super::print(&plan(cluster, shards, sizes)?.join("\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -109,8 +117,8 @@ struct ShardAfter {
     max_bytes: Option<u64>,
 }
 
-fn plan(cluster: &KvCluster, shards: u16) -> Result<Vec<String>, Failure> {
-    let Preview { moves, shards: after, bytes_per_second, notes } = preview(cluster, shards)?;
+fn plan(cluster: &KvCluster, shards: u16, sizes: Result<SlotSizes, Failure>) -> Result<Vec<String>, Failure> {
+    let Preview { moves, shards: after, bytes_per_second, notes } = preview(cluster, shards, sizes)?;
     if moves.is_empty() {
         return Ok(std::iter::once(format!("with {shards} shards, no slots would move"))
             .chain(notes)
@@ -148,7 +156,12 @@ impl ShardAfter {
 }
 
 /// Previews scaling to `shards` shards. Fails if the count is invalid or some slots have no known owner.
-pub(super) fn preview(cluster: &KvCluster, shards: u16) -> Result<Preview, Failure> {
+/// If the slots could not be measured, the preview uses each shard's average and says so.
+pub(super) fn preview(
+    cluster: &KvCluster,
+    shards: u16,
+    sizes: Result<SlotSizes, Failure>,
+) -> Result<Preview, Failure> {
     const MOST: u16 = 1024;
     if !(1..=MOST).contains(&shards) {
         return Err(format!("--shards must be from 1 to {MOST}, not {shards}").into());
@@ -158,28 +171,79 @@ pub(super) fn preview(cluster: &KvCluster, shards: u16) -> Result<Preview, Failu
     if owned.values().fold(SlotSet::default(), SlotSet::union) != SlotSet::all() {
         return Err("some slots have no known owner: wait until the cluster is Ready".into());
     }
-    let usages: BTreeMap<u16, ShardUsage> =
+    let mut usages: BTreeMap<u16, ShardUsage> =
         shards_of(cluster).iter().map(|shard| (shard.index, usage(shard))).collect();
-    let bytes = |one: &Move| {
-        let data = usages.get(&one.from).map_or(0, |usage| usage.data_bytes);
-        one.share_of(data, owned.get(&one.from).map_or(0, SlotSet::len))
-    };
+    let caveat = sizes.as_ref().err().map(|why| {
+        format!("the slots cannot be measured ({why}), so these figures assume that all slots of a shard are equally large")
+    });
+    let sizes = sizes.unwrap_or_else(|_| average_sizes(cluster));
+    // The measurement is more recent than the status.
+    for (usage, slots) in usages.values_mut().zip(owned.values()) {
+        usage.used_bytes =
+            usage.used_bytes.saturating_sub(usage.data_bytes).saturating_add(sizes.data.sum(slots));
+    }
     let planned = |one: &Move| PlannedMove {
         from: one.from,
         to: one.to,
         slots: one.slots.len(),
-        bytes: bytes(one),
+        bytes: sizes.data.sum(&one.slots),
         ranges: one.slots.to_string(),
     };
-    let moves: Vec<_> = wanted(cluster, &owned, &usages, shards).iter().map(planned).collect();
-    let mut notes = if moves.is_empty() { Vec::new() } else { notes(cluster, owned.len()) };
+    let wanted = wanted(cluster, &owned, &usages, &sizes.data, shards);
+    let moves: Vec<_> = wanted.iter().map(planned).collect();
+    let mut notes = Vec::new();
+    if !moves.is_empty() {
+        let shortfall = shortfall(&owned, &usages, &sizes, &wanted);
+        notes.extend(caveat.into_iter().chain(shortfall.map(|shortfall| describe(cluster, &shortfall))));
+        notes.extend(migration_notes(cluster, owned.len()));
+    }
     notes.extend(keys_in_the_way(cluster));
     let shards = after(shards, &owned, &usages, &moves);
     Ok(Preview { moves, shards, bytes_per_second: rate(cluster), notes })
 }
 
+/// Assumes that all slots of a shard have the same size.
+fn average_sizes(cluster: &KvCluster) -> SlotSizes {
+    let mut data = SlotBytes::default();
+    for shard in shards_of(cluster) {
+        data.spread(&served(shard).iter().collect::<Vec<_>>(), usage(shard).data_bytes);
+    }
+    SlotSizes { data, pinned: None }
+}
+
+/// Finds a shard that could not hold its data after the migrations.
+fn shortfall(
+    owned: &BTreeMap<u16, SlotSet>,
+    usages: &BTreeMap<u16, ShardUsage>,
+    sizes: &SlotSizes,
+    moves: &[Move],
+) -> Option<Shortfall> {
+    let of_memory = sizes.pinned.as_ref().filter(|(_, limit)| *limit > 0).and_then(|(pinned, limit)| {
+        let used = |one: &Move| owned.get(&one.to).map_or(0, |slots| pinned.sum(slots));
+        Shortfall::find(Resource::PinnedMemory, pinned, moves, |one| {
+            Some(Capacity { used: used(one), limit: *limit })
+        })
+    });
+    // A new shard gets the same limit as the others.
+    let capacity = |one: &Move| {
+        let target = usages.get(&one.to);
+        let limit = target.or(usages.get(&one.from))?.max_bytes?;
+        Some(Capacity { used: target.map_or(0, |usage| usage.used_bytes), limit })
+    };
+    of_memory.or_else(|| Shortfall::find(Resource::Data, &sizes.data, moves, capacity))
+}
+
+fn describe(cluster: &KvCluster, shortfall: &Shortfall) -> String {
+    let policy = cluster.spec.config.get("maxmemory-policy");
+    if policy.is_some_and(|policy| policy.to_string().to_ascii_lowercase().starts_with("allkeys")) {
+        let (shard, needed, limit) = (shortfall.shard, size(shortfall.needed), size(shortfall.limit));
+        return format!("shard {shard} would evict keys, because {needed} do not fit in {limit}");
+    }
+    shortfall.to_string()
+}
+
 /// Returns notes about slot migration in a cluster that currently has `shards` shards.
-fn notes(cluster: &KvCluster, shards: usize) -> Vec<String> {
+fn migration_notes(cluster: &KvCluster, shards: usize) -> Vec<String> {
     let mut notes = Vec::new();
     match cluster.spec.state {
         WantedState::Running if !cluster.spec.rebalance.paused => {}
@@ -198,12 +262,13 @@ const SECOND_SHARD: &str = "Clients must then support Redis Cluster. Other clien
      CROSSSLOT errors. No slots are migrated while such clients use keys from several slots together (see \
      spec.rebalance.singleServerClients).";
 
-/// Returns the migrations that the operator would plan. Per-slot sizes are not available here, so all slots
-/// in a shard are assumed to be the same size.
+/// Returns the migrations that the operator would plan. Commands are assumed to be spread evenly over a
+/// shard's slots.
 fn wanted(
     cluster: &KvCluster,
     owned: &BTreeMap<u16, SlotSet>,
     usages: &BTreeMap<u16, ShardUsage>,
+    sizes: &SlotBytes,
     shards: u16,
 ) -> Vec<Move> {
     let weights = cluster.spec.rebalance.weights();
@@ -211,10 +276,11 @@ fn wanted(
         return rebalance::moves(owned, shards, &weights);
     };
     let piece = |(shard, slots): (&u16, &SlotSet)| {
-        let load = usages.get(shard).map_or(0, |usage| match measure {
-            Measure::Bytes => usage.data_bytes,
-            Measure::Commands => usage.commands_per_second.saturating_mul(60),
-        });
+        if measure == Measure::Bytes {
+            let own = |slot| if slots.contains(slot) { sizes.get(slot) } else { 0 };
+            return (*shard, SlotLoads::new(own).of(slots));
+        }
+        let load = usages.get(shard).map_or(0, |usage| usage.commands_per_second.saturating_mul(60));
         let largest = load.div_ceil((slots.len() as u64).max(1));
         (*shard, vec![Piece { slots: slots.iter().collect(), load, largest }])
     };
@@ -274,6 +340,16 @@ fn summary(moves: &[PlannedMove], rate: Option<u64>) -> String {
 mod tests {
     use super::*;
 
+    fn plan(cluster: &KvCluster, shards: u16) -> Result<Vec<String>, Failure> {
+        super::plan(cluster, shards, Ok(average_sizes(cluster)))
+    }
+
+    #[test]
+    fn a_plan_without_measured_sizes_says_so() {
+        let text = super::plan(&cluster(), 1, Err("forbidden".into())).unwrap().join("\n");
+        assert!(text.contains("17.00M") && text.contains("cannot be measured (forbidden)"), "{text}");
+    }
+
     fn cluster() -> KvCluster {
         let shard = |index: u16, slots: &str| {
             serde_json::json!({
@@ -302,7 +378,7 @@ mod tests {
         assert!(text.contains("1      0    8192    8.00M   8192-16383"), "{text}");
         assert!(text.contains("0       16384         17.00M (over limit)   12.00M"), "{text}");
         assert!(
-            text.ends_with(
+            text.contains(
                 "8192 slots with 8.00M of data would move: about 8 s at 1.00M/s, one migration at a time"
             ),
             "{text}"

@@ -13,10 +13,9 @@ use kv_core::id::{ClusterUid, Epoch};
 use kv_core::key_groups::advice::Combination;
 use kv_core::key_groups::protocol::{Order, Report};
 use kv_core::opinion::Trouble;
-use kv_core::pulse::Answer;
+use kv_core::pulse::{Answer, ReportExtension};
 use kv_core::shard::{NodeAddress, ShardConfig};
 use kv_core::slot::SlotSet;
-use kv_core::terms::TermHistory;
 use kv_core::users::DEFAULT;
 use kv_wire::client::{Client, Error, Options};
 use kv_wire::{Command, Value};
@@ -340,19 +339,19 @@ impl NodeClient {
     /// # Errors
     /// If no report is received.
     pub async fn call(&self, request: &Request) -> Result<Answer, ClientError> {
-        Ok(self.call_with_terms(request).await?.0)
+        Ok(self.call_extended(request).await?.0)
     }
 
-    /// Like [`NodeClient::call`], and also returns the term history if the answer is a full report.
-    pub(super) async fn call_with_terms(
+    /// Like [`NodeClient::call`], and also returns the newer fields if the answer is a full report.
+    pub(super) async fn call_extended(
         &self,
         request: &Request,
-    ) -> Result<(Answer, Option<TermHistory>), ClientError> {
+    ) -> Result<(Answer, Option<ReportExtension>), ClientError> {
         let text = self.send(request).await?;
         let answer = Answer::read(&text)
             .map_err(|error| self.protocol(request.name(), format!("invalid report ({error})")))?;
-        let terms = matches!(answer, Answer::Report(..)).then(|| TermHistory::in_report(&text));
-        Ok((answer, terms))
+        let extension = matches!(answer, Answer::Report(..)).then(|| ReportExtension::read(&text));
+        Ok((answer, extension))
     }
 
     /// Like [`NodeClient::call`], for requests that return other JSON instead of a report.

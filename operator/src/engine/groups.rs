@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kv_core::capacity::PinnedByShard;
 use kv_core::id::NodeId;
 use kv_core::key_groups::protocol::{Order, Report, Stage, State};
 use kv_core::plan::{GroupsAnswers, GroupsPlan, Observed, Plan, plan_with_key_groups};
@@ -40,13 +41,13 @@ struct Sent {
 
 impl Groups {
     /// Computes the plan for a reconciliation pass.
-    pub fn plan(&mut self, spec: &PlannerSpec, observed: &Observed) -> Plan {
+    pub fn plan(&mut self, spec: &PlannerSpec, observed: &Observed, pinned: &PinnedByShard) -> Plan {
         let runs = runs(observed);
         // A restarted node may run a different release.
         self.sent.retain(|id, sent| runs.get(id) == Some(&sent.run_id.as_str()));
         self.answers.retain(|id, _| self.sent.contains_key(id));
         let plan;
-        (plan, self.plan) = plan_with_key_groups(spec, observed, &self.answers);
+        (plan, self.plan) = plan_with_key_groups(spec, observed, &self.answers, pinned);
         plan
     }
 
@@ -130,8 +131,9 @@ pub(super) async fn preview(
 ) -> (Plan, GroupsPlan) {
     const LONGEST: Duration = Duration::from_secs(30);
     let (began, mut answers) = (Instant::now(), GroupsAnswers::new());
+    let pinned = prober.pinned_memory();
     for round in 0_u32.. {
-        let (_, groups) = plan_with_key_groups(spec, observed, &answers);
+        let (_, groups) = plan_with_key_groups(spec, observed, &answers, &pinned);
         if round > 0
             && (groups.delay != Some(kv_core::plan::GroupsDelay::Counting) || began.elapsed() > LONGEST)
         {
@@ -143,5 +145,5 @@ pub(super) async fn preview(
         answers.extend(futures::future::join_all(asked).await.into_iter().flatten());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    plan_with_key_groups(spec, observed, &answers)
+    plan_with_key_groups(spec, observed, &answers, &pinned)
 }

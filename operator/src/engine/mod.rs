@@ -41,6 +41,7 @@ mod config;
 mod damage;
 pub mod dialer;
 mod execute;
+mod failing_work;
 mod groups;
 mod health;
 #[cfg(feature = "kubernetes")]
@@ -366,9 +367,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// Computes the plan for a pass, ensuring that no shard that had data starts empty without confirmation.
     fn plan(&mut self, spec: &PlannerSpec, observed: &mut Observed) -> Plan {
-        let Some(annotations) = self.provider.annotations() else { return self.groups.plan(spec, observed) };
+        self.reporter.pinned = self.sight.prober.pinned_memory();
+        let Some(annotations) = self.provider.annotations() else {
+            return self.groups.plan(spec, observed, &self.reporter.pinned);
+        };
         self.losses.look(spec, &annotations, observed);
-        let mut plan = self.groups.plan(spec, observed);
+        let mut plan = self.groups.plan(spec, observed, &self.reporter.pinned);
         let started = self.losses.guard(spec, &annotations, observed, &mut plan);
         self.settle_losses(&annotations, &plan, started);
         plan

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use kv_core::capacity::PinnedByShard;
 use kv_core::directive::SharedDirectives;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::key_groups::advice::Combination;
@@ -67,9 +68,9 @@ impl NodeHandle {
     /// # Errors
     /// If no report is received.
     pub async fn call(&self, request: &Request) -> Result<(), ClientError> {
-        let outcome = self.client.call_with_terms(request).await;
+        let outcome = self.client.call_extended(request).await;
         let error = outcome.as_ref().err().cloned();
-        if lock(&self.seen).record_with_terms(outcome) {
+        if lock(&self.seen).record_extended(outcome) {
             self.wake.notify_one();
         }
         error.map_or(Ok(()), Err)
@@ -414,6 +415,16 @@ impl Prober {
             }
         }
         history
+    }
+
+    /// The pinned memory that the responsive masters of tiered shards have reported.
+    pub(super) fn pinned_memory(&self) -> PinnedByShard {
+        let shards = self.shards.iter().filter_map(|(shard, nodes)| {
+            let mut responsive =
+                nodes.values().map(|node| lock(&node.seen)).filter(|seen| seen.error.is_none());
+            Some((*shard, responsive.find_map(|seen| seen.pinned.clone())?))
+        });
+        shards.collect()
     }
 
     /// When the named node was last seen accepting writes.

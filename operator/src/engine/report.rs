@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use kv_core::capacity::PinnedByShard;
 use kv_core::condition::Condition;
 use kv_core::key_groups::advice::Combination;
 use kv_core::plan::{Diagnostics, GroupsPlan, Observed, Overview, Plan, Problem, Reason, Step, assess};
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 use super::advice::Advice;
 use super::conditions::Inputs;
 use super::config::Idle;
+use super::failing_work::FailingWork;
 use super::health::Health;
 use super::jobs::Job;
 use super::lifecycle::LifecycleStatus;
@@ -49,6 +51,9 @@ pub(super) struct Reporter {
     pub backups: backup::Findings,
     /// Why each busy node is busy, by node name.
     busy: BTreeMap<String, String>,
+    /// The pinned memory that the last plan was based on.
+    pub pinned: PinnedByShard,
+    failing_work: FailingWork,
     receipts: Receipts,
     moves: Moves,
     transitions: Transitions,
@@ -72,6 +77,8 @@ impl Reporter {
             secure: None,
             groups: GroupsPlan::default(),
             combinations: Vec::new(),
+            pinned: PinnedByShard::new(),
+            failing_work: FailingWork::default(),
             lifecycle: LifecycleStatus::of(before, Instant::now()),
             backups: backup::Findings::default(),
             busy: BTreeMap::new(),
@@ -225,7 +232,11 @@ impl Reporter {
         let strict = self.health.strict(plan);
         let memory = self.health.note(&wanted.spec, &strict, Instant::now());
         let nodes = assess(&wanted.spec, observed, &strict, memory, &diagnostics);
+        let of_backups: Vec<_> = self.backups.conditions().collect();
+        self.failing_work.observe_migrations(observed, plan, Instant::now());
+        self.failing_work.observe_conditions(&of_backups, Instant::now());
         let inputs = Inputs {
+            failing_work: &self.failing_work.problems(Instant::now()),
             nodes: &nodes,
             has_shards: !observed.shards.is_empty(),
             problems: &diagnostics.problems,
@@ -239,7 +250,7 @@ impl Reporter {
         };
         let events = self.lifecycle.advance(inputs.is_healthy(), Instant::now());
         let mut conditions = inputs.conditions(&self.lifecycle);
-        conditions.extend(self.backups.conditions());
+        conditions.extend(of_backups);
         if !self.combinations.is_empty() {
             conditions.extend(super::shardable::condition(&wanted.spec.key_groups, &self.combinations));
         }
@@ -281,6 +292,7 @@ impl Reporter {
         let for_key_groups = self.groups.delay.as_ref().map(|_| self.groups.word(&Reason::RebalancingPaused));
         Diagnostics {
             unattended: None,
+            pinned: self.pinned.clone(),
             problems,
             busy_nodes: self.busy.clone(),
             step_errors: step_errors.collect(),

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use kv_core::capacity::PinnedMemory;
 use kv_core::control::{DataState, LinkState, NodeReport, NodeState};
 use kv_core::heartbeat::Heartbeat;
 use kv_core::id::{Epoch, NodeId};
@@ -14,7 +15,7 @@ use kv_core::load::SlotLoads;
 use kv_core::opinion::{self, Trouble};
 use kv_core::plan::NodeObserved;
 use kv_core::progress::Progress;
-use kv_core::pulse::{Answer, Pulse};
+use kv_core::pulse::{Answer, Pulse, ReportExtension};
 use kv_core::slot::SlotSet;
 use kv_core::terms::TermHistory;
 use tokio::time::Instant;
@@ -51,6 +52,8 @@ pub(super) struct Seen {
     digest: Option<Arc<str>>,
     /// The term history that the node's process has reported.
     pub(super) terms: TermHistory,
+    /// Set while the node reports being a master with tiering.
+    pub(super) pinned: Option<PinnedMemory>,
     failures: u32,
     refusals: u32,
     pub(super) error: Option<ClientError>,
@@ -100,6 +103,7 @@ impl Seen {
             report: None,
             digest: None,
             terms: TermHistory::default(),
+            pinned: None,
             failures: 0,
             refusals: 0,
             error: None,
@@ -180,16 +184,17 @@ impl Seen {
         })
     }
 
-    /// Like [`Seen::record`], for a reply that may include a term history.
-    pub(super) fn record_with_terms(
+    /// Like [`Seen::record`], for a reply that may include the newer report fields.
+    pub(super) fn record_extended(
         &mut self,
-        outcome: Result<(Answer, Option<TermHistory>), ClientError>,
+        outcome: Result<(Answer, Option<ReportExtension>), ClientError>,
     ) -> bool {
         let mut has_new_terms = false;
-        if let Ok((Answer::Report(report, _), Some(terms))) = &outcome {
+        if let Ok((Answer::Report(report, _), Some(ReportExtension { terms, pinned }))) = &outcome {
             if self.report.as_ref().is_some_and(|old| old.run_id != report.run_id) {
                 self.terms = TermHistory::default();
             }
+            self.pinned.clone_from(pinned);
             // Merge, because replies can arrive out of order.
             has_new_terms = self.terms.merge(terms);
         }

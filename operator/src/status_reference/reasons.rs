@@ -150,6 +150,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("SlotsUnserved", "Some slots are not assigned to any shard."),
             ("SourceRefused", "`spec.source` is ignored because it would replace existing data."),
             ("RestoreFails", "The restore has failed and is being retried."),
+            ("MigrationFails", "A slot migration keeps failing and is being retried."),
             ("MemoryLimitRefused", "A lower memory limit cannot be applied because the data would not fit."),
             ("TieringNotApplied", "A node's image is too old for tiering."),
             ("TieringStillNeeded", "Tiering stays enabled because the data does not fit in memory."),
@@ -183,8 +184,8 @@ pub(super) const SECTIONS: &[Section] = &[
     },
     Section {
         heading: "## Backup errors",
-        text: "These errors can occur during backups, drills, restores and cross-site replication. A \
-                failed backup does not make the cluster `Degraded`.",
+        text: "These errors can occur during backups, drills, restores and cross-site replication. \
+                Errors that persist for a minute also make the cluster `Degraded`.",
         reasons: &[
             ("BackupNotRunning", "`kv-backup` is not running or not responding."),
             ("InvalidStore", "The store's settings are invalid."),

@@ -10,6 +10,7 @@
 mod auth;
 mod backup;
 mod busy;
+mod capacity;
 mod chores;
 mod data_loss;
 mod faults;

@@ -14,6 +14,7 @@ mod reason;
 mod step;
 
 // Facts about a shard, combined by `survey`.
+mod capacity;
 mod claims;
 mod exposure;
 mod free;
@@ -73,6 +74,7 @@ pub use step::{Action, Plan, ShardPlan, Step, WishEnd, Workload};
 #[deprecated(note = "use `NodeHealth`")]
 pub type NodeCondition = NodeHealth;
 
+use crate::capacity::PinnedByShard;
 use crate::spec::PlannerSpec;
 use free::Free;
 use next::Candidates;
@@ -92,6 +94,11 @@ pub fn plan_failover(spec: &PlannerSpec, observed: &Observed, shard: u16) -> Opt
 #[must_use]
 #[doc(hidden)]
 pub fn plan_cluster(spec: &PlannerSpec, observed: &Observed) -> Plan {
+    plan_with_pinned_memory(spec, observed, &PinnedByShard::new())
+}
+
+/// Like [`plan_cluster`], and also checks that tiered shards have enough memory for migrating slots.
+fn plan_with_pinned_memory(spec: &PlannerSpec, observed: &Observed, pinned: &PinnedByShard) -> Plan {
     // Gather facts about the shards.
     let mut shards = survey(spec, observed);
     claims::find(&mut shards);
@@ -101,7 +108,7 @@ pub fn plan_cluster(spec: &PlannerSpec, observed: &Observed) -> Plan {
     // Find each shard's candidate steps, and the slots to migrate.
     let candidates: Vec<_> = shards.iter().map(|view| Candidates::of(view, &shards, &free)).collect();
     let moves = transfer::moves(&shards);
-    let hindrance = preflight::hindrance(&shards, &moves);
+    let hindrance = preflight::hindrance(&shards, &moves, pinned);
     let stages = schedule::schedule(&shards, &moves, hindrance.is_some());
     let idle = shards.iter().zip(&candidates).filter(|(_, candidates)| candidates.is_free());
     let moving = transfer::steps(&shards, &stages, &idle.map(|(view, _)| view.index).collect());

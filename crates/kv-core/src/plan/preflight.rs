@@ -3,23 +3,22 @@
 
 use std::collections::BTreeMap;
 
+use crate::capacity::PinnedByShard;
+use crate::plan::capacity::shortfall;
 use crate::plan::exposure::strands_clients;
 use crate::plan::reason::Reason;
 use crate::plan::side::Side;
 use crate::plan::view::View;
-use crate::rebalance::{Move, SingleServerClients, Strategy};
+use crate::rebalance::{Move, SingleServerClients};
 
 /// Slots migrate to a second shard only if there has been no cross-slot request for this long.
 const ABSENT_MS: u64 = 10 * 60 * 1000;
 
 /// Why no new migrations may start, or `None` if they may.
-pub(super) fn hindrance(views: &[View<'_>], moves: &[Move]) -> Option<Reason> {
+pub(super) fn hindrance(views: &[View<'_>], moves: &[Move], pinned: &PinnedByShard) -> Option<Reason> {
     let spec = views.first().map(|view| view.spec).filter(|_| !moves.is_empty())?;
-    // Memory can run short only when scaling in or balancing by commands. Otherwise slots go to new, empty
-    // shards or to shards with less data.
-    let retires = moves.iter().any(|one| one.from >= spec.shards);
-    let is_checked = retires || spec.rebalance.strategy == Strategy::Commands;
-    let lacks = is_checked.then(|| shortage(views, moves)).flatten();
+    let lacks = shortfall(views, moves, pinned)
+        .map(|shortfall| Reason::NoRoom { shard: shortfall.shard, megabytes: shortfall.megabytes() });
     let paused = || spec.rebalance.paused.then_some(Reason::RebalancingPaused);
     lacks
         .or_else(|| single_server(views, moves))
@@ -59,20 +58,3 @@ fn of_two_releases(views: &[View<'_>]) -> Option<Reason> {
     differ.then_some(Reason::ReleasesDiffer)
 }
 
-/// Finds the shard with the largest memory shortfall after the migrations. Slot sizes are estimated from
-/// their shard's average.
-fn shortage(views: &[View<'_>], moves: &[Move]) -> Option<Reason> {
-    let mut incoming: BTreeMap<u16, u64> = BTreeMap::new();
-    for one in moves {
-        let source = Side::find(views, one.from)?;
-        *incoming.entry(one.to).or_default() += one.share_of(source.own_bytes(), source.slots());
-    }
-    let lacks = |(shard, bytes): (u16, u64)| {
-        let usage = Side::find(views, shard)?.usage();
-        let after = usage.used_bytes.saturating_sub(usage.foreign_bytes).saturating_add(bytes);
-        let bounded = usage.max_bytes > 0 && !usage.evicts;
-        Some((after.saturating_sub(usage.max_bytes), shard)).filter(|(lack, _)| bounded && *lack > 0)
-    };
-    let (bytes, shard) = incoming.into_iter().filter_map(lacks).max()?;
-    Some(Reason::NoRoom { shard, megabytes: bytes.div_ceil(1 << 20) })
-}

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::capacity::PinnedByShard;
 use crate::condition::{Condition, ConditionType};
+use crate::plan::capacity::shortfall;
 use crate::plan::free::Free;
 use crate::plan::observed::{NodeObserved, Observed, Template};
 use crate::plan::progress::{self, MoveStatus};
@@ -73,6 +75,8 @@ pub struct Diagnostics {
     pub migration_pause: Option<(&'static str, String)>,
     /// Shown instead of the planned steps if no operator is running to execute them.
     pub unattended: Option<String>,
+    /// The pinned memory that the plan was based on.
+    pub pinned: PinnedByShard,
 }
 
 impl Diagnostics {
@@ -136,7 +140,10 @@ pub fn assess(
     let wanted = |shard: &&ShardPlan| shard.index < spec.shards;
     let masters = plan.shards.iter().filter(wanted).filter(|shard| shard.takes_writes()).count();
     let unserved = unserved_slots(plan, &views);
-    let found = refused_source(spec, plan).into_iter().chain(no_room(plan)).chain(unserved.clone());
+    let found = refused_source(spec, plan)
+        .into_iter()
+        .chain(no_room(plan, &views, &diagnostics.pinned))
+        .chain(unserved.clone());
     let problems: Vec<_> = diagnostics.problems.iter().cloned().chain(found).collect();
     let paused = clients_paused(observed, plan);
     let shards: Vec<_> = views.iter().map(shard_status).collect();
@@ -405,9 +412,11 @@ fn unserved_slots(plan: &Plan, views: &[View<'_>]) -> Option<Problem> {
 }
 
 /// Returns a problem if slot migration is blocked until the user acts.
-fn no_room(plan: &Plan) -> Option<Problem> {
+fn no_room(plan: &Plan, views: &[View<'_>], pinned: &PinnedByShard) -> Option<Problem> {
     let reason = plan.hindrance.as_ref().filter(|reason| reason.is_warning())?;
-    Some(Problem { reason: reason.code().to_owned(), message: reason.to_string() })
+    let figures = shortfall(views, &plan.moves, pinned).filter(|_| matches!(reason, Reason::NoRoom { .. }));
+    let message = figures.map_or_else(|| reason.to_string(), |figures| figures.to_string());
+    Some(Problem { reason: reason.code().to_owned(), message })
 }
 
 fn up_to_date(spec: &PlannerSpec, observed: &Observed) -> Condition {

@@ -196,23 +196,4 @@ impl TermHistory {
         let (end, predecessor) = (previous.end?, term.predecessor.as_ref()?);
         (predecessor.epoch..term.epoch).contains(&end.epoch).then_some((previous.epoch, end))
     }
-
-    /// Extracts the term history from a node's JSON report. Empty if the node's release does not record terms.
-    #[must_use]
-    pub fn in_report(json: &[u8]) -> Self {
-        #[derive(Deserialize)]
-        struct Report {
-            terms: TermHistory,
-        }
-        serde_json::from_slice(json).map(|Report { terms }| terms).unwrap_or_default()
-    }
-}
-
-/// A report as a node sends it. Readers that know only [`NodeReport`] ignore the additional field.
-#[derive(Serialize)]
-pub struct ReportWithTerms<'a> {
-    #[serde(flatten)]
-    pub report: &'a NodeReport,
-    #[serde(skip_serializing_if = "TermHistory::is_empty")]
-    pub terms: &'a TermHistory,
 }

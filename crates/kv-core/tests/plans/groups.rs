@@ -68,7 +68,9 @@ impl Groups {
             "done" => _ = self.slow.remove(&name),
             "round" => {
                 for _ in 0..name.parse().expect("a number") {
-                    for (id, order) in plan_with_key_groups(spec, observed, &self.answers).1.orders {
+                    for (id, order) in
+                        plan_with_key_groups(spec, observed, &self.answers, &Default::default()).1.orders
+                    {
                         let answer = self.obey(observed, id, order);
                         self.answers.insert(id, answer);
                     }
@@ -98,7 +100,7 @@ impl Groups {
     }
 
     pub fn show(&self, spec: &PlannerSpec, observed: &Observed) -> String {
-        let (plan, groups) = plan_with_key_groups(spec, observed, &self.answers);
+        let (plan, groups) = plan_with_key_groups(spec, observed, &self.answers, &Default::default());
         let mut text = format!("groups: {}\n", groups.state.as_ref().map_or("unknown".to_owned(), state));
         if let Some(delay) = &groups.delay {
             writeln!(text, "  {}: {delay}", delay.code()).expect("a text");
@@ -152,7 +154,11 @@ fn nodes_that_serve_all_keys_have_the_same_groups_whatever_two_operators_do() {
                 5..10 => observed.clone_from(&scene.observed),
                 10 => answers.clear(),
                 11..35 => sent.extend(
-                    plan_with_key_groups(spec, observed, answers).1.orders.into_iter().map(|it| (who, it)),
+                    plan_with_key_groups(spec, observed, answers, &Default::default())
+                        .1
+                        .orders
+                        .into_iter()
+                        .map(|it| (who, it)),
                 ),
                 _ if sent.is_empty() => {}
                 _ => {

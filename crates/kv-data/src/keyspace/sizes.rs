@@ -1,5 +1,8 @@
 //! Slot sizes summed over all databases. A shard that owns a slot owns its keys in every database.
 
+use std::sync::OnceLock;
+
+use kv_core::capacity::SlotBytes;
 use kv_core::slot::Slot;
 
 use super::Keyspace;
@@ -11,6 +14,7 @@ pub struct SlotSizes<'a> {
     used: Vec<usize>,
     /// The non-empty hidden databases of an active-active site.
     hidden: Vec<usize>,
+    pinned: OnceLock<SlotBytes>,
 }
 
 impl Keyspace {
@@ -23,7 +27,7 @@ impl Keyspace {
     #[must_use]
     pub fn slot_sizes(&self) -> SlotSizes<'_> {
         let hidden = (self.databases()..self.stored_databases()).filter(|db| self.len(*db) > 0).collect();
-        SlotSizes { keyspace: self, used: self.used_databases().collect(), hidden }
+        SlotSizes { keyspace: self, used: self.used_databases().collect(), hidden, pinned: OnceLock::new() }
     }
 }
 
@@ -31,6 +35,27 @@ impl SlotSizes<'_> {
     /// The databases that have keys in a slot, in ascending order.
     pub fn databases(&self, slot: Slot) -> impl Iterator<Item = usize> {
         self.used.iter().copied().filter(move |db| self.keyspace.slot_len(*db, slot) > 0)
+    }
+
+    fn tiering_budget(&self) -> Option<usize> {
+        self.keyspace.tier()?.budget
+    }
+
+    /// Whether values can be spilled to disk.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_tiered(&self) -> bool {
+        self.tiering_budget().is_some()
+    }
+
+    /// The estimated bytes of a slot that must stay in memory. Without tiering, that is the whole slot.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pinned(&self, slot: Slot) -> u64 {
+        match self.tiering_budget() {
+            Some(budget) => self.pinned.get_or_init(|| self.keyspace.pinned_memory(budget)).get(slot),
+            None => self.memory(slot) as u64,
+        }
     }
 
     /// Number of keys in a slot.

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use kv_core::capacity::PinnedMemory;
 use kv_core::control::{NodeState, Usage};
 use kv_core::id::Epoch;
 use kv_core::load::SlotLoads;
@@ -17,6 +18,11 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Maximum age of the cached per-slot statistics. Recomputing them for all slots blocks clients for a large fraction of
 /// a millisecond.
 const LOADS_PERIOD: Duration = Duration::from_secs(5);
+
+/// The statistics are recomputed sooner once the data has grown or shrunk by 1/`CHANGE_DIVISOR` of its size
+/// and by `CHANGE_BYTES`, so that capacity checks see a bulk load.
+const CHANGE_DIVISOR: usize = 16;
+const CHANGE_BYTES: usize = 256 * 1024;
 
 /// A number of events per second.
 #[derive(Clone, Copy, Debug)]
@@ -94,7 +100,10 @@ pub(in crate::server) struct Loads {
     at: Instant,
     /// Epoch of the configuration that these statistics were computed for.
     epoch: Epoch,
+    /// The size of all data when the statistics were computed.
+    data_bytes: usize,
     bytes: SlotLoads,
+    pinned: Option<PinnedMemory>,
     commands: Option<SlotLoads>,
 }
 
@@ -102,6 +111,46 @@ impl Counters {
     /// The average number of commands per minute for a slot.
     pub(crate) fn commands_per_minute(&self, slot: Slot) -> u64 {
         self.demand.of(slot)
+    }
+
+    /// Recomputes a master's per-slot statistics if they are out of date.
+    pub(crate) fn measure_slots(
+        &mut self,
+        keyspace: &Keyspace,
+        routing: &Routing,
+        maxmemory: u64,
+        now: Instant,
+    ) {
+        let Some(config) = routing.config().filter(|_| routing.state() == NodeState::Master) else {
+            self.loads = None;
+            return;
+        };
+        let data_bytes = keyspace.data_bytes();
+        let is_fresh = |loads: &Loads| {
+            loads.epoch == config.epoch
+                && now.duration_since(loads.at) < LOADS_PERIOD
+                && loads.data_bytes.abs_diff(data_bytes) <= CHANGE_BYTES.max(data_bytes / CHANGE_DIVISOR)
+        };
+        if self.loads.as_ref().is_some_and(is_fresh) {
+            return;
+        }
+        let own = config.given.iter().map(|given| &given.slots).fold(config.slots.clone(), SlotSet::union);
+        let of_own = |size: &dyn Fn(Slot) -> u64| {
+            let bytes: Vec<u64> =
+                (0..SLOT_COUNT).map(|slot| if own.contains(slot) { size(slot) } else { 0 }).collect();
+            SlotLoads::new(|slot| bytes.get(usize::from(slot)).copied().unwrap_or(0))
+        };
+        let sizes = keyspace.slot_sizes();
+        let bytes = of_own(&|slot| sizes.memory(slot) as u64);
+        let pinned = (sizes.is_tiered() && maxmemory > 0)
+            .then(|| PinnedMemory { slots: of_own(&|slot| sizes.pinned(slot)), limit: maxmemory });
+        let commands = self.demand.told(&own);
+        self.loads = Some(Loads { at: now, epoch: config.epoch, data_bytes, bytes, pinned, commands });
+    }
+
+    /// The memory that tiering cannot free, or `None` unless this is a master with tiering.
+    pub(crate) fn pinned_memory(&self) -> Option<PinnedMemory> {
+        self.loads.as_ref()?.pinned.clone()
     }
 
     /// The size of each slot in bytes, and its commands per minute, for reports.
@@ -133,22 +182,7 @@ impl Server {
         self.time_excess();
         let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master);
         self.counters.demand.tend(config.map(|config| config.slots.len()), now);
-        let Some(config) = config else {
-            self.counters.loads = None;
-            return;
-        };
-        let fresh =
-            |loads: &Loads| loads.epoch == config.epoch && now.duration_since(loads.at) < LOADS_PERIOD;
-        if !self.counters.loads.as_ref().is_some_and(fresh) {
-            let own =
-                config.given.iter().map(|given| &given.slots).fold(config.slots.clone(), SlotSet::union);
-            let sizes = self.keyspace.slot_sizes();
-            let of = |slot| if own.contains(slot) { sizes.memory(slot) as u64 } else { 0 };
-            let bytes: Vec<u64> = (0..SLOT_COUNT).map(of).collect();
-            let bytes = SlotLoads::new(|slot| bytes.get(usize::from(slot)).copied().unwrap_or(0));
-            let commands = self.counters.demand.told(&own);
-            self.counters.loads = Some(Loads { at: now, epoch: config.epoch, bytes, commands });
-        }
+        self.counters.measure_slots(&self.keyspace, &self.routing, self.tunables.maxmemory, now);
     }
 
     /// Dataset size and load, for the node report.

@@ -22,7 +22,7 @@ use crate::tls::{CA, State, ca_secret, state_secret};
 const VARIABLES: [&str; 2] = ["KV_PASSWORD", "REDISCLI_AUTH"];
 
 /// Authentication options.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub(in crate::cli) struct Who {
     /// Authenticate as this user instead of `default`. The password is read from the user's Secret. If there
     /// is no Secret that you can read, it is taken from the KV_PASSWORD or REDISCLI_AUTH environment

@@ -26,6 +26,7 @@ mod reply;
 mod routing;
 mod scope;
 mod session;
+mod slot_sizes;
 
 pub(super) use conflicts::Conflicts;
 pub(super) use link::{ANSWER_WITHIN, Link};
@@ -34,6 +35,7 @@ use pool::Pool;
 pub(super) use reply::Reply;
 use scope::{Scope, Words, is_report, scope, word};
 use session::{Outcome, Session};
+pub(super) use slot_sizes::SlotSizes;
 
 /// Maximum number of lines in the history.
 const HISTORY: usize = 1000;

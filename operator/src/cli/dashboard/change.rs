@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::{App, Backend, Seen};
 use crate::api::{self, KvCluster};
 use crate::cli::backup::{Archive, unused_name};
+use crate::cli::client::SlotSizes;
 use crate::cli::{Failure, IS_HIBERNATED, slots};
 use crate::object::ObjectMeta;
 use crate::wish;
@@ -111,7 +112,10 @@ pub(super) async fn preview<B: Backend>(app: &App<B>, asked: Asked) -> Result<Va
     let mut change = asked.change.checked(&seen.cluster)?;
     let mut plan = None;
     match &mut change {
-        Change::Scale { shards: Some(shards), .. } => plan = Some(slots::preview(&seen.cluster, *shards)?),
+        Change::Scale { shards: Some(shards), .. } => {
+            let sizes = SlotSizes::measure(&app.backend.reach(&seen)?, &app.who, &seen.cluster).await;
+            plan = Some(slots::preview(&seen.cluster, *shards, sizes)?);
+        }
         Change::Backup { name } => {
             let known = app.backend.archive(&seen).await?.report().await?.archive.unwrap_or_default();
             *name = Some(unused_name(&known.backups, Timestamp::now()));

@@ -63,7 +63,7 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// The restore failure, if any. Backup failures do not make the cluster Degraded.
+    /// The restore failure, if any.
     pub fn problem(&self) -> Option<Problem> {
         self.restored.as_ref()?.problem.clone()
     }

@@ -24,6 +24,8 @@ pub(super) struct Inputs<'a> {
     pub has_shards: bool,
     /// Failures that the planner cannot observe.
     pub problems: &'a [Problem],
+    /// Background work that keeps failing. It affects only Degraded, since clients are still served.
+    pub failing_work: &'a [Problem],
     /// Why starting nodes are delayed. Delays do not make a cluster Degraded.
     pub delays: &'a [Problem],
     /// The provider's conditions: Exposed, and Spread for the proxies.
@@ -138,7 +140,8 @@ impl Inputs<'_> {
             Some(cause) => cause.into_condition(Degraded, true),
             None => Condition::new(Degraded, false, reason, message),
         };
-        match (&lifecycle.facts.hibernation, self.failure()) {
+        let failure = Cause::join([self.failure(), Cause::of_problems(self.failing_work)]);
+        match (&lifecycle.facts.hibernation, failure) {
             (Some(blocked @ Progress::Blocked(_)), _) => {
                 Condition::new(Degraded, true, "CannotHibernate", blocked.message())
             }

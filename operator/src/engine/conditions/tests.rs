@@ -13,6 +13,7 @@ impl<'a> Inputs<'a> {
             nodes,
             has_shards: true,
             problems: &[],
+            failing_work: &[],
             delays: &[],
             provided: &[],
             key_groups: None,

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 
 pub use delay::GroupsDelay;
 
-use super::{Action, Observed, Plan, Problem, Reason, Step, plan_cluster};
+use super::{Action, Observed, Plan, Problem, Reason, Step, plan_with_pinned_memory};
+use crate::capacity::PinnedByShard;
 use crate::id::NodeId;
 use crate::key_groups::KeyGroups;
 use crate::key_groups::protocol::{Order, Report, Stage, State};
@@ -42,13 +43,15 @@ pub struct GroupsPlan {
     holds_moves: bool,
 }
 
-/// Like [`plan_cluster`], with the rules and steps of key groups.
+/// Like [`plan_cluster`](super::plan_cluster), with the rules and steps of key groups, and the masters'
+/// pinned memory.
 #[must_use]
 #[doc(hidden)]
 pub fn plan_with_key_groups(
     spec: &PlannerSpec,
     observed: &Observed,
     answers: &GroupsAnswers,
+    pinned: &PinnedByShard,
 ) -> (Plan, GroupsPlan) {
     let wanted = spec.key_groups.clone();
     let nodes = Nodes::of(observed, answers);
@@ -64,7 +67,7 @@ pub fn plan_with_key_groups(
         // Defer the check for cross-slot clients until the groups are in effect.
         (rebalance.paused, rebalance.single_server_clients) = (true, SingleServerClients::Refuse);
     }
-    let mut plan = plan_cluster(&held, &nodes.without_newcomers(state.as_ref()));
+    let mut plan = plan_with_pinned_memory(&held, &nodes.without_newcomers(state.as_ref()), pinned);
     hold_imports(&mut plan, &nodes, state.as_ref());
 
     let next = match &state {

@@ -356,7 +356,7 @@ pub enum Reason {
     #[error(
         "cannot migrate slots to shard {shard}: it needs {megabytes}mb more memory for their data; raise \
          spec.config.maxmemory by that amount (or spec.resources.limits.memory if maxmemory is not set), \
-         delete data, or raise spec.shards; with spec.storage.tiering, a larger volume also helps"
+         delete data, or raise spec.shards"
     )]
     NoRoom {
         /// The shard with the largest memory shortfall.

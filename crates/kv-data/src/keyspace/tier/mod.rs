@@ -12,6 +12,7 @@
 mod accounts;
 mod chunking;
 mod loading;
+mod pinned;
 mod read_ahead;
 mod relocation;
 mod spilling;

@@ -70,6 +70,11 @@ struct Candidate {
     index: usize,
 }
 
+/// The sizes of the values that can be spilled whole, for a memory budget.
+pub(super) fn spillable_sizes(memory: usize) -> std::ops::RangeInclusive<usize> {
+    SMALLEST..=LARGEST.min(memory / LARGEST_DIVISOR)
+}
+
 /// Returns an entry and the size of its value, if the value can be spilled.
 fn freeable(page: &Page, index: usize) -> Option<(ResidentEntry<'_>, usize)> {
     let entry = page.entry(index)?.resident().filter(|entry| entry.key.len() <= KEY_MAX)?;
@@ -111,7 +116,7 @@ impl Keyspace {
     }
 
     fn spill_values(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
-        let sizes = SMALLEST..=LARGEST.min(memory / LARGEST_DIVISOR);
+        let sizes = spillable_sizes(memory);
         let (mut candidates, mut entries, mut swept) = (Vec::with_capacity(2 * CANDIDATES), 0, Swept::Partly);
         while candidates.len() < CANDIDATES && entries < ENTRIES {
             let Some((at, page)) = self.next_page(&mut state.hand) else {

@@ -6,9 +6,9 @@ use super::*;
 use crate::keyspace::{At, Expire, Tracking};
 use crate::value::{End, Hash, List, Set, Value, ValueRef, ZSet};
 
-const AT: At = At { db: 0, now: 1_900_000_000_000 };
+pub(super) const AT: At = At { db: 0, now: 1_900_000_000_000 };
 
-fn tiered(dir: &tempfile::TempDir) -> (Keyspace, Arc<Store>) {
+pub(super) fn tiered(dir: &tempfile::TempDir) -> (Keyspace, Arc<Store>) {
     let (mut keyspace, store) =
         (Keyspace::new(2).tracking_as(Tracking::Recency), Store::open(dir.path(), || {}).unwrap());
     keyspace.set_tier(Tier {

@@ -1,0 +1,43 @@
+//! Applies the capacity check to the masters' reports.
+
+use std::collections::BTreeMap;
+
+use crate::capacity::{Capacity, PinnedByShard, Resource, Shortfall, SlotBytes};
+use crate::load::SlotLoads;
+use crate::plan::side::Side;
+use crate::plan::view::View;
+use crate::rebalance::Move;
+use crate::slot::SlotSet;
+
+/// Finds a shard that cannot hold its data after the migrations. Shards that may evict any key are exempt.
+pub(super) fn shortfall(views: &[View<'_>], moves: &[Move], pinned: &PinnedByShard) -> Option<Shortfall> {
+    let sides: BTreeMap<_, _> = views.iter().filter_map(Side::of).map(|side| (side.index(), side)).collect();
+    let (mut data, mut memory) = (SlotBytes::default(), SlotBytes::default());
+    for (index, side) in &sides {
+        let given = side.config.given.iter().map(|given| &given.slots);
+        let reported = given.fold(side.config.slots.clone(), SlotSet::union);
+        let loads = side.report.loads.as_ref();
+        loads.into_iter().for_each(|loads| data.add_report(loads, &reported));
+        pinned.get(index).into_iter().for_each(|pinned| memory.add_report(&pinned.slots, &reported));
+        // The total is more recent than the slot sizes.
+        let growth = side.own_bytes().saturating_sub(loads.map_or(0, SlotLoads::total));
+        data.spread(&side.config.slots.iter().collect::<Vec<_>>(), growth);
+    }
+    let limited = |one: &Move| {
+        sides.get(&one.to).filter(|target| target.usage().max_bytes > 0 && !target.usage().evicts)
+    };
+    let for_data = |one: &Move| {
+        let target = limited(one)?;
+        let usage = target.usage();
+        // A new master may not have measured its volume yet.
+        let source = sides.get(&one.from).filter(|_| target.slots() == 0);
+        let limit = usage.max_bytes.max(source.map_or(0, |source| source.usage().max_bytes));
+        Some(Capacity { used: usage.used_bytes.saturating_sub(usage.foreign_bytes), limit })
+    };
+    let for_memory = |one: &Move| {
+        let pinned = pinned.get(&limited(one)?.index())?;
+        Some(Capacity { used: pinned.slots.total(), limit: pinned.limit })
+    };
+    Shortfall::find(Resource::PinnedMemory, &memory, moves, for_memory)
+        .or_else(|| Shortfall::find(Resource::Data, &data, moves, for_data))
+}
