@@ -7,8 +7,8 @@
 //! [`Heap::plan`] orders its slabs fullest first, and selects the blocks that lie beyond the space needed for
 //! all live blocks. Their owners then reallocate them.
 //!
-//! Larger blocks come from the system allocator. They are never moved, because the gaps between them consist
-//! of whole pages.
+//! Larger blocks come from the system allocator, or directly from the kernel. They are never moved, because the
+//! gaps between them consist of whole pages.
 
 #![expect(unsafe_code, reason = "an allocator needs raw pointers")]
 
@@ -17,17 +17,21 @@ mod class;
 #[cfg(any(test, fuzzing))]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // a fuzzer reports by panicking
 pub mod fuzz;
+mod large;
 mod slab;
 #[cfg(test)]
 mod tests;
 
-use std::alloc::{GlobalAlloc, Layout, System};
+use std::alloc::{GlobalAlloc, Layout};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use chunk::{Fresh, Handle, List};
 use class::{ALIGN, CLASSES, LARGEST};
+#[doc(hidden)]
+pub use large::MAPPED_FROM;
+use large::is_mapped;
 use slab::SLAB;
 
 /// Number of empty slabs kept resident for reuse by any class.
@@ -298,7 +302,7 @@ unsafe impl GlobalAlloc for Heap {
         match class_of(layout.size(), layout.align()) {
             Some(class) => self.take(class).unwrap_or(std::ptr::null_mut()),
             // SAFETY: here and below, the caller upholds the `GlobalAlloc` contract.
-            None => self.count_large(unsafe { System.alloc(layout) }, 0, layout.size()),
+            None => self.count_large(unsafe { large::alloc(layout, false) }, 0, layout.size()),
         }
     }
 
@@ -308,7 +312,7 @@ unsafe impl GlobalAlloc for Heap {
                 let block = self.take(class).inspect(|block| unsafe { block.write_bytes(0, layout.size()) });
                 block.unwrap_or(std::ptr::null_mut())
             }
-            None => self.count_large(unsafe { System.alloc_zeroed(layout) }, 0, layout.size()),
+            None => self.count_large(unsafe { large::alloc(layout, true) }, 0, layout.size()),
         }
     }
 
@@ -316,16 +320,16 @@ unsafe impl GlobalAlloc for Heap {
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         match class_of(layout.size(), layout.align()) {
             Some(class) => unsafe { self.free(class, block) },
-            None => unsafe { System.dealloc(self.count_large(block, layout.size(), 0), layout) },
+            None => unsafe { large::dealloc(self.count_large(block, layout.size(), 0), layout) },
         }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         match (class_of(layout.size(), layout.align()), class_of(size, layout.align())) {
-            (None, None) => {
-                self.count_large(unsafe { System.realloc(block, layout, size) }, layout.size(), size)
+            (None, None) if is_mapped(layout.size(), layout.align()) == is_mapped(size, layout.align()) => {
+                self.count_large(unsafe { large::realloc(block, layout, size) }, layout.size(), size)
             }
-            (old, new) if old == new => block,
+            (Some(old), Some(new)) if old == new => block,
             _ => unsafe {
                 let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
                 if !moved.is_null() {

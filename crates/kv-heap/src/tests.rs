@@ -64,3 +64,13 @@ fn pages_that_are_mapped_in_advance_are_few_and_are_returned() {
     heap.purge().for_each(drop);
     assert_eq!(resident(), page);
 }
+
+#[test]
+fn a_block_keeps_its_bytes_when_it_moves_into_and_out_of_its_own_mapping() {
+    let heap = Heap::new();
+    let mut block = Block::new(&heap, MAPPED_FROM - 1, 8, 7);
+    for size in [MAPPED_FROM, 2 * MAPPED_FROM + 1, MAPPED_FROM + 1, LARGEST + 1, MAPPED_FROM, 64] {
+        block.resize(size);
+        assert_eq!(heap.allocated(), size as u64);
+    }
+}
