@@ -1,76 +1,61 @@
-//! Decides whether the container has enough free memory for a large reply or temporary allocation.
+//! The process's memory budget: its limit, minus resident memory, minus [`Reservation`]s.
 //!
-//! Nothing is reserved. Commands run one at a time and use the memory as soon as it is granted, so the next
-//! measurement includes it.
+//! Code that allocates immediately only calls a `check` function, because the next measurement includes the allocation.
+//!
+//! The limit is that of the container. Without one, a limit derived from `maxmemory` applies to the node's own buffers,
+//! and with tiering also to commands. The commands of other nodes are then unlimited, as in Redis.
 
-use std::cell::Cell;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Instant;
 
 use kv_cgroup::Memory;
 use kv_data::resp::Shortfall;
-use kv_heap::HEAP;
+use kv_heap::MAPPED_FROM;
 
+use super::gauge::Gauge;
+use super::reservation;
+pub(crate) use super::reservation::{Account, Reservation};
 use super::waste::reserve;
 
-/// How long a reading of the cgroup files is used. In between, it is adjusted by the change in resident memory.
-const READING_TTL: Duration = Duration::from_millis(100);
-
-/// Resident memory is measured again after this many bytes were requested or allocated.
-const MEASURE_EVERY: u64 = 256 << 10;
-
-/// glibc maps larger blocks separately, and enlarges them without copying.
-const LARGEST_COPY: usize = 32 << 20;
-
 /// Requests up to this size are covered by the reserve, and are not checked.
-pub(crate) const LARGE_REQUEST: usize = 512 << 10;
+pub(crate) const LARGE_REQUEST: usize = 128 << 10;
 
-/// A cached measurement of the container's memory.
-#[derive(Clone, Copy)]
-struct Gauge {
-    read_at: Instant,
-    container: Option<Memory>,
-    /// Free plus resident memory at `read_at`.
-    capacity: u64,
-    /// The value of `HEAP.grown()` at which the next measurement is due. Each memory request lowers this threshold.
-    due: u64,
-    /// The value of `HEAP.grown()` when freed pages were returned to the kernel, if that preceded this reading.
-    purged: Option<u64>,
+/// The limit that applies without a container limit, or 0 for none.
+static DERIVED_LIMIT: AtomicU64 = AtomicU64::new(0);
+static IS_TIERED: AtomicBool = AtomicBool::new(false);
+static REFUSALS: AtomicU64 = AtomicU64::new(0);
+
+/// The size of a container that suits `maxmemory`, or 0 for no limit. The data can exceed `maxmemory`, for example
+/// after that was lowered, and must remain usable then.
+fn derived_limit(maxmemory: u64, data: u64) -> u64 {
+    const MIN_OVERHEAD: u64 = 64 << 20;
+    let base = maxmemory.max(data);
+    if maxmemory == 0 { 0 } else { base.saturating_add((base / 4).max(MIN_OVERHEAD)) }
 }
 
-thread_local! {
-    static GAUGE: Cell<Option<Gauge>> = const { Cell::new(None) };
+/// Updates the limit that applies without a container limit. `data` is the memory that counts towards `maxmemory`.
+pub(crate) fn configure(maxmemory: u64, data: u64, is_tiered: bool) {
+    DERIVED_LIMIT.store(derived_limit(maxmemory, data), Relaxed);
+    IS_TIERED.store(is_tiered, Relaxed);
 }
 
-impl Gauge {
-    fn read() -> Self {
-        let container = kv_cgroup::memory(Path::new("/"));
-        let capacity = container.map_or(0, |memory| memory.free + super::resident().anonymous);
-        Self { read_at: Instant::now(), container, capacity, due: 0, purged: None }
-    }
+/// The limit for the node's own buffers, and the memory that is neither used nor reserved.
+fn for_buffers(gauge: Gauge) -> Option<Memory> {
+    let limit = DERIVED_LIMIT.load(Relaxed);
+    let derived = (limit > 0).then(|| Memory { limit, free: limit.saturating_sub(gauge.resident) });
+    let memory = gauge.container().or(derived)?;
+    Some(Memory { free: memory.free.saturating_sub(reservation::total()), ..memory })
+}
 
-    /// Returns the current memory measurement for a caller that is about to allocate `bytes`.
-    fn current(now: Instant, bytes: u64) -> Self {
-        let mut gauge =
-            GAUGE.get().filter(|gauge| now < gauge.read_at + READING_TTL).unwrap_or_else(Self::read);
-        if let Some(memory) = &mut gauge.container {
-            if HEAP.grown().saturating_add(bytes) >= gauge.due {
-                memory.free = gauge.capacity.saturating_sub(super::resident().anonymous);
-                gauge.due = HEAP.grown() + MEASURE_EVERY;
-            }
-            gauge.due = gauge.due.saturating_sub(bytes);
-        }
-        GAUGE.set(Some(gauge));
-        gauge
-    }
+/// Like [`for_buffers`], for commands.
+pub(super) fn for_commands(gauge: Gauge) -> Option<Memory> {
+    if gauge.container().is_some() || IS_TIERED.load(Relaxed) { for_buffers(gauge) } else { None }
+}
 
-    fn check(self, bytes: usize, held: usize, is_incoming: bool) -> Result<(), Shortfall> {
-        let needed = held.saturating_add(bytes);
-        match self.container.map(|memory| available(memory, if is_incoming { 0 } else { needed })) {
-            Some(available) if available < bytes => Err(Shortfall { needed, available: held + available }),
-            _ => Ok(()),
-        }
-    }
+/// The memory for a command that is about to allocate `bytes`. Measures nothing if commands are unlimited.
+fn measure(now: Instant, bytes: usize) -> Option<Memory> {
+    let gauge = Gauge::recent(now);
+    for_commands(gauge).and_then(|_| for_commands(gauge.before_allocating(bytes as u64)))
 }
 
 /// The free bytes that a request may use if it needs `total` bytes in all.
@@ -97,22 +82,22 @@ pub(crate) fn check_incoming(bytes: usize, held: usize) -> Result<(), Shortfall>
 
 /// Checks a request against the available memory. Returns freed pages to the kernel before rejecting the request.
 fn measure_and_check(bytes: usize, held: usize, is_incoming: bool) -> Result<(), Shortfall> {
-    let mut gauge = Gauge::current(Instant::now(), bytes as u64);
-    if gauge.check(bytes, held, is_incoming).is_err()
-        && gauge.purged.is_none_or(|then| HEAP.grown() > then + MEASURE_EVERY)
+    let (now, needed) = (Instant::now(), held.saturating_add(bytes));
+    let too_little = |memory: Option<Memory>| {
+        Some(available(memory?, if is_incoming { 0 } else { needed })).filter(|available| *available < bytes)
+    };
+    match too_little(measure(now, bytes))
+        .and_then(|_| too_little(for_commands(Gauge::recent(now).after_purge())))
     {
-        super::give_back();
-        gauge = Gauge { purged: Some(HEAP.grown()), ..Gauge::read() };
-        GAUGE.set(Some(gauge));
+        None => Ok(()),
+        Some(available) => {
+            REFUSALS.fetch_add(1, Relaxed);
+            Err(Shortfall { needed, available: held + available })
+        }
     }
-    gauge.check(bytes, held, is_incoming)
 }
 
-/// The budget inside a transaction or script. Replies that cannot be refused may follow and enlarge the output buffer,
-/// so there must be memory left to copy it.
-pub(crate) fn check_in_transaction(bytes: usize, held: usize) -> Result<(), Shortfall> {
-    check(bytes.saturating_add(held.saturating_add(bytes).min(LARGEST_COPY)), held)
-}
+pub(crate) use check as check_in_transaction;
 
 /// Whether to check a transaction or script whose commands grow from `before` to `after` bytes.
 #[inline]
@@ -122,26 +107,56 @@ pub(crate) fn is_check_due(before: usize, after: usize) -> bool {
 
 /// Checks that an input buffer can receive `bytes` more.
 pub(crate) fn check_input(buffer: &Vec<u8>, bytes: usize) -> Result<(), Shortfall> {
-    let copied = if buffer.capacity() - buffer.len() < bytes { buffer.len().min(LARGEST_COPY) } else { 0 };
-    check_incoming(bytes + copied, buffer.len())
+    check_incoming(bytes.saturating_add(copied(buffer.len(), buffer.capacity(), bytes)), buffer.len())
+}
+
+/// How many bytes the allocator copies when `added` bytes are appended to a buffer.
+fn copied(length: usize, capacity: usize, added: usize) -> usize {
+    if capacity - length < added && capacity < MAPPED_FROM { length } else { 0 }
 }
 
 /// Whether appending even an error reply to an output buffer could get the process OOM-killed.
 pub(crate) fn is_critical(length: usize, capacity: usize) -> bool {
     const ERROR: usize = 1024;
-    let bytes = if capacity - length < ERROR { length.min(LARGEST_COPY) } else { ERROR } as u64;
-    let container = Gauge::current(Instant::now(), bytes).container;
-    container.is_some_and(|memory| memory.free < bytes + reserve(memory.limit) / 2)
+    check_incoming(ERROR + copied(length, capacity, ERROR), length).is_err()
 }
 
-/// The bytes that a large request may use, or `None` without a container limit.
+/// The bytes that a large request may use, or `None` if commands are unlimited.
 pub(crate) fn headroom(now: Instant) -> Option<usize> {
-    Gauge::current(now, 0).container.map(|memory| available(memory, usize::MAX))
+    measure(now, 0).map(|memory| available(memory, usize::MAX))
 }
 
-/// The container's memory limit in bytes.
+/// The maximum length of a reply that follows `held` bytes of output, or `None` if commands are unlimited.
+pub(crate) fn available_for_reply(now: Instant, held: usize) -> Option<usize> {
+    /// Enough for `INFO` and `COMMAND DOCS`, which must work on a full node.
+    const ALWAYS: usize = 1 << 20;
+    const STATUS: usize = 1024;
+    Some(available(measure(now, held)?, usize::MAX).max(ALWAYS.saturating_sub(held)).max(STATUS))
+}
+
+/// The free memory for the node's own buffers, or `None` if there is neither a container limit nor `maxmemory`.
+pub(crate) fn free_for_buffers(now: Instant) -> Option<u64> {
+    for_buffers(Gauge::recent(now).before_allocating(u64::MAX)).map(|memory| memory.free)
+}
+
+/// The container's free memory including reservations, for a periodic check that has just measured `resident`.
+pub(crate) fn container_free(resident: u64) -> Option<u64> {
+    Gauge::periodic(resident).container().map(|memory| memory.free)
+}
+
+/// The limit in bytes that applies to commands.
 pub(crate) fn container_limit() -> Option<usize> {
-    usize::try_from(Gauge::current(Instant::now(), 0).container?.limit).ok()
+    usize::try_from(for_commands(Gauge::recent(Instant::now()))?.limit).ok()
+}
+
+/// The limit in bytes that applies to the node's own buffers.
+pub(crate) fn process_limit() -> Option<usize> {
+    usize::try_from(for_buffers(Gauge::recent(Instant::now()))?.limit).ok()
+}
+
+/// How many memory checks have failed since startup.
+pub(crate) fn refusals() -> u64 {
+    REFUSALS.load(Relaxed)
 }
 
 #[cfg(test)]

@@ -1,14 +1,16 @@
 //! Process memory: measures usage and headroom, and releases unused memory to the OS.
 
 pub(crate) mod budget;
+mod gauge;
+mod reservation;
 mod spare;
 mod waste;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 use std::sync::LazyLock;
 
+use gauge::Gauge;
 use kv_heap::HEAP;
 pub(crate) use spare::SpareBuffers;
 pub(crate) use waste::{Reading, Waste};
@@ -36,9 +38,9 @@ pub(crate) fn resident() -> Resident {
     Resident { all, anonymous: all.saturating_sub(files) }
 }
 
-/// Free bytes under the process's cgroup limits, or `None` if there is no limit.
+/// The free and unreserved bytes for commands, measured now, or `None` if commands are unlimited.
 pub(crate) fn free_in_container() -> Option<u64> {
-    kv_cgroup::memory(Path::new("/")).map(|memory| memory.free)
+    budget::for_commands(Gauge::read()).map(|memory| memory.free)
 }
 
 /// How many more bytes the process can use before it is OOM-killed, considering both host memory and all
@@ -47,7 +49,7 @@ pub(crate) fn free_in_container() -> Option<u64> {
 pub fn free() -> Option<u64> {
     machine(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default())
         .into_iter()
-        .chain(free_in_container())
+        .chain(Gauge::read().container().map(|memory| memory.free.saturating_sub(reservation::total())))
         .min()
 }
 

@@ -82,6 +82,11 @@ impl Reading {
         self.free.is_some_and(|free| self.allocated.saturating_sub(self.resident) > free / 4)
     }
 
+    /// Whether less memory is free than the budget leaves after any request. Replicated writes can cause this.
+    pub(crate) fn is_past_refusals(&self) -> bool {
+        self.free.is_some_and(|free| free < self.reserve(free) / 2)
+    }
+
     /// Whether the container is too full to add any data, even if keys could be evicted.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.free.is_some_and(|free| free < (self.reserve(free) / 4).min(8 * MB))

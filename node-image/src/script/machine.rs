@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Instant;
 
+use kv_data::resp::Shortfall;
 use mlua::chunk::ChunkMode;
 use mlua::{FromLuaMulti, Function, Lua, LuaOptions, LuaString, StdLib, Table, Value};
 
@@ -164,7 +165,13 @@ impl Machine {
         self.limits.set(None);
         let headroom = self.limits.replace_headroom(None);
         self.tidy(headroom.map_or(usize::MAX, |bytes| memory_before + bytes / 4).min(MOST_MEMORY / 4));
-        outcome.unwrap_or(Err(CommandError::text("ERR not enough memory for the arguments of the script")))
+        outcome.unwrap_or_else(|| {
+            let needed = keys.iter().chain(arguments).map(|text| text.len()).sum();
+            Err(match headroom {
+                Some(available) => Shortfall { needed: (available + 1).max(needed), available }.into(),
+                None => CommandError::text("ERR not enough memory for the arguments of the script"),
+            })
+        })
     }
 
     /// Turns the result of a program into the reply for the client.

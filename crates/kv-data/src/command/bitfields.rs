@@ -218,9 +218,9 @@ fn bitfield(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (at, key) = (ctx.at(), args.at(1));
     // As in Redis, the string grows to cover the last bit that might be written, even if every write fails on
     // overflow.
-    let added = end.saturating_sub(ctx.keyspace.read_str(at, key)?.map_or(0, <[u8]>::len));
-    ctx.reply.ensure(added)?;
-    let grows = added > 0;
+    let len = ctx.keyspace.read_str(at, key)?.map_or(0, <[u8]>::len);
+    ctx.ensure_edit(key, len, end)?;
+    let grows = end > len;
     let mut changes = 0;
     let results: Vec<_> = ctx.keyspace.update_str(at, key, |text| {
         if grows {

@@ -56,7 +56,8 @@ fn setbit(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let bytes = ctx.keyspace.read_str(at, key)?.unwrap_or_default();
     let (before, byte, grows) =
         (bit_at(bytes, offset), bytes.get(offset / 8).copied(), bytes.len() <= offset / 8);
-    ctx.reply.ensure((offset / 8).saturating_sub(bytes.len()))?;
+    let len = bytes.len();
+    ctx.ensure_edit(key, len, offset / 8)?;
     if grows || before != on {
         let mask = 0x80 >> (offset % 8);
         let byte = byte.unwrap_or(0);

@@ -29,6 +29,13 @@ impl Ctx<'_> {
             .map_or(0, ValueRef::memory)
     }
 
+    /// Checks that there is memory to edit the string of `len` bytes at `key`, and to extend it to `end` bytes.
+    #[inline]
+    pub(super) fn ensure_edit(&self, key: &[u8], len: usize, end: usize) -> Result<(), Shortfall> {
+        let is_copied = len >= crate::value::LONG && self.keyspace.is_string_shared(self.db, key);
+        self.reply.ensure(if is_copied { len.max(end) } else { end.saturating_sub(len) })
+    }
+
     /// The command's database and timestamp.
     pub(crate) fn at(&self) -> At {
         At { db: self.db, now: self.now }

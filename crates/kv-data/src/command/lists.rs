@@ -136,13 +136,18 @@ fn push(ctx: &mut Ctx<'_>, args: Args<'_>, end: End, create: bool) -> CommandRes
 /// Checks that there is enough memory to pop `count` elements and reply with them.
 fn ensure_pop(ctx: &Ctx<'_>, key: &[u8], end: End, count: usize) -> CommandResult {
     let Some(list) = ctx.keyspace.peek_value::<List>(ctx.at(), key)? else { return Ok(()) };
+    Ok(ctx.reply.ensure(pop_bytes(list, end, count))?)
+}
+
+/// An estimate of the memory for `count` popped elements and the reply.
+fn pop_bytes(list: &List, end: End, count: usize) -> usize {
     let (len, count) = (list.len(), count.min(list.len()));
     let bytes = match list.chunked() {
         // Measuring the elements would load them from disk.
         Some(chunked) => count * (chunked.bytes() / len.max(1) + element_bytes(&[])),
         None => list.chunk_bytes(end, count) + count * element_bytes(&[]),
     };
-    Ok(ctx.reply.ensure(2 * bytes)?)
+    2 * bytes
 }
 
 /// Removes up to `count` elements. Returns `None` if there is no list.
@@ -170,9 +175,10 @@ fn pop(ctx: &mut Ctx<'_>, args: Args<'_>, end: End) -> CommandResult {
         return Err(CommandError::Arity(String::from_utf8_lossy(args.at(0)).to_ascii_lowercase()));
     }
     if args.len() == 2 {
-        ensure_pop(ctx, args.at(1), end, 1)?;
-        let item =
-            ctx.keyspace.modify_value(ctx.at(), args.at(1), |list: &mut List| list.pop(end))?.flatten();
+        // Checking inside the closure saves a second lookup.
+        let (at, reply) = (ctx.at(), &ctx.reply);
+        let pop = |list: &mut List| reply.ensure(pop_bytes(list, end, 1)).map(|()| list.pop(end));
+        let item = ctx.keyspace.modify_value(at, args.at(1), pop)?.transpose()?.flatten();
         ctx.changed(args.at(1), popped(end), usize::from(item.is_some()));
         ctx.reply.bulk_or_nil(item.as_deref());
         return Ok(());

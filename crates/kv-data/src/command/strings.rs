@@ -471,6 +471,7 @@ fn append(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let total = len.unwrap_or(0) + tail.len();
     ctx.check_length(total)?;
     if let Some(len) = len {
+        ctx.ensure_edit(key, len, total)?;
         ctx.keyspace.patch_str(at, key, len, tail)?;
     } else {
         ctx.keyspace.set_str(at, key, tail, Expire::Never);
@@ -501,7 +502,7 @@ fn setrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Ok(());
     }
     ctx.check_length(offset.saturating_add(part.len()))?;
-    ctx.reply.ensure((offset + part.len()).saturating_sub(len))?;
+    ctx.ensure_edit(key, len, offset + part.len())?;
     ctx.keyspace.patch_str(at, key, offset, part)?;
     ctx.changed(key, Event::String("setrange"), 1);
     ctx.reply.count(len.max(offset + part.len()));

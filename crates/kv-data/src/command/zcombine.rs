@@ -228,9 +228,6 @@ fn intersection(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> S
     weighted.sort_by_key(|(input, _)| input.len());
     let Some(((smallest, first), others)) = weighted.split_first() else { return scores };
     smallest.for_each(|score, member| {
-        if scores.len() >= options.limit {
-            return;
-        }
         let mut others = others.iter().map(|(input, weight)| Some(*weight * input.score(member)?));
         let aggregated = others.try_fold(number(*first * score), |a, b| Some(options.aggregate.of(a, b?)));
         if let Some(score) = aggregated {
@@ -238,6 +235,18 @@ fn intersection(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> S
         }
     });
     scores
+}
+
+/// Counts up to `limit` common members without copying them.
+fn intersection_size(inputs: &[Input<'_>], limit: usize) -> usize {
+    let mut inputs = inputs.to_vec();
+    inputs.sort_by_key(|input| input.len());
+    let Some((smallest, others)) = inputs.split_first() else { return 0 };
+    let mut count = 0;
+    smallest.for_each(|_, member| {
+        count += usize::from(count < limit && others.iter().all(|other| other.score(member).is_some()));
+    });
+    count
 }
 
 fn difference(inputs: &[Input<'_>], meter: &mut Meter) -> Scores {
@@ -265,6 +274,11 @@ fn combine(ctx: &mut Ctx<'_>, args: Args<'_>, operation: Operation, purpose: Pur
     let mut meter = ctx.reply.meter();
     let inputs = inputs(ctx, keys)?;
     let options = Options::parse(args, index, count, operation, purpose)?;
+    if purpose == Purpose::Count {
+        let count = intersection_size(&inputs, options.limit);
+        ctx.reply.count(count);
+        return Ok(());
+    }
     let scores = match operation {
         Operation::Union => union(&inputs, &options, &mut meter),
         Operation::Intersection => intersection(&inputs, &options, &mut meter),
@@ -272,13 +286,11 @@ fn combine(ctx: &mut Ctx<'_>, args: Args<'_>, operation: Operation, purpose: Pur
     };
     meter.status()?;
     let mut members: Vec<_> = scores.into_iter().map(|(member, score)| (score, member)).collect();
-    match purpose {
-        Purpose::Count => ctx.reply.count(members.len()),
-        Purpose::Store => store_members(ctx, args.at(1), operation.event(), &members)?,
-        Purpose::Show => {
-            members.sort_by(|a, b| ZSet::order((a.0, &a.1), (b.0, &b.1)));
-            reply_members(ctx, &members, options.with_scores);
-        }
+    if purpose == Purpose::Store {
+        store_members(ctx, args.at(1), operation.event(), &members)?;
+    } else {
+        members.sort_by(|a, b| ZSet::order((a.0, &a.1), (b.0, &b.1)));
+        reply_members(ctx, &members, options.with_scores);
     }
     Ok(())
 }

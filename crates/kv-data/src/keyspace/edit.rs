@@ -123,6 +123,19 @@ impl Keyspace {
         self.update_str(at, key, |text| text.overwrite(offset, bytes))
     }
 
+    /// Whether editing the long string at `key` copies it, because a reader still needs the current version.
+    #[cold]
+    pub(crate) fn is_string_shared(&self, db: usize, key: &[u8]) -> bool {
+        let page = || {
+            let (address, place, _) = self.locate(db, key)?;
+            self.db(db)?.slot(address.slot)?.pages().get(place.page)
+        };
+        let crate::value::ReadMode::Bytes(bytes) = self.read_mode(db, key) else { return false };
+        // One reference belongs to the key, and one is `bytes`.
+        std::sync::Arc::strong_count(&bytes) > 2
+            || (self.observer.is_some() && page().is_some_and(|page| page.version != self.version))
+    }
+
     /// Modifies the string at `key`, starting from an empty string if the key does not exist. Preserves the
     /// TTL.
     ///

@@ -132,6 +132,17 @@ impl<'a> Entry<'a> {
         matches!(self.value, Stored::Cold(_))
     }
 
+    /// The approximate memory that the whole value takes while the parts that are on disk are being loaded.
+    #[must_use]
+    pub fn loaded_bytes(&self) -> usize {
+        match self.value {
+            Stored::Cold(stub) => 2 * stub.locator.size(), // the record and the decoded value
+            Stored::Resident(value) => {
+                value.memory() + value.chunked().map_or(0, |chunked| 2 * chunked.bytes())
+            }
+        }
+    }
+
     /// The value's location on disk, if the entry is cold.
     #[inline]
     #[must_use]

@@ -140,10 +140,7 @@ impl<'a> Reply<'a> {
 
     #[cold]
     fn consult(&self, bytes: usize) -> Result<(), Shortfall> {
-        let held = self.out.len();
-        // The allocator may copy a buffer to enlarge it.
-        let copied = if bytes > self.out.capacity() - held { held } else { 0 };
-        self.budget.map_or(Ok(()), |budget| budget(bytes.saturating_add(copied), held))
+        self.budget.map_or(Ok(()), |budget| budget(bytes, self.out.len()))
     }
 
     /// Whether another `bytes` bytes fit in the memory budget.
@@ -171,6 +168,11 @@ impl<'a> Reply<'a> {
         }
         if let Growth::Refused { length, .. } = &mut self.growth {
             *length = length.saturating_add(bytes);
+            return false;
+        }
+        if bytes > THRESHOLD && self.out.len() + bytes > self.limit {
+            // Output that exceeds the limit is never used, so only its length matters.
+            self.out.resize(self.out.len().max(self.limit + 1), 0);
             return false;
         }
         self.out.reserve(wanted);

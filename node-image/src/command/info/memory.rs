@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::sync::LazyLock;
 
 use super::line;
+use crate::memory::budget::{self, Account};
 use crate::script::Scripts;
 use crate::server::{Memory, Server};
 
@@ -89,6 +90,11 @@ pub(super) fn memory(server: &Server, text: &mut String) {
     line!(text, "kv_memory_limit:{}", server.storage.memory_limit(&server.tunables).unwrap_or(0));
     line!(text, "kv_memory_exhausted:{}", u8::from(compaction.is_exhausted));
     line!(text, "kv_container_free:{}", compaction.container_free().map_or(-1, u64::cast_signed));
+    line!(text, "kv_budget_limit:{}", budget::process_limit().unwrap_or(0));
+    line!(text, "kv_budget_refusals:{}", budget::refusals());
+    for (account, name) in Account::ALL {
+        line!(text, "kv_budget_reserved_{name}:{}", account.reserved());
+    }
     for (kind, bytes) in memory.by_kind(server) {
         line!(text, "kv_mem_{kind}:{bytes}");
     }

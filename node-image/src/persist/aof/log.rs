@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::AofError;
 use super::disk::{Disk, Syncer};
-use crate::memory::SpareBuffers;
+use crate::memory::{SpareBuffers, budget};
 use crate::persist::checksum::{self, Checksum};
 
 /// `appendfsync`
@@ -155,7 +155,32 @@ impl Log {
     }
 
     pub fn append(&mut self, bytes: &[u8]) {
-        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() % PIECE + bytes.len() < PIECE {
+            self.buffer.extend_from_slice(bytes);
+        } else {
+            self.append_within(bytes, || budget::free_for_buffers(Instant::now()));
+        }
+    }
+
+    /// Appends bytes, and writes early whenever the buffered bytes exceed a quarter of the `free` memory.
+    #[cold]
+    fn append_within(&mut self, bytes: &[u8], free: impl Fn() -> Option<u64>) {
+        for piece in bytes.chunks(PIECE) {
+            if free().is_some_and(|free| (self.buffered() + piece.len()) as u64 > free / 4) {
+                self.write_early();
+            }
+            self.buffer.extend_from_slice(piece);
+        }
+    }
+
+    /// Writes the buffered bytes even during a sync. They may end within a command, so their checksum line is left to
+    /// the next flush. That flush also retries and reports a failed write.
+    pub fn write_early(&mut self) {
+        if self.error.is_none() && matches!(self.write_postponed(usize::MAX), Ok(true)) {
+            self.checksum.add(self.buffer.get(self.summed..).unwrap_or_default());
+            _ = self.write_buffer();
+            self.buffer.shrink_to(2 * PIECE);
+        }
     }
 
     /// File length, including buffered bytes.
@@ -293,11 +318,20 @@ impl Log {
     /// Writes up to roughly `most` bytes of postponed chunks, followed by the buffer if no chunks remain.
     /// Returns whether everything was written.
     fn write(&mut self, most: usize) -> Result<bool, AofError> {
+        if !self.write_postponed(most)? {
+            self.put_aside();
+            return Ok(false);
+        }
+        self.seal();
+        self.write_buffer().map(|()| true)
+    }
+
+    /// Writes up to roughly `most` bytes of postponed chunks. Returns whether none remain.
+    fn write_postponed(&mut self, most: usize) -> Result<bool, AofError> {
         let before = self.len;
         while let Some(mut piece) = self.aside.pop_front() {
             if self.len - before >= most as u64 {
                 self.aside.push_front(piece);
-                self.put_aside();
                 return Ok(false);
             }
             if let Err(error) = self.write_piece(&mut piece) {
@@ -307,14 +341,18 @@ impl Log {
             piece.shrink_to(2 * PIECE);
             self.spare.put(piece);
         }
-        self.seal();
+        Ok(true)
+    }
+
+    /// Writes the buffer, all of which must be included in the checksum.
+    fn write_buffer(&mut self) -> Result<(), AofError> {
         let mut buffer = std::mem::take(&mut self.buffer);
-        // Release the excess capacity left by a large transaction, because it is not accounted for anywhere.
-        buffer.shrink_to(MOST_AT_ONCE.max(4 * buffer.len()));
         let outcome = self.write_piece(&mut buffer);
         self.summed = buffer.len();
         self.buffer = buffer;
-        outcome.map(|()| true)
+        // Release the excess capacity left by a large transaction, because it is not accounted for anywhere.
+        self.buffer.shrink_to(MOST_AT_ONCE);
+        outcome
     }
 
     /// Appends `piece` to the file and drains the bytes that were written. On failure, bytes are drained only
@@ -475,6 +513,19 @@ mod tests {
         log.flush(Instant::now()).unwrap();
         let first = checksum::line(checksum::of(b"leftnew"));
         assert_eq!(disk.text(), format!("new{first}\r\n{}", sealed(&["er"])));
+    }
+
+    #[test]
+    fn with_little_memory_a_long_command_is_written_early_under_one_checksum() {
+        let command = "x".repeat(5 * PIECE);
+        for (room, buffered) in [(usize::MAX, PIECE), (PIECE + 7, 4 * PIECE)] {
+            let (disk, mut log) = small(room, FsyncPolicy::No);
+            log.append_within(command.as_bytes(), || Some(0));
+            assert_eq!(log.buffered(), buffered);
+            *disk.room.lock().unwrap() = usize::MAX;
+            log.flush(Instant::now()).unwrap();
+            assert!(disk.text() == sealed(&[&command]));
+        }
     }
 
     fn small(room: usize, policy: FsyncPolicy) -> (Arc<Small>, Log) {

@@ -258,6 +258,11 @@ impl Aof {
         }
     }
 
+    /// Writes the buffered bytes before the next [`Aof::flush`], to free their memory.
+    pub(crate) fn write_early(&mut self) {
+        self.log.iter_mut().for_each(Log::write_early);
+    }
+
     /// Sets the offset of the replication stream after the last appended byte. Must be called before [`Aof::flush`].
     pub fn set_offset(&mut self, offset: u64) {
         if let Some(log) = &mut self.log {

@@ -171,6 +171,8 @@ pub struct Client {
     pub replies: Replies,
     /// Replies longer than this are truncated. Set for scripts, whose memory is limited.
     pub most_reply: usize,
+    /// The state of a large request that is still arriving.
+    pub(super) upload: Option<Box<super::upload::Upload>>,
     /// When the output first exceeded the soft limit.
     pub slowness: Slowness,
     /// The category and amount of memory last added to the totals for this client.
@@ -270,6 +272,7 @@ impl Client {
             import_source: false,
             replies: Replies::Sent,
             most_reply: usize::MAX,
+            upload: None,
             slowness: Slowness::default(),
             counted: (Account::Evictable, 0),
             woken: false,

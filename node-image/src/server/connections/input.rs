@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use super::Connections;
 use super::lookahead::{self, Parsing, first_key};
 use super::read::{GATHERED, LINE, READ_CHUNK, ReadResult, read_once};
+use super::upload::Resumed;
 use crate::command::{Args, CommandSpec, Flags};
 use crate::heartbeat::Running;
 use crate::memory::budget::{self, LARGE_REQUEST};
@@ -427,17 +428,17 @@ impl Server {
             crate::warning!("Closing client that reached max query buffer length: {}", client.peer);
             self.stats.query_limit_disconnections += 1;
             self.clients.doom(key);
-        } else if client.input.len() > 4 * LARGE_REQUEST
-            && client.is_budgeted()
-            && let Err(shortfall) = budget::check_input(&client.input, LARGE_CHUNK)
+        } else if client.input.len() > LARGE_CHUNK
+            && !(client.is_budgeted() && self.clients.can_continue(key)) // see `Client::reserve_upload`
+            && let Err(shortfall) = budget::check_input(&client.input, LARGE_CHUNK + client.request.memory())
         {
+            if !client.is_budgeted() {
+                return self.reclaim_memory();
+            }
+            // An error would be mistaken for the reply to an earlier request.
             crate::warning!("Closing client {}: {shortfall}", client.peer);
             self.stats.query_limit_disconnections += 1;
-            if client.is_full() || client.blocked.is_some() {
-                self.clients.doom(key); // the error would be mistaken for an earlier request's reply
-            } else {
-                self.clients.protocol_error(key, &shortfall.to_string());
-            }
+            self.clients.doom(key);
         } else if self.tunables.maxmemory_clients > 0 {
             self.settle_memory(key);
         }
@@ -499,6 +500,7 @@ impl Server {
         let Some(client) = self.clients.get_mut(key) else { return };
         let input = std::mem::take(&mut client.input);
         let used = self.execute_requests(key, &input);
+        let can_continue = self.clients.can_continue(key);
         let Some(client) = self.clients.get_mut(key) else { return };
         // An I/O thread may have delivered more input during a long-running script.
         let late = std::mem::replace(&mut client.input, input);
@@ -507,19 +509,40 @@ impl Server {
         if !late.is_empty() {
             client.input.extend_from_slice(&late);
             client.stopped = true;
+        } else if can_continue {
+            client.reserve_upload();
         }
     }
 
     /// Runs the complete requests in `input`. Returns the number of bytes consumed.
     fn execute_requests(&mut self, key: ClientKey, input: &[u8]) -> usize {
-        let mut batch = std::mem::take(&mut self.connections.batch);
+        let mut used = 0;
         self.clients.lend_output(key);
         if let Some(client) = self.clients.get_mut(key) {
             client.stopped = false;
             self.routing.note_arrival(client.local.ip());
+            if client.upload.is_some() {
+                match client.resume_upload(input) {
+                    Resumed::Parse => {}
+                    Resumed::Incomplete(count) => return count,
+                    Resumed::Refused(count, shortfall) => {
+                        used = count;
+                        let start = self.clients.begin_reply(key, "");
+                        self.clients.abort_transaction(key);
+                        self.refuse(key, &shortfall.into());
+                        self.clients.end_reply(key, start);
+                        self.clients.end_asking(key);
+                    }
+                    Resumed::Invalid(error) => {
+                        self.clients.protocol_error(key, &error.to_string());
+                        return input.len();
+                    }
+                }
+            }
         }
+        let mut batch = std::mem::take(&mut self.connections.batch);
         let mut spare = recycle(std::mem::take(&mut batch.args));
-        let (mut used, mut parsed, mut words) = (0, 0, 1);
+        let (mut parsed, mut words) = (0, 1);
         let used = 'all: loop {
             let (count, mut stop) = self.parse_batch(key, input, used, &mut batch);
             parsed += count;
@@ -551,7 +574,7 @@ impl Server {
                     Some(client) if client.is_applied() => self.apply_import(key, &args, bytes),
                     Some(client) if client.feed().is_some() => self.dispatch_of_replica(key, *spec, &args),
                     _ if bytes.len() > LARGE_REQUEST => {
-                        self.dispatch_large(key, *spec, &names::translate(*spec, &args), bytes.len())
+                        self.dispatch_large(key, *spec, &names::translate(*spec, &args))
                     }
                     _ => args.is_empty() || self.dispatch(key, *spec, &names::translate(*spec, &args)),
                 };

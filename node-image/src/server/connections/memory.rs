@@ -1,5 +1,7 @@
 //! Client memory accounting and `maxmemory-clients` enforcement.
 
+use std::time::{Duration, Instant};
+
 use super::client::Account;
 use crate::config::Tunables;
 use crate::server::storage::Storage;
@@ -109,8 +111,43 @@ impl Server {
     /// Updates a client's memory accounting, and evicts clients if the total exceeds the limit.
     pub(super) fn settle_memory(&mut self, key: ClientKey) {
         self.clients.account(key);
+        self.watch_memory();
         if self.storage.client_memory_limit(&self.tunables).is_some() {
             self.evict_clients();
+        }
+    }
+
+    /// Frees memory for work that cannot be refused, such as a replicated write. The master had enough memory for the
+    /// write, so this frees what the master may not have held, including the clients with large buffers.
+    #[cold]
+    pub(in crate::server) fn reclaim_memory(&mut self) {
+        const LAZY_FREE_TIMEOUT: Duration = Duration::from_secs(1);
+        let (before, began) = (kv_heap::HEAP.allocated(), Instant::now());
+        self.storage.compaction.needs_reclaim = false;
+        for key in self
+            .clients
+            .keys_where(|client| client.account() == Account::Evictable && client.memory() > 2 * NEW)
+        {
+            if let Some(client) =
+                self.clients.get(key).filter(|_| !self.execution.interlude.awaits_script(key))
+            {
+                crate::notice!(
+                    "Evicting client {}: replication needs its {} bytes",
+                    client.peer,
+                    client.memory()
+                );
+                self.stats.evicted_clients += 1;
+                self.close(key);
+            }
+        }
+        // The first call marks all spare buffers as unused.
+        (0..2).for_each(|_| self.clients.trim_spares());
+        self.log.release_buffers();
+        while self.keyspace.lazyfree_pending() > 0 && began.elapsed() < LAZY_FREE_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        if kv_heap::HEAP.allocated() + (NEW as u64) < before {
+            crate::memory::give_back();
         }
     }
 

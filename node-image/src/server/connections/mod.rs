@@ -18,6 +18,7 @@ mod read;
 pub(super) mod secure;
 mod socket;
 mod spares;
+mod upload;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,11 +3,11 @@
 use kv_data::types::bloom::info::Form;
 
 use super::Execution;
+use super::cost::{ReplyLimit, check_arguments};
 use super::run::Origin;
 use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, as_asked};
 use crate::config::Tunables;
 use crate::keyspace::ExpiryMode;
-use crate::memory::budget::check_incoming;
 use crate::resp::Reply;
 use crate::server::gate::verdict::{Verdict, not_logged_in};
 use crate::server::write_log::Log;
@@ -15,7 +15,7 @@ use crate::server::{Blocked, ClientKey, Clients, Excess, Server, User};
 
 impl Clients {
     /// Prepares for the reply to the command `name`. Returns the length of the output before the reply.
-    fn begin_reply(&mut self, key: ClientKey, name: &str) -> usize {
+    pub(in crate::server) fn begin_reply(&mut self, key: ClientKey, name: &str) -> usize {
         let Some(client) = self.get_mut(key) else { return 0 };
         client.replies = client.replies.of_next_command();
         client.tells = false;
@@ -30,7 +30,7 @@ impl Clients {
     /// Finishes the reply that begins at `start` and returns its length. A reply that reveals no data is marked as
     /// such.
     #[inline(always)]
-    fn end_reply(&mut self, key: ClientKey, start: usize) -> usize {
+    pub(in crate::server) fn end_reply(&mut self, key: ClientKey, start: usize) -> usize {
         let Some(client) = self.get_mut(key) else { return 0 };
         if !client.tells {
             client.note_plain(start);
@@ -70,12 +70,6 @@ impl Execution {
         }
         log.trim_buffer(KEPT);
     }
-}
-
-/// How many copies of a write can exist besides the request: the value, its encoding for the stream, the replication
-/// backlog and the AOF buffer.
-pub(super) fn write_copies(clients: &Clients, log: &Log) -> usize {
-    2 + usize::from(!clients.replicas().is_empty()) + usize::from(log.file().is_open())
 }
 
 /// Converts the `BF.INFO` reply at `start` to the format that the client library expects.
@@ -136,20 +130,18 @@ impl Server {
         is_done
     }
 
-    /// Like [`Server::dispatch`], but rejects a write of `bytes` that the container has no memory for.
+    /// Like [`Server::dispatch`], but rejects a request if there is no memory to copy its arguments.
     #[cold]
     pub(in crate::server) fn dispatch_large(
         &mut self,
         key: ClientKey,
         spec: Option<&'static CommandSpec>,
         args: &[&[u8]],
-        bytes: usize,
     ) -> bool {
         let is_budgeted = self.clients.get(key).is_some_and(crate::server::Client::is_budgeted);
-        if let Some(spec) = spec.filter(|spec| spec.flags.intersects(Flags::DENYOOM | Flags::MAY_REPLICATE))
+        if let Some(spec) = spec
             && is_budgeted
-            && let Err(shortfall) =
-                check_incoming(bytes.saturating_mul(write_copies(&self.clients, &self.log)), bytes)
+            && let Err(shortfall) = check_arguments(&self.log, spec, Args::new(args))
             && matches!(
                 self.check(key, as_asked(spec, Args::new(args)), Args::new(args)),
                 Verdict::Run | Verdict::Queue
@@ -312,7 +304,9 @@ impl Server {
                     self.clients.note_read(&self.log, &self.tunables, key);
                 }
                 self.log.release_group();
-                match self.execution.handlers.get(place).copied() {
+                let now = self.clock.instant;
+                let limit = self.clients.get_mut(key).and_then(|client| ReplyLimit::begin(client, spec, now));
+                let result = match self.execution.handlers.get(place).copied() {
                     Some(handler) if spec.flags.contains(Flags::WRITE) && self.keyspace.is_active() => self
                         .replication
                         .active
@@ -320,6 +314,10 @@ impl Server {
                         .and_then(|()| handler(self, key, args)),
                     Some(handler) => handler(self, key, args),
                     None => Err(unknown_command(args)),
+                };
+                match limit.zip(self.clients.get_mut(key)) {
+                    Some((limit, client)) => limit.end(client).map_err(CommandError::from).and(result),
+                    None => result,
                 }
             }
         };

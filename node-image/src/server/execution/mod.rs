@@ -3,6 +3,7 @@
 
 pub(super) mod busy;
 mod confinement;
+mod cost;
 mod dispatch;
 pub(super) mod handler;
 mod incoming;

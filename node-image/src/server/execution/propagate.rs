@@ -3,14 +3,20 @@
 use kv_data::command::replicated::{Beside, beside_data};
 use smallvec::SmallVec;
 
+use super::cost::{command_bytes, write_copies};
 use super::run::Origin;
+use super::shortfall::is_refusal;
 use crate::command::events::Events;
 use crate::command::{Args, CommandSpec, DataHandler, Handler, table};
 use crate::keyspace::{ExpiryMode, Lapse};
+use crate::memory::budget::{self, LARGE_REQUEST};
 use crate::names;
-use crate::resp::encode;
+use crate::resp::{Protocol, Reply, encode};
 use crate::server::write_log::Log;
 use crate::server::{Cause, ClientKey, Routing, Scope, Server, WARM};
+
+/// Longer commands are appended to the log in pieces, which saves a copy.
+const LONGEST_ENCODED: usize = 512 << 10;
 
 impl Log {
     /// Like `replicate_beat`, but appends even while writes are paused.
@@ -104,8 +110,16 @@ impl Server {
     /// receives.
     pub(crate) fn replicate(&mut self, cause: Cause, db: usize, args: &[&[u8]]) {
         if self.begin_effect(db, args) {
-            encode(&mut self.execution.scratch, args);
-            self.end_effect(cause);
+            let (scratch, log) = (&mut self.execution.scratch, &mut self.log);
+            let select = scratch.len();
+            Reply::new(scratch, Protocol::Resp2).limited(LONGEST_ENCODED).strings(args);
+            if scratch.len() > LONGEST_ENCODED {
+                scratch.truncate(select);
+                log.append_large(cause, scratch, args);
+            } else {
+                log.append(cause, scratch);
+            }
+            log.note_data();
         }
     }
 
@@ -117,9 +131,12 @@ impl Server {
         args: &[&[u8]],
         bytes: &[u8],
     ) {
-        if self.begin_effect(db, args) {
+        if bytes.len() > LONGEST_ENCODED {
+            self.replicate(cause, db, args);
+        } else if self.begin_effect(db, args) {
             self.execution.scratch.extend_from_slice(bytes);
-            self.end_effect(cause);
+            self.log.append(cause, &self.execution.scratch);
+            self.log.note_data();
         }
     }
 
@@ -139,11 +156,6 @@ impl Server {
         true
     }
 
-    fn end_effect(&mut self, cause: Cause) {
-        self.log.append(cause, &self.execution.scratch);
-        self.log.note_data();
-    }
-
     /// Appends a command that does not modify data, such as PING, REPLCONF GETACK or PUBLISH.
     pub(crate) fn replicate_beat(&mut self, args: &[&[u8]]) {
         if self.may_signal() {
@@ -154,6 +166,11 @@ impl Server {
     /// Applies a command from the upstream, and relays its exact bytes.
     pub(in crate::server) fn apply(&mut self, key: ClientKey, args: &[&[u8]], bytes: &[u8]) -> bool {
         let args = Args::new(args);
+        let is_too_large =
+            || budget::check_incoming(command_bytes(args) * write_copies(&self.log), 0).is_err();
+        if self.storage.compaction.needs_reclaim || (bytes.len() > LARGE_REQUEST && is_too_large()) {
+            self.reclaim_memory();
+        }
         if self.apply_transaction(key, args, bytes) {
             return true;
         }
@@ -233,7 +250,16 @@ impl Server {
         let counts = self.storage.loading().is_none();
         let began = if counts { self.tally.begin_timing(&self.tunables, spec) } else { None };
         self.keyspace.set_expiry_mode(ExpiryMode::Ignore);
-        let result = self.run_data(Origin::Stream { db }, (spec, handler), args).map(drop);
+        let mut is_forced = false;
+        let result = loop {
+            if is_forced || self.storage.compaction.needs_reclaim {
+                self.reclaim_memory();
+            }
+            match self.run_data(Origin::Stream { db, is_forced }, (spec, handler), args) {
+                Err(error) if !is_forced && is_refusal(&error) => is_forced = true,
+                result => break result.map(drop),
+            }
+        };
         if let Some(began) = began {
             self.tally.took(spec, began.elapsed());
         }

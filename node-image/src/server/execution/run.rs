@@ -11,8 +11,8 @@ pub(in crate::server) enum Origin {
     /// A client's request, transaction or script. The client gets the reply, and the effects are replicated.
     Client(ClientKey),
     /// Previously accepted writes from the upstream, the AOF or a slot migration. There is no reply, and the
-    /// caller propagates the command.
-    Stream { db: usize },
+    /// caller propagates the command. A forced command ignores the memory budget.
+    Stream { db: usize, is_forced: bool },
 }
 
 impl Server {
@@ -29,7 +29,7 @@ impl Server {
         if is_tiered {
             let db = match origin {
                 Origin::Client(key) => self.clients.get(key).map_or(0, |client| client.db),
-                Origin::Stream { db } => db,
+                Origin::Stream { db, .. } => db,
             };
             self.load_values(db, spec, args, matches!(origin, Origin::Client(_)))?;
         }
@@ -47,10 +47,12 @@ impl Server {
                 let (db, start, is_muted) = (client.db, client.output.len(), client.replies.are_muted());
                 let reply =
                     if is_muted { unheard(void, client.protocol) } else { client.reply(&self.tunables) };
-                let check = if settings.is_part { budget::check_in_transaction } else { budget::check };
-                (db, start, reply.budgeted(check, !spec.flags.contains(Flags::WRITE)))
+                (db, start, reply.budgeted(budget::check, !spec.flags.contains(Flags::WRITE)))
             }
-            Origin::Stream { db } => (db, 0, unheard(void, Protocol::Resp2)),
+            Origin::Stream { db, is_forced } => {
+                let reply = unheard(void, Protocol::Resp2);
+                (db, 0, if is_forced { reply } else { reply.budgeted(budget::check_incoming, false) })
+            }
         };
         let ctx = &mut Ctx {
             keyspace: &mut self.keyspace,

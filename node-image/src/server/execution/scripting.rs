@@ -9,6 +9,7 @@ use kv_core::slot::Slot;
 
 use super::Execution;
 use super::busy::{Busy, overdue_script};
+use super::cost::{command_bytes, write_copies};
 use super::shortfall::after_writes;
 use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
@@ -285,7 +286,6 @@ impl Server {
         let terms = Terms { most, protocol: client.protocol, most_output };
         let lent = Lent::take(client, &mut self.execution.scripting);
         let mut result = std::mem::take(&mut self.execution.scripting.result);
-        let check = if lent.was_executing { budget::check_in_transaction } else { budget::check };
         let is_marked = client.is_proxy && !lent.was_executing;
         let first_key = given.0.iter().find(|key| !(key.is_empty() && client.is_proxy));
         let (mut outcome, mut refusal, mut wrote) = (Ok(()), None, false);
@@ -315,7 +315,7 @@ impl Server {
             lent.give_back(client, &mut self.execution.scripting);
             if outcome.is_ok()
                 && let Err(shortfall) =
-                    client.reply(&self.tunables).budgeted(check, false).ensure(result.len())
+                    client.reply(&self.tunables).budgeted(budget::check, false).ensure(result.len())
             {
                 outcome = Err(shortfall.into());
             }
@@ -484,13 +484,15 @@ impl Run<'_> {
             }
         }
         // The alternative to stopping here is being OOM-killed, and a retry would then kill the replica too.
-        if spec.flags.contains(Flags::DENYOOM) {
-            let total = self.written_bytes + super::transactions::command_bytes(args);
+        if writes {
+            let total = self.written_bytes + command_bytes(args);
             if budget::is_check_due(self.written_bytes, total) {
                 // A replica buffers all of the script's writes before it applies them.
                 let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
-                let copies = 1 + usize::from(server.log.file().is_open()); // the AOF's dirty pages count too
-                budget::check_incoming(copies * replicated + total - self.written_bytes, 0)?;
+                budget::check_incoming(
+                    replicated + write_copies(&server.log) * (total - self.written_bytes),
+                    0,
+                )?;
             }
             self.written_bytes = total;
         }

@@ -17,6 +17,16 @@ fn starts_with(error: &CommandError, prefix: &str) -> bool {
     matches!(error, CommandError::Text(text) if text.starts_with(prefix))
 }
 
+/// Whether the memory budget has refused a command, which has therefore changed nothing.
+pub(super) fn is_refusal(error: &CommandError) -> bool {
+    starts_with(error, REFUSED)
+}
+
+/// The reply to `EXEC` if a transaction is refused before it has changed anything.
+pub(super) fn discarded(error: &CommandError) -> CommandError {
+    CommandError::text(format!("EXECABORT Transaction discarded because of: {error}"))
+}
+
 /// Whether a command may use keys that it does not name.
 fn has_unknown_keys(spec: &CommandSpec, args: Args<'_>) -> bool {
     spec.runs_script() || spec.keys.indices(args).next().is_none()
@@ -29,11 +39,7 @@ fn may_write(spec: &CommandSpec) -> bool {
 /// Converts a memory budget error for a script that has already modified data.
 #[cold]
 pub(super) fn after_writes(error: CommandError) -> CommandError {
-    if starts_with(&error, REFUSED) {
-        CommandError::text(format!("{SCRIPT_HAS_WRITTEN}{error}"))
-    } else {
-        error
-    }
+    if is_refusal(&error) { CommandError::text(format!("{SCRIPT_HAS_WRITTEN}{error}")) } else { error }
 }
 
 /// How to report that the memory budget has rejected a command in a transaction.
@@ -88,12 +94,11 @@ impl Progress {
         if starts_with(&error, SCRIPT_HAS_WRITTEN) {
             self.is_stopped = true;
         }
-        if !starts_with(&error, REFUSED) {
+        if !is_refusal(&error) {
             return None;
         }
         if !self.has_effects {
-            let text = format!("EXECABORT Transaction discarded because of: {error}");
-            return Some(Refusal::Transaction(CommandError::text(text)));
+            return Some(Refusal::Transaction(discarded(&error)));
         }
         // After a refused read the transaction continues if it can, so that its writes stay atomic.
         self.is_stopped = may_write(spec);

@@ -5,15 +5,15 @@ use std::collections::btree_map::Entry;
 
 use kv_core::key_groups::advice::Way;
 
-use super::dispatch::write_copies;
+use super::cost::{ARGUMENT_OVERHEAD, command_bytes, write_copies};
 use super::incoming::Incoming;
 use super::run::discard_reply;
-use super::shortfall::{Progress, Refusal};
+use super::shortfall::{Progress, Refusal, discarded};
 use super::subscriptions::Subscriptions;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
 use crate::config::Tunables;
 use crate::keyspace::{At, Keyspace, Ticket};
-use crate::memory::budget;
+use crate::memory::budget::{self, Account, Reservation};
 use crate::resp::Protocol;
 use crate::server::connections::combined::keys_of;
 use crate::server::gate::rights::Moment;
@@ -21,14 +21,6 @@ use crate::server::gate::verdict::Verdict;
 use crate::server::tracking::Tracker;
 use crate::server::waiting::blocking::Waiting;
 use crate::server::{Client, ClientKey, Clients, Clock, Server};
-
-/// Memory overhead per queued argument.
-const ARGUMENT_OVERHEAD: usize = 32;
-
-/// The memory that a command takes while it is queued.
-pub(super) fn command_bytes(args: Args<'_>) -> usize {
-    args.all().iter().map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum()
-}
 
 /// State that only some clients have. It is boxed, so that other clients need less memory.
 #[derive(Debug, Default)]
@@ -103,6 +95,8 @@ impl Session {
 pub struct Transaction {
     queued: Vec<Queued>,
     bytes: usize,
+    /// The memory that the queued commands need to run. Small transactions reserve nothing.
+    reservation: Reservation,
     /// A command could not be queued, so EXEC will fail.
     aborted: bool,
     /// The union of the queued commands' flags.
@@ -130,6 +124,7 @@ impl Transaction {
         Self {
             queued: Vec::new(),
             bytes: 0,
+            reservation: Reservation::new(Account::Transactions),
             aborted: false,
             any: Flags::empty(),
             all: Flags::all(),
@@ -190,6 +185,7 @@ impl Transaction {
         self.aborted = true;
         self.bytes = 0;
         self.queued = Vec::new();
+        self.reservation.release(usize::MAX);
     }
 
     /// Queues a command. Returns false if the transaction would then be larger than `limit` bytes.
@@ -208,7 +204,7 @@ impl Transaction {
 
 impl Clients {
     /// Marks a client's transaction as failed after a command was rejected.
-    pub(super) fn abort_transaction(&mut self, key: ClientKey) {
+    pub(in crate::server) fn abort_transaction(&mut self, key: ClientKey) {
         if let Some(open) = self.open_transaction(key) {
             open.abort();
         }
@@ -307,7 +303,7 @@ impl Clients {
 
     /// Called after each command. Clears the ASKING flag, unless a transaction is open.
     #[inline(always)]
-    pub(super) fn end_asking(&mut self, key: ClientKey) {
+    pub(in crate::server) fn end_asking(&mut self, key: ClientKey) {
         let session = self.get_mut(key).and_then(|client| client.session.as_mut());
         if let Some(session) = session.filter(|session| session.asking && session.transaction.is_none()) {
             session.asking = false;
@@ -405,7 +401,7 @@ impl Server {
     pub(in crate::server) fn queue(&mut self, key: ClientKey, spec: &'static CommandSpec, args: Args<'_>) {
         let (limit, databases) = (self.tunables.query_buffer, self.settings.databases);
         let flags = self.execution.flags_of(&self.functions, spec, args);
-        let copies = write_copies(&self.clients, &self.log); // the queue is one of them
+        let copies = write_copies(&self.log);
         let is_budgeted = self.clients.get(key).is_some_and(Client::is_budgeted);
         let Some(open) = self.clients.open_transaction(key) else { return };
         if spec.name == "select" {
@@ -416,7 +412,8 @@ impl Server {
         if is_budgeted
             && !open.aborted
             && budget::is_check_due(open.bytes, total)
-            && let Err(shortfall) = budget::check_incoming(total.saturating_mul(copies - 1), total)
+            && let Err(shortfall) =
+                open.reservation.resize(total.saturating_mul(copies - 1) + total - open.bytes)
         {
             open.abort();
             return self.refuse(key, &shortfall.into());
@@ -432,7 +429,7 @@ impl Server {
         let changed = self.clients.watched_changed(&self.keyspace, key, self.clock);
         let session = self.clients.get(key).and_then(|client| client.session.as_ref());
         let watches = session.is_some_and(|session| session.watched() > 0);
-        let Some(open) = self.clients.end_transaction(&mut self.keyspace, key) else {
+        let Some(mut open) = self.clients.end_transaction(&mut self.keyspace, key) else {
             return Err(CommandError::text("ERR EXEC without MULTI"));
         };
         if open.aborted {
@@ -444,6 +441,15 @@ impl Server {
         if changed {
             self.reply(key).nil_array();
             return Ok(());
+        }
+        let copies = write_copies(&self.log) - 1;
+        if !open.reservation.is_empty() {
+            // Small writes do not consult the budget, so they may have used some of the reserved memory.
+            let largest = open.requests().map(|args| command_bytes(Args::new(&args))).max().unwrap_or(0);
+            open.reservation
+                .resize(open.bytes * copies + largest)
+                .map_err(|error| discarded(&error.into()))?;
+            open.reservation.release(largest);
         }
         let written = |server: &Self| server.clients.get(key).map_or(0, |client| client.output.len());
         let start = written(self);
@@ -457,6 +463,9 @@ impl Server {
             for queued in open.queued {
                 let args = queued.args();
                 let args = Args::new(&args);
+                if !open.reservation.is_empty() {
+                    open.reservation.release(command_bytes(args) * copies);
+                }
                 server.execution.confinement.begin_command(std::mem::take(&mut may_move));
                 let (dirty, reply_start) = (server.stats.dirty, written(server));
                 let result = progress

@@ -8,6 +8,7 @@ use crate::command::events::Events;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
 use crate::courier::{Courier, Parcel, Receipt};
 use crate::keyspace::{At, ExpiryMode};
+use crate::memory::budget;
 use crate::outside::Login;
 use crate::persist::rdb::payload;
 use crate::resp::encode;
@@ -135,6 +136,8 @@ impl Server {
         let name: &[u8] = if self.tunables.cluster_enabled { b"RESTORE-ASKING" } else { b"RESTORE" };
         for key in &asked.keys {
             let Some(entry) = self.keyspace.peek_entry(at, key) else { continue };
+            // The payload is built first, and then copied into the request.
+            budget::check(2 * entry.loaded_bytes(), requests.len())?;
             // The expiry is sent as an absolute time, because the transfer may be slow.
             let (time, payload) = (
                 entry.expire_at.to_string(),

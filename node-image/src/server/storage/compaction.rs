@@ -13,7 +13,7 @@ use super::rest::Rest;
 use super::tiering::Tiering;
 use crate::config::Tunables;
 use crate::keyspace::{self, Keyspace};
-use crate::memory::{self, Reading, SpareBuffers, Waste};
+use crate::memory::{self, Reading, SpareBuffers, Waste, budget};
 use crate::server::counters::Counters;
 use crate::server::write_log::Log;
 use crate::server::{Clients, Clock, Server, Stats};
@@ -28,12 +28,6 @@ const REST: Duration = Duration::from_micros(600);
 const CALM: Duration = Duration::from_millis(200);
 /// Maximum time that defragmentation may delay a command.
 const LONGEST: Duration = Duration::from_millis(20);
-/// How long a reading of the container's free memory is cached. In between, the value is estimated from the
-/// resident size.
-const TRUSTED: Duration = Duration::from_secs(1);
-/// Maximum heap growth before the reading is refreshed, because a limit can be set or lowered while the
-/// process is running.
-const TRUSTED_GROWTH: u64 = 8 << 20;
 /// Minimum idle time before a spare stream buffer is freed. It is long enough to cover an fsync and its
 /// acknowledgement.
 const SPARED: Duration = Duration::from_secs(2);
@@ -61,21 +55,12 @@ impl Job {
     }
 }
 
-/// A reading of the container's free memory.
-#[derive(Clone, Copy)]
-struct Container {
-    at: Instant,
-    free: Option<u64>,
-    resident: u64,
-    grown: u64,
-}
-
 /// Defragmentation state, and the limits derived from the last memory check.
 #[derive(Default)]
 pub(crate) struct Compaction {
     job: Option<Job>,
     waste: Waste,
-    container: Option<Container>,
+    container_free: Option<u64>,
     /// Cumulative heap growth at the last check, and the value that triggers the next check.
     grown: u64,
     due: u64,
@@ -92,6 +77,8 @@ pub(crate) struct Compaction {
     pub(crate) is_exhausted: bool,
     /// See [`Reading::room_for_clients`].
     pub(crate) room_for_clients: Option<u64>,
+    /// See [`Reading::is_past_refusals`]. Cleared when memory is reclaimed.
+    pub(crate) needs_reclaim: bool,
     /// Total blocks moved and time spent.
     pub(crate) moved: u64,
     pub(crate) time: Duration,
@@ -105,18 +92,7 @@ impl Compaction {
 
     /// The container's free memory at the last check, or `None` if it has no limit.
     pub(crate) fn container_free(&self) -> Option<u64> {
-        self.container?.free
-    }
-
-    fn free(&mut self, resident: u64) -> Option<u64> {
-        let grown = HEAP.grown();
-        let holds = |seen: &Container| {
-            let growth = (seen.free.unwrap_or(u64::MAX) / 2).clamp(1 << 20, TRUSTED_GROWTH);
-            seen.at.elapsed() < TRUSTED && grown - seen.grown < growth
-        };
-        let read = || Container { at: Instant::now(), free: memory::free_in_container(), resident, grown };
-        let seen = *self.container.insert(self.container.filter(holds).unwrap_or_else(read));
-        seen.free.map(|free| (free + seen.resident).saturating_sub(resident))
+        self.container_free
     }
 
     /// Checks memory usage, starts or accelerates any work that is due, and updates the limits.
@@ -165,18 +141,24 @@ impl Compaction {
         let written = self.written.filter(|(changes, _)| *changes == node.stats.dirty);
         let (_, since) = *self.written.insert(written.unwrap_or((node.stats.dirty, node.clock.instant)));
         let is_calm = node.clock.instant > since + CALM;
+        self.container_free = budget::container_free(resident);
         let now = Reading {
             resident,
             allocated: HEAP.allocated(),
             used,
             maxmemory,
-            free: self.free(resident),
+            free: self.container_free,
             is_calm,
             has_transients,
         };
+        // With a different allocator, the node is embedded in a process whose size says nothing about the node.
+        if now.allocated > 0 {
+            budget::configure(maxmemory, node.footprint().counted(), node.spills);
+        }
         self.waste.note(&now);
         (self.is_crowded, self.is_exhausted) = (now.is_crowded(), now.is_exhausted());
         self.room_for_clients = now.room_for_clients();
+        self.needs_reclaim = now.is_past_refusals();
         now
     }
 

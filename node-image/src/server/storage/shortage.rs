@@ -36,7 +36,11 @@ impl Shortage {
     pub(in crate::server) fn is_low(&mut self, log: &Log, clock: Clock) -> bool {
         let (now, offset) = (clock.instant, log.offset());
         if !self.holds(now, offset) {
-            let free = memory::free().unwrap_or(u64::MAX);
+            let free = memory::free()
+                .into_iter()
+                .chain(memory::budget::free_for_buffers(now))
+                .min()
+                .unwrap_or(u64::MAX);
             *self = Shortage { free, seen: Some((now, offset)) };
         }
         self.free < SPARE

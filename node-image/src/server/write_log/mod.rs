@@ -106,6 +106,30 @@ impl Log {
         self.write(command);
     }
 
+    /// Like [`Log::append`] for `prefix` followed by the command `args`, which is encoded piece by piece.
+    #[cold]
+    pub(super) fn append_large(&mut self, cause: Cause, prefix: &[u8], args: &[&[u8]]) {
+        self.append(cause, prefix);
+        self.release_group();
+        let start = self.offset();
+        self.write(format!("*{}\r\n", args.len()).as_bytes());
+        for arg in args {
+            let mut digits = itoa::Buffer::new();
+            for piece in [b"$", digits.format(arg.len()).as_bytes(), b"\r\n", arg, b"\r\n"] {
+                self.write(piece);
+            }
+        }
+        if let Some(bytes) = self.caused.get_mut(cause as usize) {
+            *bytes += self.history.offset() - start;
+        }
+    }
+
+    /// Frees the spare buffers, and writes the AOF's postponed data.
+    pub(super) fn release_buffers(&mut self) {
+        self.spares().for_each(|spare| spare.limit(0));
+        self.file.aof.iter_mut().for_each(Aof::write_early);
+    }
+
     /// Appends bytes from the upstream's stream verbatim.
     pub(super) fn pass_on(&mut self, bytes: &[u8]) {
         self.file.stamp();

@@ -128,11 +128,17 @@ fn add_items(
 ) -> Result<Vec<Result<bool, BloomError>>, CommandError> {
     let (at, most) = (ctx.at(), most_bytes(ctx));
     let created = match ctx.keyspace.read_value::<Bloom>(at, key)? {
-        Some(_) => None,
+        Some(bloom) => {
+            ctx.reply.ensure(bloom.growth(items.len(), most))?;
+            None
+        }
         None => Some(plan.ok_or_else(not_found)?.as_asked()),
     };
     if let Some(plan) = created {
-        ctx.keyspace.set_value(at, key, Bloom::new(plan, most)?.into(), Expire::Never);
+        let bloom = Bloom::new(plan, most)?;
+        // The blocks are allocated by later insertions, but a filter that could never be filled is refused now.
+        ctx.reply.ensure(bloom.memory().max(bloom.growth(items.len(), most)))?;
+        ctx.keyspace.set_value(at, key, bloom.into(), Expire::Never);
     }
     let mut outcomes: Vec<Result<bool, BloomError>> = Vec::with_capacity(items.len());
     ctx.keyspace.modify_value(at, key, |bloom: &mut Bloom| {
@@ -263,6 +269,7 @@ fn loadchunk(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         None if end == 1 => {
             let bloom =
                 bloom_of_header(chunk, most).filter(|bloom| bloom.memory() <= most).ok_or_else(bad)?;
+            ctx.reply.ensure(bloom.memory())?;
             ctx.keyspace.set_value(at, key, bloom.into(), Expire::Never);
         }
         None => return Err(not_found()),

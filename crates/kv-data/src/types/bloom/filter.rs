@@ -108,6 +108,18 @@ impl Plan {
     }
 }
 
+/// Estimates the memory that `items` insertions allocate by copying a layer's shared blocks. Insertions are spread
+/// evenly, so a sample of the blocks is enough.
+fn copied_by(layer: &Layer, items: usize) -> usize {
+    const SAMPLE: usize = 8;
+    let blocks = layer.blocks();
+    let sample = blocks.iter().step_by(blocks.len() / SAMPLE + 1);
+    let (all, shared) =
+        (sample.len(), sample.filter(|block| std::sync::Arc::strong_count(block) > 1).count());
+    let per_item = layer.probes() as usize * blocks.first().map_or(0, |block| block.len());
+    items.saturating_mul(per_item).min(layer.bytes()) * shared / all.max(1)
+}
+
 /// A Bloom filter. Clones share their bits, with copy-on-write.
 #[derive(Clone, Debug, Default)]
 pub struct Bloom {
@@ -246,6 +258,20 @@ impl Bloom {
         self.layers.last_mut().into_iter().for_each(|last| last.insert(scheme, hashes));
         self.in_last += 1;
         Ok(true)
+    }
+
+    /// Estimates the memory that `items` new items need, including the layers that they add within `most` bytes.
+    pub(super) fn growth(&self, items: usize, most: usize) -> usize {
+        let Some(last) = self.layers.last() else { return 0 };
+        let (mut added, mut capacity, mut index) = (0, last.capacity(), self.layers.len());
+        let mut left = (items as u64).saturating_sub(capacity.saturating_sub(self.in_last));
+        while left > 0 {
+            capacity = capacity.saturating_mul(self.plan.expansion.into());
+            let room = most.saturating_sub(self.memory() + added);
+            let Ok((bytes, _)) = self.plan.layer_size(index, capacity, room) else { break };
+            (added, index, left) = (added + bytes, index + 1, left.saturating_sub(capacity));
+        }
+        added + copied_by(last, items)
     }
 
     fn grow(&mut self, most: usize) -> Result<(), BloomError> {
