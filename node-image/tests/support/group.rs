@@ -33,9 +33,14 @@ impl Group {
         Some(group)
     }
 
+    /// The file to which a process writes its ID to join the cgroup.
+    pub fn process_list(&self) -> PathBuf {
+        self.0.join("cgroup.procs")
+    }
+
     /// Moves a process into the cgroup. Only its subsequent allocations count.
     pub fn take(&self, process: &Process) {
-        std::fs::write(self.0.join("cgroup.procs"), process.pid().to_string()).unwrap();
+        std::fs::write(self.process_list(), process.pid().to_string()).unwrap();
     }
 }
 

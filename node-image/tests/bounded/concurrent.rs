@@ -1,0 +1,102 @@
+//! Clients, replication and snapshots that compete for the same memory.
+
+use crate::client::Client;
+use crate::shard::{FULL, MB, Shard, number};
+use crate::support::wire::Wire;
+use crate::support::{Process, until};
+
+#[test]
+fn simultaneous_large_requests_are_served_or_refused_and_their_connections_remain_usable() {
+    for threads in [1, 2] {
+        let Some(shard) = Shard::start(&format!("--io-threads {threads}")) else { return };
+        shard.fill_to(FULL).unwrap();
+        let start = format!("*2\r\n$6\r\nEXISTS\r\n${MB}\r\n{}", "x".repeat(MB));
+        let mut clients: Vec<_> = (0..60).map(|_| Wire::connect(&shard.master)).collect();
+        clients.iter_mut().for_each(|client| client.send_bytes(start.as_bytes()));
+        until("a request is refused", || number(&shard.master, "kv_budget_refusals").unwrap() > 0);
+        let mut served = 0;
+        for client in &mut clients {
+            client.send_bytes(b"\r\nPING\r\n");
+            let reply = client.read();
+            assert!(reply == ":0" || reply.starts_with("-OOM this request needs"), "{reply}");
+            assert_eq!(client.read(), "+PONG");
+            served += usize::from(reply == ":0");
+        }
+        assert!(served > 0);
+        assert_eq!(number(&shard.master, "kv_budget_reserved_requests").unwrap(), 0);
+    }
+}
+
+#[test]
+fn a_queued_transaction_keeps_its_memory_until_it_ends() {
+    let Some(shard) = Shard::start("") else { return };
+    let (mut other, push) = (shard.client().unwrap(), format!("RPUSH k {}", "x".repeat(100_000)));
+    for end in ["QUIT", "DISCARD", "EXEC"] {
+        let mut client = shard.client().unwrap();
+        client.require("MULTI").unwrap();
+        (0..200).for_each(|_| _ = client.require(&push).unwrap());
+        assert!(other.run("SETRANGE l 30000000 x").unwrap().starts_with("-OOM "));
+        client.require(end).unwrap();
+        until("nothing is reserved", || {
+            number(&shard.master, "kv_budget_reserved_transactions").unwrap() == 0
+        });
+    }
+    shard.sync().unwrap();
+    assert_eq!(shard.replica.run::<usize>(&["LLEN", "k"]).unwrap(), 200);
+}
+
+#[test]
+fn a_request_that_is_too_large_to_receive_aborts_its_transaction() {
+    let Some(shard) = Shard::start("") else { return };
+    shard.fill_to(FULL).unwrap();
+    let mut client = shard.client().unwrap();
+    let replies = ["MULTI", &format!("SET k {}", "x".repeat(30 * MB)), "SET l v", "EXEC", "EXISTS k l"]
+        .map(|request| client.run(request).unwrap().split(' ').next().unwrap().to_owned());
+    assert_eq!(replies, ["+OK", "-OOM", "+QUEUED", "-EXECABORT", ":0"]);
+}
+
+#[test]
+fn a_replica_evicts_clients_to_apply_a_write() {
+    for write in ["COPY k l".to_owned(), format!("SET l {}", "x".repeat(12 * MB))] {
+        let Some(shard) = Shard::start("") else { return };
+        let mut client = shard.client().unwrap();
+        client.require("SETRANGE k 36000000 x").unwrap();
+        shard.sync().unwrap();
+        // The reply to a transaction is not streamed, so it stays in memory until it is read.
+        let mut reader = Wire::connect(&shard.replica);
+        reader.send_bytes(b"MULTI\r\nGET k\r\nEXEC\r\n");
+        until("the reply is buffered", || number(&shard.replica, "mem_clients_normal").unwrap() > 30 * MB);
+        client.require(&write).unwrap();
+        shard.sync().unwrap();
+        assert_eq!(shard.replica.run::<usize>(&["DBSIZE"]).unwrap(), 2);
+        assert_eq!([shard.replica.info("evicted_clients"), shard.master.info("sync_full")], ["1", "1"]);
+    }
+}
+
+#[test]
+fn writes_that_reach_the_aof_in_pieces_survive_a_restart() {
+    let Some(mut shard) = Shard::start("--auto-aof-rewrite-percentage 0 --aof-timestamp-enabled yes") else {
+        return;
+    };
+    let (mut client, value) = (shard.client().unwrap(), "0123456789".repeat(MB * 3 / 2));
+    for request in [&format!("SET k {value} EX 999"), "MULTI", &format!("SET l {}", &value[..MB]), "EXEC"] {
+        client.require(request).unwrap();
+    }
+    shard.sync().unwrap();
+    for node in [&mut shard.replica, &mut shard.master] {
+        node.stop();
+        node.restart();
+        assert!(node.run::<Vec<String>>(&["MGET", "k", "l"]).unwrap() == [&value[..], &value[..MB]]);
+    }
+}
+
+#[test]
+fn without_a_container_limit_only_a_tiered_node_limits_its_commands() {
+    for (tiering, expected) in [("yes", "-OOM this request needs"), ("no", ":90000001")] {
+        let node = Process::node(&["--maxmemory", "16mb", "--kv-tiering", tiering]);
+        if node.info("kv_container_free") == "-1" {
+            let reply = Client::connect(node.port).unwrap().run("SETRANGE k 90000000 x").unwrap();
+            assert!(reply.starts_with(expected), "{reply}");
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Runs the requests of `commands.txt` on values that are too large to copy. `KV_TEST_ONLY` selects the cases whose
+//! printed description contains all of its comma-separated parts.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+
+use crate::client::Client;
+use crate::shard::{FULL, LIMIT, MB, Proxy, Shard};
+use crate::support::Process;
+
+/// More than a full node has free, and about the longest argument that an empty node accepts.
+const VALUE: usize = 20 * MB;
+
+/// At this usage, one copy of the value is allowed and three are fatal, which exposes underestimates.
+const HALF_FULL: usize = 54 * MB;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Shape {
+    TinyElements,
+    MediumElements,
+    HugeElement,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Setup {
+    shape: Shape,
+    is_tiered: bool,
+    is_full: bool,
+}
+
+/// A section of `commands.txt`.
+struct Section {
+    name: String,
+    builders: Vec<String>,
+    requests: Vec<String>,
+}
+
+fn sections() -> Vec<Section> {
+    let text =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/bounded/commands.txt")).unwrap();
+    let split = |line: &str| line.split(", ").map(str::to_owned).collect::<Vec<_>>();
+    let parse = |section: &str| {
+        let mut lines = section.lines().filter(|line| !line.is_empty() && !line.starts_with("//"));
+        let (name, builders) = lines.next().unwrap().split_once(']').unwrap();
+        Section {
+            name: name.to_owned(),
+            builders: split(builders),
+            requests: lines.flat_map(split).collect(),
+        }
+    };
+    text.split("\n[").skip(1).map(parse).collect()
+}
+
+/// Repeats the part in braces for each number, and replaces `#` with that number and `@` with `padding` bytes.
+fn expand(template: &str, numbers: Range<usize>, padding: usize) -> String {
+    let (before, rest) = template.split_once('{').unwrap_or((template, "}"));
+    let (part, after) = rest.split_once('}').unwrap();
+    let numbered = |text: &str, n: usize| text.replace('#', &n.to_string()) + " ";
+    let parts = numbers.clone().filter(|_| !part.is_empty()).map(|n| numbered(part, n)).collect::<String>();
+    (numbered(before, numbers.start) + &parts + after).replace('@', &"x".repeat(padding))
+}
+
+struct Bench {
+    proxy: Proxy,
+    shard: Shard,
+    setup: Setup,
+    /// The size of the intact data, or `None` before it is built.
+    size: Option<[usize; 2]>,
+}
+
+impl Bench {
+    fn start(setup: Setup) -> Option<Self> {
+        let shard = Shard::start(if setup.is_tiered { "--kv-tiering yes" } else { "" })?;
+        Some(Self { proxy: Proxy::start(&shard.master), shard, setup, size: None })
+    }
+
+    fn usage(&self) -> usize {
+        if self.setup.is_full { FULL } else { HALF_FULL }
+    }
+
+    /// The number of keys, and the size of `k`.
+    fn measure(&self) -> io::Result<[usize; 2]> {
+        let mut client = self.shard.client()?;
+        let length = match client.run("TYPE k")?.as_str() {
+            "+hash" => "HLEN k",
+            "+list" => "LLEN k",
+            "+set" => "SCARD k",
+            "+zset" => "ZCARD k",
+            "+stream" => "XLEN k",
+            "+string" => "STRLEN k",
+            _ => "EXISTS k",
+        };
+        Ok([client.run("DBSIZE")?, client.run(length)?].map(|reply| reply[1..].parse().unwrap_or(0)))
+    }
+
+    /// Builds the section's data again if a request has changed much of it.
+    fn prepare(&mut self, section: &Section) -> io::Result<()> {
+        let mut client = self.shard.client()?;
+        client.run("DEL l")?;
+        let (now, is_writable) = (self.measure()?, client.run("SET none 1 XX")? == "$-1");
+        let is_similar = |size: [usize; 2]| size.iter().zip(now).all(|(was, is)| was.abs_diff(is) <= was / 8);
+        if is_writable && self.size.is_some_and(is_similar) {
+            return Ok(());
+        }
+        client.require("FLUSHALL SYNC")?;
+        client.require("SCRIPT FLUSH")?;
+        let (count, batch, padding) = match self.setup.shape {
+            Shape::TinyElements => (400_000, 2000, 0),
+            Shape::MediumElements => (if self.setup.is_tiered { LIMIT } else { VALUE } / 10_000, 10, 10_000),
+            Shape::HugeElement => (1, 1, VALUE),
+        };
+        for builder in &section.builders {
+            for first in (0..if builder.contains('#') { count } else { 1 }).step_by(batch) {
+                // A snapshot or the replica may still hold memory for the previous data.
+                let request = expand(builder, first..first + batch, padding);
+                let is_final =
+                    |result: &io::Result<_>| !result.as_ref().is_err_and(|it| it.to_string().contains("OOM"));
+                crate::support::eventually(builder, || Some(client.require(&request)).filter(is_final))?;
+            }
+        }
+        self.shard.fill_to(self.usage())?;
+        self.size = Some(self.measure()?);
+        Ok(())
+    }
+
+    fn run(&mut self, section: &Section, template: &str, way: &str) -> io::Result<String> {
+        self.prepare(section)?;
+        // Arguments are close to the largest that are accepted. Lua can unpack only 8,000 of them.
+        let free = LIMIT - self.usage() - 6 * MB;
+        let request = expand(template, 0..if way.ends_with("script") { 2000 } else { free / 400 }, free / 5)
+            .replace("PORT", &self.shard.replica.port_text());
+        let port = if way.starts_with("proxy") { self.proxy.port } else { self.shard.master.port };
+        let mut client = Client::connect(port)?;
+        let reply = if way.ends_with("multi") {
+            ["MULTI", &request, "EXEC"].iter().try_fold(String::new(), |_, request| client.run(request))?
+        } else if way.ends_with("script") {
+            client.run(&format!("EVAL return(redis.pcall(unpack(ARGV))) 1 k {request}"))?
+        } else {
+            client.run(&request)?
+        };
+        self.shard.sync()?;
+        let is_invalid =
+            ["syntax", "wrong number", "unknown command"].iter().any(|text| reply.contains(text));
+        if is_invalid && way == "direct alone" { Err(io::Error::other(reply)) } else { Ok(reply) }
+    }
+
+    fn killed(&mut self) -> Vec<&'static str> {
+        let is_up = |port| Client::connect(port).and_then(|mut client| client.run("PING")).is_ok();
+        let ports = [
+            ("master", self.shard.master.port),
+            ("replica", self.shard.replica.port),
+            ("proxy", self.proxy.port),
+        ];
+        ports.into_iter().filter(|(_, port)| !is_up(*port)).map(|(name, _)| name).collect()
+    }
+}
+
+/// Returns a description of each case that failed.
+fn failures(setup: Setup, is_quick: bool) -> Vec<String> {
+    const WAYS: [&str; 6] =
+        ["direct alone", "direct multi", "direct script", "proxy alone", "proxy multi", "proxy script"];
+    let only = std::env::var("KV_TEST_ONLY").unwrap_or_default();
+    let (mut failures, sections) = (Vec::new(), sections());
+    let any = &sections.iter().find(|section| section.name == "any").unwrap().requests;
+    for section in sections.iter().filter(|section| !matches!(&*section.name, "any" | "exempt")) {
+        if setup.shape != Shape::MediumElements && !section.builders.concat().contains('#') {
+            continue; // the data has only one shape
+        }
+        let mut running = None;
+        let requests =
+            section.requests.iter().chain(any.iter().filter(|_| section.builders[0].contains(" k ")));
+        for template in requests.filter(|template| !is_quick || template.starts_with('!')) {
+            for way in &WAYS[..if is_quick { 4 } else { WAYS.len() }] {
+                let case = format!("{setup:?} [{}] {template} ({way})", section.name);
+                if !only.split(',').all(|part| case.contains(part)) {
+                    continue;
+                }
+                let Some(mut bench) = running.take().or_else(|| Bench::start(setup)) else { return failures };
+                match bench.run(section, template.trim_start_matches('!'), way) {
+                    Ok(reply) => {
+                        println!("{case}: {reply:.70}");
+                        running = Some(bench);
+                    }
+                    Err(error) => {
+                        let failure =
+                            format!("{case}: {:.200}; killed: {:?}", error.to_string(), bench.killed());
+                        println!("{failure}");
+                        failures.push(failure);
+                    }
+                }
+            }
+        }
+    }
+    failures
+}
+
+#[test]
+fn every_command_has_a_case() {
+    let requests = sections().into_iter().flat_map(|section| section.requests);
+    let covered: BTreeSet<_> = requests
+        .map(|request| request.trim_start_matches('!').split(' ').next().unwrap().to_lowercase())
+        .collect();
+    let mut missing: Vec<String> = Process::node(&[]).run(&["COMMAND", "LIST"]).unwrap();
+    missing.retain(|name| !name.contains('|') && !covered.contains(name));
+    assert!(missing.is_empty(), "add these commands to tests/bounded/commands.txt: {missing:?}");
+}
+
+#[test]
+fn the_most_demanding_commands_kill_no_process() {
+    let failures = failures(Setup { shape: Shape::MediumElements, is_tiered: false, is_full: true }, true);
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn no_command_kills_a_process_at_scale() {
+    let mut all = Vec::new();
+    for (is_tiered, is_full) in [(false, true), (false, false), (true, true)] {
+        for shape in [Shape::MediumElements, Shape::HugeElement, Shape::TinyElements] {
+            all.extend(failures(Setup { shape, is_tiered, is_full }, false));
+        }
+    }
+    assert!(all.is_empty(), "{all:#?}");
+}
