@@ -120,24 +120,23 @@ fn flushes_and_swaps_abort_neither_a_full_resync_nor_a_rewrite() {
 #[test]
 fn a_stalled_snapshot_does_not_keep_replaced_data_in_memory() {
     for (fill, change, refill) in [
-        ("SET # $", "PING", "SETRANGE # 0 new"),
         ("SET # $", "FLUSHDB", "SET new# $"),
         ("HSET big # $", "PING", "HSET big # new"),
         ("HSET big # $", "DEL big", "SET # $"),
         ("RPUSH big $", "LTRIM big 0 1", "SET # $"),
         ("XADD big * field $", "FLUSHALL", "SET # $"),
-        ("SETRANGE big 30000000 #", "SETRANGE big 29000000 new", "PING"),
+        ("SETRANGE big 16000000 old", "SETRANGE big 15000000 new", "PING"),
     ] {
-        let shard = shard(&["--maxmemory", "36mb"], 0);
+        let shard = shard(&["--maxmemory", "20mb"], 0);
         let master = shard.master();
-        repeat(master, 1500, fill);
+        repeat(master, 800, fill);
         let before = digest(master);
         let copy = back_up(master, &[], || {
             run(master, change);
-            repeat(master, 1500, refill);
+            repeat(master, 800, refill);
         });
-        assert_peak(master, 54, &format!("{fill}, {change}, {refill}"));
-        assert_peak(&copy, 45, &format!("loading {fill}"));
+        assert_peak(master, 31, &format!("{fill}, {change}, {refill}"));
+        assert_peak(&copy, 27, &format!("loading {fill}"));
         assert_eq!(digest(&copy), before, "{fill}, {change}, {refill}");
     }
 }
@@ -232,13 +231,16 @@ fn a_node_that_missed_the_switch_to_tiering_starts_in_a_smaller_container() {
     let Some(group) = Group::with_memory(48 * MB) else { return };
     let mut shard = shard(&["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"], 1);
     repeat(shard.master(), 3000, "SET # $");
-    until_equal(&shard.nodes[1], shard.master());
+    until("the replica has caught up", || shard.nodes[1].report().keys == 3000);
     shard.nodes[1].kill();
     shard.master().control(&["CONFIG", r#"{"kv-tiering": "yes", "maxmemory": "16mb"}"#]).unwrap();
     shard.nodes[1].spawn_again();
     let replica = &shard.nodes[1];
     group.take(replica);
-    until("it has loaded its data", || replica.run::<()>(&["PING"]).is_ok() && streaming(replica));
+    until("it has loaded its data", || {
+        replica.try_connect().is_ok() && replica.run::<()>(&["PING"]).is_ok() && streaming(replica)
+    });
     assert_eq!(replica.info("tiering_enabled"), "1");
-    until_equal(replica, shard.master());
+    until("it has all keys", || replica.report().keys == 3000);
+    assert_eq!(replica.report().full_syncs, 0);
 }

@@ -31,7 +31,7 @@ impl Ctx<'_> {
 
     /// Checks that there is memory to edit the string of `len` bytes at `key`, and to extend it to `end` bytes.
     #[inline]
-    pub(super) fn ensure_edit(&self, key: &[u8], len: usize, end: usize) -> Result<(), Shortfall> {
+    pub(super) fn ensure_edit(&mut self, key: &[u8], len: usize, end: usize) -> Result<(), Shortfall> {
         let is_copied = len >= crate::value::LONG && self.keyspace.is_string_shared(self.db, key);
         self.reply.ensure(if is_copied { len.max(end) } else { end.saturating_sub(len) })
     }

@@ -199,7 +199,7 @@ impl Db {
     /// Notifies the observer of a change in place. The value must still have its disk record, so that a snapshot can
     /// refer to the record instead of copying the value.
     #[cold]
-    fn announce_edit(&mut self, mut seen: Seen<'_>, slot: Slot, place: Place) {
+    pub(super) fn announce_edit(&mut self, mut seen: Seen<'_>, slot: Slot, place: Place) {
         let value = self.seen_page(seen.again(), slot, place).and_then(|page| page.value(place.index));
         if let (Some(Value::Str(text)), Some(observer)) = (value, seen.observer)
             && text.len() >= LONG

@@ -18,7 +18,7 @@ use crate::keyspace::{ResidentEntry, Usage};
 use crate::page::Stub;
 use crate::types;
 use crate::value::chunked::ChunkTable;
-use crate::value::{End, Hash, Kind, List, Set, Shape, Value, ValueRef, ZSet};
+use crate::value::{End, Hash, Kind, LONG, List, Set, Shape, Str, Value, ValueRef, ZSet};
 
 /// Keys in error messages are truncated to this many bytes.
 const MAX_KEY_IN_ERRORS: usize = 128;
@@ -146,7 +146,8 @@ pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
 }
 
 /// Like [`read_keys`], for a snapshot that may refer to values on disk. Growth is only reported if `chunks` is
-/// given. `takes_packed` selects the keys whose strings may be passed on still compressed.
+/// given. `takes_packed` selects the keys whose strings may be passed on still compressed or, if they are long,
+/// as a [`Value`].
 pub(super) fn read_all(
     input: impl BufRead,
     chunks: Option<&Arc<ChunkTable>>,
@@ -280,7 +281,7 @@ fn read_items<R: BufRead>(
                 if kind == kind::STRING
                     && let Some((key, rest)) = split_plain(ready)
                     && let Some((text, len, rest)) = split_string(rest)
-                    && (len.is_none() || takes_packed(key))
+                    && len.is_none_or(|len| len < LONG && takes_packed(key))
                 {
                     let taken = ready.len() - rest.len();
                     let item = SnapshotKey {
@@ -302,7 +303,11 @@ fn read_items<R: BufRead>(
                 source.string(&mut key)?;
                 let content = if kind == kind::STRING {
                     source.string(&mut text)?;
-                    SnapshotValue::Text(&text)
+                    if text.len() >= LONG && takes_packed(&key) {
+                        SnapshotValue::Collection(Str::from_buffer(std::mem::take(&mut text)).into())
+                    } else {
+                        SnapshotValue::Text(&text)
+                    }
                 } else {
                     let mut outcome = chunks.map_or(Ok(()), |_| visit(Found::Begin(&aux)));
                     let mut tell = |value: &mut Value| {
@@ -318,6 +323,9 @@ fn read_items<R: BufRead>(
                     let value =
                         collection(&mut source, (kind, version), &key, &mut text, (&mut builder, growth));
                     outcome.map_err(|kind| source.error(kind))?;
+                    if text.capacity().max(builder.first.capacity()) >= LONG {
+                        (text, builder.first) = (Vec::new(), Vec::new());
+                    }
                     SnapshotValue::Collection(value?)
                 };
                 let item = SnapshotKey { db, key: &key, content, expire_at, usage, aux: &aux };

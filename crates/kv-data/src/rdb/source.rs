@@ -208,12 +208,7 @@ impl<R: BufRead> Source<R> {
             }),
             Length::Encoded(3) => {
                 let (packed, len) = (self.length()?, self.length()? as usize);
-                let mut decompressor = lzf::Decompressor::new(len);
-                self.bytes_in_parts(packed, |bytes| {
-                    let mut parts = bytes.chunks(lzf::Decompressor::INPUT);
-                    parts.try_for_each(|part| visit(len, decompressor.feed(part).ok_or(NOT_LZF)?))
-                })?;
-                if packed > 0 && decompressor.is_complete() { Ok(()) } else { Err(self.error(NOT_LZF)) }
+                self.decompress_in_parts(packed, len, visit)
             }
             short => {
                 let mut text = Vec::new();
@@ -221,6 +216,20 @@ impl<R: BufRead> Source<R> {
                 visit(text.len(), &text).map_err(|kind| self.error(kind))
             }
         }
+    }
+
+    fn decompress_in_parts(
+        &mut self,
+        packed: u64,
+        len: usize,
+        mut visit: impl FnMut(usize, &[u8]) -> Result<(), RdbErrorKind>,
+    ) -> Result<(), RdbError> {
+        let mut decompressor = lzf::Decompressor::new(len);
+        self.bytes_in_parts(packed, |bytes| {
+            let mut parts = bytes.chunks(lzf::Decompressor::INPUT);
+            parts.try_for_each(|part| visit(len, decompressor.feed(part).ok_or(NOT_LZF)?))
+        })?;
+        if packed > 0 && decompressor.is_complete() { Ok(()) } else { Err(self.error(NOT_LZF)) }
     }
 
     /// Skips a string without decompressing it. Returns its uncompressed length.
@@ -246,6 +255,12 @@ impl<R: BufRead> Source<R> {
         let claimed = self.length()?;
         if !lzf::is_possible(len, claimed) {
             return Err(self.corrupt("a compressed string claims an impossible length"));
+        }
+        if len >= crate::value::LONG as u64 {
+            return self.decompress_in_parts(len, claimed as usize, |_, part| {
+                out.extend_from_slice(part);
+                Ok(())
+            });
         }
         let mut packed = std::mem::take(&mut self.packed);
         packed.clear();

@@ -109,6 +109,7 @@ impl IncrementalValue {
     pub(super) fn release_string(&mut self, string: &[u8], buffers: &Arc<Mutex<Buffers>>) {
         if let Rest::Bytes { bytes, done } = &self.rest
             && std::ptr::eq(bytes.as_slice(), string)
+            && lock(buffers).has_disk_for(string.len())
         {
             let queue = Queue::shared(buffers);
             for part in string.get(*done..).unwrap_or_default().chunks(PIECE) {

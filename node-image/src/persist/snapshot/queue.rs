@@ -53,19 +53,30 @@ impl Buffers {
         Segment::Memory(piece)
     }
 
-    fn write(&mut self, dir: &Path, bytes: &[u8]) -> io::Result<Range<u64>> {
+    /// Whether `len` more bytes could overflow to the file.
+    pub(super) fn has_disk_for(&mut self, len: usize) -> bool {
+        self.overflow.clone().is_some_and(|(dir, _)| self.place_for(&dir, len).is_ok())
+    }
+
+    /// Returns the file, and the range for the next `len` bytes.
+    fn place_for(&mut self, dir: &Path, len: usize) -> io::Result<(&File, Range<u64>)> {
         let file = match &mut self.file {
             Some(file) => file,
             none => none.insert(NewFile::nameless(&dir.join("snapshot-buffer"))?.handle()?),
         };
         let start = if self.on_disk == 0 { 0 } else { self.end };
-        let range = start..start + bytes.len() as u64;
+        let range = start..start + len as u64;
         // Leave at least half of the free space to the AOF and the snapshot itself.
         let volume = rustix::fs::fstatvfs(&*file)?;
         if volume.f_bavail.saturating_mul(volume.f_frsize) < range.end {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        file.write_all_at(bytes, start)?;
+        Ok((file, range))
+    }
+
+    fn write(&mut self, dir: &Path, bytes: &[u8]) -> io::Result<Range<u64>> {
+        let (file, range) = self.place_for(dir, bytes.len())?;
+        file.write_all_at(bytes, range.start)?;
         (self.end, self.on_disk) = (range.end, self.on_disk + bytes.len());
         Ok(range)
     }

@@ -1,5 +1,5 @@
 //! Limits the memory that a snapshot retains for flushed databases and deleted values. Retained data may use the part
-//! of `maxmemory` that the live data leaves free. It never causes eviction or `OOM` errors, because it is written to
+//! of `maxmemory` that the live data leaves free. It does not count towards `maxmemory`, because it is written to
 //! disk when the live data needs the memory.
 
 use super::Storage;
@@ -11,6 +11,10 @@ use crate::server::write_log::Log;
 
 /// Retaining this many bytes is always allowed.
 const NEGLIGIBLE: u64 = 1 << 20;
+
+/// Memory beyond 1/`EARLY_DIVISOR` of the limit is released before it is needed, without pausing writes, because a
+/// single large write cannot wait for it.
+const EARLY_DIVISOR: u64 = 8;
 
 /// How many bytes are released between two measurements of a nearly full container.
 const WHEN_CROWDED: u64 = 8 << 20;
@@ -43,7 +47,10 @@ impl Storage {
         let counted = Footprint { keyspace, clients, log, spills: self.spills() }.counted();
         let (limit, is_crowded) = (self.memory_limit(tunables), self.compaction.is_crowded);
         let bytes = surplus(retained as u64, counted, limit, is_crowded, urgency) as usize;
-        keyspace.release_retained(bytes, urgency);
+        let early = limit
+            .filter(|_| urgency == Urgency::Background)
+            .map_or(0, |limit| retained.saturating_sub((limit / EARLY_DIVISOR) as usize));
+        keyspace.release_retained(bytes.max(early), urgency);
         bytes > 0 && keyspace.observer_memory().retained > retained - bytes
     }
 }

@@ -44,7 +44,7 @@ impl Layer {
     }
 
     /// Like [`Layer::of`], but frees the buffer as it is copied, so that the bits are never in memory twice.
-    pub(super) fn from_buffer(mut bits: Vec<u8>, probes: u32, capacity: u64) -> Option<Self> {
+    fn from_buffer(mut bits: Vec<u8>, probes: u32, capacity: u64) -> Option<Self> {
         let mut layer = Self::empty(bits.len(), probes, capacity)?;
         for (index, block) in layer.blocks.iter_mut().enumerate().rev() {
             *block = Arc::new(bits.get(index * BLOCK..)?.to_vec());
@@ -57,8 +57,12 @@ impl Layer {
     }
 
     /// Like [`Layer::of`], but creates an empty layer of `omitted` bytes if the reader omitted the bits.
-    pub(super) fn loaded(bits: &[u8], omitted: usize, probes: u32, capacity: u64) -> Option<Self> {
-        if omitted == 0 { Self::of(bits, probes, capacity) } else { Self::empty(omitted, probes, capacity) }
+    pub(super) fn loaded(bits: Vec<u8>, omitted: usize, probes: u32, capacity: u64) -> Option<Self> {
+        if omitted == 0 {
+            Self::from_buffer(bits, probes, capacity)
+        } else {
+            Self::empty(omitted, probes, capacity)
+        }
     }
 
     /// Reads up to `most` bytes starting at `offset`.

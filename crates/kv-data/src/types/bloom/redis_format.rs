@@ -78,7 +78,7 @@ pub(super) fn read(source: &mut dyn ModuleReader) -> Result<Option<Bloom>, RdbEr
         plan.get_or_insert(plan_of([options, expansion], capacity, error_rate));
         let probes =
             u32::try_from(probes).ok().filter(|_| bits == (text.len() + omitted) as u64 * 8 && power == 0);
-        let Some(layer) = probes.and_then(|probes| Layer::loaded(&text, omitted, probes, capacity)) else {
+        let Some(layer) = probes.and_then(|probes| Layer::loaded(text, omitted, probes, capacity)) else {
             return Ok(None);
         };
         layers.push(layer);

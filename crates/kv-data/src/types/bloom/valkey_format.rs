@@ -53,7 +53,7 @@ pub(super) fn read(source: &mut dyn ModuleReader) -> Result<Option<Bloom>, RdbEr
     for _ in 0..count {
         let (text, omitted) = source.bulk_data(HEAD_BYTES)?;
         let capacity = source.unsigned()?;
-        let Some((seed, layer)) = layer(&text, omitted, capacity) else { return Ok(None) };
+        let Some((seed, layer)) = layer(text, omitted, capacity) else { return Ok(None) };
         if plan
             .get_or_insert(Plan { capacity, error_rate, expansion, tightening, seed, scheme: Scheme::Valkey })
             .seed
@@ -69,12 +69,14 @@ pub(super) fn read(source: &mut dyn ModuleReader) -> Result<Option<Bloom>, RdbEr
 }
 
 /// Decodes a seed and a layer from a string item.
-fn layer(text: &[u8], omitted: usize, capacity: u64) -> Option<([u8; 32], Layer)> {
+fn layer(mut text: Vec<u8>, omitted: usize, capacity: u64) -> Option<([u8; 32], Layer)> {
     let (bytes, rest) = text.strip_prefix(&[HEAD_VERSION])?.split_first_chunk()?;
     let (probes, rest) = rest.split_first_chunk()?;
-    let (seed, bits) = rest.split_first_chunk()?;
-    let layer = Layer::loaded(bits, omitted, u32::from_le_bytes(*probes), capacity)?;
-    (u64::from_le_bytes(*bytes) == layer.bytes() as u64).then_some((*seed, layer))
+    let (seed, _) = rest.split_first_chunk()?;
+    let (bytes, probes, seed) = (u64::from_le_bytes(*bytes), u32::from_le_bytes(*probes), *seed);
+    text.drain(..HEAD_BYTES);
+    let layer = Layer::loaded(text, omitted, probes, capacity)?;
+    (bytes == layer.bytes() as u64).then_some((seed, layer))
 }
 
 /// Decodes a filter in the `BF.LOAD` format, which valkey-bloom writes to the AOF. Returns `None` if it
@@ -95,7 +97,7 @@ pub(super) fn decode_bloom(bytes: &[u8]) -> Option<Bloom> {
         let text = rest.split_off(..len)?;
         in_last = u64::from_le_bytes(take(rest)?);
         let capacity = u64::from_le_bytes(take(rest)?);
-        let (seed, layer) = layer(text, 0, capacity)?;
+        let (seed, layer) = layer(text.to_vec(), 0, capacity)?;
         if plan
             .get_or_insert(Plan { capacity, error_rate, expansion, tightening, seed, scheme: Scheme::Valkey })
             .seed
