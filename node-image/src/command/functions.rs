@@ -69,6 +69,9 @@ fn fcall(server: &mut Server, key: ClientKey, args: Args<'_>, reads_only: bool) 
 fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"load" | b"delete" | b"flush" | b"restore", _) => {
+            if args.is(1, "load") || args.is(1, "restore") {
+                args.from(2).iter().try_for_each(|source| crate::script::check_compilation(source))?;
+            }
             match server.change_libraries(key, args)? {
                 Some(name) => server.reply(key).bulk(name.as_bytes()),
                 None => server.reply(key).ok(),
@@ -85,7 +88,9 @@ fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             server.functions = functions;
         }
         (b"dump", 2) => {
-            let payload = payload::dump_libraries(&server.functions.texts());
+            let texts = server.functions.texts();
+            crate::memory::budget::check(2 * texts.iter().map(|text| text.len()).sum::<usize>(), 0)?;
+            let payload = payload::dump_libraries(&texts);
             server.reply(key).bulk(&payload);
         }
         (b"stats", 2) => {

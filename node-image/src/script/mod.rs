@@ -45,6 +45,13 @@ const PASSING: usize = 500;
 /// Maximum total size of cached scripts. The same limit applies to functions.
 const MOST_BYTES: usize = 64 << 20;
 
+/// Checks that there is memory to compile and keep `source`.
+pub(crate) fn check_compilation(source: &[u8]) -> Result<(), kv_data::resp::Shortfall> {
+    /// The bytecode and debug information of dense code are this many times larger than its source.
+    const EXPANSION: usize = 16;
+    crate::memory::budget::check_incoming(source.len().saturating_mul(EXPANSION), 0)
+}
+
 /// The SHA-1 of a script's source, which clients use to identify the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Digest([u8; 20]);
@@ -233,6 +240,7 @@ impl Scripts {
         if self.bytes.saturating_add(text.len()) > MOST_BYTES {
             return Err(CommandError::text("ERR the script cache is full: clear it with SCRIPT FLUSH"));
         }
+        check_compilation(text)?;
         let program = self.machine.compile(body)?;
         let turn = self.next_turn();
         if !keep {

@@ -13,7 +13,9 @@ fn simultaneous_large_requests_are_served_or_refused_and_their_connections_remai
         let start = format!("*2\r\n$6\r\nEXISTS\r\n${MB}\r\n{}", "x".repeat(MB));
         let mut clients: Vec<_> = (0..60).map(|_| Wire::connect(&shard.master)).collect();
         clients.iter_mut().for_each(|client| client.send_bytes(start.as_bytes()));
-        until("a request is refused", || number(&shard.master, "kv_budget_refusals").unwrap() > 0);
+        until("the requests have arrived", || {
+            number(&shard.master, "total_net_input_bytes").unwrap() > 60 * MB
+        });
         let mut served = 0;
         for client in &mut clients {
             client.send_bytes(b"\r\nPING\r\n");
@@ -22,7 +24,7 @@ fn simultaneous_large_requests_are_served_or_refused_and_their_connections_remai
             assert_eq!(client.read(), "+PONG");
             served += usize::from(reply == ":0");
         }
-        assert!(served > 0);
+        assert!((1..60).contains(&served));
         assert_eq!(number(&shard.master, "kv_budget_reserved_requests").unwrap(), 0);
     }
 }
@@ -87,6 +89,46 @@ fn writes_that_reach_the_aof_in_pieces_survive_a_restart() {
         node.stop();
         node.restart();
         assert!(node.run::<Vec<String>>(&["MGET", "k", "l"]).unwrap() == [&value[..], &value[..MB]]);
+    }
+}
+
+#[test]
+fn restore_is_refused_if_a_small_payload_expands_beyond_the_free_memory() {
+    let Some(shard) = Shard::start("") else { return };
+    let redis = Process::redis(&[]); // Redis compresses its payloads
+    for (offset, error) in [("100000000", Some("OOM")), ("10000000", None)] {
+        let () = redis.run(&["SETRANGE", offset, offset, "x"]).unwrap();
+        let payload: Vec<u8> = redis.run(&["DUMP", offset]).unwrap();
+        let result = redis::cmd("RESTORE").arg("k").arg(0).arg(payload).exec(&mut shard.master.connect());
+        assert_eq!(result.as_ref().err().map(|error| error.code().unwrap()), error);
+    }
+    shard.sync().unwrap();
+}
+
+#[test]
+fn listeners_that_do_not_read_cannot_exhaust_memory() {
+    let Some(shard) = Shard::start("") else { return };
+    shard.fill_to(FULL).unwrap();
+    for listen in ["MONITOR", "SUBSCRIBE c"] {
+        let nodes = [&shard.master, &shard.replica].repeat(100);
+        let mut listeners: Vec<_> = nodes.into_iter().map(Wire::connect).collect();
+        listeners.iter_mut().for_each(|listener| _ = listener.run(listen));
+        let mut client = Wire::connect(&shard.master);
+        client.send(&["EVAL", "for i = 1, 200 do redis.call('PUBLISH', 'c', ('x'):rep(4000)) end", "0"]);
+        client.read();
+        shard.sync().unwrap();
+    }
+}
+
+#[test]
+fn the_keys_tracked_for_client_side_caching_are_limited() {
+    let Some(shard) = Shard::start("") else { return };
+    shard.fill_to(FULL).unwrap();
+    let mut client = shard.client().unwrap();
+    client.require("CLIENT TRACKING ON").unwrap();
+    for batch in 0..600 {
+        let keys: String = (0..100).map(|n| format!(" {batch}:{n:0500}")).collect();
+        client.require(&format!("MGET{keys}")).unwrap();
     }
 }
 

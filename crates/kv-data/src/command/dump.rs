@@ -97,6 +97,9 @@ fn check_limits(ctx: &Ctx<'_>, value: ValueRef<'_>) -> CommandResult {
     ctx.check_length(longest.unwrap_or(0))
 }
 
+/// The highest compression ratio of LZF.
+const MAX_EXPANSION: usize = 88;
+
 fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = Options::parse(args)?;
     let (at, key, payload) = (ctx.at(), args.at(1), args.at(3));
@@ -106,6 +109,10 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     let time = u64::try_from(args.integer(2)?)
         .map_err(|_| CommandError::text("ERR Invalid TTL value, must be >= 0"))?;
+    // The value exists twice while it is decoded or serialized for the replicas, and replication copies the payload.
+    // An invalid payload is decoded too, for its error message, and may expand before the error is found.
+    let bytes = payload::decoded_bytes(payload).unwrap_or(payload.len().saturating_mul(MAX_EXPANSION));
+    ctx.reply.ensure(bytes.saturating_mul(2).saturating_add(payload.len()))?;
     let restored = payload::restore(payload).map_err(|error| CommandError::text(error.to_string()))?;
     check_limits(ctx, (&restored.value).into())?;
     let expire_at = if time == 0 || options.absolute { Some(time) } else { time.checked_add(ctx.now) };

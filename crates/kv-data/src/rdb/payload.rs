@@ -3,10 +3,10 @@
 //!
 //! Source: `createDumpPayload` and `verifyDumpPayload` in Redis.
 
-use super::reader::{Builder, collection, skip_key_meta};
+use super::reader::{Builder, KeyHeader, collection, skip_key_meta};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
-use super::{CRC, Dialect, Layout, RdbErrorKind, Text, WRITTEN_VERSION, kind, opcode};
+use super::{CRC, Dialect, Layout, RdbError, RdbErrorKind, Text, WRITTEN_VERSION, kind, opcode};
 use crate::value::{Hash, Value, ValueRef};
 
 /// Why a payload is rejected. The messages start with the corresponding Redis error.
@@ -119,6 +119,29 @@ pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Text>, PayloadError> {
     Ok(texts)
 }
 
+/// Estimates the memory of a payload's value without decoding it. Because of compression and per-element overhead, the
+/// value can be far larger than the payload. Returns `None` if the payload is invalid.
+pub(crate) fn decoded_bytes(payload: &[u8]) -> Option<usize> {
+    const PER_ELEMENT: u64 = 32;
+    let (mut value, &[low, high, ..]) = payload.split_last_chunk::<10>()?;
+    let version = true_version(*value.first()?, u16::from_le_bytes([low, high]));
+    let mut source = Source::new(&mut value);
+    let kind = read_kind(&mut source, version).ok()?;
+    let has_table = matches!(kind, kind::SET..=kind::ZSET_2) || super::fields::is_expiring(kind, version);
+    let mut rest = source.peek();
+    if kind == kind::HASH_METADATA {
+        rest = rest.get(8..)?; // the earliest expiry time
+    }
+    let count =
+        if has_table && kind != kind::HASH_LISTPACK_EX { Source::new(rest).length().ok()? } else { 0 };
+    let aux = &super::AuxFields::default();
+    let header = KeyHeader { db: 0, key: &[], expire_at: 0, usage: None, aux, kind, version };
+    let bytes = super::raw::skip_value(&mut source, header).ok()?;
+    usize::try_from(bytes.saturating_add(count.saturating_mul(PER_ELEMENT)))
+        .ok()
+        .map(|bytes| bytes.max(payload.len()))
+}
+
 /// Decodes and fully validates a payload.
 ///
 /// # Errors
@@ -159,13 +182,18 @@ fn true_version(kind: u8, label: u16) -> u16 {
     }
 }
 
+/// Reads the type code of the value.
+fn read_kind(source: &mut Source<&mut &[u8]>, version: u16) -> Result<u8, RdbError> {
+    let first = source.byte()?;
+    if (first, Dialect::of(version)) == (opcode::KEY_META, Dialect::Redis) {
+        return skip_key_meta(source).and_then(|()| source.byte());
+    }
+    Ok(first)
+}
+
 fn read(source: &mut Source<&mut &[u8]>, version: u16) -> Result<Value, RdbErrorKind> {
     let mut text = Vec::new();
-    let mut first = source.byte().map_err(|error| error.kind)?;
-    if (first, Dialect::of(version)) == (opcode::KEY_META, Dialect::Redis) {
-        first = skip_key_meta(source).and_then(|()| source.byte()).map_err(|error| error.kind)?;
-    }
-    let value = match first {
+    let value = match read_kind(source, version).map_err(|error| error.kind)? {
         kind::STRING => source.string(&mut text).map(|()| Value::string(&text)),
         kind => collection(source, (kind, version), &[], &mut text, (&mut Builder::default(), &mut None)),
     };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::client::Account;
 use crate::config::Tunables;
 use crate::server::storage::Storage;
-use crate::server::{ClientKey, HANDSHAKE, Server};
+use crate::server::{Client, ClientKey, HANDSHAKE, Server};
 
 /// On a managed node, new clients below this size are never evicted.
 const NEW: usize = 64 * 1024;
@@ -176,6 +176,13 @@ impl Server {
             // in its place.
             if self.execution.interlude.awaits_script(key) {
                 limit = limit.saturating_add(bytes);
+                continue;
+            }
+            // `maxmemory-clients` disconnects clients, as in Redis. In a full container, refusing a request is enough.
+            if self.tunables.maxmemory_clients == 0
+                && self.clients.get_mut(key).is_some_and(Client::cancel_upload)
+            {
+                self.clients.account(key);
                 continue;
             }
             if let Some(client) = self.clients.get(key) {

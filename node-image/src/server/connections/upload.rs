@@ -84,18 +84,32 @@ impl Client {
         // Running the request takes a second list of its arguments.
         let outcome = budget::check_input(&self.input, missing.max(SMALL))
             .and_then(|()| reservation.resize(missing.min(received) + self.request.memory()));
-        self.upload = Some(Box::new(match outcome {
-            Ok(()) => Upload::Receiving { _reservation: reservation },
-            Err(shortfall) => {
-                let mut skipper = Skipper::default();
-                // An error is found again, and reported, when more input arrives.
-                let skipped = skipper.skip(&self.input).unwrap_or(0);
-                self.parser.restart();
-                self.request = Request::default();
-                self.used(skipped);
-                Upload::Skipping(skipper, shortfall)
-            }
-        }));
+        match outcome {
+            Ok(()) => self.upload = Some(Box::new(Upload::Receiving { _reservation: reservation })),
+            Err(shortfall) => self.skip_upload(shortfall),
+        }
+    }
+
+    /// Frees the large request that is arriving, which is then refused. Returns false if there is none.
+    pub(super) fn cancel_upload(&mut self) -> bool {
+        let is_receiving = matches!(self.upload.as_deref(), Some(Upload::Receiving { .. }));
+        if is_receiving {
+            self.skip_upload(Shortfall {
+                needed: self.parser.wanted(&self.input).max(self.input.len()),
+                available: 0,
+            });
+        }
+        is_receiving
+    }
+
+    fn skip_upload(&mut self, shortfall: Shortfall) {
+        let mut skipper = Skipper::default();
+        // An error is found again, and reported, when more input arrives.
+        let skipped = skipper.skip(&self.input).unwrap_or(0);
+        self.parser.restart();
+        self.request = Request::default();
+        self.used(skipped);
+        self.upload = Some(Box::new(Upload::Skipping(skipper, shortfall)));
     }
 
     /// Prepares to parse `input`: releases the reservation, or skips more of a refused request.

@@ -173,6 +173,17 @@ impl Counters {
             return;
         }
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+        // Escaping turns a byte into up to four.
+        let bytes = 4 * args.all().iter().map(|arg| arg.len() + 1).sum::<usize>();
+        if let Err(shortfall) = crate::memory::budget::check_incoming(bytes * (self.monitors.len() + 1), 0) {
+            for &monitor in &self.monitors {
+                if let Some(client) = clients.get(monitor).filter(|client| !client.doomed) {
+                    crate::warning!("Closing MONITOR client {}: {shortfall}", client.peer);
+                    clients.doom(monitor);
+                }
+            }
+            return;
+        }
         let line = line(now.as_micros(), client, &shown(spec, args));
         for monitor in self.monitors.clone() {
             let start = clients.get(monitor).map_or(0, |client| client.output.len());

@@ -5,7 +5,7 @@ use std::time::Instant;
 use kv_data::resp::Shortfall;
 
 use super::run::discard_reply;
-use crate::command::{Args, CommandSpec, Flags, Handler};
+use crate::command::{Args, CommandSpec, Flags, Group, Handler};
 use crate::memory::budget;
 use crate::server::Client;
 use crate::server::write_log::Log;
@@ -24,16 +24,29 @@ pub(super) fn write_copies(log: &Log) -> usize {
     2 + usize::from(log.history().is_recorded())
 }
 
-/// Checks that there is memory for the copies that a command makes of its arguments.
-pub(super) fn check_arguments(log: &Log, spec: &CommandSpec, args: Args<'_>) -> Result<(), Shortfall> {
-    /// For example, `SUBSCRIBE` stores a channel in two indexes and repeats it in the reply.
-    const SERVER_COPIES: usize = 4;
+/// The memory for the copies that a command makes of its arguments.
+pub(super) fn argument_cost(log: &Log, spec: &CommandSpec, args: Args<'_>) -> usize {
+    /// The index entries for a key or channel that a client waits on.
+    const INDEX_ENTRY: usize = 512;
+    let is_indexed = spec.flags.intersects(Flags::BLOCKING | Flags::PUBSUB) || spec.name == "watch";
+    let is_write = spec.flags.contains(Flags::WRITE);
     let copies = match spec.handler {
-        Handler::Server(_) => SERVER_COPIES,
-        Handler::Data(_) if spec.flags.contains(Flags::WRITE) => write_copies(log),
+        // For example, `SUBSCRIBE` stores a channel in two indexes and repeats it in the reply.
+        Handler::Server(_) => 4,
+        Handler::Data(_) if is_indexed => 5,
+        // A field with a TTL is also stored in an index, and is replicated in two commands.
+        Handler::Data(_) if is_write && spec.group == Group::Hash && spec.name.contains("ex") => {
+            2 * write_copies(log) + 1
+        }
+        Handler::Data(_) if is_write => write_copies(log),
         Handler::Data(_) => 1,
     };
-    budget::check_incoming(command_bytes(args).saturating_mul(copies), 0)
+    command_bytes(args) * copies + if is_indexed { args.len() * INDEX_ENTRY } else { 0 }
+}
+
+/// Checks that there is memory for [`argument_cost`].
+pub(super) fn check_arguments(log: &Log, spec: &CommandSpec, args: Args<'_>) -> Result<(), Shortfall> {
+    budget::check_incoming(argument_cost(log, spec, args), 0)
 }
 
 /// Limits the reply of a server command to the available memory.

@@ -9,7 +9,7 @@ use kv_core::slot::Slot;
 
 use super::Execution;
 use super::busy::{Busy, overdue_script};
-use super::cost::{command_bytes, write_copies};
+use super::cost::{argument_cost, command_bytes};
 use super::shortfall::after_writes;
 use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
@@ -489,10 +489,7 @@ impl Run<'_> {
             if budget::is_check_due(self.written_bytes, total) {
                 // A replica buffers all of the script's writes before it applies them.
                 let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
-                budget::check_incoming(
-                    replicated + write_copies(&server.log) * (total - self.written_bytes),
-                    0,
-                )?;
+                budget::check_incoming(replicated + argument_cost(&server.log, spec, args), 0)?;
             }
             self.written_bytes = total;
         }

@@ -88,9 +88,13 @@ impl Tracking {
         clients.get(*self.clients.get(&id)?)?.tracker()
     }
 
-    /// Whether the tracking table exceeds its limit.
+    /// Whether the tracking table exceeds its key limit or a sixteenth of the node's memory limit.
     pub(in crate::server) fn is_over_limit(&self, tunables: &Tunables) -> bool {
+        const SMALL: usize = 1 << 20;
+        let bytes = self.readers.memory();
         self.readers.exceed(tunables.tracked_keys)
+            || (bytes > SMALL
+                && crate::memory::budget::container_limit().is_some_and(|limit| bytes > limit / 16))
     }
 }
 

@@ -13,6 +13,7 @@ pub(super) struct Readers {
     keys: BTreeMap<Box<[u8]>, Vec<u64>>,
     items: usize,
     weight: usize,
+    name_bytes: usize,
     /// The most recently evicted key.
     hand: Box<[u8]>,
 }
@@ -27,6 +28,12 @@ impl Readers {
         self.keys.len()
     }
 
+    /// The approximate memory of the table in bytes.
+    pub(super) fn memory(&self) -> usize {
+        const PER_KEY: usize = 112;
+        self.name_bytes + self.keys.len() * PER_KEY + self.items * 2 * size_of::<u64>()
+    }
+
     /// Total number of readers across all keys.
     pub(super) fn items(&self) -> usize {
         self.items
@@ -38,6 +45,7 @@ impl Readers {
             self.keys.insert(key.into(), vec![id]);
             self.items += 1;
             self.weight += weight(key);
+            self.name_bytes += key.len();
             return;
         };
         if ids.binary_search(&id).is_ok() {
@@ -56,6 +64,7 @@ impl Readers {
         let Some(ids) = self.keys.remove(key) else { return Vec::new() };
         self.items -= ids.len();
         self.weight -= weight(key);
+        self.name_bytes -= key.len();
         ids
     }
 

@@ -22,6 +22,11 @@ pub(super) struct Taker<'a> {
 }
 
 impl Taker<'_> {
+    /// The memory for claiming one entry. In the worst case, each claim is replicated as a command of its own.
+    fn claim_bytes(&self) -> usize {
+        512 + 2 * (self.key.len() + self.group.len() + self.consumer.len())
+    }
+
     /// Records that the consumer requested entries, and whether it received any. Replicates the creation of a
     /// new consumer.
     pub fn see(&self, ctx: &mut Ctx<'_>, got: bool) -> CommandResult {
@@ -151,6 +156,7 @@ pub(super) fn xpending(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let count = usize::try_from(args.integer(from + 2)?).unwrap_or(0);
     let (first, last) = (start(args.at(from))?, end(args.at(from + 1))?);
     let now = ctx.now;
+    let meter = ctx.reply.meter();
     let group = existing_group(ctx.keyspace, ctx.at(), args)?;
     let is_wanted = |at: u64| least == 0 || since(now, at) >= least;
     let of = |id: &StreamId| Some((*id, group.pending().get(id)?));
@@ -158,11 +164,12 @@ pub(super) fn xpending(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         _ if first > last => Vec::new(),
         Some(name) => {
             let pending = group.consumer(name).into_iter().flat_map(|own| own.pending().range(first..=last));
-            pending.filter_map(of).filter(|(_, one)| is_wanted(one.delivered_at)).take(count).collect()
+            meter
+                .collect(pending.filter_map(of).filter(|(_, one)| is_wanted(one.delivered_at)).take(count))?
         }
         None => {
             let pending = group.pending().range(first..=last).map(|(id, pending)| (*id, pending));
-            pending.filter(|(_, one)| is_wanted(one.delivered_at)).take(count).collect()
+            meter.collect(pending.filter(|(_, one)| is_wanted(one.delivered_at)).take(count))?
         }
     };
     ctx.reply.array(found.len());
@@ -269,6 +276,7 @@ pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let ids: Vec<_> = args.from(5).iter().map_while(|text| id(text, 0).ok()).collect();
     let now = ctx.now;
     let options = Options::parse(args, 5 + ids.len(), now as i64)?;
+    ctx.reply.ensure(ids.len().saturating_mul(taker.claim_bytes()))?;
     read_chunks(ctx, taker.key, &ids)?;
     if !options.just_ids
         && let Some(stream) = ctx.keyspace.peek_value::<Stream>(ctx.at(), taker.key)?
@@ -358,6 +366,7 @@ pub(super) fn xautoclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     existing_group(ctx.keyspace, ctx.at(), args)?;
     let now = ctx.now;
+    let mut meter = ctx.reply.meter();
     let (mut taken, mut gone, mut next) = (Vec::new(), Vec::new(), None);
     if let Some((stream, group)) = stream_and_group(ctx.keyspace, ctx.at(), taker.key, taker.group)? {
         let mut pending = group.pending().range(from..);
@@ -367,14 +376,16 @@ pub(super) fn xautoclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             }
             let Some((id, pending)) = pending.next() else { break };
             if stream.get(*id).is_none() {
+                meter.add(taker.claim_bytes())?;
                 gone.push(*id);
             } else if least <= 0 || since(now, pending.delivered_at) >= least {
+                meter.add(taker.claim_bytes())?;
                 taken.push((*id, pending.deliveries.saturating_add(u64::from(!just_ids))));
             }
         }
         next = pending.next().map(|(id, _)| *id);
         if !just_ids {
-            count_delivery(&mut ctx.reply.meter(), taken.iter().filter_map(|(id, _)| stream.get(*id)))?;
+            count_delivery(&mut meter, taken.iter().filter_map(|(id, _)| stream.get(*id)))?;
         }
     }
     taker.see(ctx, false)?;
