@@ -1,6 +1,7 @@
 //! Records the changes that a command made. This drives replication, the AOF and keyspace notifications.
 
-use super::LongReply;
+use super::{LongReply, Settings};
+use crate::resp::Budget;
 use crate::value::stream::Past;
 
 /// A command as a list of arguments.
@@ -71,6 +72,8 @@ pub struct Effects {
     instead: Option<Vec<Argv>>,
     wait: Option<Box<Wait>>,
     rest: Option<Box<LongReply>>,
+    /// See [`Effects::streaming`].
+    streaming: Option<Budget>,
     events: Vec<(usize, Box<[u8]>, Event)>,
     /// At an active-active site: the members that the command has chosen to remove, by key.
     taken: Vec<Taken>,
@@ -79,6 +82,19 @@ pub struct Effects {
 }
 
 impl Effects {
+    /// Creates the effects for a caller that can stream any long reply. `budget` limits the old data that is kept for
+    /// such a reply.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn streaming(budget: Budget) -> Self {
+        Self { streaming: Some(budget), ..Self::default() }
+    }
+
+    /// Returns `None` if the reply must be complete when the command ends.
+    pub(super) fn streaming_budget(&self, settings: &Settings) -> Option<Budget> {
+        self.streaming.filter(|_| !settings.is_part)
+    }
+
     /// Records `count` changes.
     pub fn changed(&mut self, count: usize) {
         self.dirty += count as u64;
@@ -150,7 +166,8 @@ impl Effects {
         self.rest = Some(Box::new(rest));
     }
 
-    /// Takes the remainder of the reply. Only replies from chunked collections are deferred.
+    /// Takes the remainder of the reply. By default, only replies from chunked collections are deferred.
+    #[inline]
     pub fn take_rest(&mut self) -> Option<Box<LongReply>> {
         self.rest.take()
     }

@@ -4,11 +4,11 @@ use std::collections::HashSet;
 
 use super::decimal::{NoSum, sum};
 use super::field_expiry::counted_fields;
-use super::long_reply::{Form, end_with};
+use super::long_reply::{Elements, Form};
 use super::scan::{Own, ScanOptions};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, sample};
 use crate::resp::{Protocol, parse_i64};
-use crate::value::{Hash, Text, Unexpired};
+use crate::value::{Hash, Text, Unexpired, ValueRef};
 
 crate::commands! { DataHandler, Hash;
     "hset" -4 [WRITE DENYOOM FAST MEMBER] => hset, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
@@ -142,24 +142,18 @@ fn all_fields(ctx: &mut Ctx<'_>, args: Args<'_>, names: bool, values: bool) -> C
         ctx.reply.array(count)
     }
     let Some(hash) = hash else { return Ok(()) };
-    if let Some(chunked) = hash.whole().chunked() {
-        let form = Form::Fields { names, values, now: hash.now() };
-        return Ok(end_with(
-            (&mut ctx.reply, ctx.effects),
-            (args.at(1), chunked),
-            (0..chunked.len(), false),
-            form,
-        )?);
-    }
-    hash.iter().for_each(|(field, value)| {
-        if names {
-            ctx.reply.bulk(&field);
-        }
-        if values {
-            ctx.reply.bulk(&value);
-        }
-    });
-    Ok(())
+    let form = Form::Fields { names, values, now: hash.now() };
+    let elements = Elements::all(args.at(1), ValueRef::Hash(hash.whole()), form);
+    elements.reply(&mut ctx.reply, ctx.effects, ctx.settings, |reply| {
+        hash.iter().for_each(|(field, value)| {
+            if names {
+                reply.bulk(&field);
+            }
+            if values {
+                reply.bulk(&value);
+            }
+        });
+    })
 }
 
 fn hdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {

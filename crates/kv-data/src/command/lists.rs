@@ -3,7 +3,7 @@
 use super::data::{
     length, limit, negatable, pop_count, pop_keys, positive, resolve_index, resolve_range, timeout_ms,
 };
-use super::long_reply::{Form, end_with};
+use super::long_reply::{Elements, Form};
 use super::row::Words;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::resp::element_bytes;
@@ -235,16 +235,11 @@ fn lrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     };
     let range = resolve_range(start, stop, list.len());
     ctx.reply.array(range.len());
-    if let Some(chunked) = list.chunked() {
-        return Ok(end_with(
-            (&mut ctx.reply, ctx.effects),
-            (args.at(1), chunked),
-            (range, false),
-            Form::Items,
-        )?);
-    }
-    list.range(range).for_each(|item| ctx.reply.bulk(&item));
-    Ok(())
+    let elements =
+        Elements { range: range.clone(), ..Elements::all(args.at(1), ValueRef::List(list), Form::Items) };
+    elements.reply(&mut ctx.reply, ctx.effects, ctx.settings, |reply| {
+        list.range(range).for_each(|item| reply.bulk(&item))
+    })
 }
 
 fn lindex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {

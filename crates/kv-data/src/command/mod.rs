@@ -49,7 +49,7 @@ mod zsets;
 pub use args::Args;
 pub use effects::{Effects, Event, Wait};
 pub use error::CommandError;
-pub use long_reply::LongReply;
+pub use long_reply::{Interrupted, LongReply};
 pub use spec::{CommandSpec, Ctx, DataHandler, Flags, Group, KeySpec, Settings};
 pub use table::{COMMANDS, ROWS};
 

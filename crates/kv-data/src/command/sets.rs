@@ -1,7 +1,7 @@
 //! Sets.
 
 use super::data::{counted, length, limit, positive};
-use super::long_reply::{Form, end_with};
+use super::long_reply::{Elements, Form};
 use super::scan::{Own, ScanOptions};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, sample};
 use crate::keyspace::{At, Expire, Keyspace, WrongType};
@@ -102,16 +102,11 @@ fn srem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn smembers(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let set = ctx.keyspace.read_value::<Set>(ctx.at(), args.at(1))?;
     ctx.reply.set(set.map_or(0, Set::len));
-    if let Some(chunked) = set.and_then(Set::chunked) {
-        return Ok(end_with(
-            (&mut ctx.reply, ctx.effects),
-            (args.at(1), chunked),
-            (0..chunked.len(), false),
-            Form::Items,
-        )?);
-    }
-    set.into_iter().flat_map(Set::iter).for_each(|member| ctx.reply.bulk(&member));
-    Ok(())
+    let Some(set) = set else { return Ok(()) };
+    let elements = Elements::all(args.at(1), ValueRef::Set(set), Form::Items);
+    elements.reply(&mut ctx.reply, ctx.effects, ctx.settings, |reply| {
+        set.iter().for_each(|member| reply.bulk(&member))
+    })
 }
 
 fn sismember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {

@@ -59,7 +59,9 @@ impl<'a> Pattern<'a> {
             Self::Key { before, after, field } => (before, after, field),
         };
         let (at, key) = (ctx.at(), [before, element, after].concat());
-        if ctx.keyspace.tier().is_some() {
+        let stub = ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_entry(at, &key)?.stub());
+        if let Some(stub) = stub {
+            ctx.reply.ensure(stub.load_bytes())?;
             ctx.keyspace.load_value(at, &key)?;
         }
         let copy = match field {
@@ -79,6 +81,13 @@ impl<'a> Pattern<'a> {
             }
             None => ctx.keyspace.read_str(at, &key).ok().flatten().map(|value| ctx.reply.meter().copy(value)),
         };
+        // Nothing else spills values while the command runs, and it may look up more keys than fit in memory.
+        if stub
+            .and_then(|_| ctx.keyspace.tier()?.budget)
+            .is_some_and(|budget| ctx.keyspace.used_memory() > budget)
+        {
+            ctx.keyspace.spill_key(at.db, &key, false);
+        }
         Ok(copy.transpose()?)
     }
 

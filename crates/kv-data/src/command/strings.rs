@@ -5,6 +5,8 @@ use super::data::{clamp_range, invalid_expire};
 use super::row::{Access, KeyFlags, Need};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
+use crate::page::entry::STRING_MAX;
+use crate::value::LONG;
 
 crate::commands! { DataHandler, String;
     "get" 2 [READONLY FAST] => get, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
@@ -103,23 +105,40 @@ fn reply_string(ctx: &mut Ctx<'_>, key: &[u8]) -> Result<bool, CommandError> {
 
 fn get(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let value = ctx.keyspace.read_str(ctx.at(), args.at(1))?;
-    ctx.reply.bulk_or_nil(value);
+    match value.map(<[u8]>::len) {
+        Some(len) if len > LONG => ctx.reply_long_string(args.at(1), 0..len),
+        _ => ctx.reply.bulk_or_nil(value),
+    }
     Ok(())
 }
 
+/// The reply is streamed from the first value that is on disk, or that makes the reply long and can be shared.
 fn mget(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let at = ctx.at();
+    let (at, budget) = (ctx.at(), ctx.effects.streaming_budget(ctx.settings));
     ctx.reply.array(args.len() - 1);
-    let reply = &mut ctx.reply;
+    let (end, reply, mut deferred) = (ctx.reply.position() + LONG, &mut ctx.reply, 0);
     ctx.keyspace.for_each_key(
         at.db,
         args.from(1),
         |key| *key,
-        |keyspace, key| {
-            reply.bulk_or_nil(keyspace.read_str(at, key).unwrap_or_default());
+        |keyspace, key| match keyspace.read_str(at, key) {
+            _ if deferred > 0 => deferred += 1,
+            Ok(Some(bytes))
+                if bytes.len() > STRING_MAX && reply.position() + bytes.len() > end && budget.is_some() =>
+            {
+                deferred = 1
+            }
+            Ok(value) => reply.bulk_or_nil(value),
+            Err(_) => match budget.and_then(|_| keyspace.peek_entry(at, key)?.stub()) {
+                Some(_) => deferred = 1,
+                None => reply.nil(),
+            },
         },
     );
-    Ok(())
+    match budget {
+        Some(budget) if deferred > 0 => ctx.defer_strings(args.from(args.len() - deferred), budget),
+        _ => Ok(()),
+    }
 }
 
 fn strlen(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
@@ -485,8 +504,12 @@ fn getrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
     let bytes = ctx.keyspace.read_str(at, args.at(1))?.unwrap_or_default();
     let reversed = start < 0 && end < 0 && start > end;
-    let part = bytes.get(clamp_range(start, end, bytes.len())).unwrap_or_default();
-    ctx.reply.bulk(if reversed { b"" } else { part });
+    let range = if reversed { 0..0 } else { clamp_range(start, end, bytes.len()) };
+    if range.len() > LONG {
+        ctx.reply_long_string(args.at(1), range);
+    } else {
+        ctx.reply.bulk(bytes.get(range).unwrap_or_default());
+    }
     Ok(())
 }
 

@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use super::data::resolve_range;
-use super::long_reply::{Form, end_with};
+use super::long_reply::{Elements, Form};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
 use crate::resp::{Protocol, Reply, element_bytes, parse_f64};
-use crate::value::{Kind, Text, ZSet};
+use crate::value::{Kind, Text, ValueRef, ZSet};
 
 crate::commands! { DataHandler, SortedSet;
     "zrange" -4 [READONLY] => |ctx, args| show(ctx, args, None, None),
@@ -368,19 +368,12 @@ fn show(ctx: &mut Ctx<'_>, args: Args<'_>, by: Option<By>, reverse: Option<bool>
     };
     let (positions, reply) = (query.positions(set), &mut ctx.reply);
     let layout = Layout::begin(reply, positions.len(), query.with_scores);
-    if let Some(chunked) = set.chunked() {
-        return Ok(end_with(
-            (reply, ctx.effects),
-            (args.at(1), chunked),
-            (positions, query.reverse),
-            Form::Members(layout),
-        )?);
-    }
-    match layout {
+    let all = Elements::all(args.at(1), ValueRef::ZSet(set), Form::Members(layout));
+    let elements = Elements { range: positions.clone(), reverse: query.reverse, ..all };
+    elements.reply(reply, ctx.effects, ctx.settings, |reply| match layout {
         Layout::Names => set.each(positions, query.reverse, |_, member| reply.bulk(member)),
         layout => set.each(positions, query.reverse, |score, member| layout.write(reply, score, member)),
-    }
-    Ok(())
+    })
 }
 
 fn zrangestore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {

@@ -1,9 +1,14 @@
 //! Provides a point-in-time view of the keyspace while writes continue.
 
+use std::sync::Arc;
+
 use kv_core::slot::Slot;
 
 use super::{Keyspace, Page};
-use crate::value::{ElementCursor, Location, ReadMode, Reader, Sink, Value};
+use crate::resp::Budget;
+use crate::value::{
+    ElementCursor, Kind, Location, ReadMode, Reader, Sink, Str, StringSnapshot, Value, ValueRef,
+};
 
 /// Receives a notification before the keyspace changes.
 pub trait WriteObserver: Send {
@@ -59,6 +64,23 @@ impl Keyspace {
         let elements = self.locate(db, key)?.2.value.resident()?.elements();
         let (cursor, tap) = ElementCursor::of(Reader::Move, db, key, elements, sink);
         self.change_unseen(db, key, |value| value.set_tap(tap)).map(|()| cursor)
+    }
+
+    /// Returns a snapshot of a key's string, unless the string is stored inline or on disk.
+    pub(crate) fn snapshot_string(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        budget: Budget,
+    ) -> Option<Arc<StringSnapshot>> {
+        self.change_unseen(db, key, |value| Some(Str::of_mut(value)?.snapshot(budget)))?
+    }
+
+    /// The values in memory that `key` has in any database, including expired ones.
+    pub(crate) fn values_named(&self, key: &[u8]) -> Vec<ValueRef<'_>> {
+        let entries =
+            self.dbs.iter().flatten().filter_map(|db| db.find(db.address(db.slot_of(key), key), key));
+        entries.filter_map(|(_, entry)| entry.value.resident()).collect()
     }
 
     /// Changes a value's traversal state. This is not a write, so the observer is not notified.

@@ -13,6 +13,21 @@ pub struct Stub {
 }
 
 impl Stub {
+    /// The estimated memory of the loaded value. A collection takes more space in memory than on disk.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn value_bytes(self) -> usize {
+        let is_string = self.locator.tag() == 0;
+        self.locator.size() * if is_string { 1 } else { 3 }
+    }
+
+    /// The estimated peak memory for loading the value, which includes its record.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn load_bytes(self) -> usize {
+        self.locator.size() + self.value_bytes()
+    }
+
     pub(crate) fn to_bytes(self) -> ArrayVec<u8, { Locator::BYTES + 8 }> {
         let mut bytes = [0; Locator::BYTES + 8];
         let (locator, time) = bytes.split_at_mut(Locator::BYTES);

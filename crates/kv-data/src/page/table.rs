@@ -39,6 +39,11 @@ impl KeyHash {
         Self(hasher.hash_one(key))
     }
 
+    /// The key's position in scan order. Each page holds a contiguous range of these positions.
+    pub(crate) fn order(self) -> u64 {
+        self.0.reverse_bits()
+    }
+
     /// The tag that a page stores for the key: the highest bits, never 0.
     fn tag(self) -> u8 {
         ((self.0 >> 56) as u8).max(1)
@@ -123,6 +128,13 @@ impl Pages {
         let level = self.level();
         let wide = (hash.0 & ((2 << level) - 1)) as usize;
         if wide < self.list.len() { wide } else { wide & ((1 << level) - 1) }
+    }
+
+    /// Returns the page that holds a position in [scan order](KeyHash::order), and the last position in that page.
+    pub(crate) fn page_in_order(&self, order: u64) -> (Option<&Page>, u64) {
+        let (page, level) = (self.page_of(KeyHash(order.reverse_bits())), self.level());
+        let is_split = (page | 1 << level) < self.list.len();
+        (self.list.get(page), order | u64::MAX >> (level + u32::from(is_split)))
     }
 
     /// Returns the page from which the highest page, `last`, is split.

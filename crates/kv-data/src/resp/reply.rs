@@ -108,6 +108,17 @@ impl<'a> Reply<'a> {
         self.growth = Growth::Checked;
     }
 
+    /// Removes the output after `position` from a reply that the memory budget has refused, and withdraws the refusal.
+    pub(crate) fn rewind(&mut self, position: usize) {
+        self.out.truncate(position);
+        self.out.shrink_to(position + THRESHOLD);
+        self.growth = Growth::Checked;
+    }
+
+    pub(crate) fn budget(&self) -> Option<Budget> {
+        self.budget
+    }
+
     /// Fails if the reply was truncated because it exceeded the memory budget. The caller must then remove the reply
     /// from the buffer.
     #[doc(hidden)]
@@ -178,8 +189,11 @@ impl<'a> Reply<'a> {
         true
     }
 
+    /// Whether further output is dropped, because of the output limit or the memory budget.
+    #[doc(hidden)]
     #[inline]
-    pub(crate) fn is_full(&self) -> bool {
+    #[must_use]
+    pub fn is_full(&self) -> bool {
         self.out.len() > self.limit || self.status().is_err()
     }
 

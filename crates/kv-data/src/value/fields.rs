@@ -5,6 +5,7 @@ use super::Seed;
 use super::compaction::{Cursor, Mover, Progress, Within};
 use super::counts::Counts;
 use super::deadlines::Deadlines;
+use super::snapshot::{FieldCursor, Snapshots};
 use super::traversal::{Element, PageCursor, Reader, Tap, TapNumbers, Tapped};
 use crate::page::entry::{Entry, Meta};
 use crate::page::table::{KeyHash, Owner, Pages, Place};
@@ -19,6 +20,15 @@ pub(crate) struct Fields {
     hasher: Hasher,
     /// Index of the expiring fields, if any. Each field's entry also stores its expiry time.
     deadlines: Option<Box<Deadlines>>,
+    pub(super) snapshots: Snapshots<FieldCursor>,
+}
+
+impl Drop for Fields {
+    fn drop(&mut self) {
+        if self.snapshots.any() {
+            std::mem::take(&mut self.snapshots).keep(self.memory(), std::mem::take(self));
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -55,7 +65,9 @@ fn reschedule(deadlines: &mut Option<Box<Deadlines>>, field: &[u8], before: u64,
 
 impl Fields {
     pub(super) fn seeded(state: Seed) -> Self {
-        Self { hasher: Hasher { state, ..Hasher::default() }, ..Self::default() }
+        let mut fields = Self::default();
+        fields.hasher.state = state;
+        fields
     }
 
     pub(super) fn seed(&self) -> Seed {
@@ -71,6 +83,23 @@ impl Fields {
     #[inline]
     pub(crate) fn pages_with(&self, field: &[u8]) -> (&Pages, KeyHash) {
         (&self.pages, self.hasher.hash(field))
+    }
+
+    /// See [`KeyHash::order`].
+    pub(super) fn order(&self, field: &[u8]) -> u64 {
+        self.hasher.hash(field).order()
+    }
+
+    /// See [`Pages::page_in_order`].
+    pub(super) fn page_in_order(&self, order: u64) -> (Option<&Page>, u64) {
+        self.pages.page_in_order(order)
+    }
+
+    #[inline]
+    fn before_write(&mut self, field: &[u8]) {
+        if self.snapshots.any() {
+            self.snapshots.update(|cursor, saved| cursor.before_write(self, field, false, saved));
+        }
     }
 
     fn find(&self, field: &[u8]) -> Option<Place> {
@@ -94,6 +123,7 @@ impl Fields {
 
     /// Sets a field and its expiry time (0 for no TTL). Returns whether the field is new.
     pub(super) fn set_expiring(&mut self, field: &[u8], value: &[u8], expire_at: u64) -> bool {
+        self.before_write(field);
         let hash = self.hasher.hash(field);
         let found = self.pages.find(hash, field);
         if expire_at != 0 || self.deadlines.is_some() {
@@ -110,6 +140,7 @@ impl Fields {
     pub(super) fn set_expiry(&mut self, field: &[u8], expire_at: u64) {
         let hash = self.hasher.hash(field);
         let Some(place) = self.pages.find(hash, field) else { return };
+        self.before_write(field);
         reschedule(&mut self.deadlines, field, self.pages.expire_at(place), expire_at);
         self.pages.set_expire(&mut self.hasher, place, field, expire_at);
         self.recount(self.pages.page_of(hash));
@@ -134,6 +165,11 @@ impl Fields {
     }
 
     fn remove_at(&mut self, place: Place) {
+        if self.snapshots.any()
+            && let Some(entry) = self.pages.entry(place)
+        {
+            self.snapshots.update(|cursor, saved| cursor.before_write(self, entry.key, true, saved));
+        }
         if self.deadlines.is_some()
             && let Some(entry) = self.pages.entry(place)
         {

@@ -11,6 +11,7 @@ use super::compaction::{Mover, Progress, Within};
 use super::element::Encoded;
 use super::limits::Limits;
 use super::packed::Packed;
+use super::snapshot::{ItemCursor, Snapshots};
 use super::traversal::{ListCursor, Reader, Tap, Tapped};
 
 /// Size in bytes at which a chunk stops accepting elements. Operations within a chunk take linear time, so
@@ -42,7 +43,7 @@ enum Form {
 
 /// A list of more than one chunk. No chunk is empty.
 #[derive(Clone, Debug, Default)]
-struct Chunks {
+pub(super) struct Chunks {
     chunks: VecDeque<Packed>,
     len: usize,
     /// Total size of the chunks in bytes.
@@ -50,8 +51,17 @@ struct Chunks {
     /// Whether the list has exceeded the small-list limit.
     is_large: bool,
     taps: Tapped<ListCursor>,
+    pub(super) snapshots: Snapshots<ItemCursor>,
     /// The tiered representation. If set, it holds all elements.
     chunked: Option<Box<Chunked>>,
+}
+
+impl Drop for Chunks {
+    fn drop(&mut self) {
+        if self.snapshots.any() {
+            std::mem::take(&mut self.snapshots).keep(self.bytes, std::mem::take(self));
+        }
+    }
 }
 
 /// Whether a list with this many elements and bytes is within the limits divided by `part`.
@@ -92,15 +102,42 @@ impl From<Packed> for Chunks {
     fn from(chunk: Packed) -> Self {
         let (len, bytes) = (chunk.len(), chunk.size());
         let chunks = Some(chunk).filter(|chunk| chunk.len() > 0).into_iter().collect();
-        Self { chunks, len, bytes, ..Self::default() }
+        let mut many = Self::default();
+        (many.chunks, many.len, many.bytes) = (chunks, len, bytes);
+        many
+    }
+}
+
+impl Snapshots<ItemCursor> {
+    #[inline]
+    fn before_write(&mut self, index: usize, chunk: &Packed) {
+        if self.any() {
+            self.update(|cursor, saved| cursor.before_write(index, chunk, saved));
+        }
+    }
+
+    fn shift(&mut self, index: usize, change: isize) {
+        if self.any() {
+            self.update(|cursor, _| {
+                cursor.shift(index, change);
+                Ok(())
+            });
+        }
     }
 }
 
 impl Chunks {
+    pub(super) fn chunk(&self, index: usize) -> Option<&Packed> {
+        self.chunks.get(index)
+    }
+
     /// Takes the only chunk of a small list. Returns `None` if the list must keep the multi-chunk
     /// representation.
     fn only(&mut self) -> Option<Packed> {
-        let is_one = !self.is_large && self.chunks.len() <= 1 && self.taps.all().next().is_none();
+        let is_one = !self.is_large
+            && self.chunks.len() <= 1
+            && self.taps.all().next().is_none()
+            && !self.snapshots.any();
         let mut only = is_one.then(|| self.chunks.pop_front().unwrap_or_default())?;
         only.tighten();
         Some(only)
@@ -115,6 +152,7 @@ impl Chunks {
         self.widen(last);
         if let Some(chunk) = self.chunks.get_mut(last).filter(|chunk| has_room(chunk, element)) {
             self.taps.all().for_each(|cursor| cursor.before(last, chunk));
+            self.snapshots.before_write(last, chunk);
             self.bytes -= chunk.size();
             push(chunk, end, element);
             self.bytes += chunk.size();
@@ -142,6 +180,7 @@ impl Chunks {
     fn insert(&mut self, index: usize, chunk: Packed) {
         self.chunks.insert(index, chunk);
         self.taps.all().for_each(|cursor| cursor.added(index));
+        self.snapshots.shift(index, 1);
     }
 
     fn pop(&mut self, end: End) -> Option<Box<[u8]>> {
@@ -157,7 +196,7 @@ impl Chunks {
 
     /// Returns the chunk that holds the element at `index`, and the position within that chunk. Searches from
     /// the nearer end.
-    fn locate(&self, index: usize) -> Option<(usize, usize)> {
+    pub(super) fn locate(&self, index: usize) -> Option<(usize, usize)> {
         if index < self.len / 2 {
             let mut left = index;
             for (chunk, packed) in self.chunks.iter().enumerate() {
@@ -183,6 +222,7 @@ impl Chunks {
     fn change<R>(&mut self, index: usize, change: impl FnOnce(&mut Packed) -> R) -> Option<R> {
         let chunk = self.chunks.get_mut(index)?;
         self.taps.all().for_each(|cursor| cursor.before(index, chunk));
+        self.snapshots.before_write(index, chunk);
         self.len -= chunk.len();
         self.bytes -= chunk.size();
         let result = change(chunk);
@@ -208,6 +248,8 @@ impl Chunks {
             cursor.removed(range.clone());
         }
         for chunk in self.chunks.drain(range.clone()) {
+            self.snapshots.before_write(range.start, &chunk);
+            self.snapshots.shift(range.start, -1);
             self.bytes -= chunk.size();
         }
         for chunk in parts.into_iter().rev() {
@@ -253,11 +295,17 @@ impl Default for List {
 
 impl List {
     pub(super) fn from_chunks(chunked: Chunked) -> Self {
-        Self(Form::Many(Box::new(Chunks {
-            is_large: true,
-            chunked: Some(Box::new(chunked)),
-            ..Chunks::default()
-        })))
+        let mut chunks = Box::<Chunks>::default();
+        (chunks.is_large, chunks.chunked) = (true, Some(Box::new(chunked)));
+        Self(Form::Many(chunks))
+    }
+
+    /// The chunks, if the list has several and is not tiered.
+    pub(super) fn in_memory(&self) -> Option<&Chunks> {
+        match &self.0 {
+            Form::Many(chunks) if chunks.chunked.is_none() => Some(chunks),
+            _ => None,
+        }
     }
 
     #[inline]
@@ -433,7 +481,12 @@ impl List {
                 rest -= 1;
                 let before = chunks.chunks.len();
                 let at = if from == End::Left { index } else { rest };
-                chunks.change(at, |chunk| left -= chunk.remove_equal(from, left, &element));
+                // A snapshot copies each chunk that is passed to `change`.
+                if !chunks.snapshots.any()
+                    || chunks.chunk(at).is_some_and(|chunk| chunk.find(&element).is_some())
+                {
+                    chunks.change(at, |chunk| left -= chunk.remove_equal(from, left, &element));
+                }
                 // If the chunk was removed, the next one is now at the same index.
                 index += usize::from(chunks.chunks.len() == before);
             }

@@ -8,6 +8,7 @@ use arrayvec::ArrayVec;
 
 use super::compaction::{Mover, Progress, Within};
 use super::name::Name;
+use super::snapshot::{MemberCursor, Snapshots};
 use super::table::{Place, Slot, Table};
 use super::traversal::{Reader, ScoreCursor, Tap, Tapped};
 use super::tree::{self, NODE_MAX, Pair, Tree};
@@ -184,8 +185,17 @@ pub(super) struct Scored {
     index: Table<Handle>,
     tree: Tree,
     taps: Tapped<ScoreCursor>,
+    pub(super) snapshots: Snapshots<MemberCursor>,
     /// Number of removals since the last insertion or the last prefetch for upcoming removals.
     removed: u8,
+}
+
+impl Drop for Scored {
+    fn drop(&mut self) {
+        if self.snapshots.any() {
+            std::mem::take(&mut self.snapshots).keep(self.memory(), std::mem::take(self));
+        }
+    }
 }
 
 /// Prefetches the memory needed to look up `members`, including their tree leaves if `in_order` is set. Each
@@ -245,7 +255,7 @@ impl Scored {
 
     /// Sets a member's score and returns the previous score.
     pub(super) fn set(&mut self, name: &[u8], score: f64) -> Option<f64> {
-        self.before(name);
+        self.before(name, Some(score));
         let hash = self.index.hash(name);
         let Some((_, id)) = self.find(hash, name) else {
             let id = self.members.add(Member { name: Name::new(name), score });
@@ -265,7 +275,7 @@ impl Scored {
 
     /// Removes a member and returns its score.
     pub(super) fn remove(&mut self, name: &[u8]) -> Option<f64> {
-        self.before(name);
+        self.before(name, None);
         let (place, id) = self.find(self.index.hash(name), name)?;
         let score = self.members.get(id)?.score;
         self.tree.remove(is_before(&self.members, score, name));
@@ -313,12 +323,31 @@ impl Scored {
         Some(())
     }
 
-    /// Called before a member is added, changed or removed.
+    /// Called before a member is added, changed or removed. `new` is its new score.
     #[inline]
-    fn before(&mut self, name: &[u8]) {
+    fn before(&mut self, name: &[u8], new: Option<f64>) {
+        if self.snapshots.any() {
+            self.update_snapshots(name, new);
+        }
         if self.taps.is_set() {
             let score = self.score(name);
             self.taps.all().for_each(|cursor| cursor.before(name, score));
+        }
+    }
+
+    #[cold]
+    fn update_snapshots(&self, name: &[u8], new: Option<f64>) {
+        let old = self.locate(name);
+        if old.map(|(_, score)| score) == new {
+            return;
+        }
+        if let Some((rank, score)) = old {
+            self.snapshots.update(|cursor, saved| cursor.before_removal(rank, score, name, saved));
+        }
+        if let Some(score) = new {
+            let moves_up = old.is_some_and(|(_, old)| old < score);
+            let rank = self.tree.rank(is_before(&self.members, score, name)) - usize::from(moves_up);
+            self.snapshots.update(|cursor, saved| cursor.before_insertion(rank, name, saved));
         }
     }
 

@@ -1,10 +1,11 @@
 //! Strings.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
 
+use super::StringSnapshot;
 use super::compaction::Mover;
-use crate::resp::parse_i64;
+use crate::resp::{Budget, parse_i64};
 
 /// Maximum length of a string that Redis stores with the `embstr` encoding.
 const EMBEDDED_MAX: usize = 44;
@@ -15,15 +16,21 @@ pub const LONG: usize = 1024 * 1024;
 #[derive(Clone, Debug)]
 enum Bytes {
     Own(Vec<u8>),
-    /// The bytes of a long string. They are copied on write while a snapshot holds a reference.
-    Shared(Arc<Vec<u8>>),
+    /// The bytes of a long string, or of a string in a streamed reply. They are copied on write while a snapshot
+    /// holds a reference.
+    Shared(Arc<Vec<u8>>, Weak<StringSnapshot>),
 }
 
 impl Bytes {
     fn edit(&mut self, change: impl FnOnce(&mut Vec<u8>)) {
         match self {
             Self::Own(bytes) => change(bytes),
-            Self::Shared(bytes) => change(Arc::make_mut(bytes)),
+            Self::Shared(bytes, snapshot) => {
+                if let Some(snapshot) = std::mem::take(snapshot).upgrade() {
+                    snapshot.before_write(bytes.len());
+                }
+                change(Arc::make_mut(bytes));
+            }
         }
         if let Self::Own(bytes) = self
             && bytes.len() >= LONG
@@ -35,7 +42,7 @@ impl Bytes {
 
 impl From<Vec<u8>> for Bytes {
     fn from(bytes: Vec<u8>) -> Self {
-        if bytes.len() >= LONG { Self::Shared(Arc::new(bytes)) } else { Self::Own(bytes) }
+        if bytes.len() >= LONG { Self::Shared(Arc::new(bytes), Weak::new()) } else { Self::Own(bytes) }
     }
 }
 
@@ -89,13 +96,27 @@ impl Str {
     pub fn bytes(&self) -> &[u8] {
         match &self.bytes {
             Bytes::Own(bytes) => bytes,
-            Bytes::Shared(bytes) => bytes,
+            Bytes::Shared(bytes, _) => bytes,
         }
     }
 
     /// Returns a shared reference to a long string's bytes. Later changes do not affect it.
     pub(crate) fn share(&self) -> Option<Arc<Vec<u8>>> {
-        if let Bytes::Shared(bytes) = &self.bytes { Some(Arc::clone(bytes)) } else { None }
+        match &self.bytes {
+            Bytes::Shared(bytes, _) if bytes.len() >= LONG => Some(Arc::clone(bytes)),
+            _ => None,
+        }
+    }
+
+    /// Returns a snapshot for a streamed reply, without copying the bytes or changing [`Str::memory`].
+    pub(crate) fn snapshot(&mut self, budget: Budget) -> Arc<StringSnapshot> {
+        let (bytes, open) = match std::mem::take(&mut self.bytes) {
+            Bytes::Own(bytes) => (Arc::new(bytes), None),
+            Bytes::Shared(bytes, open) => (bytes, open.upgrade().filter(|open| open.bytes().is_ok())),
+        };
+        let snapshot = open.unwrap_or_else(|| StringSnapshot::new(&bytes, budget));
+        self.bytes = Bytes::Shared(bytes, Arc::downgrade(&snapshot));
+        snapshot
     }
 
     /// The length in bytes.
@@ -187,11 +208,16 @@ impl Str {
     pub(crate) fn memory(&self) -> usize {
         match &self.bytes {
             Bytes::Own(bytes) => bytes.capacity(),
-            Bytes::Shared(bytes) => bytes.capacity() + size_of::<Vec<u8>>(),
+            Bytes::Shared(bytes, _) => bytes.capacity(),
         }
     }
 
     pub(super) fn compact(&mut self, mover: &mut Mover<'_>) {
+        if let Bytes::Shared(bytes, _) = &mut self.bytes
+            && let Some(bytes) = Arc::get_mut(bytes).filter(|bytes| bytes.len() < LONG)
+        {
+            self.bytes = Bytes::Own(std::mem::take(bytes));
+        }
         if let Bytes::Own(bytes) = &mut self.bytes {
             mover.vec(bytes);
         }

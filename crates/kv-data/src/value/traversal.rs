@@ -488,6 +488,7 @@ impl Value {
 
     /// Records that the collection has moved to another database or key.
     pub(crate) fn moved(&self, db: usize, key: &[u8]) {
+        super::ValueRef::from(self).rename_snapshots(key);
         if let Some(tap) = self.tap(Reader::Snapshot) {
             let mut traversal = tap.lock();
             (traversal.db, traversal.key) = (db, key.into());

@@ -40,7 +40,12 @@ impl ZSet {
 
     /// The hash seed, if the sorted set uses the large encoding and is not chunked.
     pub(super) fn seed(&self) -> Option<Seed> {
-        if let Form::Scored(scored) = &self.0 { scored.whole().map(Scored::seed) } else { None }
+        self.in_memory().map(Scored::seed)
+    }
+
+    /// The members, if the sorted set uses the large encoding and is not chunked.
+    pub(super) fn in_memory(&self) -> Option<&Scored> {
+        if let Form::Scored(scored) = &self.0 { scored.whole() } else { None }
     }
 
     pub(super) fn from_chunks(chunked: Chunked) -> Self {

@@ -1,10 +1,11 @@
 //! Commands that add, read and delete stream entries.
 
 use super::references::{Done, Policy};
-use super::{end, id, ids, invalid_id, reply_entries, reply_id, start, unsigned};
-use crate::command::{Args, CommandError, CommandResult, Ctx, Event};
-use crate::value::stream::{Marks, StreamId, Trim};
-use crate::value::{Limits, Stream};
+use super::{end, id, ids, invalid_id, reply_entries, reply_entry, reply_id, start, unsigned};
+use crate::command::{Args, CommandError, CommandResult, Ctx, Event, LongReply};
+use crate::resp::Reply;
+use crate::value::stream::{Entry, Marks, Selection, StreamId, Trim};
+use crate::value::{LONG, Limits, Stream};
 
 /// Maximum total size in bytes of an entry's fields and values.
 const ENTRY_MAX: usize = 1 << 30;
@@ -278,12 +279,45 @@ pub(super) fn range(ctx: &mut Ctx<'_>, args: Args<'_>, backwards: bool) -> Comma
         ctx.reply.array(0);
         return Ok(());
     };
-    match (count, backwards) {
-        (0, _) => ctx.reply.nil_array(),
-        (_, false) => reply_entries(&mut ctx.reply, stream.entries(from, to).take(count)),
-        (_, true) => reply_entries(&mut ctx.reply, stream.entries_back(from, to).take(count)),
+    if count == 0 {
+        ctx.reply.nil_array();
+        return Ok(());
+    }
+    let (reply, budget) = (&mut ctx.reply, ctx.effects.streaming_budget(ctx.settings));
+    let is_written = match backwards {
+        false => reply_unless_long(reply, stream.entries(from, to).take(count), budget.is_some()),
+        true => reply_unless_long(reply, stream.entries_back(from, to).take(count), budget.is_some()),
+    };
+    if let Some(budget) = budget.filter(|_| !is_written) {
+        let selection = Selection { from, to, count, reverse: backwards };
+        let rest = LongReply::of_entries(reply, args.at(1), stream, selection, budget);
+        reply.ensure(rest.memory())?;
+        ctx.effects.defer(rest);
     }
     Ok(())
+}
+
+/// Replies with `entries`. Writes nothing and returns false if the reply should be streamed instead.
+fn reply_unless_long<'e>(
+    reply: &mut Reply<'_>,
+    mut entries: impl Iterator<Item = Entry<'e>> + Clone,
+    can_stream: bool,
+) -> bool {
+    if !can_stream {
+        reply_entries(reply, entries);
+        return true;
+    }
+    let (mut all, mut bytes) = (Vec::new(), 0);
+    let is_short = entries.all(|entry| {
+        all.push(entry);
+        bytes += size_of_val(&entry) + entry.size();
+        bytes <= LONG
+    });
+    if is_short {
+        reply.array(all.len());
+        all.iter().for_each(|entry| reply_entry(reply, entry));
+    }
+    is_short
 }
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`

@@ -37,7 +37,7 @@ pub use crate::compat::tier::*;
 pub use crate::page::Stub;
 pub use crate::value::Unreadable;
 #[doc(hidden)]
-pub use crate::value::chunked::ChunkTable;
+pub use crate::value::chunked::{ChunkTable, ReadLimit};
 
 /// The disk tier of a keyspace.
 #[derive(Clone, Debug)]

@@ -33,6 +33,30 @@ impl Chunked {
         content.entries().nth(index - spot.start).map(|entry| (id_of(&entry), Node::stored(entry.value)))
     }
 
+    /// Removes the first or last index from `range`, and returns a copy of its block.
+    pub(in crate::value) fn take_node(
+        &self,
+        range: &mut Range<usize>,
+        from_end: bool,
+    ) -> Option<(StreamId, Node)> {
+        /// Readahead distance, in blocks.
+        const AHEAD: usize = 16;
+        let index = if from_end { range.next_back() } else { range.next() }?;
+        let reads = self.chunks().blocking_reads();
+        // When only probing for missing chunks, stop at the first block and pin nothing, because there may be no later
+        // command to release the block.
+        let Some(block) = self.node(index, false).filter(|_| !self.reads.is_probing()) else {
+            *range = 0..0;
+            return None;
+        };
+        let later = if from_end { range.clone().nth_back(AHEAD) } else { range.clone().nth(AHEAD) };
+        let later = later.filter(|_| self.chunks().blocking_reads() > reads);
+        if let Some(spot) = later.and_then(|later| self.main.spot(To::Position(later))) {
+            self.chunks().will_read(spot.leaf.slot);
+        }
+        Some(block)
+    }
+
     /// Iterates over the blocks in an index range. The blocks are pinned in memory, but their chunks are not.
     pub(in crate::value) fn nodes(&self, range: Range<usize>) -> Nodes<'_> {
         Nodes { chunked: self, range }
@@ -48,23 +72,9 @@ pub(in crate::value) struct Nodes<'a> {
 
 impl<'a> Nodes<'a> {
     fn take_next(&mut self, from_end: bool) -> Option<(StreamId, &'a Node)> {
-        /// Readahead distance, in blocks.
-        const AHEAD: usize = 16;
-        let Self { chunked, range } = self;
-        let index = if from_end { range.next_back() } else { range.next() }?;
-        let reads = chunked.chunks().blocking_reads();
-        // When only probing for missing chunks, stop at the first block and pin nothing, because there may be no later
-        // command to release the block.
-        let Some((id, node)) = chunked.node(index, false).filter(|_| !chunked.reads.is_probing()) else {
-            *range = 0..0;
-            return None;
-        };
-        let later = if from_end { range.clone().nth_back(AHEAD) } else { range.clone().nth(AHEAD) };
-        let later = later.filter(|_| chunked.chunks().blocking_reads() > reads);
-        if let Some(spot) = later.and_then(|later| chunked.main.spot(To::Position(later))) {
-            chunked.chunks().will_read(spot.leaf.slot);
-        }
-        Some((id, chunked.nodes.add(node)))
+        let (id, node) = self.chunked.take_node(&mut self.range, from_end)?;
+        self.chunked.reads.note_pinned(node.bytes().len());
+        Some((id, self.chunked.nodes.add(node)))
     }
 }
 

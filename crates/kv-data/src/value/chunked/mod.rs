@@ -16,6 +16,7 @@
 mod block;
 mod blocks;
 mod leaf;
+mod limit;
 mod named;
 mod reads;
 mod sequence;
@@ -33,8 +34,9 @@ use std::sync::Arc;
 
 use kv_disk::{Locator, ReadError};
 
-use block::Entry;
+use block::{Content, Entry};
 pub(crate) use leaf::Filter;
+pub use limit::ReadLimit;
 use reads::{Held, Reads};
 pub(crate) use stored::{Assembly, StoredChunk};
 pub use table::ChunkTable;
@@ -117,20 +119,47 @@ pub(crate) struct Excerpt {
     tree: Tree,
     is_marked: bool,
     walk: Walk,
+    /// A partly read chunk, and the positions of its unread elements.
+    current: Option<(Content, Range<usize>)>,
     chunks: Arc<ChunkTable>,
 }
 
 impl Excerpt {
     /// Emits the elements of the next chunk. Returns false if none remains.
     pub(crate) fn step(&mut self, mut visit: impl FnMut(Element<'_>)) -> Result<bool, ReadError> {
-        let Some((leaf, within, caches)) = self.walk.next_leaf(&self.tree, &self.chunks) else {
-            return Ok(false);
-        };
-        let content = self.chunks.read(leaf.slot, caches)?;
-        Ok(self.walk.visit(&content, within, |entry| {
-            visit(element(self.of, self.is_marked, entry));
+        self.read(|element| {
+            visit(element);
             true
-        }))
+        })
+    }
+
+    /// Like [`Excerpt::step`]. If `visit` returns false, the next call starts with the same element.
+    pub(crate) fn read(&mut self, mut visit: impl FnMut(Element<'_>) -> bool) -> Result<bool, ReadError> {
+        if self.current.is_none()
+            && let Some((leaf, within, caches)) = self.walk.next_leaf(&self.tree, &self.chunks)
+        {
+            self.current = Some((self.chunks.read(leaf.slot, caches)?, within));
+        }
+        let Some((content, unread)) = &mut self.current else { return Ok(false) };
+        let is_complete = self.walk.visit(content, unread.clone(), |entry| {
+            visit(element(self.of, self.is_marked, entry))
+                && if self.walk.reverse { unread.next_back() } else { unread.next() }.is_some()
+        });
+        self.current.take_if(|_| is_complete);
+        Ok(true)
+    }
+
+    /// The bytes that the next step reads from disk.
+    pub(crate) fn next_read(&self) -> usize {
+        let leaf = self.walk.peek(&self.tree).filter(|_| self.current.is_none());
+        leaf.and_then(|leaf| self.chunks.get(leaf.slot, false).missing()).map_or(0, Locator::size)
+    }
+
+    /// This excerpt's share of the bytes of a partly read chunk.
+    pub(crate) fn retained(&self) -> usize {
+        let blocks =
+            self.current.iter().flat_map(|(content, _)| content.stored.iter().chain(&content.changes));
+        blocks.map(|block| block.len() / Arc::strong_count(block)).sum()
     }
 }
 
@@ -234,7 +263,14 @@ impl Chunked {
 
     fn excerpt_of(&self, is_marked: bool, walk: Walk) -> Excerpt {
         let tree = if is_marked { &self.marked } else { &self.main };
-        Excerpt { of: self.of, tree: tree.clone(), is_marked, walk, chunks: Arc::clone(self.chunks()) }
+        Excerpt {
+            of: self.of,
+            tree: tree.clone(),
+            is_marked,
+            walk,
+            current: None,
+            chunks: Arc::clone(self.chunks()),
+        }
     }
 
     /// Visits all elements without pinning them in memory.

@@ -11,6 +11,7 @@ use kv_disk::Locator;
 
 use super::block::{self, Content, Entries, Entry};
 use super::leaf::Leaf;
+use super::limit::ReadLimit;
 use super::table::ChunkTable;
 
 /// An append-only arena whose items have stable addresses.
@@ -55,14 +56,16 @@ impl<T> Held<T> {
 pub(super) struct Reads {
     pub(super) chunks: Arc<ChunkTable>,
     held: Held<Vec<u8>>,
+    /// Whether elements or stream blocks have been pinned since the last release.
+    has_pinned: AtomicBool,
     is_probing: AtomicBool,
     missing: Mutex<Vec<(u32, Locator)>>,
 }
 
 impl Reads {
     pub(super) fn new(chunks: &Arc<ChunkTable>) -> Self {
-        let (held, is_probing, missing) = Default::default();
-        Self { chunks: Arc::clone(chunks), held, is_probing, missing }
+        let (held, has_pinned, is_probing, missing) = Default::default();
+        Self { chunks: Arc::clone(chunks), held, has_pinned, is_probing, missing }
     }
 
     /// The ID that identifies this collection in [`ChunkTable::failure_since`].
@@ -87,12 +90,22 @@ impl Reads {
             self.missing().push((leaf.slot, record));
             return None;
         }
+        if !ReadLimit::allows(&self.chunks, leaf.bytes, self.has_pinned.load(Ordering::Relaxed)) {
+            return None;
+        }
         self.chunks.read(leaf.slot, caches).map_err(|error| self.chunks.note_failure(error, self.id())).ok()
     }
 
     /// Copies `entries` into pinned storage, so that callers can borrow them.
     pub(super) fn hold<'a>(&self, entries: impl Iterator<Item = Entry<'a>> + Clone) -> Entries<'_> {
-        Entries(self.held.add(block::of(entries)))
+        let block = block::of(entries);
+        self.note_pinned(block.len() + size_of::<Vec<u8>>());
+        Entries(self.held.add(block))
+    }
+
+    pub(super) fn note_pinned(&self, bytes: usize) {
+        self.has_pinned.store(true, Ordering::Relaxed);
+        ReadLimit::pin(bytes);
     }
 
     pub(super) fn holds_any(&self) -> bool {
@@ -100,7 +113,7 @@ impl Reads {
     }
 
     pub(super) fn release(&mut self) {
-        self.held = Held::default();
+        (self.held, self.has_pinned) = Default::default();
     }
 
     /// Runs `read` without disk access, and returns the slots and records of the chunks that were not in

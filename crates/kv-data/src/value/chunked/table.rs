@@ -292,6 +292,12 @@ impl ChunkTable {
         FAILURES.set(self.failures() + 1);
     }
 
+    /// Counts a read that [`ReadLimit`](super::ReadLimit) has refused, and will report.
+    pub(super) fn note_refusal(&self) {
+        FAILURE.set(None);
+        FAILURES.set(self.failures() + 1);
+    }
+
     /// The last failure and its collection, if there was one since [`ChunkTable::failures`] returned `before`.
     pub(crate) fn failure_since(&self, before: u64) -> Option<(ReadError, usize)> {
         (self.failures() != before).then(|| FAILURE.with_borrow(Clone::clone))?

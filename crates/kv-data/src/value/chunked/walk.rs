@@ -85,7 +85,7 @@ impl Tree {
 #[derive(Clone, Debug)]
 pub(super) struct Walk {
     rest: Range<usize>,
-    reverse: bool,
+    pub(super) reverse: bool,
     steps: usize,
     /// The range for which readahead has not started yet, and the number of chunks already read ahead.
     unasked: Range<usize>,
@@ -95,6 +95,11 @@ pub(super) struct Walk {
 impl Walk {
     pub(super) fn new(range: Range<usize>, reverse: bool) -> Self {
         Self { rest: range.clone(), reverse, steps: 0, unasked: range, asked: 0 }
+    }
+
+    /// Returns the next chunk without advancing.
+    pub(super) fn peek<'a>(&self, tree: &'a Tree) -> Option<&'a Leaf> {
+        take(tree, &mut self.rest.clone(), self.reverse).map(|(leaf, _)| leaf)
     }
 
     /// Returns the next chunk, the positions to visit in it, and whether it should be cached.

@@ -7,6 +7,7 @@ mod group;
 mod id;
 mod node;
 mod older;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -18,6 +19,7 @@ pub use id::{IdText, StreamId};
 pub use node::{Entry, Node};
 use older::Counted;
 pub(crate) use older::Newest;
+pub(crate) use snapshot::{Selection, StreamSnapshot};
 
 use super::Limits;
 use super::chunked::Chunked;
@@ -147,9 +149,17 @@ impl Stream {
         from: StreamId,
         to: StreamId,
     ) -> impl DoubleEndedIterator<Item = (StreamId, &Node)> + Clone {
+        self.0.older_nodes(from, to).chain(self.newest_nodes(from, to).map(|(id, node)| (*id, &**node)))
+    }
+
+    /// Like [`Stream::nodes_with`], without the chunked blocks.
+    fn newest_nodes(
+        &self,
+        from: StreamId,
+        to: StreamId,
+    ) -> impl DoubleEndedIterator<Item = (&StreamId, &Arc<Node>)> + Clone {
         let start = self.0.nodes.range(..=from).next_back().map_or(from, |(node, _)| *node);
-        let newest = (from <= to).then(|| self.0.nodes.range(start..=to)).into_iter().flatten();
-        self.0.older_nodes(from, to).chain(newest.map(|(id, node)| (*id, &**node)))
+        (from <= to).then(|| self.0.nodes.range(start..=to)).into_iter().flatten()
     }
 
     /// Iterates over the entries from `from` to `to`, inclusive.
@@ -197,15 +207,16 @@ impl Stream {
         let limits = Limits::current();
         let bytes = fields.iter().map(|text| text.len()).sum();
         let Body { nodes, marks, bytes: all, .. } = &mut *self.0;
-        let last = nodes.last_entry().map(|last| (*last.key(), Arc::make_mut(last.into_mut())));
+        let last = nodes.last_entry().map(|last| (*last.key(), last.into_mut()));
         match last.map(|(own, node)| (own, node.is_full_for(bytes, limits), node)) {
             Some((own, false, node)) => {
                 *all -= node.bytes().len();
-                node.push(own, id, fields);
+                Arc::make_mut(node).push(own, id, fields);
                 *all += node.bytes().len();
             }
             full => {
-                full.into_iter().for_each(|(_, _, node)| node.finish());
+                // A shared block is left as it is, because it may be too large to copy.
+                full.and_then(|(_, _, node)| Arc::get_mut(node)).into_iter().for_each(Node::finish);
                 let mut node = Node::new(fields);
                 node.push(id, id, fields);
                 *all += NODE_BYTES + node.bytes().len();

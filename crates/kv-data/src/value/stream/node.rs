@@ -88,6 +88,11 @@ impl<'a> Cursor<'a> {
 }
 
 impl<'a> Entry<'a> {
+    /// The bytes that the entry occupies in its block.
+    pub(crate) fn size(&self) -> usize {
+        self.end - self.at
+    }
+
     /// The number of listpack elements that the entry occupies.
     fn elements(&self) -> usize {
         if self.names.is_some() { self.len + 4 } else { 2 * self.len + 5 }

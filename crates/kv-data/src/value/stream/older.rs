@@ -2,6 +2,7 @@
 //! entries stay in memory.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::{Body, Marks, NODE_BYTES, Node, Stream, StreamId};
@@ -62,11 +63,18 @@ impl Body {
         let is_wanted = |_: &&Chunked| {
             from <= to && self.nodes.first_key_value().is_none_or(|(newest, _)| from < *newest)
         };
-        self.older.as_deref().filter(is_wanted).into_iter().flat_map(move |older| {
-            let start =
-                if from <= self.marks.first { 0 } else { self.older_until(older, from).saturating_sub(1) };
-            older.nodes(start..self.older_until(older, to))
-        })
+        self.older
+            .as_deref()
+            .filter(is_wanted)
+            .into_iter()
+            .flat_map(move |older| older.nodes(self.older_range(older, from, to)))
+    }
+
+    /// The indices of the chunked blocks that may contain entries from `from` to `to`.
+    pub(super) fn older_range(&self, older: &Chunked, from: StreamId, to: StreamId) -> Range<usize> {
+        let start =
+            if from <= self.marks.first { 0 } else { self.older_until(older, from).saturating_sub(1) };
+        start..self.older_until(older, to)
     }
 
     /// Iterates over the chunked blocks after block `id`.
