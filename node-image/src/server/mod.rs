@@ -253,7 +253,9 @@ impl Server {
             heartbeats.activity.watch_this_thread();
         }
         loop {
-            let idle = self.clients.ready.is_empty() && !self.has_background_work();
+            let idle = self.clients.ready.is_empty()
+                && !self.has_background_work()
+                && !self.connections.streaming.has_work(&self.clients);
             let began = self.clock.instant;
             let timeout = if idle && self.io_threads.may_sleep() {
                 let next = self.waits.queues.next_deadline().unwrap_or(self.next_cron).min(self.next_cron);
@@ -293,6 +295,9 @@ impl Server {
             }
             if self.storage.is_tiered() {
                 self.accept_fetched();
+            }
+            if self.connections.streaming.is_active() {
+                self.stream_replies();
             }
             self.execute_hauls();
             self.read_clients();

@@ -7,17 +7,17 @@ use crate::support::{Process, until};
 const LIMIT: u64 = 72 << 20;
 
 /// The data is 40 MB, so that the container cannot hold a second copy.
-const COUNT: usize = 4000;
-const VALUE_BYTES: usize = 10_000;
+pub const COUNT: usize = 4000;
+pub const VALUE_BYTES: usize = 10_000;
 
 /// A node with a memory limit. The node is dropped before its cgroup.
-struct Container {
-    node: Process,
+pub struct Container {
+    pub node: Process,
     _group: Group,
 }
 
 impl Container {
-    fn start(args: &[&str]) -> Option<Self> {
+    pub fn start(args: &[&str]) -> Option<Self> {
         let (group, node) = (Group::with_memory(LIMIT)?, Process::node(args));
         group.take(&node);
         // Wait for the node's cached memory limit to expire. The node had no limit when it started.
@@ -31,7 +31,7 @@ impl Container {
 }
 
 /// Runs a command `COUNT` times, with `#` replaced by a number and `@` by a large unique value.
-fn fill(node: &Process, template: &str) {
+pub fn fill(node: &Process, template: &str) {
     let (mut client, padding) = (Wire::connect(node), "x".repeat(VALUE_BYTES));
     for n in 0..COUNT {
         let reply = client.run(&template.replace('#', &n.to_string()).replace('@', &format!("{n}{padding}")));
@@ -39,7 +39,7 @@ fn fill(node: &Process, template: &str) {
     }
 }
 
-fn all_numbers() -> String {
+pub fn all_numbers() -> String {
     (0..COUNT).map(|n| n.to_string()).collect::<Vec<_>>().join(" ")
 }
 
@@ -49,12 +49,20 @@ fn assert_oom(reply: &str, request: &str) {
 }
 
 /// Checks the commands, which are separated by commas, in both protocols: alone, in a transaction and in a script.
-fn assert_refused(node: &Process, commands: &str) {
+pub fn assert_refused(node: &Process, commands: &str) {
+    let mut client = Wire::connect(node);
+    let changes = node.info("rdb_changes_since_last_save");
+    commands.split(", ").for_each(|command| assert_oom(&client.run(command), command));
+    assert_eq!(node.info("rdb_changes_since_last_save"), changes);
+    assert_refused_if_nested(node, commands);
+}
+
+/// Like [`assert_refused`], for commands whose replies are streamed outside of transactions and scripts.
+fn assert_refused_if_nested(node: &Process, commands: &str) {
     let (mut client, changes) = (Wire::connect(node), node.info("rdb_changes_since_last_save"));
     for command in commands.split(", ") {
         println!("{command:.60}");
         client.run("HELLO 2");
-        assert_oom(&client.run(command), command);
         assert_oom(&client.run(&format!("EVAL return(redis.pcall(unpack(ARGV))) 0 {command}")), command);
         client.run("HELLO 3");
         ["MULTI", command, "DEL k"].iter().for_each(|line| _ = client.run(line));
@@ -67,10 +75,8 @@ fn assert_refused(node: &Process, commands: &str) {
 #[test]
 fn commands_on_a_large_hash_are_refused() {
     let Some(Container { node, .. }) = &Container::filled("HSET k # @") else { return };
-    assert_refused(
-        node,
-        "HGETALL k, HVALS k, HSCAN k 0 COUNT 9999, HRANDFIELD k -16000000, DUMP k, COPY k l",
-    );
+    assert_refused_if_nested(node, "HGETALL k, HVALS k");
+    assert_refused(node, "HSCAN k 0 COUNT 9999, HRANDFIELD k -16000000, DUMP k, COPY k l");
     let fields = format!("FIELDS {COUNT} {}", all_numbers());
     assert_refused(node, &format!("HGETDEL k {fields}, HGETEX k EX 1 {fields}"));
 }
@@ -78,9 +84,10 @@ fn commands_on_a_large_hash_are_refused() {
 #[test]
 fn commands_on_a_large_list_are_refused_but_ranges_are_served() {
     let Some(Container { node, .. }) = &Container::filled("RPUSH k @") else { return };
+    assert_refused_if_nested(node, "LRANGE k 0 -1");
     assert_refused(
         node,
-        "LRANGE k 0 -1, LPOP k 9999, BLMPOP 0 1 k RIGHT COUNT 9999, SORT k ALPHA, SORT k BY nosort STORE l",
+        "LPOP k 9999, BLMPOP 0 1 k RIGHT COUNT 9999, SORT k ALPHA, SORT k BY nosort STORE l",
     );
     assert_eq!(node.run::<Vec<String>>(&["LRANGE", "k", "0", "499"]).unwrap().len(), 500);
     assert_eq!(node.run::<Vec<String>>(&["LPOP", "k", "300"]).unwrap().len(), 300);
@@ -89,10 +96,8 @@ fn commands_on_a_large_list_are_refused_but_ranges_are_served() {
 #[test]
 fn commands_on_a_large_set_are_refused_unless_their_result_is_small() {
     let Some(Container { node, .. }) = &Container::filled("SADD k @") else { return };
-    assert_refused(
-        node,
-        "SMEMBERS k, SUNION k, SINTER k, SDIFF k, SSCAN k 0 COUNT 9999, SRANDMEMBER k -9999",
-    );
+    assert_refused_if_nested(node, "SMEMBERS k");
+    assert_refused(node, "SUNION k, SINTER k, SDIFF k, SSCAN k 0 COUNT 9999, SRANDMEMBER k -9999");
     assert_refused(
         node,
         "SRANDMEMBER k -16000000, SPOP k 3999, SUNIONSTORE l k, SINTERSTORE l k, SDIFFSTORE l k",
@@ -103,10 +108,8 @@ fn commands_on_a_large_set_are_refused_unless_their_result_is_small() {
 #[test]
 fn commands_on_a_large_sorted_set_are_refused() {
     let Some(Container { node, .. }) = &Container::filled("GEOADD k 1 1 @") else { return };
-    assert_refused(
-        node,
-        "ZRANGE k 0 -1 WITHSCORES, ZUNION 1 k, ZSCAN k 0 COUNT 9999, ZRANDMEMBER k -16000000",
-    );
+    assert_refused_if_nested(node, "ZRANGE k 0 -1 WITHSCORES");
+    assert_refused(node, "ZUNION 1 k, ZSCAN k 0 COUNT 9999, ZRANDMEMBER k -16000000");
     assert_refused(node, "ZPOPMIN k 9999, ZRANGESTORE l k 0 -1, ZINTERSTORE l 1 k, ZDIFFSTORE l 1 k");
     assert_refused(node, "GEORADIUS k 1 1 1 km, GEORADIUS k 1 1 1 km STORE l");
     assert_eq!(Wire::connect(node).run("ZREMRANGEBYRANK k 5 -6"), ":3990", "removal needs no copy");
@@ -117,7 +120,8 @@ fn commands_on_a_large_stream_are_refused() {
     let Some(Container { node, .. }) = &Container::filled("XADD k 1-# f @") else { return };
     let mut client = Wire::connect(node);
     client.run("XGROUP CREATE k g 0");
-    assert_refused(node, "XRANGE k - +, XREAD STREAMS k 0, XREADGROUP GROUP g c STREAMS k >");
+    assert_refused_if_nested(node, "XRANGE k - +");
+    assert_refused(node, "XREAD STREAMS k 0, XREADGROUP GROUP g c STREAMS k >");
     for _ in 0..COUNT / 100 {
         let () = node.run(&["XREADGROUP", "GROUP", "g", "c", "COUNT", "100", "STREAMS", "k", ">"]).unwrap();
     }
@@ -129,7 +133,8 @@ fn commands_on_a_large_string_are_refused() {
     let Some(Container { node, .. }) = &Container::start(&[]) else { return };
     let mut client = Wire::connect(node);
     assert_eq!(client.run("SETRANGE k 40000000 x"), ":40000001");
-    assert_refused(node, "GET k, GETRANGE k 0 -1, GETDEL k, GETEX k EX 1, GETSET k v, SET k v GET, LCS k l");
+    assert_refused_if_nested(node, "GET k, GETRANGE k 0 -1");
+    assert_refused(node, "GETDEL k, GETEX k EX 1, GETSET k v, SET k v GET, LCS k l");
     assert_refused(
         node,
         "SETRANGE l 99000000 x, SETBIT l 999000000 1, BITFIELD l SET u8 999000000 1, BITOP NOT l k",
@@ -144,9 +149,9 @@ fn listing_too_many_keys_is_refused() {
 }
 
 #[test]
-fn many_values_are_refused_in_one_reply_but_served_in_a_pipeline() {
+fn many_values_are_refused_in_a_transaction_but_served_in_a_pipeline() {
     let Some(Container { node, .. }) = &Container::filled("SET # @") else { return };
-    assert_refused(node, &format!("MGET {}", all_numbers()));
+    assert_refused_if_nested(node, &format!("MGET {}", all_numbers()));
     let mut pipeline = redis::pipe();
     (0..COUNT).for_each(|n| _ = pipeline.cmd("GET").arg(n));
     assert_eq!(pipeline.query::<Vec<String>>(&mut node.connect()).unwrap().len(), COUNT);
@@ -250,7 +255,7 @@ fn the_clients_of_a_replica_share_its_memory_and_replication_is_never_refused() 
     until("the replica has the list", is_in_sync);
 
     let mut clients: Vec<_> = (0..60).map(|_| Wire::connect(replica)).collect();
-    clients.iter_mut().for_each(|client| client.send(&["LRANGE", "k", "0", "399"]));
+    clients.iter_mut().for_each(|client| client.send(&["SORT_RO", "k", "BY", "nosort", "LIMIT", "0", "399"]));
     until("all have a reply", || clients.iter_mut().all(|client| !client.is_silent()));
     let refused = clients.iter_mut().map(Wire::read).filter(|reply| reply.starts_with("-OOM ")).count();
     assert!((1..60).contains(&refused), "{refused}");

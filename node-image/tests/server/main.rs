@@ -34,6 +34,7 @@ mod scripts;
 mod single_server;
 mod snapshots;
 mod stopping;
+mod streamed_replies;
 mod streams;
 mod structure;
 #[path = "../support/mod.rs"]

@@ -62,6 +62,26 @@ impl Wire {
         }
     }
 
+    /// Reads a reply that is too long to format, and returns the lengths of its strings. Returns `None` if the reply is
+    /// cut short.
+    pub fn read_lengths(&mut self) -> Option<Vec<usize>> {
+        let (mut lengths, mut left) = (Vec::new(), 1);
+        while left > 0 {
+            let mut line = String::new();
+            self.0.read_line(&mut line).unwrap();
+            let (kind, len) = line.strip_suffix("\r\n")?.split_at(1);
+            let len: usize = len.parse().ok()?;
+            left -= 1;
+            if kind == "$" {
+                self.0.read_exact(&mut vec![0; len + 2]).ok()?;
+                lengths.push(len);
+            } else {
+                left += if kind == "%" { 2 * len } else { len };
+            }
+        }
+        Some(lengths)
+    }
+
     /// Reads the length-prefixed snapshot that SYNC returns.
     pub fn read_snapshot(&mut self) -> Vec<u8> {
         let mut line = String::new();

@@ -95,7 +95,7 @@ impl Counters {
 }
 
 fn output_len(clients: &Clients, key: ClientKey) -> usize {
-    clients.get(key).map_or(0, |client| client.output.len())
+    clients.get(key).map_or(0, |client| client.expected_output())
 }
 
 impl Server {

@@ -14,6 +14,7 @@ use crate::memory::budget;
 use crate::outside::Address;
 use crate::resp::{Protocol, Reply};
 use crate::sentinel::Sentinel;
+use crate::server::connections::streaming::StreamedReply;
 use crate::server::shard::routing::Route;
 use crate::server::{ClientKey, Clients, Routing, Server, Side};
 
@@ -104,7 +105,8 @@ impl Clients {
         if let Some(client) = self.get_mut(key)
             && let Some(session) = client.session.as_mut().filter(|session| !session.executing)
         {
-            client.output.append(&mut session.own_messages);
+            StreamedReply::message_buffer(&mut client.rest, &mut client.output)
+                .append(&mut session.own_messages);
         }
     }
 }
@@ -148,7 +150,8 @@ impl Registrar<'_> {
     pub(crate) fn unsubscribe(&mut self, key: ClientKey, scope: Scope, names: &[&[u8]]) {
         let Some(client) = self.clients.get_mut(key) else { return };
         let subscriptions = &mut client.session.get_or_insert_default().subscriptions;
-        let mut reply = Reply::new(&mut client.output, client.protocol);
+        let mut reply =
+            Reply::new(StreamedReply::message_buffer(&mut client.rest, &mut client.output), client.protocol);
         let all: Vec<_> = subscriptions.of(scope).iter().cloned().collect();
         let all: Vec<&[u8]> =
             if names.is_empty() { all.iter().map(AsRef::as_ref).collect() } else { names.to_vec() };
@@ -408,7 +411,7 @@ pub(in crate::server) fn send(
     let start = client.output.len();
     let out = match client.session.as_mut() {
         Some(session) if own => &mut session.own_messages,
-        _ => &mut client.output,
+        _ => StreamedReply::message_buffer(&mut client.rest, &mut client.output),
     };
     out.push(kind);
     out.extend_from_slice(body);

@@ -30,7 +30,7 @@ impl Server {
         let Some(target) = self.receiver(id) else { return };
         let Some(client) = self.clients.get(target) else { return };
         let own = client.session.as_ref().map_or(0, |session| session.own_messages.len());
-        if client.pending() + own > MOST_PENDING {
+        if client.pending() + own + client.deferred_messages() > MOST_PENDING {
             self.tracking.behind.insert(id);
             return;
         }
@@ -74,7 +74,7 @@ impl Server {
             return Some(target);
         }
         let client = self.clients.get_mut(key)?;
-        let is_behind = client.pending() > MOST_PENDING;
+        let is_behind = client.pending() + client.deferred_messages() > MOST_PENDING;
         client.tracker_mut()?.is_broken = true;
         if protocol == Protocol::Resp3 && !is_behind {
             let mut frame = Vec::new();
@@ -89,7 +89,6 @@ impl Server {
 
     /// Appends a message to a client's output, after the reply to any running transaction or script.
     fn send_frame(&mut self, key: ClientKey, frame: &[u8]) {
-        self.finish_reply(key);
         let later = self.clients.is_executing(key);
         send(&mut self.clients, key, frame, later, &self.tunables);
     }

@@ -25,7 +25,8 @@ fn unread_replies_evict_no_key_and_refuse_no_write() {
     let keys: Vec<_> = (0..KEYS).map(key).collect();
     let request: Vec<_> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
     let mut slow = Wire::connect(&node);
-    (0..3).for_each(|_| slow.send(&request));
+    // The reply to a transaction is not streamed.
+    [&["MULTI"][..], &request, &["EXEC"]].repeat(3).iter().for_each(|request| slow.send(request));
     until("the replies fill the memory", || number(&node, "mem_clients_normal") > MAXMEMORY);
     write(&node, KEYS..2 * KEYS, 0);
     check(&node, 0..2 * KEYS, 0);
@@ -40,7 +41,7 @@ fn values_that_are_too_large_for_the_disk_are_evicted_before_cold_keys() {
 }
 
 #[test]
-fn reads_of_more_than_the_container_holds_take_turns_or_are_refused() {
+fn reads_of_more_than_the_container_holds_take_turns_or_are_streamed() {
     const LEN: usize = 512 * 1024;
     const COUNT: usize = 300;
     let Some(group) = Group::with_memory(64 << 20) else { return };
@@ -55,7 +56,5 @@ fn reads_of_more_than_the_container_holds_take_turns_or_are_refused() {
     let get = |keys: Range<usize>| -> RedisResult<Vec<String>> {
         redis::cmd("MGET").arg(keys.map(key).collect::<Vec<_>>()).query(&mut node.connect())
     };
-    let error = get(0..COUNT).unwrap_err().to_string();
-    assert!(error.contains("request fewer keys"), "{error}");
-    assert_eq!(get(0..12).unwrap().concat().len(), 12 * LEN);
+    assert_eq!(get(0..COUNT).unwrap().concat().len(), COUNT * LEN);
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use super::Client;
-use crate::resp::fail_replies;
+use crate::resp::{Reply, fail_replies};
 
 /// The part of a client's output that is withheld until other nodes confirm it. Replies are released in
 /// order.
@@ -145,10 +145,22 @@ impl Client {
         let late = |part: &ReplyBatch| until.is_none_or(|until| part.since <= until);
         let start = self.written + held.free;
         let (mut end, mut count, mut instead) = (start, 0, Vec::new());
+        let mut is_abandoned = false;
         while let Some(part) = held.parts.front().filter(|part| late(part)) {
             let replies = self.output.get(end..end + part.bytes)?;
             match part.tells {
-                true => count += fail_replies(replies, error, &mut instead)?,
+                true => {
+                    // The start of a streamed reply is not valid RESP. Once more of it has followed, it cannot be replaced.
+                    let head = self.rest.as_ref().map_or(Some(0), |rest| rest.head)?;
+                    is_abandoned = head > 0 && end + part.bytes == self.output.len();
+                    let complete =
+                        replies.get(..part.bytes.checked_sub(if is_abandoned { head } else { 0 })?)?;
+                    count += fail_replies(complete, error, &mut instead)?;
+                    if is_abandoned {
+                        Reply::new(&mut instead, self.protocol).error(error);
+                        count += 1;
+                    }
+                }
                 false => instead.extend_from_slice(replies),
             }
             end += part.bytes;
@@ -160,6 +172,11 @@ impl Client {
         let moved = |at: usize| (at + start + instead.len()).saturating_sub(end);
         self.plain.iter_mut().for_each(|plain| *plain = moved(plain.start)..moved(plain.end));
         self.output.splice(start..end, instead);
+        if is_abandoned {
+            let messages = self.output.len();
+            self.end_streaming();
+            self.note_plain(messages);
+        }
         Some(count)
     }
 

@@ -7,21 +7,35 @@
 use std::time::Duration;
 
 use foldhash::HashMap;
+use kv_data::command::chunks;
 use kv_data::command::row::Need;
-use kv_data::command::{LongReply, chunks};
+use kv_data::resp::Budget;
 use kv_disk::Locator;
 use smallvec::SmallVec;
 
+use super::many_values::{NEGLIGIBLE, memory_for_values};
 use super::readers::Readers;
 use super::{Node, Tiering};
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, table};
 use crate::keyspace::At;
-use crate::keyspace::tier::Fetch;
+use crate::keyspace::tier::{Fetch, ReadLimit};
+use crate::memory::budget;
 use crate::server::{Blocked, ClientKey, Mailbox, User};
 
 /// Prefetching for a client stops once its values total `1 / AHEAD_PART` of the memory limit, and later requests are
 /// handled afterwards. The same limit applies to the in-flight reads of all clients combined.
 const AHEAD_PART: u64 = 64;
+
+/// How the memory budget applies to the values that a command loads.
+#[derive(Clone, Copy)]
+pub(crate) enum Loading {
+    /// The command fails if its values do not fit.
+    Checked(Budget),
+    /// Like `Checked`, for a client whose reply can be streamed. `MGET` may then leave its values on disk.
+    Streamed,
+    /// The budget has refused a replicated write, which must now run with as much free memory as possible.
+    Forced,
+}
 
 /// Tracks the prefetches that a client is waiting for.
 #[derive(Clone, Copy, Debug, Default)]
@@ -84,45 +98,63 @@ pub(super) fn needed(spec: &'static CommandSpec, args: Args<'_>) -> impl Iterato
 }
 
 impl Tiering {
-    /// Loads a command's values into memory just before it runs. Fails if a value cannot be read.
+    /// Loads a command's values into memory just before it runs. Fails if a value cannot be read or does not fit.
     pub(super) fn load_values(
         &mut self,
         node: &mut Node<'_>,
         db: usize,
         spec: &'static CommandSpec,
         args: Args<'_>,
+        loading: Loading,
     ) -> Result<(), CommandError> {
         self.spill_if_behind(node);
+        let budget: Budget = match loading {
+            Loading::Checked(budget) => budget,
+            Loading::Streamed => budget::check,
+            Loading::Forced => {
+                self.free_memory(node, node.keyspace.used_memory() as u64);
+                |_, _| Ok(())
+            }
+        };
         let at = At { db, now: node.clock.unix_ms };
-        for key in needed(spec, args).map(|at| args.at(at)) {
-            let outcome = node.keyspace.load_value(at, key);
+        let is_cold = |key: &[u8]| node.keyspace.peek_entry(at, key).map(|entry| entry.is_cold());
+        let mut keys = needed(spec, args).map(|index| args.at(index));
+        // The usual command has one key whose value is in memory, and needs only this lookup.
+        let (first, is_single) = (keys.next(), keys.next().is_none());
+        let known = Some(first.and_then(is_cold)).filter(|is_cold| is_single && *is_cold != Some(true));
+        let stays_on_disk = known.is_none()
+            && matches!(loading, Loading::Streamed)
+            && spec.name == "mget"
+            && memory_for_values(node, db, spec, args) > NEGLIGIBLE;
+        if known.is_none() && !stays_on_disk {
+            self.make_room_for_values(node, db, (spec, args), budget)?;
+        }
+        let others = (!is_single).then(|| needed(spec, args).skip(1)).into_iter().flatten();
+        for key in first.into_iter().chain(others.map(|index| args.at(index))).filter(|_| !stays_on_disk) {
+            let outcome = known.map_or_else(|| node.keyspace.load_value(at, key), Ok);
             if self.counts.note_load(&outcome) && spec.flags.contains(Flags::READONLY) {
                 self.warming.note(db, key);
             }
             outcome?;
         }
         node.keyspace.begin_command();
+        ReadLimit::begin(budget, spec.flags.contains(Flags::WRITE));
         self.counts.begin_command(&self.parts);
         Ok(())
     }
 
     /// Called right after a command handler. Fails if the handler could not read a chunk of a collection.
-    /// `rest` is the part of the reply that remains to be generated, and its recipient.
     pub(super) fn end_reads(
         &mut self,
         node: &mut Node<'_>,
         db: usize,
         spec: &CommandSpec,
         args: Args<'_>,
-        rest: Option<(Box<LongReply>, ClientKey)>,
     ) -> CommandResult {
         let outcome = node.keyspace.end_command(db, spec.keys.indices(args).map(|at| args.at(at)));
-        let outcome = outcome
-            .inspect_err(|error| self.counts.note_error(error))
-            .map_err(Into::into)
-            .and_then(|()| rest.map_or(Ok(()), |(rest, key)| self.continue_reply(node, key, rest)));
         self.counts.end_command(&self.parts);
-        outcome
+        ReadLimit::end()?;
+        Ok(outcome.inspect_err(|error| self.counts.note_error(error))?)
     }
 
     /// Starts prefetching the cold values for a client's next requests. Returns how many requests may run
@@ -270,9 +302,13 @@ fn cold_values_of<'a>(
             }
         }
         let new = wanted.fetches.iter().skip(before);
-        let bytes = new.map(|fetch| fetch.locator().size() as u64).sum();
-        if node.limit.is_some_and(|limit| bytes > limit / 2) {
-            // The first values would be spilled again before the last ones arrived.
+        let bytes = new.map(|fetch| fetch.locator().size() as u64).sum::<u64>();
+        // Values that need more than the free memory are left to the command, which makes room for them or fails.
+        let lacks_memory = bytes > NEGLIGIBLE as u64
+            && budget::headroom(node.clock.instant)
+                .is_some_and(|free| free < memory_for_values(node, db, spec, args).max(bytes as usize));
+        // With half of the limit, the first values would be spilled again before the last ones arrived.
+        if lacks_memory || node.limit.is_some_and(|limit| bytes > limit / 2) {
             wanted.fetches.truncate(before);
         }
         room = room.saturating_sub(bytes);

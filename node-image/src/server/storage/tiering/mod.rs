@@ -3,7 +3,6 @@
 
 mod fetching;
 mod hooks;
-mod long_replies;
 mod many_values;
 mod ownership;
 mod pressure;
@@ -22,7 +21,7 @@ use kv_core::directive::Settings;
 use kv_disk::{OpenError, Store};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub(crate) use fetching::Fetching;
+pub(crate) use fetching::{Fetching, Loading};
 pub(crate) use warming::WARM;
 
 pub(super) use self::ownership::Ownership;
@@ -31,7 +30,7 @@ use crate::config::Tunables;
 use crate::keyspace::Keyspace;
 use crate::keyspace::tier::{ChunkTable, Tier};
 use crate::server::write_log::Log;
-use crate::server::{ClientKey, Clients, Clock, Mailbox};
+use crate::server::{Clients, Clock, Mailbox};
 use crate::warning;
 
 /// Tiering state of a node that has, or may have, cold values.
@@ -50,8 +49,6 @@ pub(crate) struct Tiering {
     upkeep: upkeep::Upkeep,
     warming: warming::Warming,
     counts: report::Counts,
-    /// Clients that may have an unfinished reply.
-    long_replies: Vec<ClientKey>,
 }
 
 /// The parts of the server that tiering can access.
@@ -87,7 +84,6 @@ impl Tiering {
         Ok(Self {
             parts: ChunkTable::new(Arc::clone(&store)),
             ownership: Ownership::new(Arc::clone(&store)),
-            long_replies: Vec::new(),
             store,
             is_on: false,
             is_all_cold: false,

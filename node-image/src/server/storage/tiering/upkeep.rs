@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use super::volume::Volume;
 use super::{Node, Tiering};
 use crate::keyspace::tier::{Hand, Relocation};
-use crate::server::Clients;
 use crate::server::storage::rest::Rest;
 use crate::server::write_log::LogFile;
 use crate::{notice, warning};
@@ -61,10 +60,8 @@ pub(super) struct Snapshots {
 
 impl Tiering {
     /// Whether there is work that should not wait for an event.
-    pub(super) fn has_work(&self, clients: &Clients, now: Instant) -> bool {
-        self.room.is_unfinished
-            || self.has_replies_to_continue(clients)
-            || (self.is_relocating() && self.upkeep.rest.is_over(now))
+    pub(super) fn has_work(&self, now: Instant) -> bool {
+        self.room.is_unfinished || (self.is_relocating() && self.upkeep.rest.is_over(now))
     }
 
     /// Memory used by values waiting to be written and by compaction's work lists. It counts neither as

@@ -1,0 +1,269 @@
+//! Generates long replies incrementally, as their clients read them. Other clients are served in the meantime.
+//!
+//! Writes never wait for a reader. If the node cannot afford the old data that a reply still needs, the reader is
+//! disconnected.
+
+use std::time::{Duration, Instant};
+
+use kv_data::command::{Interrupted, LongReply};
+use kv_data::value::Step;
+
+use crate::config::Tunables;
+use crate::keyspace::Keyspace;
+use crate::memory::budget;
+use crate::resp::Reply;
+use crate::server::{Client, ClientKey, Clients, Kind, Server};
+
+/// Maximum number of bytes to buffer ahead for one client, and for all clients together.
+const AHEAD: usize = 256 << 10;
+const TOTAL_AHEAD: usize = 2 << 20;
+/// Time slice per reply and tick.
+const SLICE: Duration = Duration::from_micros(300);
+
+/// A client that reads nothing for this long is disconnected. The shorter time applies if its reply refers to data on
+/// disk while the node is out of space.
+const STALLED: Duration = Duration::from_secs(300);
+const STALLED_WHILE_FULL: Duration = Duration::from_secs(5);
+
+/// The interval between two measurements of the retained data, as a multiple of the time that a measurement takes.
+const MEASUREMENT_INTERVAL: u32 = 20;
+
+/// A client's unfinished reply.
+#[derive(Debug)]
+pub(crate) struct StreamedReply {
+    reply: LongReply,
+    /// The length of the part that the command wrote, as long as the output ends with that part.
+    pub(super) head: Option<usize>,
+    /// Push messages, which must not be interleaved with the reply.
+    messages: Vec<u8>,
+    /// The retained bytes that count as client memory.
+    counted: usize,
+    /// Whether the last step could make no progress. It is repeated in the next tick that has other work.
+    is_pending: bool,
+}
+
+impl StreamedReply {
+    pub(super) fn memory(&self) -> usize {
+        self.reply.memory() + self.messages.capacity() + self.counted
+    }
+
+    /// The buffer for a client's push messages.
+    pub(in crate::server) fn message_buffer<'a>(
+        rest: &'a mut Option<Box<Self>>,
+        output: &'a mut Vec<u8>,
+    ) -> &'a mut Vec<u8> {
+        rest.as_mut().map_or(output, |rest| &mut rest.messages)
+    }
+}
+
+impl Client {
+    /// The length of the output, plus the estimated length of a deferred reply.
+    #[inline]
+    pub(in crate::server) fn expected_output(&self) -> usize {
+        self.output.len() + self.rest.as_ref().map_or(0, |rest| rest.reply.size())
+    }
+
+    /// The bytes of the push messages that wait for the end of a reply.
+    pub(in crate::server) fn deferred_messages(&self) -> usize {
+        self.rest.as_ref().map_or(0, |rest| rest.messages.len())
+    }
+
+    /// Stops streaming, and appends the push messages that arrived in the meantime.
+    pub(super) fn end_streaming(&mut self) {
+        if let Some(mut rest) = self.rest.take() {
+            self.output.append(&mut rest.messages);
+        }
+    }
+
+    /// Whether the client has an unfinished reply and buffer space for more of it.
+    fn takes_more(&self, ahead: usize) -> bool {
+        let Some(rest) = &self.rest else { return false };
+        // Many libraries send a whole pipeline before they read, so its replies are buffered up to the usual limit.
+        let pause = self.output_pause as usize;
+        let is_buffered = || {
+            !self.input.is_empty()
+                && self.pending().max(rest.reply.size()) <= pause
+                && budget::headroom(Instant::now()).is_none_or(|free| free > 2 * pause)
+        };
+        let is_held = self.held.as_ref().is_some_and(|held| held.waits());
+        !is_held && !self.doomed && (self.pending() < ahead || is_buffered())
+    }
+
+    /// Generates more of the reply for one time slice. After an error, the connection is closed, because the reply's
+    /// header has announced more data.
+    fn continue_reply(&mut self, keyspace: &Keyspace, ahead: usize) -> Result<Step, Interrupted> {
+        let (began, mut outcome) = (Instant::now(), Ok(Step::Done));
+        while let Some(rest) = &mut self.rest {
+            let reply = &mut Reply::new(&mut self.output, self.protocol);
+            outcome = rest.reply.advance(Some(keyspace), reply);
+            (rest.head, rest.is_pending) = (None, matches!(outcome, Ok(Step::Pending)));
+            match &outcome {
+                Err(error) => {
+                    if rest.reply.is_between_elements() {
+                        reply.error(format!("ERR {error}"));
+                    }
+                    (self.rest, self.closing) = (None, true);
+                }
+                Ok(Step::Done) => self.end_streaming(),
+                Ok(Step::More) if self.takes_more(ahead) && began.elapsed() < SLICE => {}
+                Ok(_) => break,
+            }
+        }
+        outcome
+    }
+}
+
+/// The clients that have an unfinished reply.
+#[derive(Default)]
+pub(in crate::server) struct Streaming {
+    keys: Vec<ClientKey>,
+    next_measurement: Option<Instant>,
+}
+
+impl Streaming {
+    /// Takes over generating a client's reply, which begins at `start` in its output.
+    ///
+    /// # Errors
+    /// If the reply must be generated immediately, and cannot be read or does not fit in memory.
+    #[cold]
+    pub(in crate::server) fn begin(
+        &mut self,
+        clients: &mut Clients,
+        keyspace: &Keyspace,
+        tunables: &Tunables,
+        (key, start): (ClientKey, usize),
+        mut rest: LongReply,
+    ) -> Result<(), Interrupted> {
+        let is_executing = clients.is_executing(key);
+        let Some(client) = clients.get_mut(key).filter(|client| !client.replies.are_muted()) else {
+            return Ok(());
+        };
+        // Transactions and scripts need the whole reply now. Monitors and replicas receive other output at any time.
+        if is_executing || client.monitors() || !matches!(client.kind, Kind::Normal) {
+            let reply = &mut client.reply(tunables).budgeted(budget::check_in_transaction, true);
+            while !reply.is_full() && rest.advance(Some(keyspace), reply)? == Step::More {}
+            return Ok(reply.status()?);
+        }
+        let head = Some(client.output.len() - start);
+        client.rest = Some(Box::new(StreamedReply {
+            reply: rest,
+            head,
+            messages: Vec::new(),
+            counted: 0,
+            is_pending: false,
+        }));
+        if !self.keys.contains(&key) {
+            self.keys.push(key);
+        }
+        Ok(())
+    }
+
+    pub(in crate::server) fn is_active(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
+    fn ahead(&self) -> usize {
+        (TOTAL_AHEAD / self.keys.len().max(1)).clamp(1, AHEAD)
+    }
+
+    /// Whether a reply can continue without waiting for an event.
+    pub(in crate::server) fn has_work(&self, clients: &Clients) -> bool {
+        self.keys.iter().filter_map(|key| clients.get(*key)).any(|client| {
+            client.takes_more(self.ahead()) && client.rest.as_ref().is_some_and(|rest| !rest.is_pending)
+        })
+    }
+
+    /// Returns the client that retains the most old data, if all replies together retain more than `limit` or than the
+    /// memory budget allows. With tiering (`spills`), that data counts as client memory so that values make way for it.
+    fn find_excess(
+        &mut self,
+        clients: &mut Clients,
+        keyspace: &Keyspace,
+        limit: u64,
+        spills: bool,
+    ) -> Option<(usize, ClientKey)> {
+        let began = Instant::now();
+        if self.next_measurement.is_some_and(|due| began < due) {
+            return None;
+        }
+        let (mut total, mut largest) = (0, None);
+        for &key in &self.keys {
+            let Some(rest) = clients.get_mut(key).and_then(|client| client.rest.as_mut()) else { continue };
+            let bytes = rest.reply.retained(keyspace);
+            rest.counted = if spills { bytes } else { 0 };
+            clients.account(key);
+            (total, largest) = (total + bytes, largest.max(Some((bytes, key))));
+        }
+        let is_excessive = total as u64 > limit || (total > TOTAL_AHEAD && budget::check(1, total).is_err());
+        self.next_measurement = (!is_excessive).then(|| began + began.elapsed() * MEASUREMENT_INTERVAL);
+        largest.filter(|_| is_excessive)
+    }
+}
+
+/// How many bytes of old data all replies may retain, given the memory that counts towards `maxmemory`.
+fn retention_limit(maxmemory: u64, used: u64, spills: bool) -> u64 {
+    const MINIMUM: u64 = 8 << 20;
+    match maxmemory {
+        0 => u64::MAX,
+        _ if spills => (maxmemory / 2).max(MINIMUM),
+        _ => maxmemory.saturating_sub(used).saturating_add((maxmemory / 8).max(MINIMUM)),
+    }
+}
+
+impl Server {
+    /// Runs one time slice for each unfinished reply. Called before a tick's requests, so that a reply only continues
+    /// after the node has decided whether to withhold its start.
+    pub(in crate::server) fn stream_replies(&mut self) {
+        let (maxmemory, used, spills) =
+            (self.tunables.maxmemory, self.footprint().counted(), self.storage.spills());
+        let limit = retention_limit(maxmemory, used, spills);
+        while let Some((bytes, key)) =
+            self.connections.streaming.find_excess(&mut self.clients, &self.keyspace, limit, spills)
+        {
+            if let Some(client) = self.clients.get(key) {
+                crate::warning!(
+                    "Closing client {}: there is no memory for the {bytes} bytes of old data in its unread reply",
+                    client.peer
+                );
+            }
+            self.stats.evicted_clients += 1;
+            self.close(key);
+        }
+        let is_full =
+            self.storage.is_volume_crowded() || ((1..used).contains(&maxmemory) && !self.storage.can_spill());
+        let (now, ahead) = (self.clock.instant, self.connections.streaming.ahead());
+        let mut keys = std::mem::take(&mut self.connections.streaming.keys);
+        keys.retain(|&key| {
+            let Some(client) = self.clients.get_mut(key) else { return false };
+            let Some(rest) = &client.rest else { return false };
+            let patience = if is_full && rest.reply.uses_disk() { STALLED_WHILE_FULL } else { STALLED };
+            let is_ready = client.takes_more(ahead);
+            let is_stalled =
+                (!is_ready || rest.is_pending) && now.saturating_duration_since(client.active) > patience;
+            if is_stalled || (1..rest.messages.len() as u64).contains(&client.most_output(&self.tunables)) {
+                self.close_unread(key);
+            } else if is_ready {
+                let start = client.output.len();
+                match client.continue_reply(&self.keyspace, ahead) {
+                    Ok(Step::Pending) => {}
+                    Ok(_) => client.active = now,
+                    Err(error) => {
+                        crate::warning!(
+                            "Closing client {}, whose reply cannot be completed: {error}",
+                            client.peer
+                        );
+                        self.storage.note_interruption(&error);
+                    }
+                }
+                // Any wait for replication has already applied to the start of the reply.
+                client.note_plain(start);
+                if client.rest.is_none() {
+                    self.clients.wake(key);
+                }
+                self.clients.queue_write(key);
+            }
+            true
+        });
+        self.connections.streaming.keys = keys;
+    }
+}
