@@ -38,7 +38,9 @@ async fn a_retried_hgetall_of_a_huge_hash_restarts_no_container() -> Result<()> 
     for pod in [master, proxy] {
         let deadline = Instant::now() + Duration::from_secs(short_or_long(3, 60));
         while Instant::now() < deadline {
-            let reply = kind.ask(pod, &["HGETALL", "big"]).await.unwrap_or_else(|error| error.to_string());
+            let reply = kind.ask(pod, &["HGETALL", "big"]).await?;
+            assert!(reply.len() > BATCHES * 500 * 10_000, "{pod}: {reply:.300}");
+            let reply = kind.ask(pod, &["DUMP", "big"]).await.unwrap_or_else(|error| error.to_string());
             assert!(reply.contains("OOM") && reply.contains("less data at a time"), "{pod}: {reply:.300}");
         }
         assert_eq!(kind.ask(pod, &["HLEN", "big"]).await?.trim(), (BATCHES * 500).to_string());

@@ -97,8 +97,6 @@ fn measure_and_check(bytes: usize, held: usize, is_incoming: bool) -> Result<(),
     }
 }
 
-pub(crate) use check as check_in_transaction;
-
 /// Whether to check a transaction or script whose commands grow from `before` to `after` bytes.
 #[inline]
 pub(crate) fn is_check_due(before: usize, after: usize) -> bool {

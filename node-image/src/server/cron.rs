@@ -11,7 +11,7 @@ impl Server {
             || self.storage.persistence.can_step()
             || self.log.file().can_step()
             || self.storage.eviction.is_running()
-            || self.storage.has_tiering_work(&self.clients, self.clock.instant)
+            || self.storage.has_tiering_work(self.clock.instant)
             || self.storage.compaction.can_step(self.clock.instant)
             || self.is_expiring()
             || self.is_moving()

@@ -173,6 +173,30 @@ fn an_isolated_master_refuses_reads_unless_they_may_be_stale() {
 }
 
 #[test]
+fn a_streamed_reply_is_withheld_until_its_data_is_confirmed() {
+    let failover = Failover { lease_ms: 600_000, down_after_ms: 3_600_000, ..Failover::default() };
+    let shard = Shard::with(&[], 2, |config| (config.acknowledge, config.failover) = (QUORUM, failover));
+    until("it accepts writes", || shard.master().run::<()>(&["SETRANGE", "k", "1999999", "x"]).is_ok());
+    let mut client = client(shard.master());
+    let write_and_read = |client: &mut Wire| {
+        shard.signal(&[1, 2], Signal::STOP);
+        client.send_bytes(b"APPEND k x\r\nGET k\r\nPING\r\n");
+        until("the replies wait", || shard.master().info("kv_held_clients") == "1");
+        assert!(client.is_silent());
+    };
+    write_and_read(&mut client);
+    shard.signal(&[1, 2], Signal::CONT);
+    assert_eq!(client.read(), ":2000001");
+    assert_eq!(client.read_lengths(), Some(vec![2_000_001]));
+    assert_eq!(client.read(), "+PONG");
+
+    write_and_read(&mut client);
+    shard.master().control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
+    (0..2).for_each(|_| assert!(client.read().starts_with("-UNCERTAIN ")));
+    assert_eq!(client.read(), "+PONG");
+}
+
+#[test]
 fn dirty_reads_need_no_lease() {
     let shard = shard(&["--kv-dirty-reads", "yes"], QUORUM);
     shard.signal(&[1, 2], Signal::STOP);

@@ -131,8 +131,12 @@ impl Keyspace {
             self.db(db)?.slot(address.slot)?.pages().get(place.page)
         };
         let crate::value::ReadMode::Bytes(bytes) = self.read_mode(db, key) else { return false };
-        // One reference belongs to the key, and one is `bytes`.
-        std::sync::Arc::strong_count(&bytes) > 2
+        let value = self
+            .locate(db, key)
+            .and_then(|(address, place, _)| self.db(db)?.slot(address.slot)?.object(place));
+        // One reference belongs to the key, and one is `bytes`. Streamed replies give up theirs if a copy does not fit.
+        std::sync::Arc::strong_count(&bytes)
+            > 2 + usize::from(value.and_then(Str::of).is_some_and(Str::is_streamed))
             || (self.observer.is_some() && page().is_some_and(|page| page.version != self.version))
     }
 

@@ -108,6 +108,11 @@ impl Str {
         }
     }
 
+    /// Whether a streamed reply holds a reference to the bytes.
+    pub(crate) fn is_streamed(&self) -> bool {
+        matches!(&self.bytes, Bytes::Shared(_, open) if open.upgrade().is_some_and(|open| open.bytes().is_ok()))
+    }
+
     /// Returns a snapshot for a streamed reply, without copying the bytes or changing [`Str::memory`].
     pub(crate) fn snapshot(&mut self, budget: Budget) -> Arc<StringSnapshot> {
         let (bytes, open) = match std::mem::take(&mut self.bytes) {

@@ -162,7 +162,7 @@ pub struct Client {
     /// The cold values that the client's next requests are waiting for.
     pub(crate) fetching: crate::server::storage::tiering::Fetching,
     /// The part of the last reply that has not been written yet.
-    pub(crate) rest: Option<Box<kv_data::command::LongReply>>,
+    pub(crate) rest: Option<Box<super::streaming::StreamedReply>>,
     /// The client is a replica that asked to be told which keys are read.
     pub(crate) keeps_warm: bool,
     /// `CLIENT IMPORT-SOURCE`: under `import-mode` the client sees keys that have expired.
@@ -458,7 +458,8 @@ impl Client {
         let texts = self.name.capacity() + self.lib_name.capacity() + self.lib_version.capacity();
         let session = self.session.as_ref().map_or(0, |session| size_of::<Session>() + session.bytes());
         let buffers = self.input.capacity() + self.request.memory() + self.output.capacity();
-        size_of::<Self>() + buffers + self.stream.in_flight() + texts + session
+        let rest = self.rest.as_ref().map_or(0, |rest| rest.memory());
+        size_of::<Self>() + buffers + rest + self.stream.in_flight() + texts + session
     }
 
     /// The client's memory accounting category.

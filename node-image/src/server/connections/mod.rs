@@ -18,6 +18,7 @@ mod read;
 pub(super) mod secure;
 mod socket;
 mod spares;
+pub(super) mod streaming;
 mod upload;
 
 use std::collections::BTreeMap;
@@ -36,6 +37,7 @@ pub(crate) struct Connections {
     read_buffer: Vec<u8>,
     gathered: Vec<(ClientKey, std::ops::Range<usize>)>,
     batch: input::Batch,
+    pub(super) streaming: streaming::Streaming,
     /// Clients that were sent a redirect but may not understand it.
     misdirected: Vec<ClientKey>,
     pub(crate) combined: combined::Combined,

@@ -140,7 +140,7 @@ impl Streaming {
         };
         // Transactions and scripts need the whole reply now. Monitors and replicas receive other output at any time.
         if is_executing || client.monitors() || !matches!(client.kind, Kind::Normal) {
-            let reply = &mut client.reply(tunables).budgeted(budget::check_in_transaction, true);
+            let reply = &mut client.reply(tunables).budgeted(budget::check, true);
             while !reply.is_full() && rest.advance(Some(keyspace), reply)? == Step::More {}
             return Ok(reply.status()?);
         }

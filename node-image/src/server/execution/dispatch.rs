@@ -35,7 +35,7 @@ impl Clients {
         if !client.tells {
             client.note_plain(start);
         }
-        client.output.len().saturating_sub(start)
+        client.expected_output().saturating_sub(start)
     }
 
     /// If the command wrote to the replication stream, makes its reply wait for the new offset. `before` is

@@ -46,7 +46,7 @@ pub(crate) struct Execution {
 
 impl Execution {
     pub(super) fn new(handlers: Vec<ServerHandler>) -> Self {
-        Self { handlers, ..Self::default() }
+        Self { handlers, effects: Effects::streaming(crate::memory::budget::check), ..Self::default() }
     }
 
     /// The effects of the current command.

@@ -3,6 +3,7 @@
 use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, Settings, Wait};
 use crate::memory::budget;
 use crate::resp::{Protocol, Reply};
+use crate::server::storage::tiering::Loading;
 use crate::server::{Cause, Client, ClientKey, Replies, Server};
 
 /// Where a command comes from.
@@ -31,7 +32,13 @@ impl Server {
                 Origin::Client(key) => self.clients.get(key).map_or(0, |client| client.db),
                 Origin::Stream { db, .. } => db,
             };
-            self.load_values(db, spec, args, matches!(origin, Origin::Client(_)))?;
+            let loading = match origin {
+                Origin::Client(key) if self.clients.is_executing(key) => Loading::Checked(budget::check),
+                Origin::Client(_) => Loading::Streamed,
+                Origin::Stream { is_forced: false, .. } => Loading::Checked(budget::check_incoming),
+                Origin::Stream { .. } => Loading::Forced,
+            };
+            self.load_values(db, spec, args, loading)?;
         }
         self.keyspace.note_touched(self.tells_events());
         let mut settings = self.settings_for(origin);
@@ -69,13 +76,22 @@ impl Server {
             handler(ctx, args)
         };
         if let Err(shortfall) = ctx.reply.status() {
-            self.execution.effects.take_rest();
             result = Err(shortfall.into());
         }
         if is_tiered {
-            let client = if let Origin::Client(key) = origin { Some(key) } else { None };
-            let rest = self.execution.effects.take_rest().zip(client);
-            result = self.end_reads(db, spec, args, rest).and(result);
+            result = self.end_reads(db, spec, args).and(result);
+        }
+        if let Some(rest) = self.execution.effects.take_rest()
+            && let (Origin::Client(key), Ok(())) = (origin, &result)
+        {
+            let begun = self.connections.streaming.begin(
+                &mut self.clients,
+                &self.keyspace,
+                &self.tunables,
+                (key, start),
+                *rest,
+            );
+            result = begun.inspect_err(|error| self.storage.note_interruption(error)).map_err(Into::into);
         }
         let wait = self.execution.effects.take_wait().filter(|_| !settings.is_part);
         let (before, mut by) = (self.log.offset(), None);

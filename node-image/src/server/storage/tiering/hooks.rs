@@ -4,12 +4,12 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use kv_core::directive::Settings;
-use kv_data::command::LongReply;
+use kv_data::command::Interrupted;
 use kv_disk::OpenError;
 use smallvec::SmallVec;
 
 use super::upkeep::Snapshots;
-use super::{Node, Tiering, room};
+use super::{Loading, Node, Tiering, room};
 use crate::command::{Args, CommandResult, CommandSpec};
 use crate::config::{Config, Tunables};
 use crate::health::Metric;
@@ -125,8 +125,15 @@ impl Storage {
         self.tiering().is_some_and(Tiering::can_spill)
     }
 
-    pub(in crate::server) fn has_tiering_work(&self, clients: &Clients, now: Instant) -> bool {
-        self.tiering().is_some_and(|tiering| tiering.has_work(clients, now))
+    pub(in crate::server) fn has_tiering_work(&self, now: Instant) -> bool {
+        self.tiering().is_some_and(|tiering| tiering.has_work(now))
+    }
+
+    /// Counts the read error, if any, that has ended a streamed reply.
+    pub(in crate::server) fn note_interruption(&mut self, error: &Interrupted) {
+        if let (Some(tiering), Interrupted::Unreadable(error)) = (&mut self.tiering, error) {
+            tiering.counts.note_error(error);
+        }
     }
 
     pub(in crate::server) fn is_relocating(&self) -> bool {
@@ -207,7 +214,6 @@ impl Server {
             keyspace: &mut self.keyspace,
             clients: &mut self.clients,
             log: &self.log,
-            tunables: &self.tunables,
             clock: &self.clock,
         };
         Some(work(self.storage.tiering.as_deref_mut()?, node))
@@ -279,23 +285,17 @@ impl Server {
         self.with_tiering(|tiering, node| tiering.fetch_values(node, key, requests)).unwrap_or(count)
     }
 
-    /// Called immediately before a command handler. Only client commands can be rejected because their values
-    /// are too large.
+    /// See [`Tiering::load_values`].
     #[inline(never)]
     pub(in crate::server) fn load_values(
         &mut self,
         db: usize,
         spec: &'static CommandSpec,
         args: Args<'_>,
-        is_of_client: bool,
+        loading: Loading,
     ) -> CommandResult {
-        let loaded = self.with_tiering(|tiering, node| {
-            if is_of_client {
-                tiering.make_room_for_values(node, db, spec, args)?;
-            }
-            tiering.load_values(node, db, spec, args)
-        });
-        loaded.unwrap_or(Ok(()))
+        self.with_tiering(|tiering, node| tiering.load_values(node, db, spec, args, loading))
+            .unwrap_or(Ok(()))
     }
 
     /// See [`Tiering::end_reads`].
@@ -305,20 +305,13 @@ impl Server {
         db: usize,
         spec: &CommandSpec,
         args: Args<'_>,
-        rest: Option<(Box<LongReply>, ClientKey)>,
     ) -> CommandResult {
-        self.with_tiering(|tiering, node| tiering.end_reads(node, db, spec, args, rest)).unwrap_or(Ok(()))
+        self.with_tiering(|tiering, node| tiering.end_reads(node, db, spec, args)).unwrap_or(Ok(()))
     }
 
     #[inline(never)]
     pub(in crate::server) fn spill_if_behind(&mut self) {
         self.with_tiering(Tiering::spill_if_behind);
-    }
-
-    /// Completes the client's long reply, because something else must follow it.
-    #[cold]
-    pub(in crate::server) fn finish_reply(&mut self, key: ClientKey) {
-        self.with_tiering(|tiering, node| tiering.add_to_reply(node, key, |_| true));
     }
 
     pub(in crate::server) fn warm_keys(&mut self, args: Args<'_>) {
@@ -345,12 +338,10 @@ impl Server {
         self.with_tiering(|tiering, node| tiering.slowdown.note(node.log.offset(), node.clock.instant));
         let (awaits_disk, is_full) =
             (self.storage.awaits_disk(&self.log, &self.tunables), self.is_over_maxmemory());
-        let stalled = self.with_tiering(|tiering, node| {
+        self.with_tiering(|tiering, node| {
             tiering.throttle_streams(node, awaits_disk, is_full);
             tiering.fetch_in_background(node);
-            tiering.continue_replies(node)
         });
-        stalled.into_iter().flatten().for_each(|key| self.close_unread(key));
     }
 
     /// Periodic work.

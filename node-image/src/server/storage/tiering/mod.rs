@@ -26,7 +26,6 @@ pub(crate) use warming::WARM;
 
 pub(super) use self::ownership::Ownership;
 use super::footprint::Footprint;
-use crate::config::Tunables;
 use crate::keyspace::Keyspace;
 use crate::keyspace::tier::{ChunkTable, Tier};
 use crate::server::write_log::Log;
@@ -56,7 +55,6 @@ struct Node<'a> {
     keyspace: &'a mut Keyspace,
     clients: &'a mut Clients,
     log: &'a Log,
-    tunables: &'a Tunables,
     clock: &'a Clock,
     /// The effective memory limit.
     limit: Option<u64>,
