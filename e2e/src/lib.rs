@@ -20,4 +20,5 @@ pub mod scenario;
 pub mod sentinel;
 pub mod stock;
 pub mod store;
+pub mod swarm;
 pub mod turnover;

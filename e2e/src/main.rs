@@ -1,5 +1,5 @@
-//! `kv-e2e`: runs the ledger as a standalone binary (for use in a pod), and the benchmarks in
-//! docs/reference/performance.md.
+//! `kv-e2e`: runs the ledger as a standalone binary (for use in a pod), the swarm test, and the benchmarks
+//! in docs/reference/performance.md.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use kv_e2e::ledger::{Options, wire};
 use kv_e2e::peer::{self, Scale};
 use kv_e2e::scenario::Size;
 use kv_e2e::turnover::{self, Route, Server, Writer};
-use kv_e2e::{detection, failovers, fanout, fleet, history, measure, plain, sentinel, stock};
+use kv_e2e::{detection, failovers, fanout, fleet, history, measure, plain, sentinel, stock, swarm};
 
 /// End-to-end test clients and benchmarks for kvcluster.
 #[derive(Parser)]
@@ -103,6 +103,9 @@ enum Command {
     /// Simulate kubelets and dataless nodes for the bare API server in the current kubeconfig. Commands on
     /// standard input: `end NODE`, `freeze NODE`, `thaw NODE`, `count`.
     Kubelet,
+    /// Test local clusters with random combinations of features, workloads and faults. KV_BIN_DIR selects the
+    /// binaries.
+    Swarm(swarm::Options),
     /// Run a benchmark and print the results as Markdown.
     #[command(subcommand)]
     Bench(Bench),
@@ -281,6 +284,7 @@ async fn main() -> ExitCode {
             blocking.await.unwrap_or_else(|error| Err(error.to_string()))
         }
         Command::Kubelet => play_kubelet().await,
+        Command::Swarm(options) => alone(move || swarm::run(&options).map_err(io::Error::other)).await,
         Command::Bench(what) => bench(what).await,
         Command::Idle => idle().await.map_err(|error| error.to_string()),
     };

@@ -1,0 +1,116 @@
+//! The features that a seed switches on or off, and which pairs of them a run has covered.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use clap::ValueEnum;
+
+/// A product feature, workload or fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Feature {
+    /// Tiered storage, with more data than memory.
+    Tiering,
+    /// Continuous backup, and point-in-time recovery into a new cluster.
+    Backup,
+    /// A scheduled restore test.
+    Drill,
+    /// A standby site that joins when the primary already has data.
+    Standby,
+    /// A switchover to the standby site and back.
+    SiteSwitchover,
+    /// A second site that writes to some of the same keys.
+    ActiveActive,
+    /// Reads and writes through the proxy.
+    Proxy,
+    /// A large key group.
+    KeyGroups,
+    /// TLS on all connections.
+    Tls,
+    /// Quorum replication instead of Async.
+    Quorum,
+    /// SemiSync replication instead of Async.
+    SemiSync,
+    /// I/O threads.
+    IoThreads,
+    /// Keys in several databases.
+    Databases,
+    /// Eviction of keys that have a TTL.
+    Eviction,
+    /// Hibernating and resuming.
+    Hibernation,
+    /// Changes to the number of shards.
+    Resharding,
+    /// One huge key of a random type.
+    HugeKey,
+    /// Many tiny keys.
+    TinyKeys,
+    /// Many keys with the same hash tag.
+    LargeTag,
+    /// Short and long TTLs.
+    Ttls,
+    /// A shard is filled up, at the default ratio of `maxmemory` to the memory limit.
+    FullMemory,
+    /// A database is flushed and loaded again.
+    Flush,
+    /// A master gets SIGKILL.
+    KillMaster,
+    /// A master gets SIGTERM, which must lose no write in any mode.
+    StopMaster,
+    /// A master is killed, and restarts with an empty volume.
+    WipeMaster,
+    /// A master is frozen until it has been replaced.
+    FreezeMaster,
+    /// A master is partitioned from everything except its clients.
+    Partition,
+    /// All nodes of a shard are frozen until the status reports the outage.
+    FreezeShard,
+    /// The operator, the proxy and `kv-backup` get SIGKILL.
+    KillServices,
+}
+
+/// A set of features.
+pub type Features = BTreeSet<Feature>;
+
+/// Pairs that the product rejects.
+const CONFLICTS: [(Feature, Feature); 5] = [
+    (Feature::Tiering, Feature::ActiveActive),
+    (Feature::Standby, Feature::ActiveActive),
+    (Feature::SiteSwitchover, Feature::ActiveActive),
+    (Feature::ActiveActive, Feature::Flush),
+    (Feature::Quorum, Feature::SemiSync),
+];
+
+impl Feature {
+    pub(super) fn conflicts_with(self, other: Self) -> bool {
+        CONFLICTS.contains(&(self, other)) || CONFLICTS.contains(&(other, self))
+    }
+
+    pub(super) fn prerequisite(self) -> Option<Self> {
+        match self {
+            Self::Drill => Some(Self::Backup),
+            Self::SiteSwitchover => Some(Self::Standby),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Feature {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_possible_value().map_or(Ok(()), |value| out.write_str(value.get_name()))
+    }
+}
+
+pub(super) fn all() -> Features {
+    Feature::value_variants().iter().copied().collect()
+}
+
+/// The features in the format of `--without`.
+pub(super) fn list(features: &Features) -> String {
+    features.iter().map(Feature::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// The allowed pairs of features that occur together in at least one set.
+pub(super) fn pairs<'a>(sets: impl IntoIterator<Item = &'a Features>) -> BTreeSet<(Feature, Feature)> {
+    let of_set = |set: &'a Features| set.iter().flat_map(move |a| set.iter().map(move |b| (*a, *b)));
+    sets.into_iter().flat_map(of_set).filter(|(a, b)| a < b && !a.conflicts_with(*b)).collect()
+}

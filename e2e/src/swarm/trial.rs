@@ -1,0 +1,321 @@
+//! Executes one plan: loads the data, runs the rounds, and finally restores a backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::jiff::Timestamp;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::client::{Client, Route};
+use super::failure::{Failure, Result, eventually, pending};
+use super::feature::{Feature, Features};
+use super::plan::{LIMITS, PATIENT, Plan, Round, merge};
+use super::site::{Endpoint, Site};
+use super::workload::Workload;
+use super::{checks, faults, now};
+use crate::cluster::containers::Containers;
+use crate::cluster::view::View;
+
+const MAIN: &str = "main";
+const PEER: &str = "peer";
+
+/// What a trial leaves behind, whether it passes or fails.
+#[derive(Default)]
+pub(super) struct Record {
+    /// The features that had an observed effect.
+    pub exercised: Features,
+    /// The names and contents of logs and other diagnostic files.
+    pub files: Vec<(String, String)>,
+}
+
+/// Runs a plan, and removes its processes and data.
+pub(super) async fn run(plan: &Plan, record: &mut Record) -> Result<()> {
+    let (containers, workload) = (Containers::new(LIMITS)?, Workload::new(plan));
+    let mut spec = plan.main_spec();
+    if plan.has(Feature::ActiveActive) {
+        merge(&mut spec, sites_spec(plan, MAIN, None));
+    }
+    let mut trial = Trial {
+        plan,
+        workload: &workload,
+        containers: &containers,
+        main: Site::start(MAIN, spec, None, &containers)?,
+        peer: None,
+        restored: None,
+        store: tempfile::Builder::new().prefix("kv-store-").tempdir()?,
+        exercised: Features::new(),
+        journal: vec![format!("{plan:?}")],
+    };
+    let watch_memory = async {
+        loop {
+            checks::memory(&containers)?;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    };
+    let outcome = tokio::select! {
+        outcome = Box::pin(trial.execute()) => outcome,
+        exceeded = watch_memory => exceeded,
+        _ = tokio::signal::ctrl_c() => Err(Failure::Interrupted),
+    };
+    trial.note("finished");
+    trial.journal.extend(containers.usage().iter().map(ToString::to_string));
+    record.exercised = &trial.exercised & &plan.features;
+    record.files = trial.sites().chain(&trial.restored).flat_map(Site::diagnostics).collect();
+    record.files.push(("swarm.log".into(), trial.journal.join("\n") + "\n"));
+    if matches!(outcome, Err(Failure::Interrupted)) {
+        return outcome;
+    }
+    checks::memory(&containers).and(checks::logs(&record.files)).and(outcome)
+}
+
+fn sites_spec(plan: &Plan, own: &str, peer: Option<&Endpoint>) -> Value {
+    let peers = peer.map(|Endpoint { name, base_port, .. }| {
+        let mut peer =
+            json!({"name": name, "address": format!("127.0.0.1:{base_port}"), "secretRef": {"name": "peer"}});
+        merge(&mut peer, json!({"caSecretRef": plan.has(Feature::Tls).then(|| json!({"name": "peer"}))}));
+        peer
+    });
+    let mode = if plan.has(Feature::ActiveActive) { "ActiveActive" } else { "Standby" };
+    json!({"sites": {"mode": mode, "self": own, "primary": MAIN, "peers": peers.as_slice()}})
+}
+
+struct Trial<'a> {
+    plan: &'a Plan,
+    workload: &'a Workload<'a>,
+    containers: &'a Arc<Containers>,
+    main: Site,
+    peer: Option<Site>,
+    restored: Option<Site>,
+    store: TempDir,
+    exercised: Features,
+    journal: Vec<String>,
+}
+
+impl Trial<'_> {
+    fn note(&mut self, text: &str) {
+        self.journal.push(format!("{:.3} ({}) {text}", Timestamp::now(), now()));
+    }
+
+    fn sites(&self) -> impl Iterator<Item = &Site> {
+        std::iter::once(&self.main).chain(&self.peer)
+    }
+
+    fn endpoints(&self) -> Vec<Endpoint> {
+        self.sites().map(|site| site.endpoint.clone()).collect()
+    }
+
+    fn store_spec(&self) -> Value {
+        json!({"url": format!("file://{}", self.store.path().display())})
+    }
+
+    async fn execute(&mut self) -> Result<()> {
+        self.note("starting");
+        self.main.settled().await?;
+        self.load(|_| true).await?;
+        if self.plan.rounds.is_empty() {
+            self.verify().await?;
+        }
+        for round in &self.plan.rounds {
+            self.note(&format!("{round:?}"));
+            self.round(*round).await?;
+            self.verify().await?;
+            // Each change and fault has waited for its effect, and the data has been verified since.
+            self.exercised.extend(round.change.into_iter().chain(round.fault));
+        }
+        self.note("checking replicas");
+        for site in self.sites() {
+            checks::replicas(self.workload, site).await?;
+        }
+        if self.plan.has(Feature::Backup) {
+            self.restore().await?;
+        }
+        Ok(())
+    }
+
+    async fn load(&mut self, is_wanted: impl Fn(u8) -> bool) -> Result<()> {
+        self.note("loading data");
+        let mut writes = self.workload.generator.initial(now() / 1000);
+        writes.retain(|write| is_wanted(write.item.key.db));
+        self.workload.store(&self.main.endpoint, 0, &writes).await
+    }
+
+    async fn round(&mut self, round: Round) -> Result<()> {
+        let (workload, mut removals) = (self.workload, Vec::new());
+        let is_only_writer = !self.plan.has(Feature::ActiveActive) || self.peer.is_none();
+        if round.fills {
+            removals = workload.fill(&self.main.endpoint).await?;
+            self.note("memory is full");
+            if is_only_writer {
+                checks::masters(workload, &self.main, true).await?;
+            }
+            self.collect_evidence().await?;
+            self.exercised.insert(Feature::FullMemory);
+        }
+        let needs_detection = round.fault.is_some_and(faults::needs_detection);
+        if needs_detection {
+            // From here on, a busy host can cause a failover of any shard.
+            faults::allow_failovers(&self.main, &workload.model).await?;
+            self.main.patch(json!({"failover": {"downAfter": "2s"}})).await?;
+            self.main.settled().await?;
+        }
+        let checks_reads = is_only_writer && round.change != Some(Feature::SiteSwitchover);
+        let endpoints = self.endpoints();
+        let disturb = async {
+            self.change(round.change).await?;
+            tokio::time::sleep(Duration::from_millis(round.delay_ms)).await;
+            self.note("injecting the fault");
+            self.fault(round).await?;
+            self.note("healing");
+            if needs_detection {
+                self.main.patch(json!({"failover": {"downAfter": PATIENT}})).await?;
+            }
+            if round.change == Some(Feature::SiteSwitchover) {
+                self.switch_back().await?;
+            }
+            self.main.settled().await
+        };
+        workload.during(&endpoints, checks_reads, disturb).await?;
+        workload.store(&self.main.endpoint, 0, &removals).await?;
+        if round.fault == Some(Feature::Flush) {
+            // Reloading would overwrite any keys that have wrongly survived.
+            self.verify().await?;
+            let flushed = round.target % self.plan.databases();
+            self.load(|db| db == flushed).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts a spec change. Only hibernation is complete on return.
+    async fn change(&mut self, change: Option<Feature>) -> Result<()> {
+        match change {
+            Some(Feature::Standby | Feature::ActiveActive) => self.add_peer().await,
+            Some(Feature::SiteSwitchover) => self.set_primary(PEER).await,
+            Some(Feature::Backup) => {
+                let mut backup = json!({"store": self.store_spec()});
+                merge(
+                    &mut backup,
+                    json!({"drill": self.plan.has(Feature::Drill).then(|| json!({"cron": "* * * * *"}))}),
+                );
+                self.main.patch(json!({"backup": backup})).await
+            }
+            Some(Feature::Resharding) => {
+                let shards = self.plan.shards + usize::from(self.main.shards() == self.plan.shards);
+                self.main.patch(json!({"shards": shards})).await?;
+                let has_begun = |view: &View| view.holds("Rebalancing") || self.main.is_settled(view);
+                self.main.wait("slot migration", has_begun).await.map(drop)
+            }
+            Some(Feature::Hibernation) => {
+                self.main.patch(json!({"state": "Hibernated"})).await?;
+                if self.main.wait("Hibernated", |view| view.holds("Hibernated")).await?.ready() {
+                    return Err(Failure::Condition("a hibernated cluster is Ready".into()));
+                }
+                checks::node_count(self.containers, &self.main, 0).await?;
+                self.main.patch(json!({"state": "Running"})).await?;
+                self.main.settled().await.map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn add_peer(&mut self) -> Result<()> {
+        let plan = self.plan;
+        let mut spec =
+            plan.spec(plan.other_shards, usize::from(plan.kills_peer && plan.has(Feature::KillMaster)));
+        merge(&mut spec, sites_spec(plan, PEER, Some(&self.main.endpoint)));
+        let peer = self.peer.insert(Site::start(PEER, spec, self.main.endpoint.ca()?, self.containers)?);
+        peer.wait("a master", |view| view.master(0).is_some()).await?;
+        self.main.peer_ca = eventually("the second site's CA", async || peer.endpoint.ca()).await?;
+        self.main.patch(sites_spec(plan, MAIN, Some(&peer.endpoint))).await
+    }
+
+    async fn set_primary(&mut self, name: &str) -> Result<()> {
+        for site in std::iter::once(&mut self.main).chain(&mut self.peer) {
+            site.patch(json!({"sites": {"primary": name}})).await?;
+        }
+        Ok(())
+    }
+
+    async fn switch_back(&mut self) -> Result<()> {
+        if let Some(peer) = &self.peer {
+            self.workload.probe(&peer.endpoint, 1).await?;
+        }
+        self.set_primary(MAIN).await?;
+        self.workload.probe(&self.main.endpoint, 0).await
+    }
+
+    async fn fault(&mut self, round: Round) -> Result<()> {
+        match round.fault {
+            None => Ok(()),
+            Some(Feature::KillServices) => faults::kill_services(&mut self.main, self.containers).await,
+            Some(Feature::Flush) => {
+                let promoted = self.peer.as_ref().filter(|_| round.change == Some(Feature::SiteSwitchover));
+                if round.change == Some(Feature::Resharding) && self.workload.route() != Route::Proxy {
+                    // Flushing one master after another would miss the slots that migrate in between.
+                    self.main.settled().await?;
+                }
+                self.workload
+                    .flush(&promoted.unwrap_or(&self.main).endpoint, round.target % self.plan.databases())
+                    .await
+            }
+            Some(fault) => {
+                let peer = self.peer.iter().filter(|_| fault == Feature::KillMaster && self.plan.kills_peer);
+                for site in peer.chain([&self.main]) {
+                    faults::inject(site, fault, round.target, &self.workload.model).await?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Checks that all sites have healed and have the right data.
+    async fn verify(&mut self) -> Result<()> {
+        self.note("verifying");
+        for site in self.sites() {
+            site.settled().await?;
+            checks::node_count(self.containers, site, site.shards() * (site.replicas() + 1)).await?;
+        }
+        self.workload.probe(&self.main.endpoint, 0).await?;
+        if let Some(peer) = self.peer.as_ref().filter(|_| self.plan.has(Feature::ActiveActive)) {
+            self.workload.probe(&peer.endpoint, 1).await?;
+        }
+        self.workload.model.borrow_mut().healed(now());
+        let dump = match &self.peer {
+            Some(peer) => checks::sites(self.workload, &self.main, peer).await?,
+            None => checks::masters(self.workload, &self.main, false).await?,
+        };
+        self.workload.model.borrow_mut().adopt(&dump);
+        self.exercised.extend(checks::evidence_in_dump(self.workload, &dump));
+        self.collect_evidence().await
+    }
+
+    async fn collect_evidence(&mut self) -> Result<()> {
+        let mut client = Client::new(&self.main.endpoint, Route::Masters);
+        let infos = eventually("INFO", async || client.infos().await).await?;
+        self.exercised.extend(infos.iter().flat_map(|info| checks::evidence_in_info(info)));
+        Ok(())
+    }
+
+    /// Restores a recovery point that has writes before and after it, and waits for a drill.
+    async fn restore(&mut self) -> Result<()> {
+        self.note("waiting for a recovery point");
+        self.main.wait("Restorable", |view| view.holds("Restorable")).await?;
+        let archived = async { Ok(self.main.local.archived().await?) };
+        let time_ms =
+            self.workload.during(std::slice::from_ref(&self.main.endpoint), false, archived).await?;
+        let time = Timestamp::from_millisecond(time_ms.cast_signed()).map_err(pending)?.to_string();
+        self.note(&format!("restoring to {time}"));
+        let mut spec = self.plan.spec(self.plan.other_shards, 0);
+        merge(&mut spec, json!({"restore": {"store": self.store_spec(), "cluster": MAIN, "time": time}}));
+        let restored = self.restored.insert(Site::start("restored", spec, None, self.containers)?);
+        checks::restored(self.workload, restored, time_ms).await?;
+        if self.plan.has(Feature::Drill) {
+            self.note("waiting for a drill");
+            let has_passed =
+                |view: &View| view.condition("Restorable").is_some_and(|one| one.reason == "DrillPassed");
+            self.main.wait("a successful drill", has_passed).await?;
+            self.exercised.insert(Feature::Drill);
+        }
+        Ok(())
+    }
+}
