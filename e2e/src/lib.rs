@@ -10,6 +10,7 @@ pub mod failovers;
 pub mod fanout;
 pub mod fleet;
 pub mod history;
+pub mod large_data;
 pub mod ledger;
 pub mod measure;
 pub mod peer;

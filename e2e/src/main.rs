@@ -47,6 +47,17 @@ enum Command {
         #[arg(long)]
         patient: bool,
     },
+    /// Write or verify the dataset of the large data scenario, and print its number of rows.
+    LargeData {
+        /// The proxy's address, HOST:PORT.
+        #[arg(long)]
+        address: String,
+        /// File that holds the password of the default user.
+        #[arg(long)]
+        password_file: Option<PathBuf>,
+        action: kv_e2e::large_data::client::Action,
+        rows: usize,
+    },
     /// Print a digest of the sample keys, which cover every data type.
     Stock {
         /// An address of the cluster, HOST:PORT; can be given several times.
@@ -274,6 +285,14 @@ async fn main() -> ExitCode {
             Ok(password) => alone(move || plain::serve(&address, password.as_deref())).await,
             Err(error) => Err(error),
         },
+        Command::LargeData { address, password_file, action, rows } => {
+            alone(move || {
+                let password = password(password_file).map_err(io::Error::other)?;
+                println!("{}", kv_e2e::large_data::client::run(&address, password.as_deref(), action, rows)?);
+                Ok(())
+            })
+            .await
+        }
         Command::Ask { address, password_file, command } => ask(&address, password_file, &command).await,
         Command::Turnover { source, source_password, node, password_file, keys } => {
             let source = Server { address: source, password: source_password };

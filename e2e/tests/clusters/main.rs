@@ -14,6 +14,7 @@ mod faults;
 mod found_groups;
 mod frameworks;
 mod history;
+mod large_data;
 mod moves;
 mod one_server;
 mod operator;

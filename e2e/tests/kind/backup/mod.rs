@@ -1,5 +1,6 @@
 //! Backups to a real S3 server, and recovery from a deleted namespace.
 
+mod large_data;
 mod s3;
 
 use std::process::Command;
