@@ -48,6 +48,14 @@ fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
+struct Crash {
+    /// When the disk began to fail, or else when the node had been killed.
+    began: Instant,
+    /// When the disk had certainly failed.
+    disk_failed: Option<Instant>,
+    slowest_sync: Duration,
+}
+
 /// A client that writes its own keys in a database shared with other writers.
 struct Writer {
     name: String,
@@ -58,13 +66,15 @@ struct Writer {
     model: Model,
     /// The steps sent since the last restart, with their acknowledgement times.
     sent: Vec<(Step, Option<Instant>)>,
+    /// The index in `sent` at which each batch starts, and the time just before the batch was sent.
+    batches: Vec<(usize, Instant)>,
 }
 
 impl Writer {
     fn new(index: usize, seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed ^ index as u64);
         let (model, sent) = (Model::default(), Vec::new());
-        Self { name: format!("w{index}"), db: index % 2, random, number: 0, model, sent }
+        Self { name: format!("w{index}"), db: index % 2, random, number: 0, model, sent, batches: Vec::new() }
     }
 
     fn connect(&self, node: &Process) -> Connection {
@@ -89,6 +99,7 @@ impl Writer {
             packed.extend(requests(&step).iter().flat_map(redis::Cmd::get_packed_command));
             self.sent.push((step, None));
         }
+        self.batches.push((first, Instant::now()));
         connection.send_packed_command(&packed)?;
         for index in first..self.sent.len() {
             for _ in requests(&self.sent[index].0) {
@@ -102,16 +113,31 @@ impl Writer {
         Ok(())
     }
 
+    /// The number of steps that must survive a crash.
+    fn required(&self, crash: &Crash, bound: Duration) -> usize {
+        let old =
+            self.sent.iter().take_while(|(_, at)| at.is_some_and(|at| at + bound <= crash.began)).count();
+        let last_batch = self.batches.iter().rfind(|(first, _)| self.sent[*first].1.is_some());
+        match (crash.disk_failed, last_batch) {
+            (Some(failed), Some(&(first, sent))) if bound.is_zero() => {
+                assert!(sent < failed, "{}: a write sent after the disk failed was acknowledged", self.name);
+                // The one fdatasync that overlaps the abort of ext4 may report success for data that is lost
+                // (seen on Linux 6.18). That sync covers at most the last acknowledged batch.
+                old.max(first)
+            }
+            _ => old,
+        }
+    }
+
     /// Checks the node's data against the allowed states. Returns the number of acknowledged steps that were
     /// lost and of unacknowledged steps that survived.
-    fn check(&mut self, node: &Process, struck: Instant, bound: Duration) -> (usize, usize) {
+    fn check(&mut self, node: &Process, crash: &Crash, bound: Duration) -> (usize, usize) {
         let mut connection = self.connect(node);
         let from = now_ms();
         let found = read_all(&mut connection, &format!("{}:*", self.name));
         let read = (from, now_ms());
         let acknowledged = self.sent.iter().rposition(|(_, at)| at.is_some()).map_or(0, |last| last + 1);
-        let least = self.sent.iter().rposition(|(_, at)| at.is_some_and(|at| at + bound <= struck));
-        let least = least.map_or(0, |last| last + 1);
+        let least = self.required(crash, bound);
         let mut model = std::mem::take(&mut self.model);
         let mut kept = None;
         for count in 0..=self.sent.len() {
@@ -136,6 +162,7 @@ impl Writer {
         model.expire(from);
         self.model = model;
         self.sent.clear();
+        self.batches.clear();
         (acknowledged.saturating_sub(kept), kept.saturating_sub(acknowledged))
     }
 }
@@ -245,24 +272,25 @@ fn slowest_sync(dir: &Path, over: &AtomicBool) -> Duration {
 }
 
 /// Runs all writers, with snapshots and rewrites at random times, and crashes the node at a random time
-/// within `most` milliseconds. Returns the cutoff time for acknowledgements and the longest sync time.
+/// within `most` milliseconds.
 fn write_until_struck(
     node: &mut Process,
     disk: Option<&Volume>,
     writers: &mut [Writer],
     random: &mut fastrand::Rng,
     most: u64,
-) -> (Instant, Duration) {
+) -> Crash {
     let acknowledged: Vec<_> = writers.iter().map(|_| AtomicBool::new(false)).collect();
     let dir = disk.map_or(node.dir.path(), Volume::path).to_path_buf();
     let over = &AtomicBool::new(false);
     let connections: Vec<_> = writers.iter().map(|writer| writer.connect(node)).collect();
     let mut control = node.connect();
     // Do not panic here before the node is killed, or the writers would run forever.
-    let (struck, failed, slowest) = std::thread::scope(|scope| {
+    let (began, failed, slowest) = std::thread::scope(|scope| {
         let slowest = scope.spawn(move || slowest_sync(&dir, over));
+        let mut threads = Vec::new();
         for ((writer, connection), acknowledged) in writers.iter_mut().zip(connections).zip(&acknowledged) {
-            scope.spawn(move || writer.write(connection, acknowledged));
+            threads.push(scope.spawn(move || writer.write(connection, acknowledged)));
         }
         let patience = Instant::now() + Duration::from_secs(30);
         while !acknowledged.iter().all(|flag| flag.load(Ordering::Relaxed)) && Instant::now() < patience {
@@ -275,16 +303,22 @@ fn write_until_struck(
             let command = random.choice(["BGREWRITEAOF", "BGSAVE", "PING"]).unwrap();
             let _ = control.run::<redis::Value>(&[command]); // fails if one is already in progress
         }
-        // While ext4 shuts down, fdatasync may report success for data that is lost (seen on Linux 6.18).
         let before = Instant::now();
-        let failed = disk.map_or(Ok(()), Volume::fail);
+        let failed = disk.map(|disk| disk.fail().map(|()| Instant::now())).transpose();
+        // Writers stop at their first error. Give a node that ignores the failure time to acknowledge more.
+        let patience = Instant::now() + Duration::from_secs(1);
+        while disk.is_some()
+            && !threads.iter().all(|thread| thread.is_finished())
+            && Instant::now() < patience
+        {
+            std::thread::sleep(Duration::from_millis(1)); // poll interval
+        }
         node.kill();
         over.store(true, Ordering::Relaxed);
         (if disk.is_some() { before } else { Instant::now() }, failed, slowest.join())
     });
-    failed.unwrap();
     assert!(acknowledged.iter().all(|flag| flag.load(Ordering::Relaxed)), "not in time: all have written");
-    (struck, slowest.unwrap())
+    Crash { began, disk_failed: failed.unwrap(), slowest_sync: slowest.unwrap() }
 }
 
 /// Checks that the RDB snapshot, if there is one, can be loaded.
@@ -327,9 +361,8 @@ fn crash_with(policy: &str, bound: Duration, mut volume: Option<Volume>, mut bal
         ballast.iter_mut().for_each(|ballast| ballast.renew(&node, &mut random));
         // Sometimes run long enough for some acknowledged writes to be older than the loss window.
         let most = if random.u8(..3) == 0 { 250 + 2 * bound.as_millis() as u64 } else { 250 };
-        let (struck, slowest) =
-            write_until_struck(&mut node, volume.as_ref(), &mut writers, &mut random, most);
-        let bound = if bound.is_zero() { bound } else { bound + 2 * slowest };
+        let crash = write_until_struck(&mut node, volume.as_ref(), &mut writers, &mut random, most);
+        let bound = if bound.is_zero() { bound } else { bound + 2 * crash.slowest_sync };
         volume.iter_mut().for_each(Volume::mount_again);
         while random.u8(..4) == 0 {
             // Kill the node while it is loading.
@@ -341,7 +374,7 @@ fn crash_with(policy: &str, bound: Duration, mut volume: Option<Volume>, mut bal
         for writer in &mut writers {
             steps += writer.sent.len();
             acknowledged += writer.sent.iter().filter(|(_, at)| at.is_some()).count();
-            let (missing, surplus) = writer.check(&node, struck, bound);
+            let (missing, surplus) = writer.check(&node, &crash, bound);
             lost += missing;
             more += surplus;
         }

@@ -326,11 +326,13 @@ fn shard_channels_go_where_their_slots_are() {
     assert!(master.run("SSUBSCRIBE s t").starts_with("-CROSSSLOT "));
 
     // PUBLISH is paused while a switchover waits for the offsets to match.
-    let report = a.control(&["PAUSE", "uid", "0", "1", "100"]).unwrap();
+    let report = a.control(&["PAUSE", "uid", "0", "1", "10000"]).unwrap();
     master.send(&["PUBLISH", "x", "1"]);
-    until("the message is held", || a.info("blocked_clients") == "1" || !a.report().paused);
-    assert!(a.report().offset == report.offset || !a.report().paused);
-    assert_eq!(master.read(), ":0");
+    until("the message is held", || {
+        let now = a.report();
+        assert!(now.paused && now.offset == report.offset, "PUBLISH was not held: {now:?}");
+        a.info("blocked_clients") == "1"
+    });
 
     let mut second = config(2, &a, &[&b]);
     second.slots = SlotSet::default();
@@ -339,6 +341,7 @@ fn shard_channels_go_where_their_slots_are() {
     accept(&a, &second).unwrap();
     assert_eq!(at_master.read(), "*[\"sunsubscribe\" \"s\" :0]");
     assert_eq!(a.info("pubsubshard_channels"), "0");
+    assert_eq!(master.read(), ":0", "the held PUBLISH runs after the pause");
 }
 
 #[test]

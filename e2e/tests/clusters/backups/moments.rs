@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::ledger::Writers;
 use super::model::writes_in;
-use super::restored::{self, Restored, shown};
+use super::restored::{self, Restored, shown, times_in};
 use super::{NAME, PAUSE, backup, finish, kill_backup, now_ms};
 
 /// One in this many restores creates a new cluster. The rest are exports loaded by a single node.
@@ -21,6 +21,9 @@ const NEW_CLUSTER_EVERY: usize = 10;
 
 /// Duration of a partition, which exceeds the failure detection timeout.
 const CUT_OFF: Duration = Duration::from_millis(3500);
+
+/// How much older than the requested time a restore may be. A longer interval without recovery points is a gap.
+const MAX_AGE_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -46,6 +49,8 @@ struct Trial {
     first: Size,
     size: Size,
     random: Rng,
+    /// Recovery points that the running cluster has reported, in ascending order.
+    points: Vec<u64>,
 }
 
 impl Trial {
@@ -93,7 +98,8 @@ impl Trial {
             Fault::Backup => drop(local.json("backup").await?),
         }
         settled(&*local, self.size).await?;
-        local.archived().await.map(drop)
+        self.points.push(local.archived().await?);
+        Ok(())
     }
 
     /// Restores to `time_ms`. Returns `None` if that time is in a gap between recovery windows.
@@ -124,12 +130,20 @@ async fn restores_are_allowed(
     let seed = scenario::number("SEED", 1)?;
     println!("SEED={seed}");
     let is_patient = !faults.iter().any(|fault| matches!(fault, Fault::CutOffMaster | Fault::DiscardTail));
-    let mut trial =
-        Trial { store: Store::folder()?, mode, is_patient, first: size, size, random: Rng::with_seed(seed) };
+    let mut trial = Trial {
+        store: Store::folder()?,
+        mode,
+        is_patient,
+        first: size,
+        size,
+        random: Rng::with_seed(seed),
+        points: Vec::new(),
+    };
     let mut local = Local::up(&trial.manifest()).await?;
     settled(&local, size).await?;
     let writers = Writers::start(&local, short_or_long(4 * PAUSE, PAUSE / 2)).await?;
     let from_ms = local.archived().await?;
+    trial.points.push(from_ms);
     for fault in faults {
         trial.inflict(&mut local, *fault).await?;
     }
@@ -138,14 +152,23 @@ async fn restores_are_allowed(
     settled(&local, trial.size).await?;
     let kept = writes_in(&restored::data_of(&local).await?).unwrap();
     let discarded = ledger.discard_all_but(&kept);
+    let listed = local.json("backups").await?["gaps"].to_string();
+    let gaps: Vec<_> = times_in(&listed.replace('"', " ")).chunks(2).map(|ends| ends[0]..ends[1]).collect();
+    assert!(gaps.len() <= faults.len(), "there are more gaps than faults: {listed}");
     drop(local);
 
     let (mut ages, mut in_gaps) = (Vec::new(), 0);
     while ages.len() < restores {
-        let time_ms = trial.random.u64(from_ms..=until_ms);
+        // The first restore must be exactly the recovery point that followed the last fault.
+        let last = trial.points.last().copied().filter(|_| ages.is_empty());
+        let time_ms = last.unwrap_or_else(|| trial.random.u64(from_ms..=until_ms));
+        let known_ms = *trial.points.iter().rfind(|point| **point <= time_ms).unwrap();
         let Some(restored) = trial.restore(ages.len(), time_ms).await? else {
             in_gaps += 1;
-            assert!(in_gaps < 50 * restores, "hardly any time can be restored");
+            let is_in_gap =
+                gaps.iter().any(|gap| (gap.start.max(known_ms) + MAX_AGE_MS..gap.end).contains(&time_ms));
+            assert!(is_in_gap, "{} was refused, but the reported gaps are {listed}", shown(time_ms));
+            assert!(in_gaps <= restores.max(20), "most times cannot be restored: {listed}");
             continue;
         };
         let writes = ledger
@@ -157,7 +180,14 @@ async fn restores_are_allowed(
             "{} has a write that was discarded",
             shown(time_ms)
         );
-        ages.push(time_ms.checked_sub(restored.time_ms).expect("no later moment than was asked for") as f64);
+        let allowed = known_ms.max(time_ms - MAX_AGE_MS)..=time_ms;
+        assert!(
+            allowed.contains(&restored.time_ms),
+            "{} was restored to {}",
+            shown(time_ms),
+            shown(restored.time_ms)
+        );
+        ages.push((time_ms - restored.time_ms) as f64);
     }
     println!(
         "{mode}: {restores} restores are allowed, and {in_gaps} times were refused as gaps; the moments lie {} ms before their times in \
