@@ -105,6 +105,7 @@ test-long: ## Run every test at full size, including those on kind
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
 	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 prometheus php-cli php-laravel-framework php-redis)"
 	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test/run long
+	$(MAKE) swarm SEED=1 SEEDS=100
 	scripts/test/memcheck
 	$(MAKE) deployed
 	$(KIND_ENV)
@@ -149,6 +150,7 @@ lint-workspace: lint-docs
 	scripts/lint/clients
 	scripts/lint/dashboard
 	scripts/test/mistakes --check
+	scripts/test/swarm-mistakes --check
 
 .PHONY: explore
 explore: ## Run the randomised tests of the node with a new seed (SEED=N: use seed N)
@@ -158,6 +160,11 @@ explore: ## Run the randomised tests of the node with a new seed (SEED=N: use se
 	KV_TEST_LONG=1 PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --lib
 	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace $(addprefix --test ,differential fuzz crash peers)
 	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --test server --test shard -- transactions:: partitions::
+
+.PHONY: swarm
+swarm: $(if $(KV_BIN_DIR),,build) ## Test random combinations of features and faults on local clusters (SEED=1 SEEDS=1 JOBS=6 WITHOUT=FEATURE,...)
+	$(or $(KV_BIN_DIR),$(BIN))/kv-e2e swarm --logs $${CARGO_TARGET_DIR:-target}/swarm \
+	  $(SEED:%=--seed %) $(SEEDS:%=--seeds %) $(JOBS:%=--jobs %) $(WITHOUT:%=--without %)
 
 .PHONY: fuzz
 fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain

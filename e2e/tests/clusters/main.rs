@@ -26,6 +26,7 @@ mod restart;
 mod sentinel;
 mod sites;
 mod split_transactions;
+mod swarm;
 mod switchover;
 mod tls;
 mod trust;
