@@ -22,14 +22,16 @@ fn assert_complete(client: &mut Wire) {
 
 /// Reads each type of value while it is overwritten and flushed. The container cannot hold a copy of the value.
 fn check_types(args: &[&str]) {
-    for (template, read, write) in [
-        ("HSET k # @", "HGETALL k", "HSET k # v"),
+    let cases = [
         ("SADD k @", "SMEMBERS k", "SPOP k"),
         ("RPUSH k @", "LRANGE k 0 -1", "LSET k # v"),
         ("ZADD k # @", "ZRANGE k 0 -1 REV WITHSCORES", "ZREMRANGEBYSCORE k # #"),
+        ("HSET k # @", "HGETALL k", "HSET k # v"),
         ("XADD k 1-# f @", "XREVRANGE k + -", "XDEL k 1-#"),
         ("SET # @", &format!("MGET {}", all_numbers()), "SET # v"),
-    ] {
+    ];
+    let skipped = if std::env::var_os("KV_TEST_LONG").is_some() { 0 } else { 3 };
+    for (template, read, write) in cases.into_iter().skip(skipped) {
         println!("{template}");
         let Some(Container { node, .. }) = &Container::start(args) else { return };
         fill(node, template);

@@ -138,8 +138,12 @@ impl Streaming {
         let Some(client) = clients.get_mut(key).filter(|client| !client.replies.are_muted()) else {
             return Ok(());
         };
+        // As in Redis, configured limits apply to the whole of a reply from memory.
+        let limits = [tunables.normal_output.hard, tunables.normal_output.soft, tunables.maxmemory_clients];
+        let size = (client.pending() + rest.size()) as u64;
+        let is_limited = !rest.uses_disk() && limits.iter().any(|limit| (1..size).contains(limit));
         // Transactions and scripts need the whole reply now. Monitors and replicas receive other output at any time.
-        if is_executing || client.monitors() || !matches!(client.kind, Kind::Normal) {
+        if is_limited || is_executing || client.monitors() || !matches!(client.kind, Kind::Normal) {
             let reply = &mut client.reply(tunables).budgeted(budget::check, true);
             while !reply.is_full() && rest.advance(Some(keyspace), reply)? == Step::More {}
             return Ok(reply.status()?);
@@ -194,7 +198,8 @@ impl Streaming {
             clients.account(key);
             (total, largest) = (total + bytes, largest.max(Some((bytes, key))));
         }
-        let is_excessive = total as u64 > limit || (total > TOTAL_AHEAD && budget::check(1, total).is_err());
+        let check = if spills { budget::check_incoming } else { budget::check };
+        let is_excessive = total as u64 > limit || (total > TOTAL_AHEAD && check(1, total).is_err());
         self.next_measurement = (!is_excessive).then(|| began + began.elapsed() * MEASUREMENT_INTERVAL);
         largest.filter(|_| is_excessive)
     }

@@ -29,7 +29,10 @@ impl Server {
         let is_tiered = self.storage.is_tiered();
         if is_tiered {
             let db = match origin {
-                Origin::Client(key) => self.clients.get(key).map_or(0, |client| client.db),
+                Origin::Client(key) => match self.clients.get(key) {
+                    Some(client) => client.db,
+                    None => return Ok(None),
+                },
                 Origin::Stream { db, .. } => db,
             };
             let loading = match origin {

@@ -9,6 +9,7 @@ use kv_disk::{Locator, Pin};
 use super::writer::Writer;
 use super::{Interrupted, LongReply, Source};
 use crate::command::{CommandResult, Ctx};
+use crate::page::entry::STRING_MAX;
 use crate::rdb::record;
 use crate::resp::Budget;
 use crate::value::{StringSnapshot, Unreadable};
@@ -95,11 +96,31 @@ impl Ctx<'_> {
         self.effects.defer(rest);
     }
 
+    /// Spills a string if the reply already shares its part of a tiered node's memory, which is counted in `shared`. The
+    /// reply would otherwise keep values in memory that the node has to spill.
+    fn spill_if_crowded(&mut self, key: &[u8], shared: &mut usize) -> Option<()> {
+        let memory = self.keyspace.tier()?.budget?;
+        let len = self.keyspace.peek_entry(self.at(), key)?.value.resident_string()?.len();
+        if !(STRING_MAX + 1..memory / 8).contains(&len) {
+            return None;
+        }
+        *shared += len;
+        if *shared <= memory / 8 || self.keyspace.used_memory() <= memory / 4 {
+            return None;
+        }
+        let store = self.keyspace.store()?;
+        let may_write =
+            store.live_and_pending().1 < memory as u64 / 16 || store.wait(memory as u64 / 32).is_ok();
+        self.keyspace.spill_key(self.db, key, may_write)
+    }
+
     /// Completes an array reply with the strings at `keys`, which may be on disk. Does not record any key accesses.
     #[cold]
     pub(in crate::command) fn defer_strings(&mut self, keys: &[&[u8]], budget: Budget) -> CommandResult {
         let (mut strings, mut meter, mut size, mut largest) = (Strings::default(), self.reply.meter(), 0, 0);
+        let mut shared = 0;
         for key in keys {
+            self.spill_if_crowded(key, &mut shared);
             let entry =
                 self.keyspace.peek_entry(self.at(), key).filter(|entry| entry.type_name() == "string");
             let (stub, bytes) =
@@ -108,7 +129,7 @@ impl Ctx<'_> {
             let (item, copied) = if let Some(stub) = stub {
                 largest = largest.max(len);
                 (Item::Cold((*key).into(), stub.locator), key.len())
-            } else if len <= crate::page::entry::STRING_MAX {
+            } else if len <= STRING_MAX {
                 (Item::Copy(bytes.map(Box::from)), len)
             } else {
                 let snapshot = self.keyspace.snapshot_string(self.db, key, budget);

@@ -25,8 +25,8 @@ thread_local! {
 }
 
 impl ReadLimit {
-    /// Applies `budget` until [`ReadLimit::end`]. A write is only refused while it accumulates elements, because a
-    /// command that moves one element may already have changed its first key.
+    /// Applies `budget` until [`ReadLimit::end`]. A write is only refused while it accumulates elements, and only
+    /// before its first lasting change.
     pub fn begin(budget: Budget, is_write: bool) {
         LIMIT.set(Some(Self { budget, is_write, pinned: 0, checked: 0, status: Ok(()) }));
     }
@@ -37,6 +37,11 @@ impl ReadLimit {
     /// If a read was refused. The results of all reads since [`ReadLimit::begin`] must then be discarded.
     pub fn end() -> Result<(), Shortfall> {
         LIMIT.take().map_or(Ok(()), |limit| limit.status)
+    }
+
+    /// Stops refusing the reads of a write that has made a change that cannot be rolled back.
+    pub(in crate::value) fn commit() {
+        LIMIT.set(LIMIT.get().filter(|limit| !limit.is_write || limit.status.is_err()));
     }
 
     /// Counts bytes that stay in memory until the command ends.

@@ -79,7 +79,9 @@ impl Chunked {
     /// Returns the value of the field or member `name`, and its expiry time or encoded score.
     pub(in crate::value) fn get(&self, name: &[u8]) -> Option<(&[u8], u64)> {
         let key = (order_of(name), name);
-        let held = self.reads.hold(std::iter::once(self.content_for(key)?.find(key)?)).next();
+        let content = self.content_for(key)?;
+        let entry = content.find(key).filter(|entry| self.reads.allows(entry.size()))?;
+        let held = self.reads.hold(std::iter::once(entry)).next();
         held.map(|entry| (entry.value, entry.mark))
     }
 

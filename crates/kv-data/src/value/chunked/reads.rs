@@ -90,10 +90,15 @@ impl Reads {
             self.missing().push((leaf.slot, record));
             return None;
         }
-        if !ReadLimit::allows(&self.chunks, leaf.bytes, self.has_pinned.load(Ordering::Relaxed)) {
+        if !self.allows(leaf.bytes) {
             return None;
         }
         self.chunks.read(leaf.slot, caches).map_err(|error| self.chunks.note_failure(error, self.id())).ok()
+    }
+
+    /// Whether the [`ReadLimit`] allows reading `bytes`. A refusal counts as a failed read.
+    pub(super) fn allows(&self, bytes: usize) -> bool {
+        ReadLimit::allows(&self.chunks, bytes, self.has_pinned.load(Ordering::Relaxed))
     }
 
     /// Copies `entries` into pinned storage, so that callers can borrow them.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::named::mark_of;
-use super::{ChunkTable, Chunked, Type};
+use super::{ChunkTable, Chunked, ReadLimit, Type};
 use crate::value::stream::{Marks, Newest};
 use crate::value::{Hash, List, Set, Stream, Text, Unreadable, Value, ValueRef, ZSet};
 
@@ -114,6 +114,7 @@ impl Value {
     #[inline(never)]
     pub(crate) fn end_change(&mut self, newest: Option<Newest>) -> bool {
         let stands = self.chunked_mut().is_none_or(Chunked::end_change);
+        ReadLimit::commit();
         match (self, newest) {
             (Self::Stream(stream), Some(newest)) if !stands => stream.restore(newest),
             (Self::List(list), _) if stands => list.unchunk_if_small(),

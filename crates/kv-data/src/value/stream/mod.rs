@@ -22,7 +22,7 @@ pub(crate) use older::Newest;
 pub(crate) use snapshot::{Selection, StreamSnapshot};
 
 use super::Limits;
-use super::chunked::Chunked;
+use super::chunked::{Chunked, ReadLimit};
 use super::compaction::{Mover, Progress, Within, address};
 
 /// Memory overhead per block, including its map entry.
@@ -427,6 +427,7 @@ impl Stream {
     /// Changes a group, if it exists.
     pub fn change_group<R>(&mut self, name: &[u8], change: impl FnOnce(&mut Group) -> R) -> Option<R> {
         let group = self.0.groups.get_mut(name)?;
+        ReadLimit::commit();
         self.0.bytes -= group.memory();
         let result = change(group);
         self.0.bytes += group.memory();
