@@ -133,6 +133,20 @@ fn the_keys_tracked_for_client_side_caching_are_limited() {
 }
 
 #[test]
+fn spop_removes_nothing_if_one_member_is_too_large() {
+    let Some(shard) = Shard::start("") else { return };
+    let (mut client, small) = (shard.client().unwrap(), (0..99).map(|n| format!(" {n}")).collect::<String>());
+    client.require(&format!("SADD k {}{small}", "x".repeat(16 * MB))).unwrap();
+    shard.fill_to(FULL).unwrap();
+    let mut expected = 100;
+    while client.run("SPOP k 2").unwrap() == "*2" {
+        expected -= 2;
+    }
+    assert!(expected > 0);
+    assert_eq!(client.run("SCARD k").unwrap(), format!(":{expected}"));
+}
+
+#[test]
 fn without_a_container_limit_only_a_tiered_node_limits_its_commands() {
     for (tiering, expected) in [("yes", "-OOM this request needs"), ("no", ":90000001")] {
         let node = Process::node(&["--maxmemory", "16mb", "--kv-tiering", tiering]);

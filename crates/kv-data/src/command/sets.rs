@@ -6,7 +6,7 @@ use super::scan::{Own, ScanOptions};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, sample};
 use crate::keyspace::{At, Expire, Keyspace, WrongType};
 use crate::resp::{Meter, Shortfall, element_bytes};
-use crate::value::{Collection, Kind, Set, Text, ValueRef};
+use crate::value::{Collection, Kind, LONG, Set, Text, ValueRef};
 
 crate::commands! { DataHandler, Set;
     "sadd" -3 [WRITE DENYOOM FAST MEMBER] => sadd, keys: FIRST [Value(RW INSERT)], acl: [SET], proxy: Forward,
@@ -137,12 +137,24 @@ fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, C
         let average = ValueRef::Set(set).memory() / set.len().max(1) + element_bytes(&[]);
         ctx.reply.ensure(4 * average * count.min(set.len()))?;
     }
-    let random = &mut *ctx.random;
+    let (random, mut meter) = (&mut *ctx.random, ctx.reply.meter());
     let members = ctx.keyspace.modify_value(at, key, |set: &mut Set| {
-        let count = count.min(set.len());
-        (0..count).map_while(|_| set.take_nth(random.usize(..set.len()))).collect::<Vec<_>>()
+        let is_large = ValueRef::Set(set).memory() >= LONG;
+        let mut taken = Vec::<Box<[u8]>>::new();
+        while taken.len() < count && !set.is_empty() {
+            let index = random.usize(..set.len());
+            // A member can be far larger than the average.
+            if is_large && let Err(shortfall) = meter.add(set.nth(index).map_or(0, |member| 3 * member.len()))
+            {
+                taken.into_iter().for_each(|member| _ = set.insert(&member));
+                return Err(shortfall);
+            }
+            let Some(member) = set.take_nth(index) else { break };
+            taken.push(member);
+        }
+        Ok(taken)
     })?;
-    let members = members.unwrap_or_default();
+    let members = members.transpose()?.unwrap_or_default();
     if members.is_empty() {
         return Ok(members);
     }
@@ -247,7 +259,12 @@ fn union(sets: &[Option<&Set>], mut meter: Meter) -> Result<Set, Shortfall> {
     let others =
         sets.iter().flatten().filter(|set| largest.is_none_or(|largest| !std::ptr::eq(largest, **set)));
     for member in others.flat_map(|set| set.iter()) {
-        if union.insert(&member) {
+        // A long member is charged before it is copied. Short ones are charged afterwards, which saves a lookup.
+        let is_long = member.len() >= LONG;
+        if is_long && !union.contains(&member) {
+            meter.element(&member)?;
+        }
+        if union.insert(&member) && !is_long {
             meter.element(&member)?;
         }
     }

@@ -53,6 +53,7 @@ impl<'a> Pattern<'a> {
 
     /// Looks up the pattern's value for `element`.
     fn follow(self, ctx: &mut Ctx<'_>, element: &[u8]) -> Result<Option<Element>, CommandError> {
+        ctx.reply.ensure(element.len())?;
         let (before, after, field) = match self {
             Self::Itself => return Ok(Some(element.into())),
             Self::Nowhere => return Ok(None),

@@ -390,6 +390,14 @@ fn count(ctx: &mut Ctx<'_>, args: Args<'_>, by: By) -> CommandResult {
 
 fn remove(ctx: &mut Ctx<'_>, args: Args<'_>, by: By, event: &'static str) -> CommandResult {
     let bounds = Bounds::parse(by, args, 2, 3)?;
+    // Members are copied to be removed, a few at a time. Small sets and chunks cannot exhaust memory that way.
+    if let Some(set) = ctx.keyspace.peek_value::<ZSet>(ctx.at(), args.at(1))?
+        && set.chunked().is_none()
+        && crate::value::ValueRef::ZSet(set).memory() >= crate::value::LONG
+    {
+        let lengths = set.range(bounds.positions(set, false)).map(|(_, member)| member.len());
+        ctx.reply.ensure(lengths.max().unwrap_or(0))?;
+    }
     ctx.note_taken(args.at(1), |ctx| {
         let set = ctx.keyspace.peek_value::<ZSet>(ctx.at(), args.at(1)).ok().flatten();
         set.into_iter()

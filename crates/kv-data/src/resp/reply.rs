@@ -181,7 +181,7 @@ impl<'a> Reply<'a> {
             *length = length.saturating_add(bytes);
             return false;
         }
-        if bytes > THRESHOLD && self.out.len() + bytes > self.limit {
+        if self.out.len() > self.limit || (bytes > THRESHOLD && self.out.len() + bytes > self.limit) {
             // Output that exceeds the limit is never used, so only its length matters.
             self.out.resize(self.out.len().max(self.limit + 1), 0);
             return false;
