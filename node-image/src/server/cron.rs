@@ -25,7 +25,7 @@ impl Server {
     /// writer threads can accept more data.
     pub(super) fn has_work_soon(&self) -> bool {
         self.storage.throttles_streams()
-            || self.pauses.has(PauseReason::SnapshotMemory)
+            || self.keyspace.observer_memory().retained > 0
             || self.storage.persistence.walking()
             || self.log.file().is_walking()
             || self.storage.compaction.has_job()

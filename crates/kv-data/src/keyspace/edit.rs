@@ -124,12 +124,14 @@ impl Keyspace {
     }
 
     /// Whether editing the long string at `key` copies it, because a reader still needs the current version.
+    /// A running snapshot is asked to release the string first.
     #[cold]
-    pub(crate) fn is_string_shared(&self, db: usize, key: &[u8]) -> bool {
-        let page = || {
-            let (address, place, _) = self.locate(db, key)?;
-            self.db(db)?.slot(address.slot)?.pages().get(place.page)
-        };
+    pub(crate) fn is_string_shared(&mut self, db: usize, key: &[u8]) -> bool {
+        if let Some((address, place, _)) = self.locate(db, key)
+            && let Some((db, seen)) = self.writable(db)
+        {
+            db.announce_edit(seen, address.slot, place);
+        }
         let crate::value::ReadMode::Bytes(bytes) = self.read_mode(db, key) else { return false };
         let value = self
             .locate(db, key)
@@ -137,7 +139,6 @@ impl Keyspace {
         // One reference belongs to the key, and one is `bytes`. Streamed replies give up theirs if a copy does not fit.
         std::sync::Arc::strong_count(&bytes)
             > 2 + usize::from(value.and_then(Str::of).is_some_and(Str::is_streamed))
-            || (self.observer.is_some() && page().is_some_and(|page| page.version != self.version))
     }
 
     /// Modifies the string at `key`, starting from an empty string if the key does not exist. Preserves the

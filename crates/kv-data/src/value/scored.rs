@@ -372,7 +372,14 @@ impl Scored {
                 is_traversed(pair) || (pair.score() == *score && members.name(pair.id) == &**name)
             })
         });
-        let pairs: Vec<_> = tree.range(from..from + MEMBERS).collect();
+        let mut pairs: Vec<_> = tree.range(from..from + MEMBERS).collect();
+        // The cursor copies the last name, so a snapshot's batch must not end with a huge one.
+        while reader == Reader::Snapshot
+            && pairs.last().is_some_and(|pair| members.name(pair.id).len() >= super::LONG)
+            && let Some(next) = tree.range(from + pairs.len()..from + pairs.len() + 1).next()
+        {
+            pairs.push(next);
+        }
         // Prefetch the names, because they are scattered in memory.
         pairs.iter().filter_map(|pair| members.get(pair.id)).for_each(prefetch::whole);
         pairs.iter().for_each(|pair| prefetch::start(members.name(pair.id), 1));

@@ -454,6 +454,7 @@ impl ScoreCursor {
         let all = members.inspect(|member| last = Some(*member));
         let fresh = all.filter(|(_, member)| !self.changed.contains(*member));
         self.tap.visit(fresh.map(|(score, member)| Element::Scored(member, score)));
+        let last = last.filter(|_| !self.tap.is_done());
         self.last = last.map(|(score, member)| (score, member.into())).or(self.last.take());
     }
 }
